@@ -14,6 +14,7 @@
 8. If the journal is full, the event fails with that error and without a retry, whatever the handler makes of it.
 9. Work begins only once a commit or a check has shown that no other worker has taken over. A fresh ack counts (``last_ack``).
 10. If this code cannot continue the journal, the attempt begins no new work, whatever the handler makes of that error.
+11. A closed attempt begins no work, and its steps end with it (``step_endings``).
 """
 
 from __future__ import annotations
@@ -45,7 +46,8 @@ from trilogue.durable.replay.recorder import Recorder
 from trilogue.durable.replay.replay_order import BranchRequest, ReplayOrder
 from trilogue.durable.replay.shared_work import SharedWork
 from trilogue.durable.replay.stalls import PATIENCE_S, Stalls
-from trilogue.durable.replay.step_runs import StepRun
+from trilogue.durable.replay.step_endings import StepEnding
+from trilogue.durable.replay.step_runs import StepRun, WorkingStep
 from trilogue.durable.retries import CannotContinue
 
 UNSAVED_S_MAX: Final = 1.0
@@ -103,6 +105,8 @@ class Attempt:
     ) -> None:
         """`may_lag` says that an earlier attempt may have begun work that the journal lacks."""
         self.may_lag = may_lag
+        self.working: dict[str, WorkingStep] = {}
+        self.ending: StepEnding | None = None  # Set if steps were at work when the attempt closed.
         self.threads: set[StepRun] = set()  # The cancelled steps whose threads or Ray work may still run.
         self.before_work: Callable[[Branch], Awaitable[None]] | None = None  # Set once the handler has got its stop.
         self.machine = host.machine
@@ -244,6 +248,8 @@ class Attempt:
         """End the attempt. Each request that remains raises `Superseded`."""
         if not self.is_closed:
             self.is_closed = True
+            if self.working and (loop := self.branches.loop) is not None and not loop.is_closed():
+                self.ending = StepEnding(self.working, loop)
             self.branches.listener = None
             self.order.close()
             self.stalls.close()
@@ -251,7 +257,9 @@ class Attempt:
                 self._saving.cancel()
 
     def release(self) -> None:
-        """Drop the errors and the reference cycles of a closed attempt whose handler has ended, so that it is freed at once."""
+        """Note that the closed attempt's handler has ended. Drop the errors and the cycles, so that it is freed at once."""
+        if self.ending is not None:
+            self.ending.handler_ended()
         if (root := self.branches.root).last_error is not None:
             release_frames(root.last_error)
         root.last_error = root.expired = None

@@ -6,6 +6,7 @@
 3. A step within another step's work is recorded like any other, but has no place in the order.
 4. A replay skips a step, so what the step does to its context variables does not reach the handler.
 5. A new step runs even where the call has already been, because a fix may rename a step. That gives a warning.
+6. A step ends with its attempt (``step_endings``). If it is cancelled for that reason, what it returns is not recorded.
 """
 
 from __future__ import annotations
@@ -13,10 +14,10 @@ from __future__ import annotations
 import asyncio
 import decimal
 import random
-from collections.abc import Awaitable, Callable, Container, Mapping
+from collections.abc import Awaitable, Callable, Container, Hashable, Mapping
 from contextvars import ContextVar
 from functools import cache, partial
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
 
@@ -24,7 +25,7 @@ from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.client.commits.commits import unpack
 from trilogue.client.values.value_format import MARKED_STARTS, SEALED, BadValue, Memory, join, pack_mark, split, unpack_mark
 from trilogue.durable.call_machine import CallPhase
-from trilogue.durable.replay.attempt import Attempt
+from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.attempt_timeouts import attempt_timeout
 from trilogue.durable.replay.caught import OpenFailure
 from trilogue.durable.replay.failures import describe, thawed
@@ -34,7 +35,7 @@ from trilogue.durable.replay.journal import LARGE_RESULT_BYTES, REQUESTED, RETUR
 from trilogue.durable.replay.matching.review import Occasion
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.shared_work import SharedWork
-from trilogue.durable.replay.step_runs import RunListener, StepRun, WithOwnVariables, current_run
+from trilogue.durable.replay.step_runs import RunListener, StepRun, WithOwnVariables, WorkingStep, current_run
 from trilogue.durable.retries import RetryPolicy, attempts_allowed_by
 
 if TYPE_CHECKING:
@@ -45,13 +46,6 @@ UNSTORABLE: Final = SEALED + SEALED
 """The prefix of the record for a result that could not be stored. The reason follows it."""
 _REASON_CHARS_MAX: Final = 400
 _NOT_LOADED: Final = object()
-
-
-class _Interruptions(NamedTuple):
-    """What shows whether a step's function has been cancelled or stopped."""
-
-    cancellations: int
-    phase: CallPhase
 
 
 class _Use(SharedWork):
@@ -65,7 +59,11 @@ class _Use(SharedWork):
 class Steps:
     """Runs and replays steps. `call` calls a step's function without blocking other sessions."""
 
-    def __init__(self, attempt: Attempt, call: Callable[[StepRun, Callable[[], Any]], Awaitable[Any]]) -> None:
+    def __init__(
+        self, attempt: Attempt, call: Callable[[StepRun, Callable[[], Any]], Awaitable[Any]], event: Hashable = None
+    ) -> None:
+        """`event` identifies the attempt's event among all those of the worker."""
+        self._event = event
         self.listener: RunListener | None = None
         self.runs: set[StepRun] = set()  # Those that have not ended.
         self.attempt = attempt
@@ -73,8 +71,6 @@ class Steps:
         self._uses: dict[str, _Use] = {}
         self._inputs = Inputs()
         self._memory = Memory()
-        self._working = 0
-        self._is_idle: asyncio.Event | None = None
 
     def run(
         self,
@@ -99,16 +95,6 @@ class Steps:
     def requested(self) -> Container[str]:
         """The names of the steps that the attempt has requested."""
         return self._uses
-
-    @property
-    def is_working(self) -> bool:
-        """Whether a step's function is running."""
-        return self._working > 0
-
-    async def idle(self) -> None:
-        """Wait until the running steps have ended, and their results are in the journal."""
-        self._is_idle = asyncio.Event()
-        await self._is_idle.wait()
 
     async def _run(self, name: str, work: partial[Any], retry: RetryPolicy | None, inputs: list[Input]) -> Any:
         attempt, use = self.attempt, self._use_of(name, inputs)
@@ -165,7 +151,7 @@ class Steps:
         self, request: BranchRequest, name: str, work: partial[Any], retry: RetryPolicy | None
     ) -> tuple[JournalEntry, Any]:
         """Run the step. Return the entry of its result, and that result as a replay would load it, or `_NOT_LOADED`."""
-        attempt, task = self.attempt, request.branch.task
+        attempt = self.attempt
         await attempt.defer(request)
         if attempt.landmarks.positions and not request.is_nested:
             attempt.review(Occasion.WORK)
@@ -177,21 +163,21 @@ class Steps:
             raise attempt.lacks_room(f"step {name!r} cannot run", error) from None
         attempt.begin(request)
         await attempt.prepare_work()
-        before = _Interruptions(0 if task is None else task.cancelling(), attempt.machine.phase)
-        self._working += 1
+        task, phase = request.branch.task, attempt.machine.phase
+        step = attempt.working[name] = WorkingStep((self._event, name), task, current_run.get())
         try:
             try:
                 if retry is None:
-                    result = await WithOwnVariables(self._run_once(name, work))
+                    result = await WithOwnVariables(self._run_once(name, work, step))
                 else:
-                    result = await _retried(lambda: WithOwnVariables(self._run_once(name, work)), retry)
+                    result = await _retried(lambda: WithOwnVariables(self._run_once(name, work, step)), retry, step)
             except asyncio.CancelledError:
                 task = None
                 raise
             finally:
-                self._work_ended(work)
-                if task is not None and (task.cancelling(), attempt.machine.phase) != before:
-                    self._note_absorbed(request, name, task, before)
+                self._work_ended(name, work, step)
+                if task is not None and (task.cancelling(), attempt.machine.phase) != (step.cancellations, phase):
+                    self._note_absorbed(request, name, task.cancelling() - step.cancellations, phase)
         except Exception as error:
             if attempt.is_closed:
                 raise
@@ -200,27 +186,33 @@ class Steps:
             await attempt.deliver(request, entry := attempt.arrive(request, Kind.FAILED, describe(error)))
             attempt.failed(OpenFailure(entry, name, self._uses[name].inputs, error), request.branch)
             raise
+        if step.is_cancelled:  # rule 6
+            raise Superseded
         stored, loaded = self._stored(name, result)
         return attempt.arrive(request, RETURNED, stored), loaded
 
-    def _work_ended(self, work: partial[Any]) -> None:
+    def _work_ended(self, name: str, work: partial[Any], step: WorkingStep) -> None:
+        attempt = self.attempt
+        del attempt.working[name]
+        step.task = None
+        if attempt.ending is not None and not attempt.working:
+            attempt.ending.finish()
         self._inputs.accept_changes(work)
-        self._working -= 1
-        if self._is_idle is not None and not self._working:
-            self._is_idle.set()
 
-    def _note_absorbed(self, request: BranchRequest, name: str, task: asyncio.Task[Any], before: _Interruptions) -> None:
+    def _note_absorbed(self, request: BranchRequest, name: str, cancellations: int, former_phase: CallPhase) -> None:
         """Record the cancellations that the step's function has got without raising one (``attempt``, rule 5)."""
         attempt = self.attempt
         if not request.is_nested and not attempt.is_closed:
             # The function may have called `uncancel`, but the stop is known to have reached the handler's own task.
-            is_stopped = task is attempt.branches.root.task and attempt.machine.phase is CallPhase.STOPPING
-            has_got_stop = is_stopped and before.phase is not CallPhase.STOPPING
-            if (count := max(task.cancelling() - before.cancellations, int(has_got_stop))) > 0:
+            is_stopped = request.branch is attempt.branches.root and attempt.machine.phase is CallPhase.STOPPING
+            has_got_stop = is_stopped and former_phase is not CallPhase.STOPPING
+            if (count := max(cancellations, int(has_got_stop))) > 0:
                 attempt.recorder.add(JournalEntry(Kind.ABSORBED, name, 0, count))
 
-    async def _run_once(self, name: str, function: Callable[[], Any]) -> Any:
-        run = StepRun(name, current_run.get())
+    async def _run_once(self, name: str, function: Callable[[], Any], step: WorkingStep) -> Any:
+        if step.is_closed or self.attempt.machine.is_over:
+            raise Superseded
+        run = step.run = StepRun(name, current_run.get(), step)
         current_run.set(run)
         in_step.set(True)
         decimal.setcontext(decimal.getcontext().copy())  # Programs change it in place.
@@ -235,6 +227,7 @@ class Steps:
             raise copy from None
         finally:
             run.has_ended = True
+            step.run = None
             for wait in run.thread_waits:
                 wait.cancel()
             self.runs.discard(run)
@@ -278,17 +271,16 @@ def _unstorable(name: str) -> str:
     return f"step {name!r} succeeded and will not run again, but its result cannot be stored"
 
 
-async def _retried(attempt: Callable[[], Awaitable[Any]], policy: RetryPolicy) -> Any:
+async def _retried(attempt: Callable[[], Awaitable[Any]], policy: RetryPolicy, step: WorkingStep) -> Any:
     """Run a step under its own policy, and raise the error of its last attempt, or of one that was cancelled."""
-    failures, task = 0, asyncio.current_task()
-    cancellations = 0 if task is None else task.cancelling()
+    failures, task = 0, step.task
     while True:
         try:
             async with attempt_timeout(policy.timeout_s):
                 return await attempt()
         except Exception as error:
             failures += 1
-            if task is not None and task.cancelling() > cancellations:
+            if step.is_closed or (task is not None and task.cancelling() > step.cancellations):
                 raise
             if any(most is not None and failures >= most for most in (policy.attempts, attempts_allowed_by(error))):
                 raise

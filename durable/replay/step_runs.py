@@ -3,20 +3,58 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Hashable
 from concurrent.futures import Future
 from contextvars import ContextVar, copy_context
 from functools import partial
 from typing import Any, Final, Protocol
 
+CLOSED_MESSAGE: Final = "the step's attempt has ended"
+
+
+class WorkingStep:
+    """A step from the beginning of its first run in an attempt to the end of its last one."""
+
+    is_closed = False  # True once its attempt has ended.
+    is_cancelled = False  # True if that end has cancelled it. Its result then does not count.
+    run: StepRun | None = None  # None between its retries.
+
+    def __init__(self, key: Hashable, task: asyncio.Task[Any] | None, outer: StepRun | None) -> None:
+        self.key = key  # It is equal in all attempts at the step's event.
+        self.task = task  # None once the step has ended.
+        self.cancellations = 0 if task is None else task.cancelling()
+        self._outer = None if outer is None else outer.step
+
+    @property
+    def is_queued(self) -> bool:
+        """Whether the step only waits to begin a run. Its first block of a named limit counts as that beginning."""
+        run = self.run
+        return run is None or not run.has_begun or (run.limit_waits > 0 and run.limit_entries <= 1)
+
+    def cancel(self) -> bool:
+        """Cancel the step and those around it. Return False if it has ended, or is already being cancelled."""
+        if self.task is None:
+            return False
+        if self._outer is not None:
+            self._outer.cancel()
+        self.is_cancelled = True
+        if self.task.cancelling() > self.cancellations:
+            return False
+        self.task.cancel(CLOSED_MESSAGE)
+        for wait in () if self.run is None else self.run.thread_waits:  # A limit may be about to grant them.
+            wait.cancel()
+        return True
+
 
 class StepRun:
     """One execution of a step's work, within the run of the `outer` step, if any."""
 
-    __slots__ = ("has_ended", "join", "leftovers", "limit_entries", "name", "outer", "steps", "thread", "thread_waits")
+    has_begun = False  # True once its function has been called.
+    limit_waits = 0  # How many of its tasks and threads wait for a named limit.
 
-    def __init__(self, name: str, outer: StepRun | None) -> None:
+    def __init__(self, name: str, outer: StepRun | None, step: WorkingStep | None = None) -> None:
         self.name = name
+        self.step = step
         self.outer = outer
         self.steps: tuple[str, ...] = (name,) if outer is None else (*outer.steps, name)
         self.has_ended = False

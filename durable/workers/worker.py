@@ -88,6 +88,7 @@ from trilogue.durable.workers.calls.read_only_calls import ReadOnlyServer
 from trilogue.durable.workers.calls.simple_calls import run_if_simple
 from trilogue.durable.workers.calls.step_threads import StepThreads
 from trilogue.durable.workers.calls.step_work import StepWork
+from trilogue.durable.workers.calls.unended_runs import UnendedRuns
 from trilogue.durable.workers.group.contested import Contested
 from trilogue.durable.workers.group.group_start import begin_group, retention_warnings
 from trilogue.durable.workers.group.notices import Notices
@@ -167,6 +168,7 @@ class HandlerWorker:
             note_handler_in(handler.module)
         self.wrap_step = wrap_step
         self.threads = defaultdict[str, StepThreads](StepThreads)  # By the handler's pattern.
+        self.unended_runs = UnendedRuns()
         self.client = client
         self.slot = slot
         self.tasks = Tasks(lambda _, error: None if isinstance(error, Divided) else self.stop(error))
@@ -417,7 +419,8 @@ class _PartitionWorker:
         self._owning: asyncio.Task[None] | None = None  # A task that runs while this worker owns any share.
         self._counted = asyncio.Event()  # Set once `recover` has marked the gained shares.
         self._checks = _Batcher(self, self._check, limits.records_sessions_max)
-        self._steps = self._steps_class(self._calls, AwaitedPool(self.scheduler.threads), worker.threads, worker.wrap_step)
+        places = AwaitedPool(self.scheduler.threads)
+        self._steps = self._steps_class(self._calls, places, worker.threads, worker.unended_runs, worker.wrap_step, self.warn)
         # These two are indexed by `HandledSession.is_prompt`.
         self._loads = [_Batcher(self, self._load, limits.records_sessions_max) for _ in (False, True)]
         self._reads = [_Batcher(self, self._read, limits.records_sessions_max) for _ in (False, True)]

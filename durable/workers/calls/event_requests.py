@@ -61,7 +61,8 @@ class EventRequests:
         """Return the steps."""
         if self.steps is None:
             self._record_start()
-            self.steps = Steps(self.attempt, self._host.work)
+            event = self._host.event
+            self.steps = Steps(self.attempt, self._host.work, (event.session, event.seq or (event.timer, event.at_us)))
         return self.steps
 
     def own_awaited(self, chain: Sequence[str]) -> AwaitedCalls:

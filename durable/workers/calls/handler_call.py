@@ -11,7 +11,7 @@ A *call* runs a handler on one timer, or on the pending messages in order. It do
 5. A call takes no further message once it has run for `call_ms`, has run a step, has emitted, or has half filled a commit
    that has sends or results. It also ends before a message that was stored after a timer was due, when the session is
    forgotten, and after an event that has changed a context variable (``call_variables``). A message with large arguments
-   begins a new call (``value_transfers``), and an event that has used a large value ends its call.
+   begins a new call (``value_transfers``), and an event that has used a large value or has left a task ends its call.
 6. Before a failed event is retried, its running steps get `LAST_STEPS_S_MAX` to end, so that the retry does not repeat them.
 7. An event is *stopped* if its handler has got a stop, and raises `CancelledError`. It may also return, or fail as usual. It
    fails too if a branch has ended with the error of a request after the stop, and nothing has awaited that branch.
@@ -45,13 +45,12 @@ from trilogue.durable.handlers.context import Context
 from trilogue.durable.handlers.event import Event, EventWithHeaders
 from trilogue.durable.handlers.running_call import UnreadablePart
 from trilogue.durable.handlers.tracebacks import traceback_of
-from trilogue.durable.replay.attempt import Superseded
+from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.call_values import REFERENCE_MARK
 from trilogue.durable.replay.compensation import STOP_MESSAGE
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.journal import Kind
 from trilogue.durable.replay.matching.review import Occasion
-from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.unstarted_calls import UnstartedCalls
 from trilogue.durable.retries import AWAITS_CODE, attempts_allowed_by, needs_newer_code
 from trilogue.durable.states import StateCodec, constant_new_state, dump_new_state
@@ -140,6 +139,8 @@ class HandlerCall(CallServices):
                     span.close()
                 if is_full or has_recorded or self._emitter is not None or now_us() > end_us or have_changed(variables):
                     break
+                if self.scope is not None and self.scope.branches is not None and self.scope.branches.root.running:
+                    break  # The requests of a leftover task would count as the next event's.
             if self._emitter is not None:
                 self._emitter.end(has_returned=True)
             self.stored_steps = {}
@@ -236,25 +237,25 @@ class HandlerCall(CallServices):
                 if (failure := requests.failure_after_stop(error)) is None:
                     return self._stopped()
                 error, is_undoing = failure
-        if requests is not None and requests.steps is not None and requests.steps.is_working and isinstance(error, Exception):
-            requests.attempt.close()
-            await self._await_last_steps(requests.steps, error)
+        if requests is not None and requests.attempt.working and isinstance(error, Exception):
+            await self._await_last_steps(requests.attempt, error)
         if self.machine.phase is CallPhase.STOP_DUE and self._obstacle(error) is None:
             may_retry = bool(self.stored_steps) if requests is None else requests.may_reach_stop
             if isinstance(error, _StopMissed) or not may_retry:
                 return self.end() if requests is not None and requests.move_stop() else self._stopped()
         return replace(self.result_of_failure(error), is_undoing=is_undoing)
 
-    async def _await_last_steps(self, steps: Steps, error: Exception) -> None:
+    async def _await_last_steps(self, attempt: Attempt, error: Exception) -> None:
         """Apply rule 6."""
-        if self.is_over or self._effect.claiming is Claiming.NEVER:
+        attempt.close()
+        if attempt.ending is None or self.is_over or self._effect.claiming is Claiming.NEVER:
             return
         policy = self.handled.handler.retry if self.runner is None else self.runner.retry_of(self._stored_event())
         is_retried = all(most is None or self.attempt < most for most in (policy.attempts, attempts_allowed_by(error)))
         if is_retried or self._obstacle(error) is not None:
             with suppress(TimeoutError, asyncio.CancelledError):
                 async with asyncio.timeout(LAST_STEPS_S_MAX):
-                    await steps.idle()
+                    await attempt.ending.finished.wait()
 
     def _stopped(self) -> CallResult:
         return replace(self.end(STOP_MESSAGE), is_stopped=True)

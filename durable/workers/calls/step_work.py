@@ -1,11 +1,15 @@
-"""Calls the functions of a partition's steps: an async one in its call's task, and a plain one in a thread."""
+"""Calls the functions of a partition's steps: an async one in its call's task, and a plain one in a thread.
+
+Two runs of one step never overlap in a worker: the later one waits, and its timeouts run meanwhile.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Callable, Coroutine, Hashable, Mapping
 from concurrent.futures import Future
+from contextvars import Context
 from functools import partial
 from types import CoroutineType
 from typing import Any, Final, TypeVar
@@ -14,6 +18,7 @@ from trilogue.durable.replay.attempt_timeouts import counted_by_timeouts
 from trilogue.durable.replay.step_runs import StepRun, StepWrapper, current_run
 from trilogue.durable.workers.calls.call_tasks import RunningCalls
 from trilogue.durable.workers.calls.step_threads import StepThreads, ThreadJob
+from trilogue.durable.workers.calls.unended_runs import UnendedRuns
 from trilogue.durable.workers.limits.places import AwaitedPool
 from trilogue.durable.workers.rules.effects import HandledSession
 from trilogue.durable.workers.rules.scheduling.pools import PlaceTicket
@@ -21,44 +26,90 @@ from trilogue.durable.workers.rules.scheduling.pools import PlaceTicket
 T = TypeVar("T")
 
 LENT_THREADS_MAX: Final = 2_048  # Further threads keep their places while they wait for a named limit.
+EARLIER_RUN_WARNING_S: Final = 60.0
 
 
 class StepWork:
     """`places` bounds the running plain steps, and `threads` has the worker's threads for each handler's pattern."""
 
     def __init__(
-        self, calls: RunningCalls, places: AwaitedPool, threads: Mapping[str, StepThreads], wrap: StepWrapper | None
+        self,
+        calls: RunningCalls,
+        places: AwaitedPool,
+        threads: Mapping[str, StepThreads],
+        unended: UnendedRuns,
+        wrap: StepWrapper | None,
+        warn: Callable[[str, str], None],
     ) -> None:
         self._calls = calls
         self._places = places
         self._threads = threads
+        self._unended = unended
         self._wrap = wrap
+        self._warn = warn
         self._tickets: dict[StepRun, PlaceTicket] = {}
 
     async def run(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Any:
         """Return the function's result, once the call may work."""
-        async with self._calls.waits.waiting(handled, step):
-            work = self._call_step(handled, step, function)
-            try:
+        assert step.step is not None
+        if (key := step.step.key) in self._unended.by_step:
+            await self._await_earlier_run(handled.session, key, step)
+        self._unended.by_step[key] = step
+        try:
+            async with self._calls.waits.waiting(handled, step):
+                work = self._call_step(handled, step, function)
                 return await (work if self._wrap is None else self._wrap(step, work))
-            finally:
-                if step.leftovers:
-                    step.join = partial(self._join, step.leftovers)
+        finally:
+            if step.leftovers:
+                step.join = partial(self._join, step.leftovers)
+            self._unended.end(key, step)
 
-    async def beside_thread(self, wait: Awaitable[T]) -> T:
-        """Await something on behalf of the running step. If its thread waits for that, lend the thread's place meanwhile."""
-        step, places = current_run.get(), self._places
-        ticket = self._tickets.get(step) if step is not None and step.thread_waits else None
+    async def _await_earlier_run(self, session: str, key: Hashable, step: StepRun) -> None:
+        text = f"step {step.name!r} of {session!r} cannot run again until its earlier run has ended"
+        text = f"{text}: give the step's work a timeout of its own, because a thread cannot be cancelled"
+        warning = asyncio.get_running_loop().call_later(
+            EARLIER_RUN_WARNING_S, self._warn, f"earlier run {session.partition('/')[0]}", text, context=Context()
+        )
+        try:
+            while (earlier := self._unended.by_step.get(key)) is not None:
+                if earlier.join is not None and earlier.leftovers:
+                    step.join = earlier.join  # A compensation must not overtake that run either.
+                    await earlier.join(EARLIER_RUN_WARNING_S)
+                    step.join = None
+                else:
+                    await self._unended.change_of(key)
+        except asyncio.CancelledError as error:
+            error.add_note(text)
+            raise
+        finally:
+            warning.cancel()
+
+    async def beside_thread(self, wait: Coroutine[Any, Any, T]) -> T:
+        """Await a named limit on behalf of the running step, if any. If its thread waits, lend the thread's place meanwhile."""
+        if (step := current_run.get()) is None:
+            return await wait
+        if (working := step.step) is not None and working.is_closed and not step.limit_entries and working.cancel():
+            wait.close()
+            await asyncio.sleep(0)  # If this is the step's own task, it gets its cancellation here.
+            raise asyncio.CancelledError
+        places = self._places
+        ticket = self._tickets.get(step) if step.thread_waits else None
         if ticket is not None and places.pool.lent < LENT_THREADS_MAX:
             places.lend(ticket)
+        step.limit_waits += 1
         try:
             return await wait
         finally:
+            step.limit_waits -= 1
             if ticket is not None:
                 places.pool.reclaim(ticket)
 
     async def _call_step(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Any:
-        result = function() if inspect.iscoroutinefunction(function) else await self._in_thread(handled, step, function)
+        if inspect.iscoroutinefunction(function):
+            step.has_begun = True
+            result = function()
+        else:
+            result = await self._in_thread(handled, step, function)
         return await result if type(result) is CoroutineType or inspect.isawaitable(result) else result
 
     async def _in_thread(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Any:
@@ -73,6 +124,7 @@ class StepWork:
                             places.release(ticket)
                             await held.await_hold()
                             await places.take(ticket)
+            step.has_begun = True
             self._threads[handled.handler.pattern].start(job)
             try:
                 await asyncio.wrap_future(job.ended)

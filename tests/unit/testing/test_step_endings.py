@@ -1,0 +1,289 @@
+"""A step ends with its attempt: a queued one never begins, a running one is cancelled, and two runs never overlap."""
+
+import asyncio
+import contextlib
+import threading
+from dataclasses import dataclass
+
+import pytest
+
+from trilogue import App, Context, RetryPolicy, retried
+from trilogue.durable.replay import step_endings
+from trilogue.durable.workers.calls import handler_call, step_work
+from trilogue.durable.workers.calls.step_work import StepWork
+from trilogue.testing import TestSystem
+
+DEADLINE_S = 60
+AT_ONCE = RetryPolicy(attempts=2, first_delay_s=0.001)
+THREADS = 256
+
+app = App("endings")
+service = app.limit("service", concurrency=1)
+ran, tasks = [], []
+has_begun, may_end, has_ended = threading.Event(), threading.Event(), threading.Event()
+pytestmark = pytest.mark.filterwarnings("ignore:.*(has blocked its worker|outlives the handler|cannot run again)")
+
+
+async def hang():
+    """Only the first run hangs. Its clean-up takes longer than the delay of a retry."""
+    ran.append("begin")
+    try:
+        if not has_begun.is_set():
+            has_begun.set()
+            await asyncio.Event().wait()
+    finally:
+        await asyncio.sleep(0.05)
+        ran.append("end")
+        has_ended.set()
+
+
+def block():
+    ran.append("begin")
+    has_begun.set()
+    may_end.wait(DEADLINE_S)
+    ran.append("end")
+
+
+async def stubborn():
+    with contextlib.suppress(asyncio.CancelledError):
+        await hang()
+    try:
+        await asyncio.Event().wait()
+    finally:
+        may_end.set()
+
+
+async def note(word):
+    ran.append(word)
+
+
+async def fail(ctx):
+    await asyncio.to_thread(has_begun.wait, DEADLINE_S)
+    if ctx.attempt == 1:
+        raise ConnectionError
+
+
+async def in_limit(_=None):
+    async with service():
+        ran.append("queued work")
+
+
+def in_limit_of_thread(_):
+    with service():
+        ran.append("queued work")
+
+
+async def late_in_limit(has_failed):
+    await has_failed.wait()
+    await in_limit()
+
+
+async def partly(_):
+    with contextlib.suppress(asyncio.CancelledError):
+        await in_limit()
+        return "whole"
+    return "partial"
+
+
+async def flaky():
+    has_begun.set()
+    ran.append("try")
+    raise OSError
+
+
+async def hold_limit(has_failed):
+    """Free the limit while the failed attempt waits for its last steps."""
+    async with service():
+        ran.append("held")
+        has_begun.set()
+        await has_failed.wait()
+    await asyncio.sleep(0.05)
+
+
+QUEUED = {"async": in_limit, "plain": in_limit_of_thread, "late": late_in_limit, "partly": partly}
+RUNNING = {"async": hang, "plain": block, "stubborn": stubborn}
+
+
+@app.actor
+@dataclass
+class Job:
+    async def fail_once(self, ctx: Context, step: str) -> None:
+        await asyncio.gather(ctx.once("work", RUNNING[step]), fail(ctx))
+
+    @retried(AT_ONCE)
+    async def fail_and_retry(self, ctx: Context, step: str) -> None:
+        await asyncio.gather(ctx.once("work", RUNNING[step]), fail(ctx))
+
+    @retried(RetryPolicy(attempts=2, first_delay_s=0.001, timeout_s=30))
+    async def time_out(self, ctx: Context) -> None:
+        task = asyncio.ensure_future(ctx.once("work", hang))
+        await asyncio.to_thread(has_begun.wait, DEADLINE_S)
+        await (asyncio.sleep(3600) if ctx.attempt == 1 else task)
+
+    async def leave(self, ctx: Context) -> None:
+        tasks.append(asyncio.ensure_future(ctx.once("work", hang)))
+        await asyncio.to_thread(has_begun.wait, DEADLINE_S)
+
+    async def retry_thread(self, ctx: Context, timeout_s: float) -> None:
+        await ctx.once("work", block, retry=RetryPolicy(attempts=2, first_delay_s=0.001, timeout_s=timeout_s))
+
+    async def repeat_thread(self, ctx: Context) -> None:
+        first = asyncio.ensure_future(ctx.once("work", block))
+        await asyncio.to_thread(has_begun.wait, DEADLINE_S)
+        first.cancel()
+        await ctx.once("work", block)
+
+    @retried(AT_ONCE)
+    async def queue(self, ctx: Context, step: str) -> str | None:
+        async def queue_behind():
+            await asyncio.to_thread(has_begun.wait, DEADLINE_S)
+            return await asyncio.gather(ctx.once("work", QUEUED[step], has_failed), ctx.once("fail", fail, ctx))
+
+        has_failed = asyncio.Event()
+        if ctx.attempt == 2:
+            ran.append("retry")
+            has_failed.set()
+        try:
+            return (await asyncio.gather(ctx.once("hold", hold_limit, has_failed), queue_behind()))[1][0]
+        finally:
+            has_failed.set()
+
+    @retried(AT_ONCE)
+    async def retry_beside(self, ctx: Context) -> None:
+        if ctx.attempt == 1:
+            await asyncio.gather(ctx.once("work", flaky, retry=RetryPolicy(attempts=9, first_delay_s=1)), fail(ctx))
+
+    @retried(AT_ONCE)
+    async def crowd(self, ctx: Context) -> None:
+        if ctx.attempt == 1:
+            steps = [ctx.once(f"work {k}", block) for k in range(THREADS + 9)]
+            try:
+                await asyncio.gather(*steps, ctx.once("fail", fail, ctx))
+            finally:
+                may_end.set()
+
+    async def spawn(self, ctx: Context) -> None:
+        async def ask():
+            try:
+                await ctx.once("work", note, "leftover")
+            except BaseException:
+                ran.append("refused")
+
+        tasks.append(asyncio.create_task(ask()))
+
+    async def pause(self) -> None:
+        await asyncio.sleep(0.05)
+
+    def occupy(self) -> None:
+        may_end.wait(DEADLINE_S)
+
+
+@pytest.fixture
+def system():
+    ran.clear()
+    tasks.clear()
+    for event in has_begun, may_end, has_ended:
+        event.clear()
+    with TestSystem(app) as system:
+        yield system
+        may_end.set()
+
+
+@pytest.fixture
+def job(system):
+    return system.client.actor(Job, "a")
+
+
+@pytest.fixture
+def threads_end_when_awaited(monkeypatch):
+    """A thread ends once something waits for it, or else once a second one has begun."""
+    join = StepWork._join
+    monkeypatch.setattr(StepWork, "_join", lambda *arguments: may_end.set() or join(*arguments))
+    monkeypatch.setattr(may_end, "wait", lambda _, wait=may_end.wait: may_end.set() if len(ran) > 1 else wait(DEADLINE_S))
+
+
+def result_of(system, handle):
+    while not handle.done():
+        system.advance(1)
+    return handle.result()
+
+
+def test_a_call_that_fails_cancels_its_running_step(job):
+    with pytest.raises(ConnectionError):
+        job.fail_once("async")
+    assert has_ended.wait(DEADLINE_S)
+
+
+def test_so_does_a_call_that_returns_and_the_worker_warns(job, caplog):
+    job.leave()
+    assert has_ended.wait(DEADLINE_S)
+    assert "outlives the handler" in caplog.text
+
+
+@pytest.mark.usefixtures("threads_end_when_awaited")
+@pytest.mark.parametrize("step", ["async", "plain"])
+def test_a_retry_runs_a_step_only_after_its_earlier_run_has_ended(system, job, step, monkeypatch):
+    monkeypatch.setattr(handler_call, "LAST_STEPS_S_MAX", 0)
+    result_of(system, job.fail_and_retry.start(step))
+    assert ran == ["begin", "end"] * 2
+
+
+def test_so_does_the_retry_after_a_timeout_that_has_not_reached_the_step(system, job, monkeypatch):
+    monkeypatch.setattr(handler_call, "LAST_STEPS_S_MAX", 0)
+    result_of(system, job.time_out.start())
+    assert ran == ["begin", "end"] * 2
+
+
+@pytest.mark.usefixtures("threads_end_when_awaited")
+def test_so_does_a_further_request_in_the_same_attempt(job):
+    job.repeat_thread()
+    assert ran == ["begin", "end"] * 2
+
+
+def test_the_retries_of_a_hung_thread_time_out_without_running_and_say_why(job, monkeypatch, caplog):
+    monkeypatch.setattr(step_work, "EARLIER_RUN_WARNING_S", 0.01)
+    with pytest.raises(TimeoutError):
+        job.retry_thread(0.2)
+    assert has_begun.wait(DEADLINE_S)
+    assert ran == ["begin"]
+    assert "endings: step 'work' of 'Job/a' cannot run again" in caplog.text
+
+
+def test_a_hung_thread_does_not_hold_up_the_same_step_of_the_next_call(job):
+    for _ in range(2):
+        has_begun.clear()
+        with pytest.raises(ConnectionError):
+            job.fail_once.options(timeout_s=DEADLINE_S / 2)("plain")
+    assert ran == ["begin", "begin"]
+
+
+def test_a_step_that_ignores_its_cancellation_gets_another(job, monkeypatch):
+    monkeypatch.setattr(step_endings, "CLEAN_UP_S_MAX", 0.3)
+    with pytest.raises(ConnectionError):
+        job.fail_once("stubborn")
+    assert may_end.wait(DEADLINE_S)
+
+
+@pytest.mark.parametrize("step", QUEUED)
+def test_a_step_that_waits_for_a_limit_begins_only_in_the_retry(system, job, step):
+    assert result_of(system, job.queue.start(step)) == ("whole" if step == "partly" else None)
+    assert ran == ["held", "retry", "queued work"]
+
+
+def test_a_step_that_waits_for_its_own_retry_does_not_run_again(system, job):
+    result_of(system, job.retry_beside.start())
+    system.advance(600)
+    assert ran == ["try"]
+
+
+def test_a_step_that_waits_for_a_thread_never_begins(system, job):
+    result_of(system, job.crowd.start())
+    assert ran.count("begin") == THREADS
+
+
+def test_a_leftover_task_cannot_run_a_step_within_the_next_call(job):
+    handles = [job.occupy.start(), job.pause.start(), job.spawn.start(), job.pause.start()]
+    may_end.set()
+    for handle in handles:
+        handle.result()
+    assert ran == ["refused"]

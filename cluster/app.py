@@ -63,7 +63,13 @@ class App:
 
     @overload
     def actor(
-        self, /, *, name: str | None = None, retry: RetryPolicy = DEFAULT_RETRY, concurrency: int | None = None
+        self,
+        /,
+        *,
+        name: str | None = None,
+        retry: RetryPolicy = DEFAULT_RETRY,
+        concurrency: int | None = None,
+        lend_permits: bool | None = None,
     ) -> Callable[[type[A]], type[A]]: ...
 
     def actor(
@@ -74,6 +80,7 @@ class App:
         name: str | None = None,
         retry: RetryPolicy = DEFAULT_RETRY,
         concurrency: int | None = None,
+        lend_permits: bool | None = None,
     ) -> Any:
         """Make a dataclass or a pydantic model an actor class: `@app.actor`. Call its instances with `Client.actor`.
 
@@ -89,10 +96,13 @@ class App:
                 Other calls wait; the wait does not count towards a `RetryPolicy`'s `timeout_s`. The limit can be exceeded in
                 two cases. If a worker is paused, blocked or cut off from partition 0 for 3 s, its running calls are no longer
                 counted. Work that outlives its call is not counted either, such as a step's thread after a timeout.
+            lend_permits: With True, a call that only waits for a named limit or a thread does not count towards `concurrency`,
+                so it must hold no lock or connection that the cap is meant to bound. Otherwise it counts, and the worker warns
+                if that holds up other callers for long. False turns that warning off.
         """
 
         def add(cls: type[A]) -> type[A]:
-            add_actor_class(self.group, cls, name, retry, concurrency)
+            add_actor_class(self.group, cls, name, retry, concurrency, lend_permits)
             return cls
 
         return add if cls is None else add(cls)

@@ -1,7 +1,8 @@
 """The state machine that owns a running call. Pure.
 
 The dispatcher creates one for each call, and gives it the signals and stops that are stored. The call's task gives it all other
-inputs. Nothing else records whether the call is claimed, waiting, stopping, suspended or over. Rules:
+inputs. Nothing else records whether the call is claimed, waiting, stopping, suspended or over. If the call runs in a task,
+the machine has a second part, which decides about its slot, its permit and its hand-over (``task_machine``). Rules:
 
 1. A signal goes to the earliest open wait with its name, at the moment at which that wait's branch gets its outcome. Nothing is
    reserved, so signals keep their order whichever wait is cancelled.
@@ -22,6 +23,7 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.invariants import require, violated
 from trilogue.client.commits.signals import LISTED_NAMES_MAX, PASSING_ON, STOP, CallSignal, Suspension, Taken, Timeouts, stop_of
+from trilogue.durable.task_machine import ENDED, TaskInput, TaskMachine
 
 
 class CallPhase(IntEnum):
@@ -54,6 +56,7 @@ class CallInput(IntEnum):
 RUNNING: Final = CallPhase.RUNNING
 _SUSPENDED: Final = CallPhase.SUSPENDED
 _END: Final = CallInput.END
+_TASK_END: Final = TaskInput.END
 
 _ANY_TIME: Final = CallInput.SIGNAL_STORED, CallInput.STOP_STORED, CallInput.WAIT_ENDED, CallInput.COMMIT_STORED
 _UNTIL_OVER: Final = *_ANY_TIME, CallInput.WAIT_BEGAN, CallInput.TIMER_DUE, CallInput.WAIT_ANSWERED
@@ -127,13 +130,15 @@ class CallMachine:
     must_renew = False  # True if its claim must be renewed.
     is_passing_stop = False  # True while it stores the stops of the calls that it has awaited.
     waits: _Waits | None = None
+    task: TaskMachine | None = None
     _claimed_at = -1  # The last handled seq when the call last claimed its session.
 
     def _enter(self, kind: CallInput) -> None:
         if (phase := CALL_TRANSITIONS[self.phase].get(kind)) is None:
             violated("a call in phase {} got the input {}", self.phase.name, kind.name)
         self.phase = phase
-        self.is_over = phase >= _SUSPENDED
+        if phase >= _SUSPENDED and not self.is_over:
+            self.end()
 
     @property
     def _own_waits(self) -> _Waits:
@@ -142,6 +147,13 @@ class CallMachine:
         return self.waits
 
     # ------------------------------------------------------------------ events, commits and claims
+
+    def task_started(self, *, is_capped: bool, keeps_permit: bool) -> TaskMachine:
+        """Note that the call gets a task, and return the part of the machine that takes its inputs."""
+        if self.task is not None or self.is_over:
+            violated("a call gets one task, before it is over")
+        self.task = TaskMachine(is_capped=is_capped, keeps_permit=keeps_permit)
+        return self.task
 
     def event_began(self, seq: int) -> None:
         """Note that the handler is called for this message."""
@@ -175,6 +187,8 @@ class CallMachine:
         """End the call. Nothing that it does afterwards counts."""
         self.phase = CALL_TRANSITIONS[self.phase][_END]
         self.is_over = True
+        if self.task is not None and self.task.stage is not ENDED:
+            self.task.enter(_TASK_END)
 
     def report(self) -> WaitReport | None:
         """Remove and return what the call's next commit must show, if anything."""
@@ -303,3 +317,6 @@ class CallMachine:
         require((waits.suspension is not None) == (self.phase is _SUSPENDED), "exactly a suspended call has a suspension")
         require(self.phase is not RUNNING or stop_of(self.seq) not in waits.signals, "a stored stop is due or delivered")
         require(self.phase is not RUNNING or not waits.stop_seq, "a call that knows of its stop begins no other event")
+        if self.task is not None:
+            require((self.task.stage is ENDED) == self.is_over, "a task's stages end with its call")
+            self.task.validate()

@@ -222,18 +222,13 @@ class ProbedPartition(_PartitionWorker):
         return self.waits_for_handlers and all(self._seen.limits_wait_for_clock and self._is_queued(one) for one in others)
 
     def _is_queued(self, handled: HandledSession) -> bool:
-        if (one := self._calls._table.running.get(handled)) is None or one.began_s is None:
+        if (one := self._calls._table.running.get(handled)) is None or not one.machine.has_begun:
             return True
-        return bool(one.needs.queue) or (one.needs.permit is not None and not one.needs.permit.is_held)
+        return bool(one.machine.queue) or (one.places.permit is not None and not one.places.permit.is_held)
 
     def lend_permits(self) -> bool:
         """Lend the permits that queued calls would lend after some real time, and return whether there were any."""
-        has_lent = False
-        for one in self._calls._table.running.values():
-            if (permit := one.needs.permit) is not None and permit.is_held and one.needs.is_queued:
-                one.needs.lend_permit(one.task)
-                has_lent |= not permit.is_held
-        return has_lent
+        return sum(map(self._calls.lending.lend, [*self._calls._table.running.values()])) > 0
 
     @property
     def sleepers(self) -> list[str]:
@@ -250,9 +245,7 @@ class ProbedPartition(_PartitionWorker):
         running = self._calls._table.running
         count = len(running)
         for one in [running[handled] for handled in self._sleeps if handled in running]:
-            if one.look is not None:
-                one.look.cancel()
-            self._calls.suspensions._look(one, 0)
+            self._calls.suspensions.look(one, 0)
         return len(running) < count
 
     @property

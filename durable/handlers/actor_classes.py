@@ -86,7 +86,9 @@ def retried(policy: RetryPolicy) -> Callable[[F], F]:
     return mark
 
 
-def add_actor_class(group: Group, cls: type, name: str | None, retry: RetryPolicy, concurrency: int | None) -> None:
+def add_actor_class(
+    group: Group, cls: type, name: str | None, retry: RetryPolicy, concurrency: int | None, lend_permits: bool | None = None
+) -> None:
     """Implement `App.actor`."""
     name = _check_class(cls, name, group)
     if not isinstance(retry, RetryPolicy):
@@ -96,7 +98,9 @@ def add_actor_class(group: Group, cls: type, name: str | None, retry: RetryPolic
         raise UsageError(f"{cls.__name__} has no public method, so nothing could call it{static_advice(cls, vars(cls))}")
     policies = {key: getattr(one.function, _RETRY) for key, one in methods.items() if hasattr(one.function, _RETRY)}
     interface = ActorInterface(cls, name, group.name, methods)
-    runner = ActorRunner(interface, retry, policies, concurrency)
+    runner = ActorRunner(interface, retry, policies, concurrency, lend_permits)
+    if lend_permits is not None and (concurrency is None or not isinstance(lend_permits, bool)):
+        raise UsageError(f"lend_permits={lend_permits!r:.100}: give True or False, and only together with concurrency=")
     if concurrency is not None:
         check_count("concurrency", concurrency, 1, CONCURRENCY_MAX)
         if not runner.async_methods:

@@ -93,16 +93,24 @@ _NO_RECEIVERS: Final = _Receivers(None, None)
 class ActorRunner:
     """Runs the calls of one actor class. `retry` is the class's policy, and `policies` has the methods' own policies.
 
-    `concurrency` is the class's cap on concurrent calls, which the worker applies (``permits``).
+    `concurrency` is the class's cap on concurrent calls, which the worker applies (``permits``), like `lend_permits`.
     """
 
+    lend_permits: bool | None = None  # A runner that an earlier release has pickled lacks it.
+
     def __init__(
-        self, interface: ActorInterface, retry: RetryPolicy, policies: Mapping[str, RetryPolicy], concurrency: int | None
+        self,
+        interface: ActorInterface,
+        retry: RetryPolicy,
+        policies: Mapping[str, RetryPolicy],
+        concurrency: int | None,
+        lend_permits: bool | None = None,
     ) -> None:
         self.interface = interface
         self._retry = retry
         self._policies = policies
         self.concurrency = concurrency
+        self.lend_permits = lend_permits
         self.async_methods = {name for name, one in interface.methods.items() if is_async_function(one.function)}
 
     def prepare(self) -> None:

@@ -51,6 +51,7 @@ class MethodRunner(Protocol):
 
     interface: ActorInterface
     concurrency: int | None
+    lend_permits: bool | None
 
     @property
     def simple_methods(self) -> Mapping[str, MethodInterface]: ...

@@ -97,18 +97,6 @@ def depend_only_on(tasks: Iterable[asyncio.Task[Any] | None], waiting: Collectio
     return True
 
 
-def frames_below(task: asyncio.Task[Any]) -> Iterator[FrameType]:
-    """Yield the frames of a suspended task, and of all tasks for which it waits."""
-    pending: list[Any] = [task]
-    seen = set()
-    while pending:
-        if (future := pending.pop()) not in seen and not future.done():
-            seen.add(future)
-            pending += _joined_by(future) or ()
-            if isinstance(future, asyncio.Task):
-                yield from _frames_with_generators(future)
-
-
 def _joined_by(future: Any) -> Iterable[Any] | None:
     if not isinstance(future, asyncio.Task):
         return getattr(future, "_children", ()) or _behind_shield(future) or None

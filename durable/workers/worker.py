@@ -974,7 +974,7 @@ class _PartitionWorker:
         warn_if_held("awaits an actor")
         self._now().call_awaits(handled)
         began_us = self.now_us()
-        async with self._calls.waits.waiting(handled, None):
+        async with self._calls.waits.awaiting(handled, call.session):
             outcome = await self._worker.outcomes.outcome_of(call, seq, listening)
         if self.now_us() - began_us >= LONG_AWAIT_US:
             self.call_permitted(handled)
@@ -994,7 +994,7 @@ class _PartitionWorker:
         if not woken.done() and not 0 < due_us <= self.now_us():
             self._now().call_awaits(handled)
             with self._calls.waits.sleeping(handled):
-                async with self._calls.waits.waiting(handled, None):
+                async with self._calls.waits.awaiting(handled):
                     await self._until_woken(handled, woken, due_us)
 
     async def _until_woken(self, handled: HandledSession, woken: asyncio.Future[None], due_us: int) -> None:

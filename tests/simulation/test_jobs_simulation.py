@@ -15,9 +15,11 @@ from trilogue.durable.handlers.limit_blocks import LimitBlock
 from trilogue.durable.replay.attempt_timeouts import TimeoutHold
 from trilogue.durable.replay.unstarted_calls import UnstartedCalls
 from trilogue.durable.workers.awaiting.stop_holds import StopHolds
-from trilogue.durable.workers.calls.call_needs import CallNeeds
+from trilogue.durable.workers.calls.call_places import CallPlaces
+from trilogue.durable.workers.calls.call_table import SupervisedCall
 from trilogue.durable.workers.calls.call_tasks import RunningCalls
 from trilogue.durable.workers.calls.hand_overs import HandOvers
+from trilogue.durable.workers.calls.lending import Lending
 from trilogue.durable.workers.calls.limit_waits import LimitWaits
 from trilogue.durable.workers.calls.suspensions import Suspensions
 
@@ -28,11 +30,13 @@ EXPECTED_COVERAGE = [
 BUGS = {
     "rate: an outer cost is not renewed": Bug(4, LimitBlock, "_acquire", "[*outer, self]", "[self]"),
     "failed: an outer block keeps the timeout running": Bug(20, TimeoutHold, "lift", "one.count(0, -1)", "pass"),
-    "concurrency: a sleep frees its block": Bug(12, Suspensions, "_look", "if one.uses or ", "if "),
-    "concurrency: a working step lends its permit": Bug(23, CallNeeds, "_only_wait", "return ", "return True or "),
-    "held up: a queued call keeps its slot": Bug(2, CallNeeds, "_adjust_slot", "self._slots.lend(self.slot)", "pass"),
-    "held up: a queued call keeps its permit": Bug(14, CallNeeds, "lend_permit", "self.permit.lend()", "pass"),
-    "held up: a use waits for a lent permit": Bug(15, LimitWaits, "_acquire_with_permit", "LEND_PERMIT_S", "3_600"),
+    "concurrency: a sleep frees its block": Bug(12, Suspensions, "look", "if one.machine.uses or ", "if "),
+    "concurrency: a working step lends its permit": Bug(23, SupervisedCall, "only_queue", "return ", "return True or "),
+    "held up: a queued call keeps its slot": Bug(2, CallPlaces, "give_back", "self._slots.lend(slot)", "pass"),
+    "held up: a queued call keeps its permit": Bug(14, Lending, "lend", "machine.enter(TaskInput.LEND)", "pass"),
+    "held up: a use waits for a lent permit": Bug(
+        15, LimitWaits, "_acquire_with_permit", "call_later(patience_s", "call_later(3_600"
+    ),
     "no turn: all jobs share one turn": Bug(2, RunningCalls, "path_of", "if one is None else", "if True else"),
     "not stopped: a job's calls are not held": Bug(0, StopHolds, "holder_of", "in chain if", "in () if"),
     "not stopped: a cancelled call leaves one-way": Bug(12, UnstartedCalls, "is_withdrawn", "return ", "return False  # "),

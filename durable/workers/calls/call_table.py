@@ -3,25 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import contextlib
+from collections.abc import Callable, Iterable
+from contextvars import Context
 from dataclasses import dataclass, field
+from enum import IntEnum, auto
 from typing import Any, Final, NamedTuple, Protocol
 
 from trilogue.actors.runtime.tasks import Timer
 from trilogue.durable.replay.asyncio_internals import depend_only_on
 from trilogue.durable.replay.attempt_timeouts import AttemptTimeout
+from trilogue.durable.task_machine import ENDED, QueueWait, TaskMachine
 from trilogue.durable.workers.awaiting.stop_holds import StopHolds
-from trilogue.durable.workers.calls.call_needs import CallNeeds
+from trilogue.durable.workers.calls.call_places import CallPlaces
 from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.durable.workers.calls.worker_services import Host
-from trilogue.durable.workers.limits.limit_uses import OwnUse
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, HandledSession
 from trilogue.durable.workers.rules.scheduling.parties import PartyLoad
-from trilogue.durable.workers.values.value_transfers import ValueRead
 
 SWEEP_S: Final = 0.5
 """A call that runs longer than this claims its session. A worker that lost the partition renews claims at this interval."""
-LEND_PERMIT_S: Final = 1.0  # After a shorter wait in a queue, getting the permit back would cost more than it gains.
 
 
 class SuspensionPolicy(NamedTuple):
@@ -60,46 +61,64 @@ class CallHost(Host, Protocol):
         """Wait until the commit for the last result passed to `report` has been written."""
 
 
+class CallTimer(IntEnum):
+    """The timers of a call. They end with it."""
+
+    SUSPENSION = auto()
+    MESSAGE_COPY = auto()
+    LENDING = auto()
+
+
 @dataclass(slots=True, eq=False)
 class SupervisedCall:
-    """A call with its task and its timers."""
+    """What acts on the state of a call in a task. The state itself is in its `machine`."""
 
     call: HandlerCall
+    machine: TaskMachine
+    places: CallPlaces
     party: PartyLoad
-    needs: CallNeeds
-    read: ValueRead | None  # The large arguments of its first event.
+    timers: dict[CallTimer, asyncio.TimerHandle]
     task: asyncio.Task[None] = field(init=False)
-    began_s: float | None = None  # None while the call waits for a slot.
-    queued_s: float = 0.0  # When it last began or ended a wait in a queue.
-    lend_after_s: float = LEND_PERMIT_S
-    timeout: AttemptTimeout | None = None
-    look: asyncio.TimerHandle | None = None  # Set while it may be suspended.
-    uses: set[OwnUse] | None = None  # Its open blocks with a concurrency, which a suspension would free.
-    bare_uses: int = 0  # The uses outside of steps since a step last began, whose requests the next worker would repeat.
-    sleepers: dict[asyncio.Task[Any] | None, tuple[AttemptTimeout, ...]] | None = None  # Its durable waits under timeouts.
-    paused: tuple[AttemptTimeout, ...] = ()
-    recorded_requests: int = 0
-    copying: asyncio.TimerHandle | None = None
-    handed_over: asyncio.Event | None = None  # Exists once it has work that this leaving worker will not begin.
-    end_isolation: Callable[[], None] | None = None  # Set while the call is suspected of killing workers.
-    deaths: int = 0  # How many, until it first waits for a named limit.
+    timeout: AttemptTimeout | None = None  # That of its handler's retry policy.
+
+    def set_timer(self, kind: CallTimer, delay_s: float, callback: Callable[..., None], *arguments: object) -> None:
+        """Call back after a delay, in place of the earlier timer of this kind."""
+        if kind in self.timers:
+            self.timers.pop(kind).cancel()
+        if self.machine.stage is not ENDED:
+            self.timers[kind] = self.task.get_loop().call_later(delay_s, callback, *arguments, context=Context())
+
+    def is_of_own_class(self, session: str) -> bool:
+        """Return whether the session is that of an actor of the call's own class."""
+        return session.partition("/")[0] == self.call.session.partition("/")[0]
+
+    def only_queue(self, tasks: Iterable[asyncio.Task[Any]], waits: Iterable[QueueWait], *others: asyncio.Task[Any]) -> bool:
+        """Return whether the tasks depend only on these waits, and on `others`. One task may be queued while another works."""
+        steps = self.machine.steps
+        queued = (steps.get(one.run) if one.run is not None and one.task in one.run.thread_waits else one.task for one in waits)
+        return depend_only_on(tasks, [*queued, *others])
+
+    @property
+    def may_move(self) -> bool:
+        """Whether it has steps, of which none has begun its work, so that another worker can take it over at once."""
+        machine = self.machine
+        return bool(machine.steps) and machine.is_before_work and self.only_queue(machine.steps.values(), machine.queue)
 
     def pause_if_asleep(self) -> None:
         """Pause the timeouts if the call only waits. Its blocks prevent the suspension that would end them."""
-        self.resume_timeouts()
-        if self.uses and self.sleepers:
-            steps = self.needs.step_tasks
-            queued = (steps.get(wait.run) if wait.is_for_thread else wait.task for wait in self.needs.queue)
-            if self.call.waits().only_waits or depend_only_on([self.task, *steps.values()], [*self.sleepers, *queued]):
-                self.paused = (*dict.fromkeys(timeout for some in self.sleepers.values() for timeout in some),)
-                for timeout in self.paused:
+        machine = self.machine
+        resume(machine.resume_timeouts())
+        if machine.uses and machine.sleepers:
+            tasks = self.task, *machine.steps.values()
+            if self.call.waits().only_waits or self.only_queue(tasks, machine.queue, *machine.sleepers):
+                for timeout in machine.pause_timeouts():
                     timeout.set_asleep(True)
 
-    def resume_timeouts(self) -> None:
-        """Undo `pause_if_asleep`."""
-        for timeout in self.paused:
-            timeout.set_asleep(False)
-        self.paused = ()
+
+def resume(timeouts: Iterable[AttemptTimeout]) -> None:
+    """Let paused timeouts run again."""
+    for timeout in timeouts:
+        timeout.set_asleep(False)
 
 
 class CallTable:
@@ -107,9 +126,21 @@ class CallTable:
 
     def __init__(self, host: CallHost, sweep: Callable[[], None]) -> None:
         self.running: dict[HandledSession, SupervisedCall] = {}
+        # The leftover tasks and threads of an earlier call may still wait for something. That must not affect the others.
+        self.begun: dict[HandledSession, SupervisedCall] = {}
         self.swept: dict[HandledSession, SupervisedCall] = {}  # Those that the next sweep must look at.
         self.sweep_timer = Timer(sweep)
         self._host = host
+        self._reported: dict[SupervisedCall, asyncio.Event] = {}
+
+    def begin(self, one: SupervisedCall, now_s: float) -> None:
+        """Note that the call, which has its places, is about to call its handler."""
+        one.machine.begin(now_s)
+        one.places.settled = one.machine.stage
+        if self.running.get(handled := one.call.handled) is one:
+            self.begun[handled] = one
+            if handled not in self.swept:
+                self.watch(one)
 
     def watch(self, one: SupervisedCall) -> None:
         """Let the next sweep look at the call."""
@@ -134,14 +165,23 @@ class CallTable:
 
     def forget(self, one: SupervisedCall) -> None:
         """End the call without reporting it."""
-        del self.running[one.call.handled]
-        self.swept.pop(one.call.handled, None)
-        one.call.machine.end()
+        handled = one.call.handled
+        for calls in self.running, self.begun, self.swept:
+            if handled in calls:
+                del calls[handled]
+        if not one.call.machine.is_over:
+            one.call.machine.end()
         if one.timeout is not None:
             one.timeout.cancel()
-        if one.look is not None:
-            one.look.cancel()
-        if one.copying is not None:
-            one.copying.cancel()
-        if one.handed_over is not None:
-            one.handed_over.set()
+        if one.timers:
+            for timer in one.timers.values():
+                timer.cancel()
+            one.timers.clear()
+        if one in self._reported:
+            self._reported.pop(one).set()
+
+    async def await_report(self, one: SupervisedCall) -> None:
+        """Wait until the call has left the table, and ignore cancellations meanwhile."""
+        while self.running.get(one.call.handled) is one:
+            with contextlib.suppress(asyncio.CancelledError):
+                await self._reported.setdefault(one, asyncio.Event()).wait()

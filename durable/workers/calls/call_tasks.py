@@ -3,23 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final
 
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.commits.forgetting import running_session
 from trilogue.durable.handlers.tracebacks import stack_of
 from trilogue.durable.replay.attempt_timeouts import AttemptTimeout
 from trilogue.durable.replay.loop_hooks import Scope
+from trilogue.durable.task_machine import Suspicion, TaskInput
 from trilogue.durable.workers.awaiting.stop_holds import first_chain_of, is_settled
-from trilogue.durable.workers.calls.call_needs import CallNeeds
+from trilogue.durable.workers.calls.call_places import CallPlaces
 from trilogue.durable.workers.calls.call_table import SWEEP_S, CallHost, CallTable, SupervisedCall
 from trilogue.durable.workers.calls.call_waits import CallWaits
 from trilogue.durable.workers.calls.hand_overs import HAND_OVER_S, HandOvers
 from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.durable.workers.calls.handler_tasks import CALL_TASK, Children
 from trilogue.durable.workers.calls.isolation import Isolation
+from trilogue.durable.workers.calls.lending import Lending
 from trilogue.durable.workers.calls.limit_waits import LimitWaits
 from trilogue.durable.workers.calls.suspensions import Suspensions
 from trilogue.durable.workers.limits.permits import Permit
@@ -27,9 +28,8 @@ from trilogue.durable.workers.limits.places import AwaitedPool
 from trilogue.durable.workers.rules.dispatcher import Dispatcher
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, Claiming, HandledSession
 from trilogue.durable.workers.rules.scheduling.parties import NO_PATH, PartyLoad, TurnPath
+from trilogue.durable.workers.rules.scheduling.pools import PlaceTicket
 from trilogue.durable.workers.values.value_transfers import ValueRead
-
-HOLDER_PATIENCE_S: Final = 10.0  # The holder of a limit lends its permit only as a last resort against a deadlock.
 
 
 class RunningCalls:
@@ -42,17 +42,22 @@ class RunningCalls:
         self._isolation = isolation
         self._loop = asyncio.get_running_loop()
         self._slots = slots
+        self._isolated: dict[SupervisedCall, Callable[[], None]] = {}  # What ends the isolation of each suspected call.
         self._table = table = CallTable(host, self._sweep)
         self.suspensions = Suspensions(host, table, tasks)
         self.hand_overs = HandOvers(table, dispatcher)
-        self.waits = CallWaits(host, table, slots, self.suspensions, self.hand_overs)
+        self.lending = Lending(host)
+        self.waits = CallWaits(host, table, self.lending, self.suspensions, self.hand_overs)
         self.limit_waits = LimitWaits(host, table, self.waits)
 
     def start(self, effect: CallHandlerEffect, permit: Permit | None, party: PartyLoad, read: ValueRead | None) -> None:
-        """Start a call in a task. If its actor class has a concurrency cap, the call holds `permit` while it runs."""
-        needs = CallNeeds(effect, party, permit, self._slots, self._host.call_queued)
-        one = self._table.running[effect.handled] = SupervisedCall(self._host.new_call(effect), party, needs, read)
-        work = self._work(effect, one) if permit is None else self._run_permitted(effect, one, permit)
+        """Start a call in a task. It needs `permit` if its class has a cap, and `read` if it has large arguments."""
+        handled, is_capped = effect.handled, permit is not None
+        machine = effect.machine.task_started(is_capped=is_capped, keeps_permit=permit is not None and not permit.is_lendable)
+        places = CallPlaces(handled, machine, PlaceTicket(party.path), permit, self._slots, self._host.call_queued)
+        one = self._table.running[handled] = SupervisedCall(self._host.new_call(effect), machine, places, party, {})
+        run = self._run_claimed if effect.claiming is Claiming.FIRST else self._run
+        work = run(effect, one, read) if permit is None else self._run_permitted(one, permit, partial(run, effect, one, read))
         one.task = self._tasks.spawn(work, f"{CALL_TASK}{effect.handled.session}")
         self._table.watch(one)
 
@@ -83,66 +88,68 @@ class RunningCalls:
         for one in [*self._table.running.values()]:
             self._table.forget(one)
 
-    def _work(self, effect: CallHandlerEffect, one: SupervisedCall) -> Coroutine[Any, Any, None]:
-        return self._run_claimed(effect, one) if effect.claiming is Claiming.FIRST else self._run(effect, one)
+    def validate(self) -> None:
+        """Raise `InvariantBroken` if a call's state is inconsistent, or disagrees with its places. Only tests call this."""
+        for one in self._table.running.values():
+            one.call.machine.validate()
+            one.places.validate()
 
-    async def _run_permitted(self, effect: CallHandlerEffect, one: SupervisedCall, permit: Permit) -> None:
-        """Run the call, and hold the permit until the handler ends.
+    async def _run_permitted(self, one: SupervisedCall, permit: Permit, run: Callable[[], Awaitable[None]]) -> None:
+        """Run the call, and give back its permit when the handler has ended.
 
         While a call waits for its permit, it holds no `Isolation` slot and no claim, and its timeout has not started.
         """
         if not self._dispatcher.owns(one.call.session):
             self._table.finish(one, None)
             return
-        self._host.call_queued(effect.handled, True)
-        await permit.acquire()
         try:
-            self._host.call_queued(effect.handled, False)
-            self._host.call_permitted(effect.handled)
-            await self._work(effect, one)
+            await _admit(one)
+            self._host.call_permitted(one.call.handled)
+            await run()
         finally:
             permit.release()
 
     async def _await_holds(self, effect: CallHandlerEffect, one: SupervisedCall) -> None:
-        """Keep a call from beginning while its job is being stopped. It has no slot and no permit meanwhile."""
-        holds, permit = self._host.holds, one.needs.permit
+        """Keep a call from beginning while its job is being stopped."""
+        holds = self._host.holds
         while holds.noticed and holds.holder_of(chain := first_chain_of(effect)):
-            self._slots.release(one.needs.slot)
-            if permit is not None:
-                permit.release()
-            self._host.call_queued(effect.handled, True)
+            one.machine.enter(TaskInput.HOLD_BEGAN)
+            one.places.give_back()
             await holds.wait(chain, partial(is_settled, effect))
-            if permit is not None:
-                await permit.acquire()
-            self._host.call_queued(effect.handled, False)
+            one.machine.enter(TaskInput.HOLD_ENDED)
+            await _admit(one)
             if effect.claiming is not Claiming.FIRST:
-                await self._slots.take(one.needs.slot)
+                one.machine.enter(TaskInput.START)
+                await one.places.settle()
 
-    async def _run_claimed(self, effect: CallHandlerEffect, one: SupervisedCall) -> None:
+    async def _run_claimed(self, effect: CallHandlerEffect, one: SupervisedCall, read: ValueRead | None) -> None:
         await self._await_holds(effect, one)
         async with self._isolation.slot(effect.deaths) as end_isolation:
-            one.end_isolation = end_isolation if effect.deaths else None
-            one.deaths = effect.deaths
-            await self._run(effect, one)
+            if effect.deaths:
+                one.machine.isolate(effect.deaths)
+                self._isolated[one] = end_isolation
+            try:
+                await self._run(effect, one, read)
+            finally:
+                self._isolated.pop(one, None)
             await self._host.committed(effect.handled)
 
-    async def _run(self, effect: CallHandlerEffect, one: SupervisedCall) -> None:
+    async def _run(self, effect: CallHandlerEffect, one: SupervisedCall, read: ValueRead | None) -> None:
         call, handler = one.call, one.call.handled.handler
-        await self._slots.take(one.needs.slot)
+        one.machine.enter(TaskInput.START)
         try:
-            if one.read is not None:
-                await call.load_arguments(one.read)
+            await one.places.settle()
+            if read is not None:
+                await call.load_arguments(read)
             if self._host.holds.noticed and effect.claiming is not Claiming.FIRST:  # The job may need the `Isolation`.
                 await self._await_holds(effect, one)
-            if self._dispatcher.owns(one.call.session):
-                one.began_s = self._loop.time()
-                if call.handled not in self._table.swept:
-                    self._table.watch(one)
+            if is_owned := self._dispatcher.owns(one.call.session):
+                self._table.begin(one, self._loop.time())
                 if effect.claiming is Claiming.FIRST or not self._dispatcher.begin_call(effect):
                     await call.claim()
                     if not call.machine.is_over:
                         self._dispatcher.begin_call(effect, has_claimed=True)
-            if one.began_s is None or call.machine.is_over:
+            if not is_owned or call.machine.is_over:
                 self._table.finish(one, None)
                 return
             if handler.retry.timeout_s is not None:
@@ -160,7 +167,7 @@ class RunningCalls:
                 if call.outcome is None or not self._loop.is_running() or asyncio.current_task(self._loop) is not one.task:
                     raise
         finally:
-            self._slots.release(one.needs.slot)
+            self._slots.release(one.places.slot)
         self._conclude(one, children)
 
     def _conclude(self, one: SupervisedCall, children: Children) -> None:
@@ -188,15 +195,15 @@ class RunningCalls:
         now_s = self._loop.time()
         for handled, one in [*self._table.swept.items()]:
             is_owned = self._dispatcher.owns(handled.session)
-            awaited_s = now_s - one.needs.changed_s if one.needs.waits and not one.needs.steps else 0.0
-            if not is_owned and (awaited_s >= HAND_OVER_S or one.needs.may_move):
+            awaited_s = one.machine.awaited_s(now_s)
+            if not is_owned and (awaited_s >= HAND_OVER_S or one.may_move):
                 self._table.interrupt(one, one.call.end())
-            elif one.began_s is not None and one.began_s <= now_s - SWEEP_S and one.call.can_claim:
+            elif one.machine.began_s <= now_s - SWEEP_S and one.call.can_claim:
                 self._tasks.spawn(one.call.claim(), "trilogue-claim")
-            elif one.end_isolation is not None and awaited_s >= SWEEP_S:
+            elif one.machine.suspicion is Suspicion.ISOLATED and awaited_s >= SWEEP_S:
                 # This commit counts as progress. Otherwise a long wait would be blamed for every crash during it.
-                one.end_isolation()
-                one.end_isolation = None
+                one.machine.clear()
+                self._isolated.pop(one)()
                 self._tasks.spawn(one.call.keep(), "trilogue-claim")
             else:
                 self._host.still_running(handled)
@@ -207,10 +214,15 @@ class RunningCalls:
 
     def _rests(self, one: SupervisedCall, awaited_s: float) -> bool:
         """Prepare a slow call for a long wait, and return whether it needs no further sweep."""
-        if one.began_s is None:
+        if not one.machine.has_begun:
             return True
         self.suspensions.copy_message_later(one)
-        patience_s = one.lend_after_s + (HOLDER_PATIENCE_S if one.uses else 0)
-        if one.needs.is_queued and self._loop.time() - one.queued_s >= patience_s:
-            return one.needs.lend_permit(one.task)
-        return awaited_s >= SWEEP_S
+        return one.machine.is_queued or awaited_s >= SWEEP_S
+
+
+async def _admit(one: SupervisedCall) -> None:
+    """Wait for the permit with which the call may begin, if its class has a cap."""
+    one.places.give_back()
+    await one.places.settle()
+    one.machine.enter(TaskInput.PERMIT_GRANTED)
+    one.places.give_back()

@@ -11,37 +11,54 @@ from typing import Any, NamedTuple
 from trilogue.durable.handlers.limit import SLEEPS, warn_if_held
 from trilogue.durable.replay.attempt_timeouts import counted_by_timeouts, enclosing_timeouts
 from trilogue.durable.replay.step_runs import StepRun, current_run
-from trilogue.durable.workers.calls.call_needs import QueueWait
-from trilogue.durable.workers.calls.call_table import CallHost, CallTable, SupervisedCall
+from trilogue.durable.task_machine import QueueState, QueueWait, TaskInput
+from trilogue.durable.workers.calls.call_table import CallHost, CallTable, SupervisedCall, resume
 from trilogue.durable.workers.calls.hand_overs import HandOvers
+from trilogue.durable.workers.calls.lending import Lending
 from trilogue.durable.workers.calls.suspensions import Suspensions
-from trilogue.durable.workers.limits.places import AwaitedPool
 from trilogue.durable.workers.rules.effects import HandledSession
 
 
-class _Waiting(NamedTuple):
-    """The block of `CallWaits.waiting`. An async generator would cost several times as much."""
+class _Working(NamedTuple):
+    """The block of `CallWaits.working`. An async generator would cost several times as much."""
 
     calls: CallWaits
     one: SupervisedCall
-    step: StepRun | None
+    step: StepRun
 
     def __aenter__(self) -> Coroutine[Any, Any, None]:
-        return self.calls._begin_waiting(self.one, self.step)
+        return self.calls._begin_step(self.one, self.step)
 
     def __aexit__(self, *_: object) -> Coroutine[Any, Any, None]:
-        return self.calls._end_waiting(self.one, self.step)
+        self.one.machine.step_ended(self.step, self.calls._loop.time())
+        return self.calls._continue(self.one)
+
+
+class _Awaiting(NamedTuple):
+    """The block of `CallWaits.awaiting`."""
+
+    calls: CallWaits
+    one: SupervisedCall
+    is_for_own_class: bool
+
+    def __aenter__(self) -> Coroutine[Any, Any, None]:
+        self.one.machine.count_wait(+1, self.calls._loop.time(), is_for_own_class=self.is_for_own_class)
+        return self.calls._begin_wait(self.one)
+
+    def __aexit__(self, *_: object) -> Coroutine[Any, Any, None]:
+        self.one.machine.count_wait(-1, self.calls._loop.time(), is_for_own_class=self.is_for_own_class)
+        return self.calls._continue(self.one)
 
 
 class CallWaits:
-    """Marks the blocks in which a call waits, so that it holds only what it needs (``call_needs``)."""
+    """Marks the blocks in which a call waits, so that it holds only what it needs (``task_machine``)."""
 
     def __init__(
-        self, host: CallHost, table: CallTable, slots: AwaitedPool, suspensions: Suspensions, hand_overs: HandOvers
+        self, host: CallHost, table: CallTable, lending: Lending, suspensions: Suspensions, hand_overs: HandOvers
     ) -> None:
         self._host = host
         self._table = table
-        self._slots = slots
+        self._lending = lending
         self._suspensions = suspensions
         self._hand_overs = hand_overs
         self._loop = asyncio.get_running_loop()
@@ -50,60 +67,60 @@ class CallWaits:
     def sleeping(self, handled: HandledSession) -> Iterator[None]:
         """Mark a block in which the session's call waits for a signal or a time."""
         warn_if_held(SLEEPS)
-        if not (timeouts := enclosing_timeouts()) or (one := self._table.running.get(handled)) is None:
+        if not (timeouts := enclosing_timeouts()) or (one := self._table.begun.get(handled)) is None:
             yield
             return
         task = asyncio.current_task()
-        sleepers = one.sleepers = one.sleepers or {}
-        sleepers[task] = timeouts
+        one.machine.sleep_began(task, timeouts)
         try:
             yield
         finally:
-            del sleepers[task]
-            one.resume_timeouts()
+            resume(one.machine.sleep_ended(task))
 
-    def waiting(self, handled: HandledSession, step: StepRun | None) -> AbstractAsyncContextManager[None]:
-        """Mark a block in which the session's call waits for a `step`, or else for another actor, a signal or a time."""
-        one = self._table.running.get(handled)
-        return contextlib.nullcontext() if one is None else _Waiting(self, one, step)
+    def working(self, handled: HandledSession, step: StepRun) -> AbstractAsyncContextManager[None]:
+        """Mark a block in which the session's call runs a step's function. Its beginning waits until the call may work."""
+        one = self._table.begun.get(handled)
+        return contextlib.nullcontext() if one is None else _Working(self, one, step)
 
-    async def _begin_waiting(self, one: SupervisedCall, step: StepRun | None) -> None:
-        needs = one.needs
-        if step is None:
-            needs.waits += 1
-        else:
-            needs.steps += 1
-            needs.step_tasks[step] = asyncio.current_task()
-            one.bare_uses = 0
-            if one.paused:
-                one.resume_timeouts()
+    async def _begin_step(self, one: SupervisedCall, step: StepRun) -> None:
+        machine = one.machine
+        machine.step_began(step, asyncio.current_task())
+        if machine.paused:
+            resume(machine.resume_timeouts())
         try:
-            await needs.adjust()
-            while step is not None and self._host.holds.noticed and one.call.is_held:
+            if one.places.settled is not machine.stage:
+                await one.places.settle()
+            while self._host.holds.noticed and one.call.is_held:
                 with counted_by_timeouts(waits=1):
                     async with self.queued(one.call.handled):
                         await one.call.await_hold()
-            if self._hand_overs.is_leaving and step is not None and step.outer is None:
-                needs.unbegun_steps += 1
-                await self._hand_overs.wait(one)
-            if step is None and one.call.machine.is_waiting:
-                self._suspensions.look_soon(one)
+            if self._hand_overs.is_leaving and step.outer is None:
+                await self._hand_overs.wait(one, is_step=True)
         except BaseException:
-            await self._end_waiting(one, step)
+            await _Working(self, one, step).__aexit__()
             raise
 
-    async def _end_waiting(self, one: SupervisedCall, step: StepRun | None) -> None:
-        needs = one.needs
-        if step is None:
-            needs.waits -= 1
-        else:
-            needs.steps -= 1
-            del needs.step_tasks[step]
+    def awaiting(self, handled: HandledSession, callee: str = "") -> AbstractAsyncContextManager[None]:
+        """Mark a block in which the session's call waits for the actor `callee`, or for a signal, a time or a value."""
+        if (one := self._table.begun.get(handled)) is None:
+            return contextlib.nullcontext()
+        return _Awaiting(self, one, one.places.permit is not None and one.is_of_own_class(callee))
+
+    async def _begin_wait(self, one: SupervisedCall) -> None:
+        if one.places.settled is not one.machine.stage:
+            self._give_back(one)
         if one.call.machine.is_waiting:
             self._suspensions.look_soon(one)
-        await needs.adjust()
-        if needs.queue:
+
+    async def _continue(self, one: SupervisedCall) -> None:
+        """Wait until the code that follows a step or a wait may run."""
+        if one.call.machine.is_waiting:
+            self._suspensions.look_soon(one)
+        if one.machine.queue:
+            self._lending.look_soon(one)
             self._table.watch(one)
+        if one.places.settled is not one.machine.stage:
+            await one.places.settle()
         if self._hand_overs.is_leaving:
             self._loop.call_soon(self._hand_overs.complete, one)
 
@@ -114,44 +131,51 @@ class CallWaits:
         `has_worked` says that the running step may have had an effect already.
         """
         task, run = asyncio.current_task(), current_run.get()
-        if handled is None or task is None or (one := self._table.running.get(handled)) is None:
+        if handled is None or task is None or (one := self._table.begun.get(handled)) is None:
             yield
             return
-        wait = QueueWait(task, run, precedes_step=run is not None and run.outer is None and not has_worked)
-        self._count(one, wait, +1)
+        machine, depth = one.machine, 0 if run is None else len(run.steps)
+        wait = QueueWait(task, run, depth, precedes_step=depth == 1 and not has_worked)
+        machine.queue_joined(wait)
+        self._queue_changed(one)
         try:
-            if not self._hand_overs.is_leaving or run is not None or one.bare_uses:
+            if not self._hand_overs.is_leaving or run is not None or machine.bare_uses:
                 try:
                     yield
                 finally:
-                    if not wait.is_withdrawn:
-                        await one.needs.adjust()
+                    if wait.state is QueueState.WAITING:
+                        machine.turn_came(wait)
+                        await one.places.settle()
                 return
         except asyncio.CancelledError:
-            if not wait.is_withdrawn:
+            if wait.state is not QueueState.WITHDRAWN:
                 raise
         finally:
-            self._count(one, wait, -1)
-        one.needs.unbegun_steps += wait.precedes_step
-        await self._hand_overs.wait(one)
+            machine.queue_left(wait)
+            self._queue_changed(one)
+        await self._hand_overs.wait(one, is_step=wait.precedes_step)
+
+    def _queue_changed(self, one: SupervisedCall) -> None:
+        self._give_back(one)
+        if one.machine.sleepers:
+            resume(one.machine.resume_timeouts())
+            self._suspensions.look_soon(one)
+        self._table.watch(one)
+
+    def _give_back(self, one: SupervisedCall) -> None:
+        one.places.give_back()
+        if one.machine.is_queued:
+            self._lending.look_soon(one)
 
     @contextlib.asynccontextmanager
     async def reading(self, handled: HandledSession) -> AsyncIterator[None]:
         """Mark a block in which the session's call waits for a large value. Other calls can have its slot meanwhile."""
-        if (one := self._table.running.get(handled)) is None or one.began_s is not None:
-            async with self.waiting(handled, None):
+        if (one := self._table.running.get(handled)) is None or one.machine.has_begun or one.task is not asyncio.current_task():
+            async with self.awaiting(handled):
                 yield
             return
-        self._host.call_queued(handled, True)
-        self._slots.lend(one.needs.slot)
+        one.machine.enter(TaskInput.LOAD_BEGAN)
+        one.places.give_back()
         yield
-        self._slots.pool.reclaim(one.needs.slot)  # At once, so that no loaded value waits in memory.
-        self._host.call_queued(handled, False)
-
-    def _count(self, one: SupervisedCall, wait: QueueWait, change: int) -> None:
-        one.needs.count(wait, change)
-        one.queued_s = self._loop.time()
-        if one.sleepers:
-            one.resume_timeouts()
-            self._suspensions.look_soon(one)
-        self._table.watch(one)
+        one.machine.enter(TaskInput.LOAD_ENDED)
+        one.places.give_back()  # It reclaims the slot at once, so that no loaded value waits in memory.

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
+from collections.abc import Iterator
 from typing import Final, NoReturn
 
 from trilogue.durable.replay.attempt_timeouts import counted_by_timeouts
+from trilogue.durable.task_machine import QueueState, QueueWait
 from trilogue.durable.workers.calls.call_table import CallTable, SupervisedCall
 from trilogue.durable.workers.rules.dispatcher import Dispatcher
 
@@ -27,34 +28,32 @@ class HandOvers:
         """Begin no further step, because the worker ends soon. Each call moves to the next worker once no step of it runs."""
         self.is_leaving = True
         for one in self._table.running.values():
-            outside_steps = [wait for wait in one.needs.queue if wait.run is None and not one.bare_uses]
-            for wait in (*one.needs.unbegun_waits(), *outside_steps):
-                if not wait.is_withdrawn:
-                    wait.is_withdrawn = True
+            machine = one.machine
+            outside_steps = [wait for wait in machine.queue if wait.run is None and not machine.bare_uses]
+            for wait in (*_waits_before_work(one), *outside_steps):
+                if wait.state is not QueueState.WITHDRAWN:
+                    machine.withdraw(wait)
                     wait.task.cancel()
 
-    async def wait(self, one: SupervisedCall) -> NoReturn:
-        """Ignore cancellations meanwhile, because a deploy must not make the call's own timeouts expire."""
-        one.handed_over = one.handed_over or asyncio.Event()
+    async def wait(self, one: SupervisedCall, *, is_step: bool) -> NoReturn:
+        """Leave work to the next worker. Ignore cancellations, because a deploy must not make the call's timeouts expire."""
+        one.machine.work_left(is_step=is_step)
         self._loop.call_soon(self.complete, one)
         with counted_by_timeouts(waits=1):
-            while self._table.running.get(one.call.handled) is one:
-                with contextlib.suppress(asyncio.CancelledError):
-                    await one.handed_over.wait()
+            await self._table.await_report(one)
         raise asyncio.CancelledError
 
     def complete(self, one: SupervisedCall) -> None:
-        """End a call that waits for the next worker, unless a step of it is still running."""
-        is_running = self._table.running.get(one.call.handled) is one
-        if is_running and one.handed_over is not None and one.needs.steps <= one.needs.unbegun_steps:
+        """End a call that waits for the next worker, unless a step of it is still at work."""
+        if self._table.running.get(one.call.handled) is one and one.machine.may_hand_over:
             self._table.interrupt(one, one.call.end())
 
     def shares_lost(self) -> None:
         """In the shares that have moved to another worker, cancel the calls that wait to begin, and watch the others."""
         for one in [one for one in self._table.running.values() if not self._dispatcher.owns(one.call.session)]:
-            if one.began_s is None:
+            if not one.machine.has_begun:
                 self._table.interrupt(one, None)
-            elif one.needs.may_move:
+            elif one.may_move:
                 self._table.interrupt(one, one.call.end())
             else:
                 self._table.watch(one)
@@ -62,4 +61,15 @@ class HandOvers:
     def abandon(self) -> None:
         """Cancel all handler calls. Commit their finished events and steps, without claiming their sessions."""
         for one in [*self._table.running.values()]:
-            self._table.interrupt(one, None if one.began_s is None else one.call.end())
+            self._table.interrupt(one, one.call.end() if one.machine.has_begun else None)
+
+
+def _waits_before_work(one: SupervisedCall) -> Iterator[QueueWait]:
+    """Yield all waits of the steps that have done nothing but wait."""
+    steps, queue = one.machine.steps, one.machine.queue
+    by_step: dict[object, list[QueueWait]] = {wait.run: [] for wait in queue if wait.precedes_step}
+    for wait in queue:
+        by_step.get(wait.run, []).append(wait)
+    for run, waits in by_step.items():
+        if run in steps and one.only_queue([steps[run]], waits):
+            yield from waits

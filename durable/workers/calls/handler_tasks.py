@@ -7,6 +7,7 @@ import sys
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
+from trilogue.durable.replay.asyncio_internals import module_of
 from trilogue.durable.workers.calls.worker_services import Host
 from trilogue.durable.workers.rules.effects import HandledSession
 
@@ -24,7 +25,10 @@ def session_of(task: asyncio.Task[Any]) -> str | None:
 
 
 class Children:
-    """The unfinished tasks that a handler's own code has created. Tasks that libraries create are not tracked."""
+    """The unfinished tasks that are a handler's own: its top-level package has created them, or defines their coroutines.
+
+    All other packages count as libraries, wherever they are installed. Their background tasks are not tracked.
+    """
 
     __slots__ = ("_handled", "_host", "_tasks")
 
@@ -34,12 +38,13 @@ class Children:
         self._tasks: set[asyncio.Task[Any]] = set()
 
     def add(self, task: asyncio.Task[Any], module: str) -> bool:
-        """Track a task that was created by code in `module`, or return False if that is a library."""
+        """Track a task that was created by code in `module`, or return False if it is a library's."""
         _sessions_of_children[task] = self._handled.session
         package, handler_package = module.partition(".")[0], self._handled.handler.module.partition(".")[0]
-        path = getattr(sys.modules.get(package), "__file__", None) or ""
-        is_library = package == "trilogue" or package in sys.stdlib_module_names or "-packages" in path
-        if is_own := package == handler_package or not is_library:
+        is_own = package == handler_package
+        if not is_own and package != "trilogue" and package not in sys.stdlib_module_names:
+            is_own = (module_of(task) or "").partition(".")[0] == handler_package
+        if is_own:
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
         return is_own

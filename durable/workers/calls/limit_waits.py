@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final
 
 from trilogue.durable.handlers.limit import continues_entry
 from trilogue.durable.replay.step_runs import current_run
-from trilogue.durable.workers.calls.call_table import LEND_PERMIT_S, CallHost, CallTable, SupervisedCall
+from trilogue.durable.workers.calls.call_table import CallHost, CallTable, SupervisedCall
 from trilogue.durable.workers.calls.call_waits import CallWaits
 from trilogue.durable.workers.limits.limit_uses import OwnUse
 from trilogue.durable.workers.rules.effects import HandledSession
+
+PERMIT_PATIENCE_S: Final = 1.0
+"""A granted use is refunded if its call's permit is not back by then. The call asks again, with twice the patience."""
 
 
 class LimitWaits:
@@ -24,20 +29,20 @@ class LimitWaits:
 
     async def wait_for_limit(self, handled: HandledSession | None, acquire: Callable[[], Awaitable[OwnUse]]) -> OwnUse:
         """Let the session's call acquire a use of a named limit. A crash during that wait is not the call's fault."""
-        if handled is None or (one := self._table.running.get(handled)) is None:
+        if handled is None or (one := self._table.begun.get(handled)) is None:
             return await acquire()
         run = current_run.get()
         if run is None:
-            one.bare_uses = max(0, one.bare_uses - continues_entry.get())
+            one.machine.count_bare_use(-continues_entry.get())
         elif not (run.limit_entries and continues_entry.get()):
             run.limit_entries += 1
         has_worked = run is not None and run.limit_entries > 1
-        deaths, one.deaths = one.deaths, 0
+        deaths, patience_s = one.machine.take_deaths(), PERMIT_PATIENCE_S
         if deaths:
             await one.call.keep(deaths - 1)
         while True:
-            if (use := await self._acquire_with_permit(one, acquire, has_worked=has_worked)).is_refunded:
-                one.lend_after_s *= 2
+            if (use := await self._acquire_with_permit(one, acquire, patience_s, has_worked=has_worked)).is_refunded:
+                patience_s *= 2
             elif self._host.holds.noticed and one.call.is_held:
                 use.refund()
                 async with self._waits.queued(handled, has_worked=has_worked):
@@ -52,23 +57,24 @@ class LimitWaits:
         except BaseException:
             use.refund()
             raise
-        one.bare_uses += run is None
-        if use.owner.settings.concurrency:
-            use.holder = one.uses = one.uses or set()
-            one.uses.add(use)
+        if run is None:
+            one.machine.count_bare_use(+1)
         return use
 
     async def _acquire_with_permit(
-        self, one: SupervisedCall, acquire: Callable[[], Awaitable[OwnUse]], *, has_worked: bool
+        self, one: SupervisedCall, acquire: Callable[[], Awaitable[OwnUse]], patience_s: float, *, has_worked: bool
     ) -> OwnUse:
-        """Return a use, which is refunded if the call's permit has taken too long (``call_needs``, rule 3)."""
+        """Return a use, which is refunded if the call's permit has taken longer than `patience_s`."""
         use = refunding = None
         try:
             async with self._waits.queued(one.call.handled, has_worked=has_worked):
                 use = await acquire()
-                if one.needs.permit is not None and not one.needs.permit.is_held:
+                if use.owner.settings.concurrency:
+                    one.machine.use_began(use)
+                    use.on_end = partial(_use_ended, one)
+                if one.places.permit is not None and not one.places.permit.is_held:
                     use.pin()
-                    refunding = self._loop.call_later(LEND_PERMIT_S, use.refund)
+                    refunding = self._loop.call_later(patience_s, use.refund)
         except BaseException:
             if use is not None:
                 use.refund()
@@ -77,3 +83,8 @@ class LimitWaits:
             refunding.cancel()
             use.unpin()
         return use
+
+
+def _use_ended(one: SupervisedCall, use: OwnUse) -> None:
+    one.machine.use_ended(use)
+    one.places.give_back()

@@ -56,7 +56,7 @@ class StepWork:
             await self._await_earlier_run(handled.session, key, step)
         self._unended.by_step[key] = step
         try:
-            async with self._calls.waits.waiting(handled, step):
+            async with self._calls.waits.working(handled, step):
                 work = self._call_step(handled, step, function)
                 return await (work if self._wrap is None else self._wrap(step, work))
         finally:

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from contextvars import Context
 from typing import Final
 
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.durable.handlers.limit import SLEEPS, held_warning
-from trilogue.durable.workers.calls.call_table import CallHost, CallTable, SupervisedCall
+from trilogue.durable.workers.calls.call_table import CallHost, CallTable, CallTimer, SupervisedCall
 from trilogue.durable.workers.calls.handler_call import HandlerCall
 
 COPY_MESSAGE_S: Final = 5.0  # A call that has run for this long copies its message to its journal.
@@ -34,20 +33,18 @@ class Suspensions:
         policy = self._host.suspensions
         if delay_s is None:
             delay_s = min(len(one.call.own_requests().attempt.journal.entries) * policy.linger_s_per_entry, policy.linger_s_max)
-        if one.look is not None:
-            one.look.cancel()
-        one.look = self._loop.call_later(delay_s, self._look, one, delay_s, context=Context())
+        one.set_timer(CallTimer.SUSPENSION, delay_s, self.look, one, delay_s)
 
-    def _look(self, one: SupervisedCall, delay_s: float) -> None:
-        one.look = None
+    def look(self, one: SupervisedCall, delay_s: float) -> None:
+        """Suspend the call now if it only waits. `delay_s` have passed since the last look."""
         if one.call.machine.is_waiting:
             one.pause_if_asleep()
-            if one.needs.steps and delay_s >= RECORD_STEPS_S:
+            if one.machine.steps and delay_s >= RECORD_STEPS_S:
                 self._record_steps(one)
-            if one.uses and one.call.waits().only_waits:
-                for use in one.uses:
+            if one.machine.uses and one.call.waits().only_waits:
+                for use in one.machine.uses:
                     self._host.warn(*held_warning(use.owner.settings.name, SLEEPS))
-            if one.uses or (result := one.call.suspend(self._host.suspensions.brief_wait_us)) is None:
+            if one.machine.uses or (result := one.call.suspend(self._host.suspensions.brief_wait_us)) is None:
                 self.look_soon(one, min(max(2 * delay_s, LOOK_AGAIN_S_MIN), LOOK_AGAIN_S_MAX))
             else:
                 self._table.finish(one, result)
@@ -56,21 +53,20 @@ class Suspensions:
 
     def copy_message_later(self, one: SupervisedCall) -> None:
         """Copy the call's message to its journal if the call continues for `COPY_MESSAGE_S`."""
-        if one.copying is None:
-            one.copying = self._loop.call_later(COPY_MESSAGE_S, self._copy_message, one, context=Context())
+        if CallTimer.MESSAGE_COPY not in one.timers:
+            one.set_timer(CallTimer.MESSAGE_COPY, COPY_MESSAGE_S, self._copy_message, one)
 
     def _copy_message(self, one: SupervisedCall) -> None:
         """Let a long call survive the retention of its message, unless it could only begin again anyway."""
         call = one.call
-        if call.machine.is_over or call.scope is None or (call.begun_attempt is None and not one.needs.queue):
-            one.copying = None
+        if call.machine.is_over or call.scope is None or (call.begun_attempt is None and not one.machine.queue):
+            del one.timers[CallTimer.MESSAGE_COPY]
         elif call.own_requests().copy_message():
             self._commit_journal(call)
 
     def _record_steps(self, one: SupervisedCall) -> None:
         """Otherwise the call would seem only to wait, and the calls behind it would time out (``sleeping_calls``, rule 6)."""
-        if (requests := one.call.own_requests().attempt.journal.requests) != one.recorded_requests:
-            one.recorded_requests = requests
+        if one.machine.record_requests(one.call.own_requests().attempt.journal.requests):
             self._commit_journal(one.call)
 
     def _commit_journal(self, call: HandlerCall) -> None:

@@ -65,7 +65,7 @@ class OwnUse:
     expiry: CostExpiry | None = None
     pins: int = 0
     is_refunded: bool = False
-    holder: set[OwnUse] | None = None  # The open uses of its call, which it leaves at its end.
+    on_end: Callable[[OwnUse], None] | None = None  # It is called once.
 
     @property
     def is_recent(self) -> bool:
@@ -74,17 +74,20 @@ class OwnUse:
 
     def __call__(self) -> None:
         """End the use."""
-        if self.holder is not None:
-            self.holder.discard(self)
+        self._tell_end()
         self.owner._release(self)
 
     def refund(self) -> None:
         """End a use that has made no request, and take back its cost."""
-        if self.holder is not None:
-            self.holder.discard(self)
+        self._tell_end()
         if not self.is_refunded:
             self.is_refunded = True
             self.owner._refund(self)
+
+    def _tell_end(self) -> None:
+        on_end, self.on_end = self.on_end, None
+        if on_end is not None:
+            on_end(self)
 
     def pin(self) -> bool:
         """Keep the cost counting until `unpin`, or return False if it has expired."""

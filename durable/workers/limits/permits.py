@@ -1,7 +1,7 @@
 """A worker's side of the caps on concurrent calls. ``protocol.delivery.permits`` describes the table that grants the permits.
 
 1. Each call of an async method waits for its own permit, in a pool (``scheduling.pools``) that has only what the table grants.
-   The permit is returned when the call ends, and while the call only waits (``call_needs``).
+   The permit is returned when the call ends, and while the call only waits (``task_machine``).
 2. A non-async method needs no permit. It waits only if an earlier call of the same actor is waiting for a permit.
 3. A running call continues even if the worker loses its connection to the table. After reconnecting, the worker reports that it
    holds the permit.
@@ -40,9 +40,10 @@ NAMED_LIMITS_MAX: Final = 10_000
 
 
 class _CappedClass:
-    def __init__(self, name: str, cap: int) -> None:
+    def __init__(self, name: str, cap: int, lends: bool | None) -> None:
         self.name = name
         self.cap = cap
+        self.lends = lends
         self.pool = PlacePool(0, party_max=cap)
         self.places = AwaitedPool(self.pool)
         self.received = 0  # Permits granted on the current connection.
@@ -52,6 +53,7 @@ class Permit:
     """One call's permit. As a context manager, it is held during the block."""
 
     def __init__(self, capped: _CappedClass, path: TurnPath, on_change: Callable[[_CappedClass], None]) -> None:
+        self.is_lendable = capped.lends  # The class's `lend_permits`.
         self._places = capped.places
         self._ticket = PlaceTicket(path)
         self._on_change = partial(on_change, capped)
@@ -60,6 +62,11 @@ class Permit:
     def is_held(self) -> bool:
         """Whether the call has the permit."""
         return self._ticket.state is TicketState.HOLDING
+
+    @property
+    def is_wanted(self) -> bool:
+        """Whether a call of this worker waits for a permit, and could have this one if it were lent."""
+        return self._places.pool.queued > 0
 
     async def acquire(self) -> None:
         """Wait for the permit."""
@@ -72,8 +79,9 @@ class Permit:
 
     def lend(self) -> None:
         """Return the permit, but not for a further call of the same party, which would only have to wait too."""
-        self._places.lend(self._ticket)
-        self._on_change()
+        if self.is_held:
+            self._places.lend(self._ticket)
+            self._on_change()
 
     def release(self) -> None:
         """Return the permit, if the call has it."""
@@ -102,7 +110,9 @@ class Permits:
         self._limits = limits
         self._warn = warn
         self._by_pattern = {
-            one.pattern: _CappedClass(f"{group.name}/{one.runner.interface.name}", one.runner.concurrency)
+            one.pattern: _CappedClass(
+                f"{group.name}/{one.runner.interface.name}", one.runner.concurrency, one.runner.lend_permits
+            )
             for one in group.handlers
             if one.runner is not None and one.runner.concurrency is not None
         }

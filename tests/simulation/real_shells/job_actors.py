@@ -72,17 +72,11 @@ async def request_in_task(order: JobOrder, item: str, costs: dict[str, int]) -> 
 
 
 async def wait_beside_request(order: JobOrder, item: str) -> None:
-    async def work() -> None:
-        """Unlike `request`, this has no `finally`, which alone would make the call keep its permit."""
-        entry = arrive(order, item, {CAP: 1})
-        await asyncio.sleep(order.request_s)
-        entry.ended_s = now_s()
-
     async def wait() -> None:
         async with limits[order.limits[0]]():
             pass
 
-    await asyncio.gather(work(), wait())
+    await asyncio.gather(request(order, item, {}), wait())
 
 
 async def submit(order: JobOrder, item: str, costs: dict[str, int]) -> None:
@@ -130,7 +124,7 @@ class FreeItem:
         await process_item(ctx, order, number)
 
 
-@app.actor(concurrency=ALLOWANCES[CAP].concurrency)
+@app.actor(concurrency=ALLOWANCES[CAP].concurrency, lend_permits=True)
 @dataclass
 class CappedItem:
     async def process(self, ctx: Context, order: JobOrder, number: int) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.durable.workers.rules.dispatcher import Dispatcher
+from trilogue.durable.workers.rules.effects import HandledSession
 from trilogue.durable.workers.worker import HandlerWorker, _PartitionWorker
 
 # An input is a public method that returns nothing.
@@ -33,6 +34,10 @@ class _ValidatedPartition(_PartitionWorker):
     _dispatcher_class = type(
         "ValidatedDispatcher", (Dispatcher,), {"open_inputs": 0} | {name: _validated(name) for name in INPUTS}
     )
+
+    def still_running(self, handled: HandledSession) -> None:
+        self._calls.validate()
+        super().still_running(handled)
 
 
 class ValidatedWorker(HandlerWorker):

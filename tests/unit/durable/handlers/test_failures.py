@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
+import sys
 from collections import Counter
 from fnmatch import fnmatchcase
 from itertools import pairwise, product
+from types import ModuleType
 from typing import Any
 
 import msgpack
@@ -346,6 +348,32 @@ async def test_a_mistake_in_handler_code_is_reported_by_exactly_one_warning(
         warnings = (await status(system))["warnings"]
     assert [text.startswith("g: ") and warning in text for text in warnings] == [True] * (warning is not None)
     assert [text for text in caplog.messages if text.startswith("g: ")] == warnings
+
+
+@pytest.mark.parametrize("folder", ["checkout", "site-packages"])
+@pytest.mark.parametrize("is_own_coroutine", [True, False])
+@in_system
+async def test_whose_task_outlives_a_handler_does_not_depend_on_where_a_package_is(
+    system: System, request: Any, folder: str, is_own_coroutine: bool
+) -> None:
+    library = ModuleType("library")
+    library.__file__ = f"/{folder}/library.py"
+    source = "import asyncio\nasync def ping(): await asyncio.sleep(1)\ndef spawn(work): asyncio.create_task(work())"
+    exec(compile(source, library.__file__, "exec"), vars(library))
+    sys.modules["library"] = library
+    request.addfinalizer(lambda: sys.modules.pop("library"))
+
+    async def own() -> None:
+        await asyncio.sleep(1)
+
+    async def handler(event: Event, ctx: Context) -> None:
+        library.spawn(own if is_own_coroutine else library.ping)
+
+    async with system.working(app := app_of(handler)):
+        await handled(system, app, b"")
+        await asyncio.sleep(3)
+        warnings = (await status(system))["warnings"]
+    assert ["outlives" in text for text in warnings] == [True] * is_own_coroutine
 
 
 @pytest.mark.parametrize(("first", "second", "count"), [("s*", "s*", 1), ("*", "s-*", 1), ("s-*", "s*", 0)])

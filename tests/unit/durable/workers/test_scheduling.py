@@ -37,7 +37,7 @@ class Office:
                 sent.append(name)
                 await asyncio.sleep(seconds)
 
-        @app.actor(concurrency=cap)
+        @app.actor(concurrency=cap, lend_permits=cap and True)
         @dataclass
         class Letter:
             async def send(self, ctx: Context, limit: str, seconds: float = 0.2, pause_s: float = 0) -> None:
@@ -132,45 +132,6 @@ async def test_a_call_that_waits_for_its_permit_again_holds_no_limit(system):
         await system.client.actor(office.Job, "uncapped").post.options(timeout_s=6)("narrow", 0)
         await lenders.result()
     assert sorted(office.sent[-2:]) == ["lenders-0", "lenders-1"]
-
-
-@pytest.mark.parametrize(("block", "most_open"), [("with", 1), ("finally", 1), ("except", 2)])
-@in_system
-async def test_a_step_that_holds_something_keeps_its_permit(system, block, most_open):
-    app, lock, begun, counts = App("office"), asyncio.Lock(), set(), []
-    quota = app.limit("quota", rate=1, per=6)
-
-    async def ask():
-        async with quota():
-            counts.append(len(begun))
-
-    async def work(name):
-        begun.add(name)
-        if block == "with":
-            async with lock:
-                await ask()
-        elif block == "finally":
-            await lock.acquire()
-            try:
-                await ask()
-            finally:
-                lock.release()
-        else:
-            try:
-                await ask()
-            except (KeyError, OSError) as error:
-                counts.append(error)
-        begun.remove(name)
-
-    @app.actor(concurrency=1)
-    @dataclass
-    class Page:
-        async def load(self, ctx: Context) -> None:
-            await ctx.once("work", work, ctx.id)
-
-    async with system.working(app), system.new_client() as second, system.new_client() as third:
-        await asyncio.gather(*(client.actor(Page, k).load() for k, client in enumerate([system.client, second, third])))
-    assert max(counts) == most_open
 
 
 @in_system

@@ -146,7 +146,6 @@ class LimitBlock:
             raise asyncio.CancelledError
         waiting_thread.set(thread)
         run.thread_waits += (task,)
-        run.thread = thread
         try:
             await self._acquire(host)
         finally:

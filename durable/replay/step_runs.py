@@ -60,7 +60,6 @@ class StepRun:
         self.has_ended = False
         self.limit_entries = 0  # Directly nested blocks of named limits count as one.
         self.thread_waits: tuple[asyncio.Task[object], ...] = ()  # They wait for named limits on behalf of its threads.
-        self.thread = 0  # The identifier of the last of those threads.
         self.leftovers: set[Future[None]] = set()  # The ends of its thread and its Ray work, while those outlive it.
         # Set if it has ended with leftovers. It waits for them for some seconds, and says if they have ended.
         self.join: Callable[[float], Awaitable[bool]] | None = None

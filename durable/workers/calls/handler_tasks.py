@@ -7,7 +7,7 @@ import sys
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
-from trilogue.durable.replay.asyncio_internals import module_of
+from trilogue.client.values.classes import is_own_package
 from trilogue.durable.workers.calls.worker_services import Host
 from trilogue.durable.workers.rules.effects import HandledSession
 
@@ -25,10 +25,7 @@ def session_of(task: asyncio.Task[Any]) -> str | None:
 
 
 class Children:
-    """The unfinished tasks that are a handler's own: its top-level package has created them, or defines their coroutines.
-
-    All other packages count as libraries, wherever they are installed. Their background tasks are not tracked.
-    """
+    """The unfinished tasks that the user's own code has created. Those of packages that define no handler are not tracked."""
 
     __slots__ = ("_handled", "_host", "_tasks")
 
@@ -43,7 +40,7 @@ class Children:
         package, handler_package = module.partition(".")[0], self._handled.handler.module.partition(".")[0]
         is_own = package == handler_package
         if not is_own and package != "trilogue" and package not in sys.stdlib_module_names:
-            is_own = (module_of(task) or "").partition(".")[0] == handler_package
+            is_own = is_own_package(getattr(sys.modules.get(module), "__package__", package))
         if is_own:
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)

@@ -351,29 +351,24 @@ async def test_a_mistake_in_handler_code_is_reported_by_exactly_one_warning(
 
 
 @pytest.mark.parametrize("folder", ["checkout", "site-packages"])
-@pytest.mark.parametrize("is_own_coroutine", [True, False])
+@pytest.mark.parametrize(("name", "is_own"), [("spawning", True), ("library.spawning", False)])
 @in_system
 async def test_whose_task_outlives_a_handler_does_not_depend_on_where_a_package_is(
-    system: System, request: Any, folder: str, is_own_coroutine: bool
+    system: System, request: Any, folder: str, name: str, is_own: bool
 ) -> None:
-    library = ModuleType("library")
-    library.__file__ = f"/{folder}/library.py"
-    source = "import asyncio\nasync def ping(): await asyncio.sleep(1)\ndef spawn(work): asyncio.create_task(work())"
-    exec(compile(source, library.__file__, "exec"), vars(library))
-    sys.modules["library"] = library
-    request.addfinalizer(lambda: sys.modules.pop("library"))
-
-    async def own() -> None:
-        await asyncio.sleep(1)
+    module = sys.modules[name] = ModuleType(name)
+    request.addfinalizer(lambda: sys.modules.pop(name))
+    vars(module).update(__package__=name.rpartition(".")[0], __file__=f"/{folder}/{name.replace('.', '/')}.py")
+    exec("import asyncio\ndef spawn(): asyncio.create_task(asyncio.sleep(1))", vars(module))
 
     async def handler(event: Event, ctx: Context) -> None:
-        library.spawn(own if is_own_coroutine else library.ping)
+        module.spawn()
 
     async with system.working(app := app_of(handler)):
         await handled(system, app, b"")
         await asyncio.sleep(3)
         warnings = (await status(system))["warnings"]
-    assert ["outlives" in text for text in warnings] == [True] * is_own_coroutine
+    assert ["outlives" in text for text in warnings] == [True] * is_own
 
 
 @pytest.mark.parametrize(("first", "second", "count"), [("s*", "s*", 1), ("*", "s-*", 1), ("s-*", "s*", 0)])

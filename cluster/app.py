@@ -98,7 +98,8 @@ class App:
                 counted. Work that outlives its call is not counted either, such as a step's thread after a timeout.
             lend_permits: With True, a call that only waits for a named limit or a thread does not count towards `concurrency`,
                 so it must hold no lock or connection that the cap is meant to bound. Otherwise it counts, and the worker warns
-                if that holds up other callers for long. False turns that warning off.
+                if that holds up other callers for long. False turns that warning off, and also counts a call while
+                its step waits for a retry.
         """
 
         def add(cls: type[A]) -> type[A]:

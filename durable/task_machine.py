@@ -7,8 +7,8 @@ steps, waits, queues and uses of limits leads to one of the *activities* among t
 2. A call that is only *queued*, for named limits, threads or the end of a hold, lends its slot. It reclaims that at once,
    because a use of a limit must begin when it is granted.
 3. A queued call keeps its permit, unless it is told to lend it. It needs the permit again as soon as it has a turn.
-4. If the calls of a class keep their permits in queues, the holder of a limit's concurrency keeps its permit in spite of rule 1.
-   Those that queue for the limit could otherwise take all permits. But it releases it to await an actor of its class.
+4. In a class whose calls keep their permits in queues, the holder of a limit's concurrency keeps its permit in spite of
+   rule 1, because the calls that queue for that limit could take all permits. It releases it only to await its own class.
 5. A call that has work which its leaving worker will not begin is handed over as soon as none of its steps is at work.
 6. A call that is suspected of killing workers is isolated until it has awaited something for a while.
 """

@@ -225,6 +225,9 @@ class Replay:
         self._needs_steps = True
         self._refuse(f"needs the result of step {step.name!r} (`ctx.once`), which is not stored any more, or never ran")
 
+    async def await_retry(self, handled: HandledSession, delay_s: float) -> None:
+        await asyncio.sleep(delay_s)
+
     async def keep(self, handled: HandledSession, result: CallResult) -> bool:
         if result.is_claim:  # A replay claims its session only to send a call that it awaits.
             self._needs_steps = True

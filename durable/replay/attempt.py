@@ -78,6 +78,9 @@ class AttemptHost(Protocol):
     async def keep(self) -> None:
         """Commit the journal. End the call if the commit fails."""
 
+    def await_retry(self, delay_s: float) -> Awaitable[None]:
+        """Wait between two runs of a step. Other calls can have the call's slot and its permit meanwhile."""
+
 
 class _OpenRequest:
     """Ends a request with its `with` block."""

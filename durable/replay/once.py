@@ -25,7 +25,7 @@ from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.client.commits.commits import unpack
 from trilogue.client.values.value_format import MARKED_STARTS, SEALED, BadValue, Memory, join, pack_mark, split, unpack_mark
 from trilogue.durable.call_machine import CallPhase
-from trilogue.durable.replay.attempt import Attempt, Superseded
+from trilogue.durable.replay.attempt import Attempt, AttemptHost, Superseded
 from trilogue.durable.replay.attempt_timeouts import attempt_timeout
 from trilogue.durable.replay.caught import OpenFailure
 from trilogue.durable.replay.failures import describe, thawed
@@ -170,7 +170,9 @@ class Steps:
                 if retry is None:
                     result = await WithOwnVariables(self._run_once(name, work, step))
                 else:
-                    result = await _retried(lambda: WithOwnVariables(self._run_once(name, work, step)), retry, step)
+                    result = await _retried(
+                        lambda: WithOwnVariables(self._run_once(name, work, step)), retry, step, attempt.host
+                    )
             except asyncio.CancelledError:
                 task = None
                 raise
@@ -271,7 +273,7 @@ def _unstorable(name: str) -> str:
     return f"step {name!r} succeeded and will not run again, but its result cannot be stored"
 
 
-async def _retried(attempt: Callable[[], Awaitable[Any]], policy: RetryPolicy, step: WorkingStep) -> Any:
+async def _retried(attempt: Callable[[], Awaitable[Any]], policy: RetryPolicy, step: WorkingStep, host: AttemptHost) -> Any:
     """Run a step under its own policy, and raise the error of its last attempt, or of one that was cancelled."""
     failures, task = 0, step.task
     while True:
@@ -285,7 +287,7 @@ async def _retried(attempt: Callable[[], Awaitable[Any]], policy: RetryPolicy, s
             if any(most is not None and failures >= most for most in (policy.attempts, attempts_allowed_by(error))):
                 raise
             release_frames(error)
-        await asyncio.sleep(policy.delay_s(failures, random.random()))
+        await host.await_retry(policy.delay_s(failures, random.random()))
 
 
 @cache

@@ -960,6 +960,10 @@ class _PartitionWorker:
     def work(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Awaitable[Any]:
         return self._steps.run(handled, step, function)
 
+    async def await_retry(self, handled: HandledSession, delay_s: float) -> None:
+        async with self._calls.waits.retrying(handled):
+            await asyncio.sleep(delay_s)
+
     async def use_limit(self, settings: LimitSettings, cost: int) -> GrantedUse:
         session = running_session.get() or ""
         handled = self._dispatcher.busy.get(session)

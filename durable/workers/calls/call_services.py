@@ -176,6 +176,10 @@ class CallServices(CommitDraft):
         with nullcontext() if tracer.spans is None else tracer.spans.step(step.name):
             return await self.host.work(self.handled, step, function)
 
+    def await_retry(self, delay_s: float) -> Awaitable[None]:
+        """See `AttemptHost`."""
+        return self.host.await_retry(self.handled, delay_s)
+
     def emitter(self) -> Emitter | None:
         """See `RunningCall`."""
         if self._emitter is None and self._writers is not None and self.event.seq and not self.is_over:

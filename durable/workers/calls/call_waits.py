@@ -106,6 +106,13 @@ class CallWaits:
             return contextlib.nullcontext()
         return _Awaiting(self, one, one.places.permit is not None and one.is_of_own_class(callee))
 
+    def retrying(self, handled: HandledSession) -> AbstractAsyncContextManager[None]:
+        """Mark the delay before a step's next run. With `lend_permits=False`, the call keeps its permit, as in a queue."""
+        one = self._table.begun.get(handled)
+        if one is not None and one.places.permit is not None and one.places.permit.is_lendable is False:
+            return self.queued(handled, has_worked=True)
+        return self.awaiting(handled)
+
     async def _begin_wait(self, one: SupervisedCall) -> None:
         if one.places.settled is not one.machine.stage:
             self._give_back(one)

@@ -40,6 +40,9 @@ class Host(Protocol):
     def work(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Awaitable[Any]:
         """Call a step's function without blocking other sessions."""
 
+    async def await_retry(self, handled: HandledSession, delay_s: float) -> None:
+        """Wait between two runs of a step, without holding what other calls need."""
+
     def keep(self, handled: HandledSession, result: CallResult) -> Awaitable[bool]:
         """Commit what the handler call has produced so far, and return whether the commit succeeded."""
 

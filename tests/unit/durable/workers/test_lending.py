@@ -7,8 +7,8 @@ import pytest
 
 from in_process_system import in_system
 from source_patches import fails_without
-from trilogue import App, CallFailed, Context
-from trilogue.client import UsageError
+from trilogue import App, CallFailed, Context, RetryPolicy
+from trilogue.client import Limits, UsageError
 from trilogue.durable.task_machine import TaskMachine
 from trilogue.durable.workers.calls.lending import Lending
 
@@ -70,6 +70,34 @@ def test_lending_without_a_cap_or_with_another_value_is_refused(options):
         App("app").actor(**options)(Page)
 
 
+@pytest.mark.parametrize(
+    ("options", "is_passed"),
+    [({}, True), ({"concurrency": 1}, True), ({"concurrency": 1, "lend_permits": False}, False)],
+    ids=["its slot", "its permit", "a class that never lends"],
+)
+@in_system
+async def test_a_step_leaves_its_places_to_other_calls_between_its_retries(system, options, is_passed):
+    app, runs = App("mailer"), []
+
+    async def post(name):
+        runs.append(name)
+        if name == "refused" and runs.count(name) < 3:
+            raise ConnectionError
+
+    @app.actor(**options)
+    @dataclass
+    class Letter:
+        async def send(self, ctx: Context) -> None:
+            await ctx.once("post", post, ctx.id, retry=RetryPolicy(attempts=3, first_delay_s=4))
+
+    async with system.working(app, limits=Limits(calls_at_once_max=1)):
+        refused = await system.client.actor(Letter, "refused").send.start()
+        await asyncio.sleep(1)
+        await system.client.actor(Letter, "other").send()
+        await refused.result()
+    assert runs.index("other") == (1 if is_passed else 3)
+
+
 def renderer():
     app = App("renderer")
     browser, hourly = app.limit("browser", concurrency=1), app.limit("hourly", rate=1, per=3_600)
@@ -104,7 +132,8 @@ def renderer():
 
 
 async def has_ended(call):
-    return bool((await asyncio.wait([asyncio.ensure_future(call)], timeout=20))[0])
+    await asyncio.wait([future := asyncio.ensure_future(call)], timeout=20)
+    return not future.cancel()
 
 
 @fails_without(TaskMachine, "_activity", "self.uses and self._keeps_permit", "False")

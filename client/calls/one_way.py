@@ -38,6 +38,9 @@ class OneWaySender(HandleOwner, Protocol):
     def _withdraw_call(self, call: ActorCall[Any]) -> None:
         """Keep a call that was cancelled before its start from leaving one-way."""
 
+    def _release_call(self, call: ActorCall[Any]) -> None:
+        """Note that a call that has not started is being finalized."""
+
     def _own_actor(self) -> tuple[ActorInterface, str] | None:
         """Return the class and the session of the running actor, or None for a plain handler."""
 
@@ -46,8 +49,9 @@ class OneWaySender(HandleOwner, Protocol):
 
 
 class ActorCall(Coroutine[Any, Any, R]):
-    """A call from a handler. Await it to get its result; otherwise it is one-way, unless it is cancelled.
+    """A call from a handler. Await it to get its result. As a statement, it is one-way.
 
+    A call that is kept but never awaited gets a warning. It is one-way too, unless a cancellation drops it.
     It is a coroutine, so that `asyncio.create_task` and task groups accept it.
     """
 
@@ -91,6 +95,10 @@ class ActorCall(Coroutine[Any, Any, R]):
             self._sender._withdraw_call(self)
         else:
             self._running.close()
+
+    def __del__(self) -> None:
+        if self._running is None:
+            self._sender._release_call(self)
 
     @property
     def mistake(self) -> str:

@@ -327,13 +327,18 @@ class Context:
 
     def _note_call(self, call: ActorCall[Any]) -> None:
         """See `OneWaySender`."""
-        if (scope := self._call.scope) is not None:
-            scope.own_unstarted().made(call)
+        scope = self._call.scope
+        self._call.unstarted_calls().made(call, None if scope is None else scope.owning_branch())
 
     def _withdraw_call(self, call: ActorCall[Any]) -> None:
         """See `OneWaySender`."""
-        if (scope := self._call.scope) is not None and scope.unstarted is not None:
-            scope.unstarted.withdraw(call)
+        if (unstarted := self._call.unstarted) is not None:
+            unstarted.withdraw(call)
+
+    def _release_call(self, call: ActorCall[Any]) -> None:
+        """See `OneWaySender`."""
+        if (unstarted := self._call.unstarted) is not None:
+            unstarted.released(call)
 
     def _handle_requests(self, verb: str) -> HandleRequests:
         """See `HandleOwner`."""

@@ -27,6 +27,7 @@ from trilogue.durable.replay.call_values import CallValues
 from trilogue.durable.replay.children.awaited_calls import AwaitedCalls
 from trilogue.durable.replay.loop_hooks import Scope
 from trilogue.durable.replay.once import Steps
+from trilogue.durable.replay.unstarted_calls import UnstartedCalls
 from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.retries import RetryPolicy
 
@@ -89,6 +90,7 @@ class RunningCall(Protocol):
     stored_steps: Mapping[str, bytes]  # Not empty if an earlier attempt at the current event has made a request.
     start: CallStart  # What the current event has seen at its start, as far as that is serialized.
     scope: Scope | None  # None unless the call runs in a task, or has needed its branch.
+    unstarted: UnstartedCalls | None  # None unless the current event has needed `unstarted_calls`.
     expressions: list[Expression]  # The `schedule(…)` and `options(…)` expressions of the current event.
     # What the next commit will contain. These include the current event's changes.
     timers: TimerTable
@@ -127,6 +129,9 @@ class RunningCall(Protocol):
 
     def handles(self, key: str) -> HandleRequests:
         """Return what serves the handles of the current event, which has this key."""
+
+    def unstarted_calls(self) -> UnstartedCalls:
+        """Return the current event's calls that are not awaited yet."""
 
     def large_values(self) -> CallValues:
         """Return the call's large values."""

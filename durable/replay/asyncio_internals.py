@@ -15,6 +15,7 @@ from enum import Enum, auto
 from functools import partial
 from types import AsyncGeneratorType, FrameType
 from typing import Any, Final
+from weakref import ref
 from zlib import crc32
 
 from trilogue.client.values.classes import is_own_package
@@ -235,6 +236,7 @@ def _is_in_asyncio(frame: FrameType) -> bool:
 
 # ---------------------------------------------------------------------- new tasks and timers
 
+_WAIT_FOR: Final = asyncio.wait_for.__code__
 SLEEP_MODULE: Final = "asyncio.futures"
 TIMER_MODULES: Final = {SLEEP_MODULE, "asyncio.tasks", "asyncio.timeouts", "anyio._backends._asyncio", "async_timeout"}
 """The modules of the callbacks that end sleeps and timeouts."""
@@ -262,14 +264,32 @@ def intercept_task_factory(loop: asyncio.AbstractEventLoop, wrap: Callable[[Any]
         methods["set_task_factory"] = replace
 
 
-def task_creator() -> tuple[str, FrameType | None]:
-    """In a task factory, return the module that is creating the task, and the frame of `as_completed` if it uses that."""
-    frame, as_completed = sys._getframe(2), None
+def intercept_cancel(task: asyncio.Task[Any], notify: Callable[[asyncio.Task[Any]], None]) -> None:
+    """Call `notify` before each cancellation of the task. `Task.cancelling` counts differently in each version of Python."""
+    task.cancel = partial(_cancel, ref(task), notify)  # type: ignore[method-assign]
+
+
+def _cancel(weak: ref[asyncio.Task[Any]], notify: Callable[[asyncio.Task[Any]], None], /, *args: Any, **kwargs: Any) -> bool:
+    if (task := weak()) is None:
+        return False
+    if not task.done():
+        notify(task)
+    return type(task).cancel(task, *args, **kwargs)
+
+
+def task_creator() -> tuple[str, FrameType | None, bool]:
+    """In a task factory, return the module that is creating the task, and the frame of `as_completed` if it uses that.
+
+    The last item says whether the task is a *stand-in*: one that `wait_for` runs, which only Python 3.11 does.
+    """
+    frame, as_completed, is_stand_in = sys._getframe(2), None, False
     while frame.f_back is not None and frame.f_globals.get("__package__") == "asyncio":
         if frame.f_code is asyncio.as_completed.__code__:
             as_completed = frame
+        elif frame.f_code is _WAIT_FOR:
+            is_stand_in = frame.f_locals["timeout"] > 0  # Without time, all versions create a task only to cancel it.
         frame = frame.f_back
-    return str(frame.f_globals.get("__name__", "")), as_completed
+    return str(frame.f_globals.get("__name__", "")), as_completed, is_stand_in
 
 
 def given_to(as_completed: FrameType) -> object:

@@ -46,6 +46,7 @@ class Branch:
     resumed_s: float = 0  # When it got its last outcome, or its parent did.
     is_own: bool = False  # True if the handler's own code has created it, and not a library.
     is_followed: bool = False  # True if its real parent and all its timers are known.
+    is_stand_in: bool = False  # True if Python 3.11's `wait_for` has created it. Later versions use the parent's task instead.
     is_inside: bool = False  # True during a request, whose tasks and timers are not the handler's.
     is_held: bool = False  # True while its request waits for other branches.
     is_joining: bool = False  # True while it waits for other branches to compensate.

@@ -1,45 +1,42 @@
-"""Reads from a handler's bytecode what it does with the value of a call."""
+"""Where a handler has made a call, and whether the call stands alone there. Only warnings may depend on this module."""
 
 from __future__ import annotations
 
 import dis
-from enum import Enum, auto
+from bisect import bisect_left
 from functools import lru_cache
+from operator import attrgetter
 from types import CodeType
-from typing import Final
+from typing import Final, NamedTuple
 
 CACHED_SITES_MAX: Final = 1024
+_TRANSPARENT: Final = ("EXTENDED_ARG", "NOP", "JUMP_FORWARD", "JUMP_BACKWARD_NO_INTERRUPT")  # They pass a value on unchanged.
 
 
-class Use(Enum):
-    """What happens to the variable to which a call is assigned."""
+class CallSite(NamedTuple):
+    """The expression that has made a call."""
 
-    AWAITED = auto()  # It occurs in the operand of an `await`.
-    UNREAD = auto()
-    UNKNOWN = auto()  # Also if there is no such variable.
+    line: int | None
+    is_ignored: bool  # True if its value is assigned to `_`.
+    discarded_at: int  # The offset of the instruction that discards its value if it is a statement, and otherwise -1.
 
 
 @lru_cache(CACHED_SITES_MAX)
-def use_at(code: CodeType, offset: int) -> Use:
-    """Return the use of the value that the instruction at this offset produces, up to the variable's next assignment."""
-    store, *later = (one for one in dis.get_instructions(code) if one.offset > offset and one.opname != "EXTENDED_ARG")
-    if not store.opname.startswith(("STORE_FAST", "STORE_DEREF")):
-        return Use.UNKNOWN
-    name, *loaded = _variables_of(store)
-    is_read = is_operand = name in loaded
-    for one in later:
-        if is_operand and one.opname == "GET_AWAITABLE":
-            return Use.AWAITED
-        if one.opname.startswith(("POP", "STORE", "RETURN")):
-            is_operand = False
-        if name in _variables_of(one):
-            if "LOAD" not in one.opname:
-                return Use.UNKNOWN
-            is_read = is_operand = True
-    return Use.UNKNOWN if is_read or name in (*code.co_cellvars, *code.co_freevars) else Use.UNREAD
+def site_at(code: CodeType, offset: int) -> CallSite:
+    """Describe the call at this offset by the one instruction that takes its value."""
+    instructions = [*dis.get_instructions(code)]
+    call = next(one for one in reversed(instructions) if one.offset <= offset)
+    taker = _following(instructions, call)
+    if call.opname == "PRECALL":  # Python 3.11 has two instructions for a call, and either may make it.
+        taker = _following(instructions, taker)
+    variable = taker.argval[0] if isinstance(taker.argval, tuple) and taker.argval else taker.argval
+    is_ignored = taker.opname.startswith(("STORE_FAST", "STORE_DEREF", "STORE_GLOBAL")) and variable == "_"
+    return CallSite(call.positions and call.positions.lineno, is_ignored, taker.offset if taker.opname == "POP_TOP" else -1)
 
 
-def _variables_of(instruction: dis.Instruction) -> tuple[str, ...]:
-    if "_FAST" not in instruction.opname and "_DEREF" not in instruction.opname:
-        return ()
-    return instruction.argval if isinstance(instruction.argval, tuple) else (instruction.argval,)
+def _following(instructions: list[dis.Instruction], one: dis.Instruction) -> dis.Instruction:
+    while True:
+        offset = one.argval if one.opname.startswith("JUMP") else one.offset + 1
+        one = instructions[bisect_left(instructions, offset, key=attrgetter("offset"))]
+        if one.opname not in _TRANSPARENT:
+            return one

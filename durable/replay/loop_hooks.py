@@ -17,6 +17,7 @@ from trilogue.durable.replay.asyncio_internals import (
     SLEEP_MODULE,
     TIMER_MODULES,
     given_to,
+    intercept_cancel,
     intercept_task_factory,
     intercept_timers,
     module_of,
@@ -70,16 +71,29 @@ class Scope:
             self.branches = Branches(self._task, self._began_s)
         return self.branches
 
-    def own_unstarted(self) -> UnstartedCalls:
-        """Return the current event's calls that are not awaited yet."""
-        if self.unstarted is None:
-            self.unstarted = UnstartedCalls()
+    def new_unstarted(self, warn: Callable[[str, str], None]) -> UnstartedCalls:
+        """Begin to follow the current event's calls that are not awaited yet."""
+        self.unstarted = UnstartedCalls(self._task, warn)
+        if self._task is not None:
+            intercept_cancel(self._task, self.cancelling)
         return self.unstarted
 
-    def time_out(self, branch: Branch, expire: Callable[[], object]) -> None:
-        """Let a timeout of the branch expire."""
+    def owning_branch(self, task: asyncio.Task[Any] | None = None) -> Branch | None:
+        """Return the branch for which this task runs, or by default the running one. None is the handler's own task."""
+        branch = self.branches and self.branches.by_task.get(task or current_task())
+        while branch is not None and branch.is_stand_in:
+            branch = branch.parent
+        return None if branch is None or branch.parent is None else branch
+
+    def cancelling(self, task: asyncio.Task[Any]) -> None:
+        """Note that a task of the handler is about to be cancelled."""
+        if self.unstarted is not None and (task is self._task or (self.branches and task in self.branches.by_task)):
+            self.unstarted.task_cancelled(self.owning_branch(task))
+
+    def time_out(self, expire: Callable[[], object]) -> None:
+        """Let a timeout of a branch expire."""
         if self.unstarted is not None:
-            self.unstarted.timed_out(branch)
+            self.unstarted.withdraw_held()
         expire()
 
     def running_branch(self) -> Branch | None:
@@ -103,6 +117,7 @@ class Scope:
         self.note_task(task)
         if (module := module_of(task)) is None or module.startswith("trilogue."):
             return None
+        intercept_cancel(task, self.cancelling)
         return self.own_branches().current()
 
     def in_given_order(self, as_completed: FrameType, work: Any) -> Any:
@@ -144,7 +159,7 @@ def _set_timer(
                 branches = scope.own_branches()
                 fire = partial((context or copy_context()).run, callback, *values)
                 if not is_sleep:
-                    fire = partial(scope.time_out, branch, fire)
+                    fire = partial(scope.time_out, fire)
                 timer = BranchTimer(branches, is_sleep, fire, partial(set_timer, due_s))
                 timer.delay_s = due_s - zero_s()
                 branches.add_timer(timer)
@@ -160,7 +175,7 @@ class _TaskFactory:
     def __call__(self, loop: asyncio.AbstractEventLoop, work: Any, /, **options: Any) -> Any:
         if (scope := _scope.get()) is None and self._is_eager is False:
             return self._create(loop, work, options)
-        module, as_completed = task_creator()
+        module, as_completed, is_stand_in = task_creator()
         create = self._create_lazily if module.startswith("trilogue.") else self._create
         if scope is None:
             return create(loop, work, options)
@@ -174,8 +189,10 @@ class _TaskFactory:
         if parent is not None:
             branch = scope.own_branches().spawn(parent, task, getattr(work, "__name__", ""))
             task.add_done_callback(release_error)
-            if scope.unstarted is not None:
+            intercept_cancel(task, scope.cancelling)
+            if scope.unstarted is not None and not is_stand_in:
                 scope.unstarted.task_created(task, work)
+            branch.is_stand_in = is_stand_in
             branch.is_own = is_own
             branch.is_followed = (context := options.get("context")) is None or context.get(_scope) is scope
         return task

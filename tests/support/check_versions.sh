@@ -31,6 +31,7 @@ check_python() {
         $(printf 'tests/unit/durable/handlers/test_%s.py ' actor_classes context_parameter steps) \
         $(printf 'tests/unit/testing/test_%s.py ' exceptions kinds_of_hints kinds_of_tasks compensation concurrent_waits later_attempts) \
         $(printf 'tests/unit/testing/test_%s.py ' call_memory step_threads kept_calls cancelled_calls edited_methods parked_for_code) \
+        tests/unit/testing/test_kept_call_table.py \
         tests/unit/durable/workers/test_scheduling.py tests/model/test_random_methods.py tests/integration/test_shipped_hints.py
     run_tests "manual-$name" -m "not long" tests/e2e/test_readme.py::TestWhileTheSystemIsUp
 }

@@ -72,7 +72,7 @@ class AwaitedCalls:
 
     def _interrupted(self, request: BranchRequest, error: BaseException) -> None:
         if isinstance(error, asyncio.CancelledError):
-            self._unstarted.withdraw_kept(request.branch.lineage())
+            self._unstarted.withdraw_held()
             self.stops.give_up(request)
 
     async def start(self, call: OutgoingCall) -> StoredCall:

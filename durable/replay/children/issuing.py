@@ -139,6 +139,7 @@ class CallIssuer:
             session, _ = send
             stays = position > last.get(session, -1) or id(send) in self._waits
             (staying if stays or (id(send) not in waits and self._unstarted.is_withdrawn(send)) else due).append(send)
+        self._unstarted.leave_early(due)
         if self._matchers is not None:
             due = self._unsent(due, waits, self._matchers)
         for wait in waits.values() if self._attempt.landmarks.positions else ():

@@ -67,6 +67,7 @@ class CallServices(CommitDraft):
         "start",
         "stored_steps",
         "unreadable",
+        "unstarted",
     )
 
     def __init__(self, effect: CallHandlerEffect, host: Host, writers: EventWriters | None, holds: StopHolds | None) -> None:
@@ -86,6 +87,7 @@ class CallServices(CommitDraft):
         self.start = NO_START
         self.stored_steps = effect.commit.steps  # Those of the first event, until it has finished.
         self.scope: Scope | None = None
+        self.unstarted: UnstartedCalls | None = None
 
     @property
     def is_over(self) -> bool:
@@ -225,8 +227,11 @@ class CallServices(CommitDraft):
         return self.host.ask(request)
 
     def unstarted_calls(self) -> UnstartedCalls:
-        """See `AwaitingHost`."""
-        return self._own_scope().own_unstarted()
+        """See `RunningCall`."""
+        if self.unstarted is None:
+            warn = self.host.warn
+            self.unstarted = UnstartedCalls(None, warn) if self.scope is None else self.scope.new_unstarted(warn)
+        return self.unstarted
 
     def send_early(self, sends: Sequence[tuple[str, Content]], awaited_positions: Sequence[int]) -> None:
         """See `AwaitingHost`."""

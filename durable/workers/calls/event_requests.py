@@ -143,7 +143,7 @@ class EventRequests:
             self.waits.wake()
 
     def _stop_delivered(self, stop: Stop) -> None:
-        self._host.unstarted_calls().withdraw_kept(self.attempt.branches.by_task.values())
+        self._host.unstarted_calls().withdraw_held()
         if self.awaited is not None:
             self.awaited.stops.stop_delivered(stop)
 

@@ -128,11 +128,12 @@ class HandlerCall(CallServices):
                     raise UsageError("the handler returned an awaitable: write it as `async def`")
                 if machine.phase is not RUNNING:
                     await self._returned_with_stop()
-                if self.sends and self.scope is not None and self.scope.unstarted is not None:
-                    self._drop_withdrawn(self.scope.unstarted)
+                if self.unstarted is not None:
+                    self._drop_withdrawn(self.unstarted)
                 has_recorded = self._requests is not None
                 if has_recorded or self.expressions:
                     self._check_event()
+                self.unstarted = None
                 state, context.state = codec.save(context.state)
                 is_full = self._finish_event(state)
                 if span is not None:
@@ -188,7 +189,7 @@ class HandlerCall(CallServices):
         """Drop what refers back to this call, whose handler has ended, so that it needs no garbage collection."""
         if self._requests is not None:
             self._requests.release()
-        self._requests = self._emitter = None
+        self._requests = self._emitter = self.unstarted = None
 
     def _prepare_event(self, context: Context, codec: StateCodec) -> None:
         """Prepare an event that may make requests, so that all its attempts start from the same state (``call_start``)."""
@@ -258,6 +259,8 @@ class HandlerCall(CallServices):
                     await attempt.ending.finished.wait()
 
     def _stopped(self) -> CallResult:
+        if self.unstarted is not None:
+            self.unstarted.finish(is_committed=False)
         return replace(self.end(STOP_MESSAGE), is_stopped=True)
 
     def _stored_event(self) -> StoredEvent:
@@ -301,9 +304,8 @@ class HandlerCall(CallServices):
         return replace(self.end(f"{traceback_of(obstacle)}. {AWAITS_CODE}", 1, voids_calls=False), must_park=True)
 
     def _drop_withdrawn(self, unstarted: UnstartedCalls) -> None:
-        if unstarted.may_have_withdrawn:
-            unstarted.warn_of_guesses(self.warn)
-            self.sends = [*filterfalse(unstarted.is_withdrawn, self.sends)]
+        if withdrawn := unstarted.finish(is_committed=True):
+            self.sends = [send for send in self.sends if id(send) not in withdrawn]
             self._recount_sends()
 
     def _check_event(self) -> None:

@@ -19,7 +19,8 @@ from trilogue.durable.handlers.group import Group
 
 logger = logging.getLogger("trilogue.client.handlers.notices")  # Programs configure the handlers' loggers by name.
 
-WARNINGS_MAX: Final = 32  # Per worker.
+WARNINGS_MAX: Final = 32  # A worker publishes this many.
+LOGGED_WARNINGS_MAX: Final = 1_024
 HELD_BACK_LINES_MAX: Final = 8
 NOTICES_KEPT_MAX: Final = 1_024
 REFRESH_S: Final = 600.0
@@ -61,15 +62,18 @@ class Notices:
         self._group = group
         self._worker = worker
         self._warnings = {text: text for text in group.warnings[:WARNINGS_MAX]}
+        self._logged = {*self._warnings}
         self._held_back: list[str] = []
         self._changed = asyncio.Event()
 
     def warn(self, key: str, text: str) -> None:
-        """Log and publish a warning, once for each key."""
-        if key not in self._warnings and len(self._warnings) < WARNINGS_MAX:
+        """Log a warning, once for each key. Publish it too, if it is among the first."""
+        if key not in self._logged and len(self._logged) < LOGGED_WARNINGS_MAX:
             logger.warning("%s: %s", self._group.name, text)
-            self._warnings[key] = text
-            self._changed.set()
+            self._logged.add(key)
+            if len(self._warnings) < WARNINGS_MAX:
+                self._warnings[key] = text
+                self._changed.set()
 
     def hold_back(self, descriptions: Iterable[str]) -> None:
         """Publish which work the worker holds back now."""

@@ -72,12 +72,11 @@ WAYS = [cancelled_task, cancelled_wrappers, cancelled_closure, no_time, timed_ou
 @dataclass
 class Host:
     async def cancel(self, ctx: Context, way: int, awaits: bool) -> None:
-        kept = ctx.actor(Guest, "one-way").invite()
+        ctx.actor(Guest, "one-way").invite()
         with contextlib.suppress(TimeoutError, ExceptionGroup):
             await WAYS[way](ctx.actor(Guest, "a").invite)
         if awaits:
             await ctx.actor(Guest, "a").invite()
-        del kept
 
     async def invite_all(self, ctx: Context, at_once: bool) -> None:
         ctx.actor(Guest, "before").invite()
@@ -109,7 +108,7 @@ def system():
         yield system
 
 
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited", "ignore:.*leaves one-way")
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited", "ignore:.*is dropped")
 @pytest.mark.parametrize("way", WAYS)
 def test_a_call_that_is_cancelled_before_its_start_is_not_sent(system, way):
     for awaits in (False, True):

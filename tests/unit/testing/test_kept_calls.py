@@ -26,18 +26,42 @@ class Door:
 @app.actor
 @dataclass
 class Courier:
-    async def listed(self, ctx: Context) -> int:
-        calls = [ctx.actor(Door, k).ring() for k in "bc"]
-        with contextlib.suppress(asyncio.CancelledError):
-            await ctx.actor(Door, "a").ring(100)
-        return len(calls)
+    async def queued(self, ctx: Context) -> None:
+        async def work():
+            for call in calls:
+                await call
 
-    async def named(self, ctx: Context) -> None:
-        _unread = ctx.actor(Door, "b").ring()
-        second = ctx.actor(Door, "c").ring()
+        calls = [ctx.actor(Door, k).ring(100) for k in "abc"]
+        task = asyncio.create_task(work())
+        await ctx.actor(Door, "depot").ring()
+        task.cancel()
+        await asyncio.wait([task])
+
+    async def beside_a_heartbeat(self, ctx: Context) -> None:
+        heartbeat = asyncio.create_task(asyncio.Event().wait())
+        _call = ctx.actor(Door, "b").ring()
+        await ctx.actor(Door, "a").ring()
+        heartbeat.cancel()
+
+    async def in_the_compensation(self, ctx: Context) -> None:
+        try:
+            await ctx.sleep("rest", 100)
+        except asyncio.CancelledError:
+            _call = ctx.actor(Door, "a").ring()
+
+    async def before_an_awaited_call(self, ctx: Context) -> None:
+        _call = ctx.actor(Door, "a").ring()
+        await ctx.actor(Door, "a").ring()
         with contextlib.suppress(asyncio.CancelledError):
-            await ctx.actor(Door, "a").ring(100)
-            await second
+            await ctx.sleep("rest", 100)
+
+    async def with_a_reply(self, ctx: Context) -> None:
+        _call = ctx.actor(Door, "a").ring.options(on_error=self.declined)()
+        with contextlib.suppress(asyncio.CancelledError):
+            await ctx.sleep("rest", 100)
+
+    def declined(self, error: str) -> None:
+        pass
 
     async def paced(self, ctx: Context) -> None:
         with contextlib.suppress(TimeoutError):
@@ -90,11 +114,36 @@ def run(method, *arguments):
 
 @pytest.mark.parametrize(
     ("method", "doors", "fate"),
-    [("listed", "a b c", "leaves one-way"), ("named", "a b", "dropped"), ("paced", "a", "dropped"), ("raced", "a", "dropped")],
+    [
+        ("paced", "a", "is dropped"),
+        ("raced", "a", "is dropped"),
+        ("queued", "a depot", "is dropped"),
+        ("beside_a_heartbeat", "a b", "leaves one-way"),
+        ("in_the_compensation", "a", "leaves one-way"),
+        ("before_an_awaited_call", "a a", "leaves one-way"),
+    ],
 )
-def test_a_kept_call_is_dropped_only_if_it_looks_awaited(method, doors, fate):
-    with pytest.warns(Warning, match=fate):
+def test_a_cancellation_drops_only_the_calls_that_it_concerns(method, doors, fate):
+    with pytest.warns(RuntimeWarning, match=f"never awaited, and {fate}"):
         assert run(method) == doors
+
+
+@pytest.mark.filterwarnings("error:.*was kept")
+def test_a_call_that_cannot_be_awaited_is_always_one_way():
+    assert run("with_a_reply") == "a"
+
+
+def test_a_worker_logs_each_site_once_however_many_there_are(caplog):
+    many = App("many")
+    source = "def keep(ctx):\n" + "    [ctx.actor(Door, 'a').ring()]\n" * 50
+    namespace = {"Door": Door}
+    exec(compile(source, "many.py", "exec"), namespace)
+    many.on("keep")(lambda event, ctx: namespace["keep"](ctx))
+    with pytest.warns(RuntimeWarning, match="was kept"), TestSystem(app, many) as system:
+        for _ in range(2):
+            system.client.send("keep", b"")
+            system.settle()
+    assert [text.split(": ")[1] for text in caplog.messages if "was kept" in text] == [f"many.py:{k}" for k in range(2, 52)]
 
 
 @pytest.mark.parametrize("shape", ["wait", "as_completed", "loop"])

@@ -80,7 +80,7 @@ class Scope:
 
     def owning_branch(self, task: asyncio.Task[Any] | None = None) -> Branch | None:
         """Return the branch for which this task runs, or by default the running one. None is the handler's own task."""
-        branch = self.branches and self.branches.by_task.get(task or current_task())
+        branch = None if self.branches is None else self.branches.by_task.get(task or current_task())
         while branch is not None and branch.is_stand_in:
             branch = branch.parent
         return None if branch is None or branch.parent is None else branch

@@ -29,7 +29,7 @@ import inspect
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
-from itertools import filterfalse, islice
+from itertools import islice
 from typing import Final
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError

@@ -93,6 +93,16 @@ async def statement_with_a_builtin(ring, pause):
 
 
 @alone
+async def statement_in_a_finally_block(ring, pause):
+    with contextlib.suppress(ValueError):
+        try:
+            await fail()
+        finally:
+            ring()
+    await pause()
+
+
+@alone
 async def underscore(ring, pause):
     _ = ring()
     await pause()
@@ -102,6 +112,12 @@ async def underscore(ring, pause):
 async def underscore_with_a_condition(ring, pause):
     _ = ring() if pause else None
     await pause()
+
+
+@alone
+async def underscore_as_the_last_of_two_targets(ring, pause):
+    other, _ = pause(), ring()
+    await other
 
 
 @alone
@@ -142,6 +158,12 @@ async def comprehension_as_underscore(ring, pause):
 
 
 @given_up
+async def underscore_as_the_first_of_two_targets(ring, pause):
+    _, other = ring(), pause()
+    await other
+
+
+@given_up
 async def generator_that_is_consumed(ring, pause):
     deque((ring() for _ in range(1)), maxlen=0)
     await pause()
@@ -155,7 +177,7 @@ async def tuple_as_a_statement(ring, pause):
 
 @given_up
 async def returned_from_a_lambda_and_discarded(ring, pause):
-    (lambda: ring())()  # noqa: PLC3002, PLW0108
+    (lambda: ring())()
     await pause()
 
 
@@ -306,7 +328,7 @@ async def closure(ring, pause):
 
 @held
 async def returned_from_a_lambda(ring, pause):
-    _call = (lambda: ring())()  # noqa: PLC3002, PLW0108
+    _call = (lambda: ring())()
     await pause()
 
 
@@ -346,9 +368,10 @@ async def in_a_cycle_that_is_collected(ring, pause):
 
 
 @held
-async def skipped_by_a_return(ring, pause):
+async def skipped_by_a_break(ring, pause):
     for attempt in [pause(), ring()]:
-        return await attempt
+        await attempt
+        break
 
 
 # ---------------------------------------------------------------------- kept calls that are awaited after the pause

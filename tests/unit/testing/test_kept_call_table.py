@@ -50,6 +50,12 @@ withdrawn = way(DROPPED, DROPPED)
 
 
 @alone
+async def sent_in_a_comprehension(ring, pause):
+    _results = [ring.send() for _ in range(1)]
+    await pause()
+
+
+@alone
 async def statement(ring, pause):
     ring()
     await pause()

@@ -26,7 +26,7 @@ import pyarrow
 from pyarrow.parquet import ParquetFile, write_table
 from rich.progress import Progress
 
-from trilogue import App, CallFailed, Context, RetryPolicy, SyncClient, launch
+from trilogue import App, CallFailed, Context, NoResult, RetryPolicy, SyncClient, launch
 
 PIECE_ROWS = 250
 PIECES_AT_ONCE = 8
@@ -138,8 +138,10 @@ def run_job(path: Path, url: str, workers: int, stop_options: str = "") -> None:
         with Progress() as progress:
             bar = progress.add_task(path.name, total=pieces)
             while reasons is None:
-                seq = next((call.seq for call in app.calls(client, Job) if call.id == folder.name), None)
-                job = run.handle(seq) if seq else run.start(folder, pieces, url)
+                try:
+                    job = run.handle()
+                except NoResult:
+                    job = run.start(folder, pieces, url)
                 for event in job.events():
                     progress.update(bar, completed=event.value)
                 try:

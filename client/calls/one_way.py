@@ -1,4 +1,4 @@
-"""Calls from a handler or an actor to an actor. Each is stored exactly once, and is one-way unless the handler awaits it."""
+"""Calls from a handler or an actor to an actor. Each is stored exactly once, whether it is sent, started or awaited."""
 
 from __future__ import annotations
 

@@ -27,6 +27,7 @@ CLIENT_NAMES = {
     "SyncActorMethod",
     "CallHandle",
     "SyncCallHandle",
+    "ChildHandle",
     "CallEvent",
     "ScheduledCall",
     "DurableList",

@@ -175,6 +175,6 @@ def check_chain(call: OutgoingCall, chain: Sequence[str]) -> None:
     """Raise `UsageError` if these actors cannot wait for the call."""
     if call.session in chain:
         cycle = " -> ".join((*chain, call.session))
-        raise UsageError(f"these actors would wait for each other forever: {cycle}; leave out one `await`")
+        raise UsageError(f"these actors would wait for each other forever: {cycle}; make one of the calls with `send`")
     if len(chain) > CHAIN_CALLS_MAX:
         raise UsageError(f"more than {CHAIN_CALLS_MAX} actors wait for each other in one chain, from {chain[0]} on")

@@ -124,6 +124,12 @@ def fan_out(system, actors):
 
 
 @at_every_crash_point
+def test_the_basket_reserves_its_item_once(system):
+    assert system.client.actor(page.Basket, 1).check_out("tea") == 2
+    assert system.client.actor(page.Stock, "tea").left() == 1
+
+
+@at_every_crash_point
 def test_the_fan_out_calls_each_actor_once(system):
     fan_out(system, 3)
 

@@ -101,7 +101,7 @@ def begin_return(system, order):
 def test_a_client_signals_one_child_and_a_signal_to_the_parent_does_not_reach_it(system):
     approved, other = begin_return(system, "17"), begin_return(system, "18")
     system.settle()
-    assert signals.approve_refund("17", signals.find_refund("17"))
+    assert run(system, signals.approve_refund, "17")
     assert other.signal("approval", True)
     system.advance(days=3)
     assert (approved.result(), other.result()) == ("paid", "expired")
@@ -128,7 +128,7 @@ def test_a_parent_signals_a_child_that_it_has_only_just_called(system):
 def test_a_parent_gets_the_result_of_a_child_that_has_ended_before_its_signal(system):
     handle = begin_return(system, "17")
     system.settle()
-    assert run(system, signals.decide, "17", signals.find_refund("17"), False)
+    assert run(system, signals.decide, "17", system.client.actor(signals.Order, "17").refund.handle().seq, False)
     system.settle()
     handle.signal("parcel arrived")
     system.advance(minutes=1)
@@ -140,13 +140,13 @@ def hotel_calls():
 
 
 def confirm(system, booking):
-    assert system.client.actor(stopping.Booking, booking).hold.handle(stopping.find_booking(booking)).signal("confirmation")
+    assert system.client.actor(stopping.Booking, booking).hold.handle().signal("confirmation")
 
 
 def test_a_stopped_booking_is_released(system):
     handle = system.client.actor(stopping.Booking, "1").hold.start()
     system.settle()
-    assert run(system, stopping.give_up, "1", handle.seq)
+    assert run(system, stopping.give_up, "1")
     with pytest.raises(CallFailed, match="stopped") as raised:
         handle.result()
     assert raised.value.type_name == "CallCancelled"
@@ -164,7 +164,7 @@ def test_a_stopped_parent_stops_all_its_children(system):
 def test_a_client_stops_one_child(system):
     handle = system.client.actor(stopping.Tour, "1").book.start(["17", "18"])
     system.settle()
-    assert stopping.stop_booking("17", stopping.find_booking("17"))
+    assert run(system, stopping.give_up, "17")
     confirm(system, "18")
     assert handle.result() == [False, True]
     assert hotel_calls() == {"reserve": 2, "release": 1}

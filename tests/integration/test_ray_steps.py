@@ -11,8 +11,9 @@ import pytest
 import ray
 
 from local_system.waiting import eventually
-from trilogue import App, CallFailed, Context, RetryPolicy, SyncClient, launch
+from trilogue import App, CallFailed, Context, RetryPolicy, SyncClient, launch, retried
 from trilogue.cluster import ray_steps
+from trilogue.durable.workers.calls import handler_call
 
 DEADLINE_S = 120
 app = App("ray-steps")
@@ -111,6 +112,14 @@ class Job:
     async def hurry(self, ctx: Context, path: str) -> None:
         await ctx.once("work", task.options(num_cpus=2).remote, path, retry=RetryPolicy(attempts=2, timeout_s=0.5))
 
+    @retried(RetryPolicy(attempts=2, first_delay_s=0.001))
+    async def fail_beside(self, ctx: Context, step: str, path: str) -> None:
+        def fail(attempt):
+            eventually(lambda: Path(path).read_text().count("begin") == attempt, DEADLINE_S, "the work has begun")
+            raise ConnectionError
+
+        await asyncio.gather(ctx.once("work", STEPS[step], path), ctx.once("fail", fail, ctx.attempt))
+
     async def parse(self, ctx: Context) -> None:
         try:
             await ctx.once("parse", refuse.remote)
@@ -206,6 +215,15 @@ def test_so_does_a_timeout_within_the_step(job, trace):
     with pytest.raises(TimeoutError):
         job.run("impatient", str(trace))
     wait_for(trace, "end")
+
+
+@pytest.mark.parametrize("step", ["task", "in a thread"])
+def test_each_failed_attempt_cancels_its_work_and_the_retry_waits_for_that_end(job, step, trace, monkeypatch):
+    monkeypatch.setattr(handler_call, "LAST_STEPS_S_MAX", 0)
+    with pytest.raises(ConnectionError):
+        job.fail_beside.options(timeout_s=DEADLINE_S)(step, str(trace))
+    eventually(lambda: trace.read_text().count("end") == 2, DEADLINE_S, trace.read_text)
+    assert trace.read_text().split() == ["begin", "end"] * 2
 
 
 def test_several_results_arrive_as_a_list_and_one_failure_cancels_the_others(job, trace):

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 import pytest
 
 from trilogue import App, Context, RetryPolicy, retried
+from trilogue.client import CallFailed
 from trilogue.durable.replay import step_endings
 from trilogue.durable.workers.calls import handler_call, step_work
 from trilogue.durable.workers.calls.step_work import StepWork
@@ -20,7 +21,7 @@ THREADS = 256
 app = App("endings")
 service = app.limit("service", concurrency=1)
 ran, tasks = [], []
-has_begun, may_end, has_ended = threading.Event(), threading.Event(), threading.Event()
+EVENTS = has_begun, may_end, has_ended, is_stopped = [threading.Event() for _ in range(4)]
 pytestmark = pytest.mark.filterwarnings("ignore:.*(has blocked its worker|outlives the handler|cannot run again)")
 
 
@@ -162,6 +163,15 @@ class Job:
             finally:
                 may_end.set()
 
+    @retried(RetryPolicy(attempts=2, first_delay_s=0))
+    async def compensate(self, ctx: Context) -> None:
+        try:
+            await asyncio.gather(ctx.once("work", block), fail(ctx))
+        except asyncio.CancelledError:
+            is_stopped.set()
+            await ctx.once("undo", note, "undo")
+            raise
+
     async def spawn(self, ctx: Context) -> None:
         async def ask():
             try:
@@ -178,11 +188,41 @@ class Job:
         may_end.wait(DEADLINE_S)
 
 
+@app.actor(concurrency=1)
+@dataclass
+class Capped:
+    @retried(AT_ONCE)
+    async def lose_permit(self, ctx: Context) -> None:
+        async def ask():
+            await asyncio.to_thread(has_begun.wait, DEADLINE_S)
+            tasks.append(asyncio.ensure_future(ctx.once("work", note, "work")))
+            await asyncio.sleep(0.05)
+            raise ConnectionError
+
+        if ctx.attempt == 1:
+            try:
+                await asyncio.gather(ctx.actor(Capped, "b").hold(), ask())
+            finally:
+                may_end.set()
+
+    async def hold(self) -> None:
+        has_begun.set()
+        await asyncio.to_thread(may_end.wait, DEADLINE_S)
+
+
+@app.on("timed/*", retry=AT_ONCE)
+async def timed(event, ctx):
+    if event.timer:
+        await asyncio.gather(ctx.once("work", block), fail(ctx))
+    else:
+        ctx.later(1, name="soon")
+
+
 @pytest.fixture
 def system():
     ran.clear()
     tasks.clear()
-    for event in has_begun, may_end, has_ended:
+    for event in EVENTS:
         event.clear()
     with TestSystem(app) as system:
         yield system
@@ -240,6 +280,30 @@ def test_so_does_a_further_request_in_the_same_attempt(job):
     assert ran == ["begin", "end"] * 2
 
 
+@pytest.mark.usefixtures("threads_end_when_awaited")
+def test_so_does_the_retry_of_a_timer(system, monkeypatch):
+    monkeypatch.setattr(handler_call, "LAST_STEPS_S_MAX", 0)
+    system.client.send("timed/a", b"")
+    system.advance(60)
+    assert ran == ["begin", "end"] * 2
+
+
+def test_a_compensation_waits_for_the_thread_of_an_earlier_attempt(system, job, monkeypatch):
+    def join_and_note(*arguments, join=StepWork._join):
+        (may_end if is_stopped.is_set() else has_ended).set()
+        return join(*arguments)
+
+    monkeypatch.setattr(handler_call, "LAST_STEPS_S_MAX", 0)
+    monkeypatch.setattr(StepWork, "_join", join_and_note)
+    handle = job.compensate.start()
+    assert has_begun.wait(DEADLINE_S)
+    assert has_ended.wait(DEADLINE_S)
+    assert handle.cancel(running=True)
+    with pytest.raises(CallFailed, match="stopped"):
+        handle.result()
+    assert ran == ["begin", "end", "undo"]
+
+
 def test_the_retries_of_a_hung_thread_time_out_without_running_and_say_why(job, monkeypatch, caplog):
     monkeypatch.setattr(step_work, "EARLIER_RUN_WARNING_S", 0.01)
     with pytest.raises(TimeoutError):
@@ -279,6 +343,11 @@ def test_a_step_that_waits_for_its_own_retry_does_not_run_again(system, job):
 def test_a_step_that_waits_for_a_thread_never_begins(system, job):
     result_of(system, job.crowd.start())
     assert ran.count("begin") == THREADS
+
+
+def test_a_step_that_waits_for_its_permit_never_begins(system):
+    result_of(system, system.client.actor(Capped, "a").lose_permit.start())
+    assert ran == []
 
 
 def test_a_leftover_task_cannot_run_a_step_within_the_next_call(job):

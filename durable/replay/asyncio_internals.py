@@ -1,7 +1,7 @@
 """Everything that the replay reads or replaces in asyncio without a public API. No other module may do so.
 
 Whatever a branch waits for that is not recognized here counts as busy. These inferences are released behaviour, and are frozen:
-a case that they cannot decide gets an error that asks for a name, and not another inference.
+a case that they cannot decide gets an error that asks for a name, and not another inference. ``assumptions`` tries them out.
 """
 
 from __future__ import annotations
@@ -144,12 +144,19 @@ def fail_join(branch: Branch, error: BaseException) -> None:
 
     Their use by a package that defines no handler is left alone, because a library may expect its tasks to end first.
     """
-    future, frames = awaited_by(branch), frames_of(branch.task)
-    callers = [one for one in frames if not _is_in_asyncio(one)]
-    if future is not None and not future.done() and callers and is_own_package(callers[-1].f_globals.get("__package__")):
-        is_in_wait = any(one.f_code.co_name == "_wait" and _is_in_asyncio(one) for one in frames)
-        if is_in_wait or hasattr(future, "_children"):
+    if (future := awaited_by(branch)) is not None and is_in_join(branch):
+        callers = [one for one in frames_of(branch.task) if not _is_in_asyncio(one)]
+        if callers and is_own_package(callers[-1].f_globals.get("__package__")):
             future.set_exception(error)
+
+
+def is_in_join(branch: Branch) -> bool:
+    """Return whether the branch waits in `gather` or `wait`."""
+    if (future := awaited_by(branch)) is None or future.done():
+        return False
+    return hasattr(future, "_children") or any(
+        one.f_code.co_name == "_wait" and _is_in_asyncio(one) for one in frames_of(branch.task)
+    )
 
 
 def is_unwinding(branch: Branch) -> bool:

@@ -7,7 +7,26 @@ would free such a cycle, and collections follow the number of new objects, not t
 from __future__ import annotations
 
 import gc
+import sys
+from collections.abc import Iterator
 from types import FrameType
+from typing import Final
+
+
+def recognizes_finished_frames() -> bool:
+    """Return whether the collector tracks a frame only once it has finished, as in CPython."""
+
+    def own_frame() -> Iterator[FrameType]:
+        yield sys._getframe()
+
+    generator = own_frame()
+    frame = next(generator)
+    was_tracked = gc.is_tracked(frame) or gc.is_tracked(sys._getframe())
+    next(generator, None)
+    return gc.is_tracked(frame) and not was_tracked
+
+
+_MAY_CLEAR: Final = recognizes_finished_frames()
 
 
 def release_frames(*objects: object) -> None:
@@ -26,8 +45,8 @@ def release_frames(*objects: object) -> None:
 
 
 def _clear(frame: FrameType | None, seen: set[int]) -> None:
-    # CPython tracks a frame only once it has finished. `traceback.clear_frames` would also close a suspended coroutine.
-    while frame is not None and gc.is_tracked(frame) and id(frame) not in seen:
+    # `traceback.clear_frames` would also close a suspended coroutine.
+    while _MAY_CLEAR and frame is not None and gc.is_tracked(frame) and id(frame) not in seen:
         seen.add(id(frame))
         frame.clear()
         frame = frame.f_back

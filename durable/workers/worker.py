@@ -73,6 +73,7 @@ from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.limit import GrantedUse, limit_host, warn_if_held
 from trilogue.durable.handlers.resources import Resources, opened
 from trilogue.durable.replay import loop_hooks
+from trilogue.durable.replay.assumptions import warn_of_failed_assumptions
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.step_runs import StepRun, StepWrapper
 from trilogue.durable.retries import is_expected, needs_newer_code
@@ -243,6 +244,7 @@ class HandlerWorker:
         self.outcomes = self._new_outcomes(parts)
         self.values = ValueTransfers(parts.values, self.tasks)
         loop_hooks.install(asyncio.get_running_loop())
+        self.tasks.spawn(warn_of_failed_assumptions(self.notices.warn), "trilogue-assumptions")
         self.tasks.spawn(self._follow_divisions(parts, layout, self._start_partitions(parts, layout)), "trilogue-divisions")
         self.tasks.spawn(self._report_held_back(), "trilogue-held-back")
         try:

@@ -30,6 +30,7 @@ from real_shells.system import PORT, SESSIONS, Disk, System
 from real_shells.world import BEGIN_S, World
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, Limits
 from trilogue.cluster.files import SUPERVISOR, ClusterRecord, Places, session_names, store_names
+from trilogue.durable.replay import assumptions
 from trilogue.testing.memory_medium import torn
 
 COPIES = 3
@@ -342,6 +343,7 @@ def _play_in_child(
     logging.basicConfig(handlers=[logging.lastResort], format="%(message)s", force=True)  # Log why a process exits.
     try:
         plant(patches)
+        assumptions._failed_in_process = []  # The trials would take simulated time, unless the parent has already run them.
         run = kind(seed, plan, root)
         world = run.world
         if trace:

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Runs tests in fresh environments with other versions than .venv has. `make versions` runs all of them.
-# Usage: check_versions.sh [3.12] [3.13] [3.14] [lowest] [lowest-extras] [newest]
+# Runs tests in fresh environments with other versions than .venv has. `make versions` runs all but `replay`, the gate's.
+# Usage: check_versions.sh [3.12] [3.13] [3.14] [lowest] [lowest-extras] [newest] [replay]
 set -eu
 cd "$(dirname "$0")/../.."
 uv=.venv/bin/uv
@@ -21,17 +21,36 @@ run_tests() { # REPORT OPTIONS...
     PYTHONHASHSEED=0 "$environment/bin/python" -m pytest -q --junit-xml="build/junit/$report.xml" "$@"
 }
 
+install_pinned() { # PACKAGES...
+    $uv pip install --quiet --python "$environment" --constraints constraints.txt --build-constraints constraints.txt \
+        --editable . pytest pytest-timeout pytest-xdist hypothesis "$@"
+}
+
+run_fast_tests() { # REPORT TESTS...
+    report=$1
+    shift
+    run_tests "$report" -p repeatable -n auto --dist worksteal -m "not long" "$@"
+}
+
+# What the replay and the limits read of asyncio, of frames and of code.
+replay_tests="tests/unit/durable/replay tests/unit/durable/workers/test_nested_limits.py
+    $(printf 'tests/unit/testing/test_%s.py ' kept_calls cancelled_calls kinds_of_tasks compensation concurrent_waits) \
+    $(printf 'tests/unit/testing/test_%s.py ' call_memory joins_in_packages refunds)"
+
+check_replay() {
+    create 3.14
+    install_pinned
+    run_fast_tests gate-replay $replay_tests
+}
+
 # The code that depends on the version of Python: hints, values, the replay and shipping. Then the manual's programs, on Ray.
 check_python() {
     create "$name"
-    $uv pip install --quiet --python "$environment" --constraints constraints.txt --build-constraints constraints.txt \
-        --editable . pytest pytest-timeout pytest-xdist hypothesis aiohttp django httpx openai pandas polars requests
-    run_tests "python-$name" -p repeatable -n auto --dist worksteal -m "not long" \
+    install_pinned aiohttp django httpx openai pandas polars requests
+    run_fast_tests "python-$name" $replay_tests \
         tests/unit/client/values tests/unit/client/calls/test_call_errors.py tests/unit/durable/lost_attributes \
         $(printf 'tests/unit/durable/handlers/test_%s.py ' actor_classes context_parameter steps) \
-        $(printf 'tests/unit/testing/test_%s.py ' exceptions kinds_of_hints kinds_of_tasks compensation concurrent_waits later_attempts) \
-        $(printf 'tests/unit/testing/test_%s.py ' call_memory step_threads kept_calls cancelled_calls edited_methods parked_for_code) \
-        tests/unit/testing/test_kept_call_table.py \
+        $(printf 'tests/unit/testing/test_%s.py ' exceptions kinds_of_hints later_attempts step_threads edited_methods parked_for_code) \
         tests/unit/durable/workers/test_scheduling.py tests/model/test_random_methods.py tests/integration/test_shipped_hints.py
     run_tests "manual-$name" -m "not long" tests/e2e/test_readme.py::TestWhileTheSystemIsUp
 }
@@ -53,14 +72,16 @@ test $# -gt 0 || set -- 3.12 3.13 3.14 lowest lowest-extras newest
 for name; do
     case $name in
         3.12 | 3.13 | 3.14) check_python ;;
+        replay) check_replay ;;
         # Extras raise the minimums of shared packages such as pydantic, so this environment has none.
         lowest) check_dependencies 3.11 lowest-direct "" -m "not long" \
             tests/integration/test_handlers_on_ray.py tests/integration/test_launch.py tests/integration/test_ray_jobs.py \
-            tests/integration/test_in_process.py tests/integration/test_ray_steps.py ;;
+            tests/integration/test_in_process.py tests/integration/test_ray_steps.py \
+            tests/integration/test_ray_internals.py::test_the_installed_ray_has_the_names_that_need_no_connection ;;
         lowest-extras) check_dependencies 3.11 lowest-direct "[http,agents,data]" \
             tests/unit/gateway/test_gateway.py tests/integration/test_agents.py ;;
         newest) check_dependencies 3.14 highest "[http,agents,data]" \
             tests/unit/gateway/test_gateway.py tests/integration/test_agents.py ;;
-        *) echo "unknown environment $name: give 3.12, 3.13, 3.14, lowest, lowest-extras or newest" >&2; exit 2 ;;
+        *) echo "unknown environment $name: give 3.12, 3.13, 3.14, lowest, lowest-extras, newest or replay" >&2; exit 2 ;;
     esac
 done

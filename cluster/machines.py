@@ -14,7 +14,6 @@ import contextlib
 import functools
 import json
 import os
-import sys
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -51,6 +50,7 @@ from trilogue.cluster.files import (
     write_record,
     write_whole,
 )
+from trilogue.cluster.ray_internals import private_name
 from trilogue.cluster.terminal import one_line
 
 RESTORE_WAIT_MS: Final = 24 * 3_600_000
@@ -92,7 +92,7 @@ def living_nodes() -> list[RayNode]:
 def free_resources() -> dict[str, dict[str, float]] | None:
     """Return each node's unreserved resources by node id, or None if this version of Ray does not tell. Blocks."""
     # The public API only returns the sum over all nodes.
-    query = getattr(sys.modules.get("ray._private.state"), "available_resources_per_node", None)
+    query = private_name("ray._private.state", "available_resources_per_node", "the room on each node is unknown")
     return dict(call_ray(query)) if query is not None else None
 
 
@@ -102,7 +102,7 @@ def draining_nodes() -> dict[str, int]:
     The result is empty if this version of Ray does not tell.
     """
     # Ray has no public API for this. Ray Serve and Ray Train use the same private call.
-    query = getattr(getattr(sys.modules.get("ray._private.state"), "state", None), "get_draining_nodes", None)
+    query = private_name("ray._private.state", "state.get_draining_nodes", "nothing moves off a node that Ray drains")
     return dict(call_ray(query)) if query is not None else {}
 
 

@@ -20,6 +20,7 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.cluster.export.read_tasks import PLAIN, AnyPart, read
+from trilogue.cluster.ray_internals import private_name
 
 CPUS_EACH: Final = 0.5
 """The CPUs reserved per read task. A task spends about half its time waiting for a store."""
@@ -92,7 +93,6 @@ def read_in_task(part: AnyPart, columns: list[str], limits: Limits = DEFAULT_LIM
 
 def _may_be_retry() -> bool:
     """Return false only if this is certainly the task's first attempt. Ray has no public API for that."""
-    try:
-        return bool(ray._private.worker.global_worker.core_worker.get_current_task_attempt_number())  # type: ignore[attr-defined]
-    except AttributeError:
-        return True
+    loss = "a dataset fails if messages are removed while it is read"
+    attempt = private_name("ray._private.worker", "global_worker.core_worker.get_current_task_attempt_number", loss)
+    return attempt is None or bool(attempt())

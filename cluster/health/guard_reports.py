@@ -5,10 +5,10 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-from importlib import import_module
 from typing import Any, Final
 
 from trilogue.cluster.config.ray_settings import NODE_MARK
+from trilogue.cluster.ray_internals import private_name
 
 GUARD_KEY: Final = b"trilogue/head-guard"
 ANSWER_S_MAX: Final = 2
@@ -16,7 +16,9 @@ ANSWER_S_MAX: Final = 2
 
 def gcs_client() -> Any:
     """Return this process's client of Ray's head, or None if it has none yet. Ray's public calls have no timeout."""
-    return import_module("ray.experimental.internal_kv").internal_kv_get_gcs_client()
+    loss = "the guard of the head learns of no new machines, and reports nothing"
+    get_client = private_name("ray.experimental.internal_kv", "internal_kv_get_gcs_client", loss)
+    return None if get_client is None else get_client()
 
 
 def guard_facts() -> dict[str, Any]:

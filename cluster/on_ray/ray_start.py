@@ -11,7 +11,7 @@ Each omitted process would import Ray again, and startup would wait for the API 
 
 The node's two agents stay: metrics and runtime environments need them. Ray has no switch for the API server or the Ray Client
 server, and `ray.init` has no switch for the monitors. So this module replaces the Ray methods that start these processes. If a
-Ray version renames one of the methods, that process is no longer omitted, but Ray still works.
+Ray version renames one of the methods, that process is no longer omitted, and a warning says so.
 """
 
 from __future__ import annotations
@@ -23,10 +23,19 @@ from collections.abc import Iterator
 from importlib import import_module
 from typing import Any, Final
 
+from trilogue.cluster.ray_auth import installed_ray
+from trilogue.cluster.ray_internals import private_name, warn_of_missing
+
 UNUSED_STARTS: Final = ("start_api_server", "start_monitor", "start_log_monitor", "start_ray_client_server")
-SWITCHED_OFF: Final = ("ENABLE_RAY_CLUSTER", "RAY_ENABLE_UV_RUN_RUNTIME_ENV")
+SWITCHED_OFF: Final = {
+    "ENABLE_RAY_CLUSTER": "it may listen beyond loopback if the program has imported it before starting trilogue",
+    "RAY_ENABLE_UV_RUN_RUNTIME_ENV": "it may upload the project under `uv run`",
+}
+"""Ray's switches, each with what happens if it cannot be set."""
 UNUSED_COMMANDS: Final = ("ray.serve", "ray.dashboard.modules.job.cli", "ray.util.state.state_cli")
 """Modules that Ray's command line needs only for commands other than `start`. Ray tolerates a failure to import them."""
+RAY_WITH_PORT_FILES: Final = (2, 61)  # Earlier releases may lack the files, and the wait for them.
+SLOW_AGENTS: Final = "its start may fail on a busy machine"
 NO_PORT: Final = -1
 RUNTIME_ENV_AGENT_PORT: Final = "runtime_env_agent_port"
 DASHBOARD_AGENT_PORTS: Final = ("metrics_agent_port", "metrics_export_port", "dashboard_agent_listen_port")
@@ -36,8 +45,10 @@ DASHBOARD_AGENT_PORTS: Final = ("metrics_agent_port", "metrics_export_port", "da
 def without_unused_processes() -> Iterator[None]:
     """Leave the unused processes out of a node that starts within the block. Ray must have been imported."""
     # `Node` is private, but Ray has no public way to omit all of these processes: see the module's docstring.
-    node_class: Any = getattr(sys.modules.get("ray._private.node"), "Node", None)
-    methods = {name: getattr(node_class, name) for name in UNUSED_STARTS if hasattr(node_class, name)}
+    loss = "it starts processes that trilogue does not use, which may open ports"
+    node_class = private_name("ray._private.node", "Node", loss)
+    found = {name: node_class and private_name("ray._private.node", f"Node.{name}", loss) for name in UNUSED_STARTS}
+    methods = {name: method for name, method in found.items() if method is not None}
     for name in methods:
         setattr(node_class, name, lambda *_, **__: None)
     try:
@@ -54,21 +65,25 @@ def with_chosen_agent_ports() -> Iterator[None]:
     Otherwise the raylet waits for the files in which the agents report their ports, and aborts after a fixed 15 s (Ray 2.61).
     On a busy machine, the agents take longer than that to start. No option prevents that wait, so this writes the files first.
     """
-    node_class: Any = getattr(sys.modules.get("ray._private.node"), "Node", None)
-    start_raylet = getattr(node_class, "start_raylet", None)
+    start_raylet = private_name("ray._private.node", "Node.start_raylet", SLOW_AGENTS)
     persist_port = getattr(sys.modules.get("ray._raylet"), "persist_port", None)
+    if persist_port is None and installed_ray() >= RAY_WITH_PORT_FILES:
+        persist_port = private_name("ray._raylet", "persist_port", SLOW_AGENTS)
     if start_raylet is None or persist_port is None:
         yield
         return
+    node_class = sys.modules["ray._private.node"].Node
 
     def start(node: Any, *arguments: Any, **options: Any) -> None:
-        with contextlib.suppress(AttributeError, TypeError):  # Another version of Ray then starts in its own way.
+        try:
             for name in (RUNTIME_ENV_AGENT_PORT, *DASHBOARD_AGENT_PORTS):
                 port = NO_PORT
                 if name == RUNTIME_ENV_AGENT_PORT or _has_dashboard_dependencies():
                     port = getattr(node._ray_params, name) or _reserved_port()
                     setattr(node._ray_params, name, port)
                 persist_port(node.get_session_dir_path(), node.node_id, name, port)
+        except (AttributeError, TypeError) as error:  # Ray then starts in its own way.
+            warn_of_missing(f"known way to set the ports of its agents ({error})", SLOW_AGENTS)
         start_raylet(node, *arguments, **options)
 
     node_class.start_raylet = start
@@ -102,7 +117,8 @@ def with_own_switches() -> Iterator[None]:
     """Keep `ray.init` on loopback, and from uploading the project under `uv run`, even if Ray was imported too early."""
     # The public switches are environment variables, which Ray reads only on import.
     constants = sys.modules.get("ray._private.ray_constants")
-    before = {name: getattr(constants, name) for name in SWITCHED_OFF if hasattr(constants, name)}
+    found = {name: private_name("ray._private.ray_constants", name, loss) for name, loss in SWITCHED_OFF.items()}
+    before = {name: value for name, value in found.items() if value is not None}
     for name in before:
         setattr(constants, name, False)
     try:

@@ -23,6 +23,7 @@ from json import JSONDecodeError
 from typing import Any, Final
 
 from agents import Model, ModelBehaviorError, ModelResponse, ModelSettings, Usage
+from agents.items import _StreamResponseControl
 from agents.models._response_terminal import response_error_event_failure_error, response_terminal_failure_error
 from agents.models.chatcmpl_stream_handler import ChatCmplStreamHandler
 from agents.models.fake_id import normalize_response_id
@@ -157,9 +158,9 @@ class _Stream:
             self._break = response_error_event_failure_error(event.type, event)
             raise self._break
         elif event.type in ("response.completed", "response.incomplete", "response.failed"):
-            control = getattr(event, "_agents_control", None)
+            control = _control_of(event)
             is_whole = event.type == "response.completed" and getattr(event.response, "status", None) not in _UNFINISHED
-            if not (is_whole or getattr(control, "checkpoint_reason", None)) or getattr(control, "rejected", False):
+            if not (is_whole or control.checkpoint_reason) or control.rejected:
                 raise response_terminal_failure_error(event.type, event.response)
             self._last = event
 
@@ -171,15 +172,15 @@ class _Stream:
     def _response(self) -> ModelResponse:
         if self._last is None:
             raise self._ended_early()
-        response, control = self._last.response, getattr(self._last, "_agents_control", None)
+        response, control = self._last.response, _control_of(self._last)
         return ModelResponse._from_provider_output(
             output=response.output or self._items,
             usage=_response_usage_to_usage(response.usage) if response.usage else Usage(requests=1),
             response_id=normalize_response_id(response.id),
             request_id=getattr(response, "_request_id", None),
             raw_usage=_extract_raw_usage_snapshot(response) if self._settings.preserve_raw_usage else None,
-            checkpoint_reason=getattr(control, "checkpoint_reason", None),
-            end_turn=getattr(control, "end_turn", None),
+            checkpoint_reason=control.checkpoint_reason,
+            end_turn=control.end_turn,
         )
 
     # ------------------------------------------------------------------ below the SDK's events
@@ -210,6 +211,12 @@ class _Stream:
 _reading: Final = ContextVar[_Stream | None]("reading", default=None)
 _server_events: Final[Any] = AsyncStream._iter_events
 _chat_events: Final[Any] = vars(ChatCmplStreamHandler)["handle_stream"].__func__
+
+
+def _control_of(event: object) -> _StreamResponseControl:
+    """Return what the model's adapter has decided about a response. Most events carry no decision."""
+    control = getattr(event, "_agents_control", None)
+    return control if isinstance(control, _StreamResponseControl) else _StreamResponseControl()
 
 
 def _watched_server_events(source: AsyncStream[Any]) -> Any:

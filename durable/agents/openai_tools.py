@@ -16,7 +16,7 @@ from functools import partial, wraps
 from typing import Any, TypeVar
 
 from agents import ApplyPatchTool, ComputerTool, CustomTool, FunctionTool, LocalShellTool, ShellTool, Tool
-from agents.tool import resolve_function_tool_failure_error_function
+from agents.tool import _FailureHandlingFunctionToolInvoker, resolve_function_tool_failure_error_function
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.calls.outcomes import failure_behind
@@ -34,10 +34,12 @@ def durable_tool(tool: Tool) -> Tool:
         raise Mistake(UsageError(f"a replay would repeat the actions of a {type(tool).__name__}: use a function tool instead"))
     if not isinstance(tool, FunctionTool | CustomTool):
         return tool
-    is_step = not (takes_context(getattr(tool, "__wrapped__", None)) or getattr(tool, "_is_agent_tool", False))
+    is_agent = isinstance(tool, FunctionTool) and tool._is_agent_tool
+    is_step = not (is_agent or takes_context(getattr(tool, "__wrapped__", None)))
     original, tool = tool, copy.copy(tool)
     invoker: Any = tool.on_invoke_tool
-    if isinstance(tool, FunctionTool) and invoker is not original.on_invoke_tool and hasattr(invoker, "_invoke_tool_impl"):
+    is_copied = invoker is not original.on_invoke_tool
+    if isinstance(tool, FunctionTool) and is_copied and isinstance(invoker, _FailureHandlingFunctionToolInvoker):
         # The invoker turns exceptions into messages for the model, so the step goes inside it.
         is_reported = partial(resolve_function_tool_failure_error_function, tool)
         invoker._invoke_tool_impl = _durable_call(invoker._invoke_tool_impl, is_step, is_reported)

@@ -170,3 +170,15 @@ def test_a_model_within_another_one_is_checked_and_repeated_too(ask, sdk):
 @pytest.mark.parametrize("settings", [{"include_usage": False}, {"extra_args": {"stream_options": {"include_usage": False}}}])
 def test_the_users_own_stream_options_stay(ask, settings):
     assert ask(CHAT, [], **settings) == Asked([ANSWER, 0, 1, []], ANSWER, [True])
+
+
+def test_the_sdk_still_has_the_private_names_that_only_some_objects_carry(sdk):
+    from openai.types.responses import ResponseCompletedEvent
+
+    from trilogue.durable.agents.openai_descriptions import setup_of
+    from trilogue.durable.agents.openai_streams import _control_of
+
+    event = sdk.Model.with_turn_decision(ResponseCompletedEvent.model_construct(type="response.completed"), end_turn=False)
+    assert _control_of(event).end_turn is False
+    config = sdk.RunConfig(model_provider=sdk.OpenAIProvider(base_url="http://127.0.0.1/unused"))
+    assert "127.0.0.1/unused" in setup_of(sdk.Agent("guide"), {"run_config": config})

@@ -19,7 +19,7 @@ PARTS = {
         *files("model", "call_machine data_lifecycle task_machine"),
         *files("compat", "golden golden_division golden_forms golden_index golden_javascript stored_states store_migration"),
         *files("compat", "surface released_surfaces deprecated former_paths long_calls_with_latest_release"),
-        *files("integration", "batches finding headers_under_kills keys paused_worker two_versions"),
+        *files("integration", "batches finding headers_under_kills keys paused_worker ray_internals two_versions"),
         *files("e2e", "readme tutorial examples guarded_system"),
         *files("fault", "kills lost_machine handlers_under_kills long_calls_under_kills"),
         "simulation/test_simulation.py::test_no_seeded_run_violates_a_guarantee",

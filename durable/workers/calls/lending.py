@@ -5,14 +5,20 @@
    callers have to wait meanwhile, the worker warns.
 3. But while its job is being stopped, it lends the permit if a call of its own class awaits it. That call needs a permit to
    pass the stop on.
+4. A call that has given up its permit for a retry may hold what the permits' holders wait for. So if its class has not chosen,
+   a late permit gives a warning too.
 """
 
 from __future__ import annotations
 
+import asyncio
+from contextvars import Context
+from functools import partial
 from typing import Final
 
 from trilogue.durable.task_machine import TaskInput, TaskStage
 from trilogue.durable.workers.calls.call_table import CallHost, CallTimer, SupervisedCall
+from trilogue.durable.workers.rules.effects import HandledSession
 
 LEND_PERMIT_S: Final = 0.1  # After a shorter wait in a queue, getting the permit back would cost more than it gains.
 LOOK_AGAIN_S: Final = 0.5
@@ -41,6 +47,13 @@ class Lending:
         machine.enter(TaskInput.LEND)
         one.places.give_back()
         return True
+
+    def warn_of_late_permit(self, handled: HandledSession) -> asyncio.TimerHandle:
+        """Set a timer for rule 4, which the call cancels once it has its permit again."""
+        key = f"a call to {handled.handler.pattern} has given up its permit until a step's retry, and does not get one back"
+        advice = "give the class lend_permits=False if the other calls may be waiting for a lock or a connection that it holds"
+        warn = partial(self._host.warn, key, f"{key}: {advice}")
+        return asyncio.get_running_loop().call_later(KEPT_PERMIT_WARNING_S, warn, context=Context())
 
     def _look(self, one: SupervisedCall, queued_s: float) -> None:
         if one.machine.stage is not TaskStage.QUEUED or (permit := one.places.permit) is None or self.lend(one):

@@ -196,3 +196,27 @@ async def test_a_leftover_task_may_use_a_limit_while_the_next_call_of_its_actor_
         await asyncio.sleep(0.5)
         await system.client.actor(Page, "first").work(0)
         assert await tasks[0] == "entered"
+
+
+@pytest.mark.parametrize("lend_permits", [None, False])
+@in_system
+async def test_a_lock_around_a_retried_step_gives_a_warning_unless_the_class_keeps_its_permits(system, caplog, lend_permits):
+    app, lock, failures = App("app"), asyncio.Lock(), [OSError("down")]
+
+    async def work():
+        if failures:
+            raise failures.pop()
+
+    @app.actor(concurrency=1, lend_permits=lend_permits)
+    @dataclass
+    class Page:
+        async def load(self, ctx: Context) -> None:
+            async with lock:
+                await ctx.once("work", work, retry=RetryPolicy(attempts=2))
+
+    async with system.working(app) as worker:
+        calls = asyncio.gather(*(system.client.actor(Page, k).load.options(timeout_s=None)() for k in range(2)))
+        ended, _ = await asyncio.wait([calls], timeout=40)
+        calls.cancel()
+        worker.cancel()
+    assert (bool(ended), "give the class lend_permits=False" in caplog.text) == (lend_permits is False, lend_permits is None)

@@ -77,6 +77,7 @@ class OutgoingCall(NamedTuple):
     send: object
     name: str = ""
     has_default_timeout: bool = False
+    is_foreign: bool = False  # True if another event has made it, so that no timeout may cancel it.
 
 
 _FIELDS: Final = len(CallMessage._fields)

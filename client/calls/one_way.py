@@ -170,8 +170,9 @@ class OneWayMethod(Generic[P, R]):
     def start(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, ChildHandle[R]]:
         """Store the call at once, and return its handle without waiting for it to run: ``handle = await method.start(…)``.
 
-        The call counts once, like an awaited one. It runs on if this handler returns or fails, but a stop of this handler
-        stops it too. Raises like a call, and `UsageError` in a step or in a handler that is not async.
+        The call counts once, like an awaited one: a retry of this handler makes it again only if `result` has raised its
+        error. It runs on if this handler returns or fails, but a stop of this handler stops it too.
+        Raises like a call, and `UsageError` in a step or in a handler that is not async.
         """
         self._use()
         if self._replies is not None:
@@ -190,7 +191,7 @@ class OneWayMethod(Generic[P, R]):
         `UsageError` if the actor has no such seq.
         """
         self._use()
-        call = OutgoingCall(self._group, self._session, self._method.name, {}, None, None)
+        call = OutgoingCall(self._group, self._session, self._method.name, {}, None, None, is_foreign=True)
         return ChildHandle(
             self._sender, self._method, await self._sender._handle_requests("handle").find(call, seq_or_none(seq))
         )

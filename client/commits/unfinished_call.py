@@ -24,7 +24,7 @@ async def first_unfinished(session: str, method: str, access: PartitionAccess, n
         for seq in sorted(bodies.keys() - commit.cancelled.keys()):
             if (call := unpack_call(bodies[seq])) is not None and call.kind <= SEND and call.method == method:
                 return seq
-    raise NoResult(f"{session!r} has no unfinished call of {method}")
+    raise NoResult(f"{session!r} has no unfinished call of {method}, unless it is a scheduled one, which has no handle")
 
 
 async def _kept_body(access: PartitionAccess, names: GroupSessionNames, session: str, commit: HandlerCommit) -> bytes:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
 from contextvars import Context
 from typing import Any, NoReturn
 
@@ -225,8 +226,8 @@ class Replay:
         self._needs_steps = True
         self._refuse(f"needs the result of step {step.name!r} (`ctx.once`), which is not stored any more, or never ran")
 
-    async def await_retry(self, handled: HandledSession, delay_s: float) -> None:
-        await asyncio.sleep(delay_s)
+    def retrying(self, handled: HandledSession) -> AbstractAsyncContextManager[None]:
+        return nullcontext()
 
     async def keep(self, handled: HandledSession, result: CallResult) -> bool:
         if result.is_claim:  # A replay claims its session only to send a call that it awaits.

@@ -22,6 +22,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager
 from contextvars import Context
 from typing import Any, Final, Protocol
 
@@ -78,8 +79,8 @@ class AttemptHost(Protocol):
     async def keep(self) -> None:
         """Commit the journal. End the call if the commit fails."""
 
-    def await_retry(self, delay_s: float) -> Awaitable[None]:
-        """Wait between two runs of a step. Other calls can have the call's slot and its permit meanwhile."""
+    def retrying(self) -> AbstractAsyncContextManager[None]:
+        """Mark the delay between two runs of a step. Other calls can have the call's slot and its permit meanwhile."""
 
 
 class _OpenRequest:

@@ -63,6 +63,7 @@ class Kind(IntEnum):
     RUN = 24  # The digests of the agent's name and of the prompt. Its subject is an agent run's id.
     HANDED = 25  # The call's seq. Its start has returned its handle.
     JOINED = 26  # None, or the session and the seq if another event has made the call. A handle's result is awaited.
+    USED = 27  # A `CallRecord` that describes a use of a handle (``handle_uses``). Its subject is that use's step.
 
 
 FAILURES: Final = (Kind.FAILED, Kind.TIMED_OUT, Kind.CANCELLED)

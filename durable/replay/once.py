@@ -287,7 +287,8 @@ async def _retried(attempt: Callable[[], Awaitable[Any]], policy: RetryPolicy, s
             if any(most is not None and failures >= most for most in (policy.attempts, attempts_allowed_by(error))):
                 raise
             release_frames(error)
-        await host.await_retry(policy.delay_s(failures, random.random()))
+        async with host.retrying():
+            await asyncio.sleep(policy.delay_s(failures, random.random()))
 
 
 @cache

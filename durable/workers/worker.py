@@ -23,6 +23,7 @@ import math
 import secrets
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from contextlib import AbstractAsyncContextManager
 from contextvars import copy_context
 from dataclasses import replace
 from functools import partial
@@ -962,9 +963,8 @@ class _PartitionWorker:
     def work(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Awaitable[Any]:
         return self._steps.run(handled, step, function)
 
-    async def await_retry(self, handled: HandledSession, delay_s: float) -> None:
-        async with self._calls.waits.retrying(handled):
-            await asyncio.sleep(delay_s)
+    def retrying(self, handled: HandledSession) -> AbstractAsyncContextManager[None]:
+        return self._calls.waits.retrying(handled)
 
     async def use_limit(self, settings: LimitSettings, cost: int) -> GrantedUse:
         session = running_session.get() or ""
@@ -981,7 +981,11 @@ class _PartitionWorker:
         self._now().call_awaits(handled)
         began_us = self.now_us()
         async with self._calls.waits.awaiting(handled, call.session):
-            outcome = await self._worker.outcomes.outcome_of(call, seq, listening)
+            outcomes = self._worker.outcomes
+            if call.is_foreign:
+                outcome = await outcomes.foreign_outcome(call, seq, self.warn)
+            else:
+                outcome = await outcomes.outcome_of(call, seq, listening)
         if self.now_us() - began_us >= LONG_AWAIT_US:
             self.call_permitted(handled)
         return outcome

@@ -5,7 +5,7 @@
 2. If this code cannot read a result, it cannot continue the event.
 3. If a call fails, and the attempt then fails without having acted on that, the next attempt makes a new call.
 4. A started call has the same record as an awaited one, so a deploy may turn one into the other. Its chain is empty, because
-   nothing need wait for it.
+   nothing need wait for it. Rule 3 does not apply if it was cancelled or stopped.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import CallTimeout, NoResult
 from trilogue.client.calls.call_messages import OutgoingCall
-from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
+from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome, is_cancellation
 from trilogue.client.calls.child_handle import StoredCall
 from trilogue.client.calls.large_values import ref_of_outcome
 from trilogue.client.calls.outcomes import ERROR, LARGE, VALUE, failure_in
@@ -108,7 +108,6 @@ class AwaitedCalls:
         attempt, call, index = self._attempt, stored.call, stored.record
         assert index is not None
         check_chain(call, self.chain)
-        self.stops.request_began(request, call)
         try:
             await attempt.replay_failure(request, label_of(call))
             if self._journal.get(Kind.JOINED, index) is None:
@@ -116,12 +115,11 @@ class AwaitedCalls:
                 attempt.commit_soon()
             return self._value(call, request, index, await self._outcome(call, request, index), value_of)
         except BaseException as error:
-            if not isinstance(error, asyncio.CancelledError):
+            if isinstance(error, asyncio.CancelledError):
+                self._interrupted(request, error)
+            else:
                 self.issuer.free_name(call)
-            self._interrupted(request, error)
             raise
-        finally:
-            self.stops.request_ended(request)
 
     def may_replace_failed(self, index: int) -> bool:
         """Return whether a call like this one has failed in an earlier attempt (rule 3)."""
@@ -192,7 +190,8 @@ class AwaitedCalls:
             fits = self._journal.size_bytes + len(outcome) <= bytes_max
             entry = attempt.arrive(request, Kind.RETURNED, outcome if fits else None)
             attempt.commit_soon()
-        if whole.startswith(ERROR):
+        is_called_off = whole != _TIMED_OUT and is_cancellation(whole) and self._journal.get(Kind.HANDED, index) is not None
+        if whole.startswith(ERROR) and not is_called_off:
             self._failed[index] = None
         await attempt.deliver(request, entry)
         return whole

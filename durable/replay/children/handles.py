@@ -1,7 +1,7 @@
 """What one attempt does with the handles of calls (`ChildHandle`). Rules:
 
-1. A signal, a stop and a question about a call are steps. Their names consist of the verb, the call, and a count of the equal
-   requests before them. So a deploy may move them, and a call that replaces a failed one gets its signals again.
+1. A signal, a stop and a question about a call are steps. Their names (``handle_uses``) contain the call's seq, so a call
+   that replaces a failed one gets its signals again.
 2. A step may run twice, so a signal has a key that all attempts share. An actor remembers only its last keys, so the signals
    to one actor take turns, and each is recorded before the next one is sent.
 3. The result of a call that another event has made is recorded like a step's. Its call is never cancelled or made again.
@@ -27,6 +27,7 @@ from trilogue.durable.replay.children.awaited_calls import AwaitedCalls, label_o
 from trilogue.durable.replay.children.host import AwaitingHost
 from trilogue.durable.replay.children.issuing import check_chain
 from trilogue.durable.replay.journal import JournalEntry, Kind, StepResult
+from trilogue.durable.replay.matching.handle_uses import HandleUses
 from trilogue.durable.replay.matching.review import Occasion
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.shared_work import SharedWork
@@ -43,7 +44,8 @@ class HandleSteps:
         self._host = host
         self._awaited = awaited
         self._key = key
-        self._counts = Counter[str]()
+        self._uses = HandleUses(attempt)
+        self._waits = Counter[str]()
         self._results = defaultdict[str, SharedWork](SharedWork)
         self._signalling = defaultdict[str, asyncio.Lock](asyncio.Lock)
 
@@ -63,26 +65,34 @@ class HandleSteps:
             await caller.check_method(call.session, seq, call.method, None)
             return seq
 
-        name = self._numbered(f"find {call.session} {call.method} {seq or 'unfinished'}")
-        return StoredCall(call, await self._step(name, lambda: self._host.ask(existing)))
+        name = await self._uses.step_for(f"find {call.session} {call.method} {seq or 'unfinished'}")
+        try:
+            return StoredCall(call, await self._step(name, lambda: self._host.ask(existing)))
+        except NoResult as error:
+            if seq is None and any(session == call.session for session, _ in self._awaited.issuer.held_back()):
+                raise NoResult(f"{error}. A one-way call leaves only when this method ends: use `start`") from None
+            raise
 
-    def done(self, stored: StoredCall) -> Awaitable[bool]:
+    async def done(self, stored: StoredCall) -> bool:
         """See `HandleRequests`."""
         call, seq = stored.call, stored.seq
-        name = self._name_for("check", stored)
-        return self._step(name, lambda: self._host.ask(lambda caller: caller.stored.is_done(call.group, call.session, seq)))
+        name = await self._name_for("check", stored)
+        return await self._step(
+            name, lambda: self._host.ask(lambda caller: caller.stored.is_done(call.group, call.session, seq))
+        )
 
-    def cancel(self, stored: StoredCall, running: bool) -> Awaitable[bool]:
+    async def cancel(self, stored: StoredCall, running: bool) -> bool:
         """See `HandleRequests`."""
 
         def cancelled(caller: Caller) -> Awaitable[bool]:
             return caller.stored.cancel(stored.call.group, stored.call.session, stored.seq, running)
 
-        return self._step(self._name_for("stop" if running else "cancel", stored), lambda: self._host.ask(cancelled))
+        name = await self._name_for("stop" if running else "cancel", stored)
+        return await self._step(name, lambda: self._host.ask(cancelled))
 
-    def signal(self, stored: StoredCall, name: str, value: bytes, key: str | None) -> Awaitable[bool]:
+    async def signal(self, stored: StoredCall, name: str, value: bytes, key: str | None) -> bool:
         """See `HandleRequests`."""
-        step = self._name_for(f"signal {name!r} to", stored)
+        step = await self._name_for(f"signal {name!r} to", stored, value, key)
         if key is None:  # The actor also remembers a refusal by its key, and a fix may bring another value.
             has_failed = self._journal.get(Kind.RETRIED, step) is not None
             key = blake2b(repr((self._key, step, has_failed and value)).encode(errors="replace")).hexdigest()
@@ -96,17 +106,13 @@ class HandleSteps:
                 self._attempt.check()
                 return await self._host.ask(stores)
 
-        return self._step(step, in_turn)
+        return await self._step(step, in_turn)
 
-    def _name_for(self, verb: str, stored: StoredCall) -> str:
-        name = self._numbered(f"{verb} {_described(stored)}")
+    async def _name_for(self, verb: str, stored: StoredCall, value: bytes | None = None, key: str | None = None) -> str:
+        name = await self._uses.step_for(f"{verb} {_described(stored)}", value, key)
         if stored.record is not None and self._awaited.may_replace_failed(stored.record):
             self._attempt.expected_steps.add(name)
         return name
-
-    def _numbered(self, name: str) -> str:
-        self._counts[name] += 1
-        return name if self._counts[name] == 1 else f"{name} (number {self._counts[name]})"
 
     async def _step(self, name: str, work: Callable[[], Awaitable[T]]) -> T:
         async def function() -> T:
@@ -120,7 +126,8 @@ class HandleSteps:
     async def result(self, stored: StoredCall, value_of: Callable[[bytes], Any]) -> Any:
         """See `HandleRequests`."""
         name = f"await {_described(stored)}"
-        turn, occasion = self._results[name], self._numbered(name)
+        self._waits[name] += 1
+        turn, occasion = self._results[name], f"{name} {self._waits[name]}"
         while turn.is_running:
             await turn.join()
         turn.begin()

@@ -4,7 +4,7 @@
    of the tasks that it leaves running while it compensates (``bystanders``).
 2. Until their stops are stored, the commit says that the stop is being *passed on*, and all workers hold them back
    (``stop_holds``).
-3. A started call whose result nothing awaits is given up when the handler ends, so that its compensation can still use it.
+3. A started call is stopped at once, whether anything awaits it or not.
 """
 
 from __future__ import annotations
@@ -42,6 +42,7 @@ class ChildStops:
         """Note that a start has returned its handle (rule 3)."""
         if (call := self._stoppable.get(request)) is not None:
             self._started[index] = call
+            self._stop_call(index, call)
 
     def request_ended(self, request: BranchRequest) -> None:
         """Note that nothing awaits the request's call any more."""
@@ -56,11 +57,9 @@ class ChildStops:
             stop.stop_bystanders = self._stop_bystanders
 
     def pass_on_stop(self) -> None:
-        """Stop the started calls and those that branches still await, because the stopped handler has ended."""
+        """Stop the calls that branches still await, because the stopped handler has ended."""
         for request in [*self._stoppable]:
             self.give_up(request)
-        while self._started:
-            self._stop_call(*self._started.popitem())
 
     def give_up(self, request: BranchRequest) -> None:
         """Stop the request's call, if the handler has got its stop."""
@@ -77,6 +76,8 @@ class ChildStops:
 
     def stop_delivered(self, stop: Stop) -> None:
         """Keep the calls held until it is known which of them the stop cancels."""
+        for index, call in [*self._started.items()]:
+            self._stop_call(index, call)
         if self._stoppable:
             stop.stop_bystanders = self._stop_bystanders
             self._begin_passing(stop)

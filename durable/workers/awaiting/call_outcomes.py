@@ -8,6 +8,7 @@
 5. The default timeout ends only when two *looks* in a row have found the called actor stuck at the same call, without being
    queued (``queued_calls``) in between. Looks are half a timeout apart, or more while the call itself is the queued one.
    An actor that is working, or awaits one that is, is not stuck (``sleeping_calls``, rule 6).
+6. A call that another event has made is never cancelled. So if two looks find its actor in a cycle, the worker warns.
 """
 
 from __future__ import annotations
@@ -45,6 +46,8 @@ CANCEL_AGAIN_S: Final = 1.0
 CANCEL_AGAIN_S_MAX: Final = 60.0
 """The interval doubles up to this if an attempt fails for a reason that may last."""
 LOOK_AGAIN_S_MAX: Final = 600.0
+CYCLE_LOOK_FIRST_S: Final = 60.0
+CYCLE_LOOK_S_MAX: Final = 86_400.0
 LOOKS_AT_ONCE_MAX: Final = 1_000
 LOOKS_PER_S_MAX: Final = 1_000  # The first looks of a large fan-out are spread, so that they do not block the worker.
 
@@ -170,6 +173,18 @@ class CallOutcomes:
             if (outcome := await self._expired.answer(call, seq)) is None:
                 raise
             return outcome
+
+    async def foreign_outcome(self, call: OutgoingCall, seq: int, warn: Callable[[str, str], None]) -> bytes:
+        """Wait for the outcome of a call that another event has made (rule 6). Raises `NoResult`."""
+        interval_s, cyclic_at = CYCLE_LOOK_FIRST_S, None
+        while (outcome := await self._within(call, seq, interval_s)) is None:
+            look = await self._looks.at(call.session)
+            if look.is_in_cycle and look.cursor == cyclic_at:
+                text = f"a method waits for call {seq} to {call.session!r}, one of several actors that await each other"
+                warn(f"cycle {call.session}", f"{text}: no timeout ends a wait for a call from `handle`, so stop one of them")
+            cyclic_at = look.cursor if look.is_in_cycle else None
+            interval_s = min(2 * interval_s, CYCLE_LOOK_S_MAX)
+        return outcome
 
     def _first_look_s(self, call: OutgoingCall) -> float:
         """Return the delay of the first look, which spreads those of a large fan-out."""

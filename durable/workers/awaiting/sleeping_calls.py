@@ -81,6 +81,7 @@ class ActorLook(NamedTuple):
     queued_us: int = 0
     working_before: int | None = None  # If the actor leads to work (rule 6), the first seq that waits behind that work.
     awaits_code: bool = False
+    is_in_cycle: bool = False
 
     def is_behind_work(self, seq: int) -> bool:
         """Return whether this call waits for its turn behind an event that leads to work."""
@@ -141,11 +142,16 @@ class _Search:
             for unknown in further.difference(await self.children(further, 0)):
                 self._graph.add(unknown, (), is_working=False)
         working, found = self._graph.working_among(sessions), dict[str, ActorLook]()
+        cyclic = self._graph.cyclic_among(sessions)
         for actor, commit in commits.items():
             has_begun_call = (commit.claim is not None and not commit.steps_timer) or commit.has_begun(commit.cursor + 1)
             before = commit.cursor + 1 + has_begun_call if actor.session in working else None
             found[actor.session] = ActorLook(
-                commit.cursor, sleeps[actor].queued_us, before, self._awaits_code(actor.session, commit)
+                commit.cursor,
+                sleeps[actor].queued_us,
+                before,
+                self._awaits_code(actor.session, commit),
+                actor.session in cyclic,
             )
         return found
 

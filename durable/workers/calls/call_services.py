@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any, Final, TypeVar
 
 from trilogue.actors.protocol.format.headers import Content
@@ -178,9 +178,9 @@ class CallServices(CommitDraft):
         with nullcontext() if tracer.spans is None else tracer.spans.step(step.name):
             return await self.host.work(self.handled, step, function)
 
-    def await_retry(self, delay_s: float) -> Awaitable[None]:
+    def retrying(self) -> AbstractAsyncContextManager[None]:
         """See `AttemptHost`."""
-        return self.host.await_retry(self.handled, delay_s)
+        return self.host.retrying(self.handled)
 
     def emitter(self) -> Emitter | None:
         """See `RunningCall`."""

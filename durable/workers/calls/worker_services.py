@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
 from typing import Any, Protocol, TypeVar
 
 from trilogue.actors.protocol.limits import Limits
@@ -40,8 +41,8 @@ class Host(Protocol):
     def work(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Awaitable[Any]:
         """Call a step's function without blocking other sessions."""
 
-    async def await_retry(self, handled: HandledSession, delay_s: float) -> None:
-        """Wait between two runs of a step, without holding what other calls need."""
+    def retrying(self, handled: HandledSession) -> AbstractAsyncContextManager[None]:
+        """Mark the delay between two runs of a step, in which the call does not hold what other calls need."""
 
     def keep(self, handled: HandledSession, result: CallResult) -> Awaitable[bool]:
         """Commit what the handler call has produced so far, and return whether the commit succeeded."""

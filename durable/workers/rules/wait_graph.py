@@ -33,6 +33,11 @@ class WaitGraph:
         callers = self._callers()
         return {one for one in self._leading_to_work().intersection(sessions) if one not in _above([one], callers)}
 
+    def cyclic_among(self, sessions: Collection[str]) -> set[str]:
+        """Return those that await themselves through other actors."""
+        callers = self._callers()
+        return {one for one in sessions if one in _above([one], callers)}
+
     def _leading_to_work(self) -> set[str]:
         return self._working | _above(self._working, self._callers())
 

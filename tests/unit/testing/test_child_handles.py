@@ -45,6 +45,9 @@ class Child:
     async def call_back(self, ctx: Context) -> None:
         await ctx.actor(Parent, "p").hear()
 
+    async def await_parents_call(self, ctx: Context) -> None:
+        await (await ctx.actor(Parent, "p").run.handle()).result()
+
     async def await_signal_then_parent(self, ctx: Context) -> None:
         await ctx.receive("go")
         await ctx.actor(Parent, "p").hear()
@@ -67,6 +70,10 @@ class Parent:
         await handle.signal("number", 5)
         return await handle.result()
 
+    @retried(RetryPolicy(attempts=2))
+    async def run_twice(self, ctx: Context, scenario: str) -> object:
+        return await SCENARIOS[scenario](ctx)
+
     def plain(self, ctx: Context, verb: str) -> None:
         getattr(child(ctx).add, verb)(1)
 
@@ -78,12 +85,12 @@ def child(ctx, id="c"):
     return ctx.actor(Child, id)
 
 
-def begin(system, scenario, is_running=False):
+def begin(system, scenario, is_running=False, method="run"):
     SCENARIOS["it"] = scenario
     ran.clear()
     if not is_running:
         system.start(app)
-    handle = system.client.actor(Parent, "p").run.start("it")
+    handle = getattr(system.client.actor(Parent, "p"), method).start("it")
     system.settle()
     return handle
 
@@ -221,15 +228,16 @@ def test_a_stop_reaches_the_calls_that_the_parent_has_started_and_no_others(syst
         try:
             await asyncio.gather(handles[0].result(), found.result())
         except asyncio.CancelledError:
-            await handles[1].signal("number", 9)
-            await handles[1].result()
+            with suppress(CallFailed):
+                await handles[1].result()
+            await child(ctx, "b").add(9)
             raise
 
     system.start(app)
     other = system.client.actor(Child, "other").collect.start(1)
     assert begin(system, scenario, is_running=True).cancel(running=True)
     assert got(system, "b") == [9]
-    assert {*ran} == {"undo a", "undo c"}
+    assert {*ran} == {"undo a", "undo b", "undo c"}
     assert not other.done()
 
 
@@ -256,6 +264,77 @@ def test_a_refused_signal_can_be_caught_and_corrected(system):
     with pytest.warns(Warning, match="has refused the signal"):
         system.advance(minutes=5)
     assert handle.result() == [7]
+
+
+def test_a_retry_does_not_start_a_stopped_child_again(system):
+    async def scenario(ctx):
+        handle = await child(ctx).collect.start(1)
+        await ctx.sleep("until it waits", 60)
+        await handle.cancel(running=True)
+        with suppress(CallFailed):
+            await handle.result()
+        return handle.seq // (ctx.attempt - 1)
+
+    handle = begin(system, scenario, method="run_twice")
+    system.advance(minutes=5)
+    assert (handle.result(), ran) == (1, ["undo c"])
+
+
+@pytest.mark.parametrize("has_keys", [True, False])
+def test_a_retry_may_send_its_signals_in_another_order(system, has_keys):
+    async def scenario(ctx):
+        handle = await child(ctx).collect.start(2)
+        for number in (1, 2) if ctx.attempt == 1 else (2, 1):
+            await handle.signal("number", number, key=str(number) if has_keys else None)
+            if ctx.attempt == 1:
+                raise OSError("down")
+        return await handle.result()
+
+    system.allow_failures()
+    handle = begin(system, scenario, method="run_twice")
+    system.advance(minutes=5)
+    assert handle.result() == [1, 2]
+
+
+@pytest.mark.filterwarnings("ignore:.*(counts as|already passed)")
+@pytest.mark.parametrize(
+    ("before", "after", "expected"),
+    [([], [2], [1, 2]), ([3, 1], [2], [1, 3, 2]), ([1, 3], [2], [1, 3, 2]), ([3], [2], [1, 2])],
+    ids=["removed", "added before", "added after", "changed"],
+)
+def test_a_signal_counts_once_through_a_deploy(system, before, after, expected):
+    def signalling(before, after):
+        async def scenario(ctx):
+            handle = await child(ctx).collect.start(len(expected))
+            for number in before:
+                await handle.signal("number", number)
+            await ctx.receive("go")
+            for number in after:
+                await handle.signal("number", number)
+            return await handle.result()
+
+        return scenario
+
+    handle = begin(system, signalling([1], [2]))
+    SCENARIOS["it"] = signalling(before, after)
+    handle.signal("go")
+    system.settle()
+    assert handle.result(5) == expected
+
+
+def test_a_cycle_through_a_found_call_gives_a_warning(system):
+    async def scenario(ctx):
+        await (await child(ctx).await_parents_call.start()).result()
+
+    handle = begin(system, scenario)
+    with pytest.warns(Warning, match="actors that await each other"):
+        system.advance(minutes=5)
+    assert handle.cancel(running=True)
+
+
+async def finds_own_send(ctx):
+    child(ctx).add.send(1)
+    await child(ctx).add.handle()
 
 
 async def awaits_own_start(ctx):
@@ -292,6 +371,7 @@ MISTAKES = {
     "would wait for each other forever": awaits_own_start,
     "Parent/p -> Parent/p": awaits_itself,
     "has no result: it is one-way": awaits_one_way,
+    "leaves only when this method ends": finds_own_send,
     "in a step": signals_in_step,
     "not to 'collect'": finds_other_method,
 }

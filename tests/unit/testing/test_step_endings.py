@@ -356,3 +356,22 @@ def test_a_leftover_task_cannot_run_a_step_within_the_next_call(job):
     for handle in handles:
         handle.result()
     assert ran == ["refused"]
+
+
+def test_the_delay_before_a_steps_retry_takes_no_real_time():
+    app, failures = App("patient"), [OSError("down")]
+
+    async def work():
+        if failures:
+            raise failures.pop()
+
+    @app.actor
+    @dataclass
+    class Mailer:
+        async def send(self, ctx: Context) -> None:
+            await ctx.once("send", work, retry=RetryPolicy(attempts=2, first_delay_s=60))
+
+    with TestSystem(app) as system:
+        handle = system.client.actor(Mailer, "1").send.start()
+        system.advance(hours=1)
+        assert handle.done()

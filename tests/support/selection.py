@@ -9,7 +9,12 @@ from __future__ import annotations
 import sys
 
 SELECTED = {
-    "the source tree": ("tidy/test_layering.py", "tidy/test_selection.py::test_each_entry", "tidy/test_constraints.py"),
+    "the source tree": (
+        "tidy/test_layering.py",
+        "tidy/test_internals.py",
+        "tidy/test_selection.py::test_each_entry",
+        "tidy/test_constraints.py",
+    ),
     "the protocol": ("unit/actors/protocol/",),
     "stores": ("unit/actors/store/test_write_queue.py", "unit/actors/index/test_search.py"),
     "retention": ("unit/actors/test_retention_rules.py",),

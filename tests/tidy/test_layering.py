@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import os
-import re
 import subprocess
 import sys
 import tomllib
@@ -97,12 +96,6 @@ def test_a_name_means_one_class():
     repeated = {name for name, count in Counter(classes).items() if count > 1 and not name.startswith("_")}
     # Both classes of each pair are public or pickled by name, so neither can be renamed.
     assert repeated == {"Failure", "Gateway", "SessionActor", "StoreActor", "Supervisor"}
-
-
-def test_only_one_module_of_durable_actors_uses_the_internals_of_asyncio():
-    internals = re.compile(r'(get|has)attr\([^,]+, "_[a-z]|_fut_waiter|cr_frame|cr_await|f_locals|get_referents|vars\(loop')
-    users = [path.name for path in MODULES if path.parent.name in ("replay", "workers") and internals.search(path.read_text())]
-    assert users == ["asyncio_internals.py"]
 
 
 def test_the_folders_of_the_unit_tests_mirror_the_source():

@@ -71,7 +71,8 @@ from trilogue.durable.bookkeeping.suspended_list import SuspendedList
 from trilogue.durable.bookkeeping.value_collector import ValueCollector
 from trilogue.durable.catalogue.publishing import check_class_names, publish_classes
 from trilogue.durable.handlers.group import Group
-from trilogue.durable.handlers.limit import GrantedUse, limit_host, warn_if_held
+from trilogue.durable.handlers.limit_blocks import warn_if_held
+from trilogue.durable.handlers.limit_host import GrantedUse, limit_host
 from trilogue.durable.handlers.resources import Resources, opened
 from trilogue.durable.replay import loop_hooks
 from trilogue.durable.replay.assumptions import warn_of_failed_assumptions

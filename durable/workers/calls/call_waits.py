@@ -8,7 +8,8 @@ from collections.abc import AsyncIterator, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager
 from typing import Any, NamedTuple
 
-from trilogue.durable.handlers.limit import SLEEPS, warn_if_held
+from trilogue.durable.handlers.limit_blocks import warn_if_held
+from trilogue.durable.handlers.limit_deadlocks import SLEEPS
 from trilogue.durable.replay.attempt_timeouts import counted_by_timeouts, enclosing_timeouts
 from trilogue.durable.replay.step_runs import StepRun, current_run
 from trilogue.durable.task_machine import QueueState, QueueWait, TaskInput

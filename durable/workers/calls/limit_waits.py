@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
-from trilogue.durable.handlers.limit import continues_entry
+from trilogue.durable.handlers.limit_host import continues_entry
 from trilogue.durable.replay.step_runs import current_run
 from trilogue.durable.workers.calls.call_table import CallHost, CallTable, SupervisedCall
 from trilogue.durable.workers.calls.call_waits import CallWaits

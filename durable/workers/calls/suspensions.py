@@ -6,7 +6,7 @@ import asyncio
 from typing import Final
 
 from trilogue.actors.runtime.tasks import Tasks
-from trilogue.durable.handlers.limit import SLEEPS, held_warning
+from trilogue.durable.handlers.limit_deadlocks import SLEEPS, held_warning
 from trilogue.durable.workers.calls.call_table import CallHost, CallTable, CallTimer, SupervisedCall
 from trilogue.durable.workers.calls.handler_call import HandlerCall
 

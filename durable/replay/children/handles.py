@@ -24,10 +24,10 @@ from trilogue.client.calls.outcomes import LARGE
 from trilogue.client.commits.commits import pack, unpack
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.children.awaited_calls import AwaitedCalls, label_of
+from trilogue.durable.replay.children.handle_uses import HandleUses
 from trilogue.durable.replay.children.host import AwaitingHost
 from trilogue.durable.replay.children.issuing import check_chain
 from trilogue.durable.replay.journal import JournalEntry, Kind, StepResult
-from trilogue.durable.replay.matching.handle_uses import HandleUses
 from trilogue.durable.replay.matching.review import Occasion
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.shared_work import SharedWork

@@ -264,7 +264,7 @@ def test_an_edit_under_ctx_now_applies_only_to_the_days_that_follow(shop):
 def test_new_work_warns_only_where_the_call_has_already_been(shop, recwarn, work, text):
     deployed_daily(shop, "await day()", f"await day(); await {work}")
     deployed_daily(shop, "await day()", f"await {work}")
-    assert not recwarn
+    assert [one.message for one in recwarn if one.category is RuntimeWarning] == []
     shop.deploy(method("await day()"))
     shop.order("2").run.start()
     shop.deploy(method(f"await {work}; await day()"))

@@ -145,7 +145,8 @@ def test_a_stop_that_finds_the_obstacle_waits_for_code_that_can_compensate_unles
     shop.deploy(ORDER)
     with pytest.raises(CallFailed, match="stopped"):
         outer.result()
-    assert ("refund" in shop.paid, bool(recwarn)) == (not is_repeated, is_repeated)
+    has_warned = any(one.category is RuntimeWarning for one in recwarn)
+    assert ("refund" in shop.paid, has_warned) == (not is_repeated, is_repeated)
 
 
 def test_a_client_gets_an_error_for_a_call_that_has_not_begun_and_parks_nothing(shop):

@@ -10,7 +10,7 @@
 
 Ray has no hook for submissions, and a reference does not tell who has created it. So the two methods through which all
 submissions pass are wrapped. Nothing happens in a process that has not imported Ray. Those methods are private. If a release of
-Ray lacks one, or calls it in an unknown way, the steps do not own that kind of work, and a warning says so.
+Ray lacks one, or calls it in an unknown way, the steps do not own that kind of work, and a warning is logged.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ Each omitted process would import Ray again, and startup would wait for the API 
 
 The node's two agents stay: metrics and runtime environments need them. Ray has no switch for the API server or the Ray Client
 server, and `ray.init` has no switch for the monitors. So this module replaces the Ray methods that start these processes. If a
-Ray version renames one of the methods, that process is no longer omitted, and a warning says so.
+Ray version renames one of the methods, that process is no longer omitted, and a warning is logged.
 """
 
 from __future__ import annotations

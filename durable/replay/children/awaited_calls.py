@@ -64,13 +64,13 @@ class AwaitedCalls:
                     await attempt.replay_failure(request, label_of(call))
                 return self._value(call, request, index, await self._outcome(call, request, index), value_of)
             except BaseException as error:
-                self.issuer.free_name(call)
-                self._interrupted(request, error)
+                self._request_failed(call, request, error)
                 raise
             finally:
                 self.stops.request_ended(request)
 
-    def _interrupted(self, request: BranchRequest, error: BaseException) -> None:
+    def _request_failed(self, call: OutgoingCall, request: BranchRequest, error: BaseException) -> None:
+        self.issuer.free_name(call)
         if isinstance(error, asyncio.CancelledError):
             self._unstarted.withdraw_held()
             self.stops.give_up(request)
@@ -97,8 +97,7 @@ class AwaitedCalls:
                 self.stops.call_started(index, request)
                 return StoredCall(call._replace(arguments={}, send=None), entry.value, index)
             except BaseException as error:
-                self.issuer.free_name(call)
-                self._interrupted(request, error)
+                self._request_failed(call, request, error)
                 raise
             finally:
                 self.stops.request_ended(request)
@@ -116,7 +115,7 @@ class AwaitedCalls:
             return self._value(call, request, index, await self._outcome(call, request, index), value_of)
         except BaseException as error:
             if isinstance(error, asyncio.CancelledError):
-                self._interrupted(request, error)
+                self._unstarted.withdraw_held()
             else:
                 self.issuer.free_name(call)
             raise

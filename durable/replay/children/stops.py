@@ -89,7 +89,7 @@ class ChildStops:
                     self.give_up(request)
 
     async def pause_bystander(self, request: BranchRequest) -> None:
-        """Wait while the request's branch must not go on beside a compensation."""
+        """Wait while the request's branch must not continue beside a compensation."""
         if (stop := self._stop()) is not None and stop.bystanders is not None:
             await stop.bystanders.pause(request.branch)
 

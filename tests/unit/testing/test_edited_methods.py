@@ -201,11 +201,13 @@ def test_a_call_in_the_place_of_one_that_an_earlier_deploy_has_removed_does_not_
 def test_a_call_beyond_the_wait_is_new_but_warns_of_the_one_that_is_gone(shop):
     with pytest.warns(RuntimeWarning, match=r"charge\(amount=9\).* counts as new, .* charge\(amount=1\)"):
         deployed_daily(shop, "await call(1); await day(); await call(9)", "await day(); await call(9)")
+    assert shop.paid == [1, 9]
 
 
 def test_calls_that_get_the_arguments_of_later_ones_keep_their_places_with_a_warning(shop):
     with pytest.warns(RuntimeWarning, match=r"charge\(amount=2\).* counts as the call that was made there"):
         deployed_daily(shop, loop(1, 2, 3), loop(1, 2, 3), loop(2, 3, 4))
+    assert shop.paid == [1, 2, 4]
 
 
 def plans(*firsts):

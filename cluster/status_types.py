@@ -248,7 +248,7 @@ class UnservedGroup(TypedDict):
     waiting: int | None
 
 
-StuckKind = Literal["blocking", "parked", "retrying", "hung"]
+StuckKind = Literal["blocking", "parked", "retrying", "failing", "hung"]
 
 
 class StuckSessions(TypedDict):

@@ -17,6 +17,7 @@ from trilogue.actors.net.connection import Connection
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.loop_thread import LoopThread, run_inline
 from trilogue.durable.replay.attempt_timeouts import AttemptTimeout
+from trilogue.durable.replay.step_retries import await_next_run
 from trilogue.testing.completion_order import CompletionOrder
 
 T = TypeVar("T")
@@ -170,6 +171,7 @@ class WorkerLoop(asyncio.SelectorEventLoop):
             frame, is_sleep = frame.f_back, is_sleep or frame.f_code is asyncio.sleep.__code__
         module = frame.f_globals.get("__name__", "")
         is_step = is_sleep and frame.f_code.co_name == "_call_step"  # The step's function is `asyncio.sleep` itself.
+        is_sleep = is_sleep or frame.f_code is await_next_run.__code__
         if not is_step and not _belongs_to_handler(module):
             return super().call_at(when, callback, *args, context=context)
         if isinstance(owner := getattr(callback, "__self__", None), AttemptTimeout):

@@ -41,6 +41,7 @@ from trilogue.durable.handlers.tracebacks import stack_of
 from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.workers.awaiting.call_outcomes import CallOutcomes
 from trilogue.durable.workers.calls.call_table import SuspensionPolicy
+from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.durable.workers.calls.step_work import StepWork
 from trilogue.durable.workers.rules.dispatcher import Dispatcher
 from trilogue.durable.workers.rules.effects import (
@@ -288,7 +289,7 @@ class ProbedPartition(_PartitionWorker):
 
     def describe_work(self) -> list[str]:
         """Return a line for each busy session, with the stack at which its handler waits."""
-        stacks = {handled: stack_of(one.task) for handled, one in [*self._calls._table.running.items()]}
+        stacks = {handled: stack_of(one.task) + _failing(one.call) for handled, one in [*self._calls._table.running.items()]}
         return [
             f"{self._names.group}: session {handled.session!r} "
             + (f"waits at\n{stacks[handled]}" if handled in stacks else "is busy")
@@ -458,6 +459,13 @@ async def _job(work: Awaitable[T]) -> T:
         return await work
     finally:
         loop.jobs -= 1
+
+
+def _failing(call: HandlerCall) -> str:
+    """Return a line for each of the call's listed failing steps."""
+    failing = call._requests and call._requests.failing and call._requests.failing.listed()
+    steps = failing.steps if failing else ()
+    return "".join(f"  step {one.name!r} has failed {one.attempts:,} time(s): {one.error}\n" for one in steps)
 
 
 def _commit_key(write: WriteCommitEffect) -> tuple[str, str]:

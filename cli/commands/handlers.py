@@ -23,6 +23,7 @@ from trilogue.cluster.locate import check_system_responds, locate
 from trilogue.cluster.on_ray.worker_homes import join_system
 from trilogue.cluster.terminal import duration, reporting_interruption, run, shell_command_line, write_lines
 from trilogue.durable.management import operator_commands
+from trilogue.durable.management.failing_calls import FailingSession
 from trilogue.durable.management.group_status import BacklogStatus, GroupStatus, HungSession, ParkedSession
 
 app = Commands(help="Run a group of handlers, show its status, and manage its sessions.", no_args_is_help=True)
@@ -32,7 +33,11 @@ Target = Annotated[str, typer.Argument(metavar="MODULE:APP", help="shop:app is t
 Sessions = Annotated[list[str] | None, typer.Argument(metavar="SESSION…", help="The sessions' ids.")]
 AllEligible = Annotated[bool, typer.Option("--all", help="All eligible sessions (not for `pause`).")]
 ORDERS: Final[dict[operator_commands.Order, tuple[str, str, str]]] = {
-    "retry": ("Retry parked or retrying sessions now, or replay their suspended calls.", "is being retried", "is not parked"),
+    "retry": (
+        "Retry parked or retrying sessions and failing steps now, or replay suspended calls.",
+        "is being retried",
+        "is not parked",
+    ),
     "skip": ("Skip the failed, hung or suspended event of each session, and continue.", "has resumed", "is not parked"),
     "pause": ("Stop handling these sessions until `resume`. Messages are still stored.", "is paused", "is already waiting"),
     "resume": (
@@ -72,7 +77,7 @@ def run_group(
 
 
 @app.command(
-    help="Show each group's backlog, and its hung and parked sessions. Exit code 1: a handler has failed, "
+    help="Show each group's backlog, and its hung, failing and parked sessions. Exit code 1: a handler has failed, "
     "a group has no worker, or its workers have different patterns."
 )
 def status(
@@ -224,6 +229,11 @@ def _print_groups(groups: Sequence[GroupStatus], named: Sequence[object]) -> Non
                 write(line, style)
         if (more := len(one["hung"]) - PROBLEMS_SHOWN) > 0:
             write(f"  hung    {more:,} more: --json lists them")
+        for failing in one.get("failing", [])[:PROBLEMS_SHOWN]:
+            for line, style in _failing_in_words(one["group"], failing, named):
+                write(line, style)
+        if (more := len(one.get("failing", ())) - PROBLEMS_SHOWN) > 0:
+            write(f"  failing {more:,} more: --json lists them")
         for parked in one["parked"][:PROBLEMS_SHOWN]:
             for line, style in _parked_in_words(one["group"], parked, named):
                 write(line, style)
@@ -240,7 +250,7 @@ def _behind_in_words(behind: BacklogStatus) -> str:
     return f"{'' if behind['exact'] else 'at least '}{much}{oldest}"
 
 
-def _event_in_words(one: HungSession | ParkedSession) -> str:
+def _event_in_words(one: HungSession | ParkedSession | FailingSession) -> str:
     return f" at timer {one['timer']!r}" if one["timer"] else f" at message {one['seq']}" if one["seq"] else ""
 
 
@@ -255,6 +265,20 @@ def _hung_in_words(group: str, hung: HungSession, named: Sequence[object]) -> li
         (f"{heading} running without progress on {since}", "yellow"),
         (f"          if that is too long, `{skip}`; or `{pause}`", None),
     ]
+
+
+def _failing_in_words(group: str, failing: FailingSession, named: Sequence[object]) -> list[tuple[str, str | None]]:
+    session = failing["session"]
+    since = f"for {duration(failing['for_s'])}, with {counted(failing['waiting'], 'message')} waiting"
+    lines: list[tuple[str, str | None]] = [(f"  failing {session}{_event_in_words(failing)}, {since}", "yellow")]
+    for step in failing["steps"]:
+        when = f"is in {duration(step['retry_in_s'])}" if step["retry_in_s"] else "is due or running"
+        lines.append((f"          step {step['name']!r} has failed in attempt {step['attempts']}; the next {when}", None))
+        lines += [(f"          | {line}", "dim") for line in step["error"].split("\n")]
+    if failing["steps_more"]:
+        lines.append((f"          and {counted(failing['steps_more'], 'other step')}", None))
+    retry, skip = (shell_command_line("handlers", what, *named, names=(group, session)) for what in ("retry", "skip"))
+    return [*lines, (f"          to try now, `{retry}`; or `{skip}`", None)]
 
 
 def _parked_in_words(group: str, parked: ParkedSession, named: Sequence[object]) -> list[tuple[str, str | None]]:

@@ -48,7 +48,10 @@ def _entry_lines(entry: TimelineEntry) -> Iterator[str]:
     for step in entry["steps"]:
         result = f": {_text_of(step['result'])}" if step["result"] else ""
         error = f" (error: {step['error']})" if step["error"] else ""
-        yield f"{_INDENT}step {step['name']} {step['status']}{result}{error}"
+        tries = ""
+        if "attempts" in step:
+            tries = f" after attempt {step['attempts']}, the next at {local_time(1000 * step['retry_ms'])}"
+        yield f"{_INDENT}step {step['name']} {step['status']}{tries}{result}{error}"
     if more := entry["steps_more"]:
         yield f"{_INDENT}omitted: {more:,} of {more + len(entry['steps']):,} steps"
     if entry["awaited_calls"] > 1:

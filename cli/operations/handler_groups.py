@@ -78,13 +78,16 @@ async def order(system: LocatedSystem, group: str, sessions: Sequence[str], what
     """Apply the command `what` to `sessions`, and return {session: whether it changed}.
 
     If no sessions are given, "resume" applies to all paused sessions, and other commands to all sessions parked by failures.
+    "retry" then applies to the sessions with failing steps too.
     """
     async with client_of(system) as client:
         await _groups(client, group)
         if not sessions:
-            parked = (await group_status.status(client, group))["parked"]
-            eligible = [one for one in parked if one["paused"] == (what == "resume")]
+            found = await group_status.status(client, group)
+            eligible = [one for one in found["parked"] if one["paused"] == (what == "resume")]
             sessions = [one["session"] for one in eligible]
+            if what == "retry":
+                sessions = [*sessions, *(one["session"] for one in found.get("failing", ()))]
             if imported := sum(one["reason"].startswith(IMPORTED) for one in eligible):
                 text = f"warning: the imported calls of {counted(imported, 'actor')} now run again, with their steps"
                 write_lines(text, stderr=True)

@@ -32,22 +32,27 @@ NO_SKIP: Final[Any] = ""
 _STORED_FIELDS: Final = HandlerCommit._fields.index("signals")
 COMMON_FIELDS: Final = HandlerCommit._fields.index("headers")
 RARE_DEFAULTS: Final = HandlerCommit(0)[COMMON_FIELDS:]
+_CLAIM: Final = HandlerCommit._fields.index("claim")
+_COMMON_CLAIM_FIELDS: Final = Claim._fields.index("failing")
 _NESTED: Final[list[tuple[int, Any]]] = [
     (HandlerCommit._fields.index("parked"), Parked),
-    (HandlerCommit._fields.index("claim"), Claim),
+    (_CLAIM, Claim),
 ]
 
 
 def pack_commit(commit: HandlerCommit) -> bytes:
     """Serialize a commit. Its record logs must be up to date (`LogsWrite`)."""
+    count = _STORED_FIELDS
     if commit.sends or commit.parked is not None:
         commit = _with_grant_numbers(commit, +1)
     elif commit[COMMON_FIELDS:] == RARE_DEFAULTS:  # Missing fields get their defaults.
-        common: bytes = pack(commit[:COMMON_FIELDS])
-        return common
+        count = COMMON_FIELDS
     if commit.logs is not None or commit.signals or commit.suspension is not None:
         commit = _guarded(commit)
-    body: bytes = pack(commit[:_STORED_FIELDS])
+    items: tuple[Any, ...] = commit[:count]
+    if commit.claim is not None and not commit.claim.failing:
+        items = (*items[:_CLAIM], commit.claim[:_COMMON_CLAIM_FIELDS], *items[_CLAIM + 1 :])
+    body: bytes = pack(items)
     return body
 
 

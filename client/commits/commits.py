@@ -36,6 +36,7 @@ from trilogue.actors.protocol.format.handler_sessions import COMMITS, RESULTS, S
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, joined, split
 from trilogue.actors.protocol.ids import RESERVED, partition_of, sender_id_of
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
+from trilogue.client.commits.failing_steps import failing_steps_of
 from trilogue.client.commits.signals import CallSignal, Suspension, Taken, remaining
 from trilogue.client.commits.timers import TimerIndex, Timers, first_of, without
 from trilogue.client.commits.trails import with_skipped, with_timer
@@ -105,6 +106,7 @@ class Claim(NamedTuple):
     deaths: int  # How many workers have died while they held a claim on this session. Progress of the session resets the count.
     is_seized: bool = False  # True if this claim replaced an expired claim.
     progress_us: int = 0  # When the call last made progress. An amendment by release 0.4.0 drops this.
+    failing: Sequence[Any] = ()  # The call's `FailingSteps`. It is stored only if there are any.
 
 
 class RecordLogs(NamedTuple):
@@ -262,16 +264,23 @@ class HandlerCommit(NamedTuple):
         return is_running or (self.parked is not None and self.parked.seq == seq and self.parked.attempts > 0)
 
     def only_amends(self, earlier: HandlerCommit) -> bool:
-        """Return whether this commit is `earlier` with more cancelled calls or more signals."""
+        """Return whether this commit is `earlier` with more cancelled calls, more signals, or a retry of its steps."""
         has_more = len(self.cancelled) > len(earlier.cancelled) or len(self.signals) > len(earlier.signals)
         has_earlier = [*self.signals[: len(earlier.signals)]] == [*earlier.signals]
+        has_more = has_more or self.retries_steps_of(earlier)
         return has_more and has_earlier and self._lasting_fields() == earlier._lasting_fields()
+
+    def retries_steps_of(self, earlier: HandlerCommit) -> bool:
+        """Return whether an operator has ended the delays of the failing steps since `earlier` (``failing_steps``)."""
+        if self.claim is None or earlier.claim is None:
+            return False
+        return failing_steps_of(self.claim.failing).requests > failing_steps_of(earlier.claim.failing).requests
 
     def _lasting_fields(self) -> tuple[bytes, ...]:
         """Serialize the commit without what `only_amends` allows, and without what a worker changes between commits."""
         logs = self.logs or NO_LOGS
         rest = self._replace(cancelled={}, alarm_us=0, call_seqs=(), timers={} if logs.timers else self.timers, logs=None)
-        claim = self.claim and self.claim._replace(progress_us=0)
+        claim = self.claim and self.claim._replace(progress_us=0, failing=())
         return pack(rest._replace(signals=(), claim=claim)), logs.journal, logs.timers
 
     def passing_cancelled(self, outcome: bytes, number: int) -> HandlerCommit:

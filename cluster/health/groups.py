@@ -10,11 +10,13 @@ from typing import Final, NamedTuple
 from trilogue.actors.protocol.delivery.named_limits import LimitStatus
 from trilogue.actors.protocol.errors import TrilogueError, counted
 from trilogue.client import Client
+from trilogue.cluster.failing_steps import persistently_failing
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.status import session_actors_in
 from trilogue.cluster.status_types import StuckKind, StuckSessions, SystemStatus, UnservedGroup
 from trilogue.cluster.terminal import duration, shell_command_line
 from trilogue.durable.management import group_status, operator_commands
+from trilogue.durable.management.failing_calls import FailingSession
 from trilogue.durable.management.group_status import GroupStatus, HungSession, ParkedSession
 
 LOOK_S_MAX: Final = 3.0
@@ -82,19 +84,21 @@ def _waiting(group: GroupStatus | None) -> int | None:
 def stuck_sessions(group: GroupStatus) -> Iterator[StuckSessions]:
     """Summarize each kind of stuck session that the group has, the most severe first. Paused sessions are not stuck."""
     failed = [one for one in group["parked"] if not one["paused"]]
-    kinds: dict[StuckKind, Sequence[HungSession | ParkedSession]] = {
+    kinds: dict[StuckKind, Sequence[HungSession | ParkedSession | FailingSession]] = {
         "blocking": [one for one in group["hung"] if one.get("blocks_worker")],
         "parked": [one for one in failed if one["retry_in_s"] is None],
         "retrying": [one for one in failed if one["retry_in_s"] is not None],
+        "failing": persistently_failing(group),
         "hung": [one for one in group["hung"] if not one.get("blocks_worker")],
     }
     for kind, sessions in kinds.items():
         if sessions:
+            is_whole = group["behind"]["exact"] if kind in ("hung", "failing") else "parked_more" not in group
             yield StuckSessions(
                 group=group["group"],
                 kind=kind,
                 count=len(sessions),
-                exact=kind == "blocking" or (group["behind"]["exact"] if kind == "hung" else "parked_more" not in group),
+                exact=kind == "blocking" or is_whole,
                 sessions=[one["session"] for one in sessions[:SESSIONS_NAMED_MAX]],
                 for_s=sessions[0]["for_s"],
             )
@@ -142,6 +146,7 @@ def _stuck_in_words(stuck: StuckSessions, data: Sequence[str]) -> GroupProblem:
         ),
         "parked": ("parked after a failure", f"`{details}` shows the error; fix it, then run `{retry}`"),
         "retrying": ("retrying a failed call", f"`{details}` shows the error and the next attempt"),
+        "failing": ("with a step that has been failing", f"`{details}` shows the step, its error and its next attempt"),
         "hung": ("whose call has made no progress", f"if that is too long, `{details}` shows how to end the call"),
     }[stuck["kind"]]
     many = f"{'' if stuck['exact'] else 'at least '}{counted(count, 'session')}"

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, Type
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.runtime.counters import BUCKETS_S
 from trilogue.actors.status import ServerStatus, SessionActorStatus, StoreStatus
+from trilogue.cluster.failing_steps import persistently_failing
 from trilogue.cluster.status import backfilling_replicas
 from trilogue.cluster.status_types import AnyActorStatus, AssignmentStatus, GatewayStatus, SupervisorStatus
 
@@ -76,11 +77,15 @@ def _backup_age_s(status: SupervisorStatus) -> float | None:
 
 
 def _count_parked(is_wanted: Callable[[ParkedSession], bool]) -> Callable[[GroupStatus], int]:
-    """Count some of the parked sessions. Those that the status has left out are assumed to be like the others."""
+    """Count some of the parked sessions. Those that the status has left out are assumed to be like the others.
+
+    A session whose step keeps failing counts as one that is retrying.
+    """
 
     def count(status: GroupStatus) -> int:
         wanted = sum(map(is_wanted, status["parked"]))
-        return wanted and wanted + status.get("parked_more", 0) * wanted // len(status["parked"])
+        left_out = wanted and status.get("parked_more", 0) * wanted // len(status["parked"])
+        return wanted + left_out + len(persistently_failing(status))
 
     return count
 

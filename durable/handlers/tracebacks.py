@@ -11,6 +11,8 @@ from trilogue.actors.protocol.errors import Forbidden, UsageError
 from trilogue.client.values.exceptions import PART_BYTES_MAX, text_of
 from trilogue.durable.replay.asyncio_internals import frames_of
 
+STEP_PART_CHARACTERS_MAX: Final = 1_000
+STEP_TRACEBACK_CHARACTERS_MAX: Final = 4_000
 _WRAPPERS: Final = (
     "trilogue.durable.handlers.method_runner",
     "trilogue.durable.handlers.scheduled_calls",
@@ -31,15 +33,29 @@ def traceback_of(error: BaseException) -> str:
     frames = error.__traceback__.tb_next if error.__traceback__ is not None else None
     while frames is not None and _module_of(frames.tb_frame).startswith(_WRAPPERS):
         frames = frames.tb_next
-    shown = _without_inner_frames(frames)
-    try:
-        text = "".join(traceback.format_exception(type(error), error, shown))
-    except Exception:  # Formatting reads attributes of the error, and its `__getattr__` may raise anything.
-        text = f"{''.join(traceback.format_tb(shown))}{type(error).__name__}: {text_of(error, PART_BYTES_MAX)}"
+    text = _formatted(error, frames)
     is_outside_handler = frames is None or _module_of(frames.tb_frame).startswith(("msgpack", *_WORKER))
     if is_outside_handler and not isinstance(error, UsageError | Forbidden | TimeoutError):
         text = f"the state cannot be kept or loaded: {text}"
     return text.strip().encode(errors="replace").decode()
+
+
+def traceback_of_step(error: BaseException) -> str:
+    """Format the end of a step's traceback, starting at the step's function. A huge message keeps its beginning."""
+    frames = error.__traceback__
+    while frames is not None and _module_of(frames.tb_frame).startswith(_WORKER):
+        frames = frames.tb_next
+    text = _formatted(error, frames, STEP_PART_CHARACTERS_MAX)
+    return text.strip()[-STEP_TRACEBACK_CHARACTERS_MAX:].encode(errors="replace").decode()
+
+
+def _formatted(error: BaseException, frames: TracebackType | None, part_characters_max: int | None = None) -> str:
+    shown = _without_inner_frames(frames)
+    try:
+        parts = traceback.format_exception(type(error), error, shown)
+    except Exception:  # Formatting reads attributes of the error, and its `__getattr__` may raise anything.
+        parts = [*traceback.format_tb(shown), f"{type(error).__name__}: {text_of(error, PART_BYTES_MAX)}"]
+    return "".join(part if (kept := part[:part_characters_max]) == part else f"{kept}…\n" for part in parts)
 
 
 def _without_inner_frames(frames: TracebackType | None) -> TracebackType | None:

@@ -1,4 +1,4 @@
-"""The status of a handler group: its workers, its backlog, and its hung and parked sessions. No worker is needed."""
+"""The status of a handler group: its workers, its backlog, and its hung, failing and parked sessions. No worker is needed."""
 
 from __future__ import annotations
 
@@ -24,6 +24,7 @@ from trilogue.client.commits.timers import UnreadTimers
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER, Checkpoint, checkpoint_of
 from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of, read_from_both_ends
+from trilogue.durable.management.failing_calls import FailingSession, explains_stall, failing_session, failing_steps_in
 from trilogue.durable.workers.awaiting.queued_calls import read_limits
 from trilogue.durable.workers.awaiting.sleeping_calls import Sleep, sleeps_of
 from trilogue.durable.workers.group.notices import pattern_conflict, read_notices
@@ -76,7 +77,7 @@ class HungSession(TypedDict):
 
 
 class GroupStatus(TypedDict):
-    """The data of `trilogue handlers status --json`. `hung` and `parked` begin with the longest wait."""
+    """The data of `trilogue handlers status --json`. The lists of sessions begin with the longest wait."""
 
     group: str
     workers: dict[str, list[int]]  # The partitions in which each worker owns shares.
@@ -88,6 +89,7 @@ class GroupStatus(TypedDict):
     patterns_differ: bool
     limits: NotRequired[list[LimitStatus]]  # The named limits that are in use. Present only if there are any.
     held_back: NotRequired[list[str]]  # The work that waits because of a worker's bound. Likewise.
+    failing: NotRequired[list[FailingSession]]  # The calls whose steps are retried under their own policies. Likewise.
 
 
 async def status(client: Client, group: str, *, parked_max: int | None = None) -> GroupStatus:
@@ -133,6 +135,8 @@ async def _status(group: str, parked_max: int | None, partitions: list[Partition
         warnings=[f"{group}: {text}" for text in warnings],
         patterns_differ=conflict is not None,
     )
+    if failing := sorted((item for one in parts for item in one.failing), key=lambda item: -item["for_s"]):
+        found["failing"] = failing
     if limits:
         found["limits"] = limits
     if held_back := sorted({text for one in notices.values() for text in one.held_back}):
@@ -154,6 +158,7 @@ class _PartitionSurvey:
         self.workers: Mapping[str, bool] = {}
         self.behind = BacklogStatus(sessions=0, messages=0, oldest_s=0.0, oldest="", exact=True)
         self.hung: list[HungSession] = []
+        self.failing: list[FailingSession] = []
         self.parked: dict[str, ParkedSession] = {}
         self.parked_more = 0
 
@@ -192,18 +197,23 @@ class _PartitionSurvey:
         sleeps = await sleeps_of(self._access, self._names.group, slow, now_us)
         for session, head in heads.items():
             sleep = sleeps.get(session, Sleep())
-            if sleep.wait is not None and session not in self._blocking and commits[session].parked is None:
-                continue
             begins_after = self._begins_after.get(session)
             commit = commits.get(session) or HandlerCommit(head if begins_after is None else begins_after)
+            failing = failing_steps_in(commit, self.workers)
+            if sleep.wait is not None and session not in self._blocking and commit.parked is None and not failing.steps:
+                continue
             waiting = max(0, head - commit.cursor)
             if (served := commit.cursor + self._is_progressing(commit, sleep, now_us)) < head:
                 firsts.append(SeqRange(session, served, served + 1))
                 self.behind["messages"] += head - served
             if commit.parked is not None:
                 self.parked[session] = _parked_session(session, commit.parked, commit.cursor, waiting, now_us)
-            if (hung := self._hung_session(session, commit, sleep, waiting, now_us)) is not None and hung["for_s"] >= HUNG_S:
+            hung = self._hung_session(session, commit, sleep, waiting, now_us)
+            may_hang = session in self._blocking or not explains_stall(failing, now_us, HUNG_S)
+            if hung is not None and hung["for_s"] >= HUNG_S and may_hang:
                 self.hung.append(hung)
+            elif failing.steps:
+                self.failing.append(failing_session(session, commit, failing, waiting, now_us))
         behind = self.behind
         behind["sessions"] += len(firsts)
         oldest = await _oldest(self._access, firsts, now_us)

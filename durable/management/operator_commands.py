@@ -22,6 +22,7 @@ from trilogue.client.commits.cancelling import cancel_call
 from trilogue.client.commits.chunked_log import all_states
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import FORGETTING, REMOVED, SIGNALLED, GroupSessionNames, HandlerCommit
+from trilogue.client.commits.failing_steps import failing_steps_of
 from trilogue.client.commits.partition_io import (
     Partition,
     PartitionAccess,
@@ -213,6 +214,8 @@ def _changed(commit: HandlerCommit, what: Order, head: int) -> HandlerCommit | N
     now_us = wall_us()
     if what == "pause":
         return None if commit.needs_operator else commit.paused(now_us)
+    if what == "retry" and (claim := commit.claim) is not None and claim.failing:
+        return commit._replace(claim=claim._replace(failing=failing_steps_of(claim.failing).retried(now_us)))
     is_hung = commit.claim is not None and now_us - commit.claim.since_us >= HUNG_US
     if what == "skip" and commit.parked is None and (is_hung or commit.suspension is not None):
         commit = commit.paused(now_us)

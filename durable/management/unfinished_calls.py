@@ -176,6 +176,7 @@ class _PartitionCalls:
     async def _call_of(self, actor: ActorPast, message: tuple[str | None, int] | None) -> UnfinishedCall | None:
         session, commit = actor.page.session, actor.commits[-1]
         waits, due_us = await self._waits_of(session, commit, actor.now_us)
+        due_us = min(filter(None, (due_us, *(one.due_us for one in actor.failing.steps))), default=0)
         if self._query.waits_for is not None and not any(map(self._query.selects, waits)):
             return None
         if timer := commit.unfinished_timer:

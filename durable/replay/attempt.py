@@ -48,7 +48,7 @@ from trilogue.durable.replay.replay_order import BranchRequest, ReplayOrder
 from trilogue.durable.replay.shared_work import SharedWork
 from trilogue.durable.replay.stalls import PATIENCE_S, Stalls
 from trilogue.durable.replay.step_endings import StepEnding
-from trilogue.durable.replay.step_runs import StepRun, WorkingStep
+from trilogue.durable.replay.step_runs import RetryListener, StepRun, WorkingStep
 from trilogue.durable.retries import CannotContinue
 
 UNSAVED_S_MAX: Final = 1.0
@@ -81,6 +81,9 @@ class AttemptHost(Protocol):
 
     def retrying(self) -> AbstractAsyncContextManager[None]:
         """Mark the delay between two runs of a step. Other calls can have the call's slot and its permit meanwhile."""
+
+    def retry_listener(self) -> RetryListener:
+        """Return what reports the attempt's failing steps."""
 
 
 class _OpenRequest:

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import decimal
-import random
 from collections.abc import Awaitable, Callable, Container, Hashable, Mapping
 from contextvars import ContextVar
 from functools import cache, partial
@@ -25,18 +24,17 @@ from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.client.commits.commits import unpack
 from trilogue.client.values.value_format import MARKED_STARTS, SEALED, BadValue, Memory, join, pack_mark, split, unpack_mark
 from trilogue.durable.call_machine import CallPhase
-from trilogue.durable.replay.attempt import Attempt, AttemptHost, Superseded
-from trilogue.durable.replay.attempt_timeouts import attempt_timeout
+from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.caught import OpenFailure
 from trilogue.durable.replay.failures import describe, thawed
-from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.inputs import Input, Inputs, are_same
 from trilogue.durable.replay.journal import LARGE_RESULT_BYTES, REQUESTED, RETURNED, CallTooLong, JournalEntry, Kind, StepResult
 from trilogue.durable.replay.matching.review import Occasion
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.shared_work import SharedWork
+from trilogue.durable.replay.step_retries import run_with_retries
 from trilogue.durable.replay.step_runs import RunListener, StepRun, WithOwnVariables, WorkingStep, current_run
-from trilogue.durable.retries import RetryPolicy, attempts_allowed_by
+from trilogue.durable.retries import RetryPolicy
 
 if TYPE_CHECKING:
     from trilogue.client.values.codec import ValueCodec
@@ -170,8 +168,8 @@ class Steps:
                 if retry is None:
                     result = await WithOwnVariables(self._run_once(name, work, step))
                 else:
-                    result = await _retried(
-                        lambda: WithOwnVariables(self._run_once(name, work, step)), retry, step, attempt.host
+                    result = await run_with_retries(
+                        lambda: WithOwnVariables(self._run_once(name, work, step)), retry, name, step, attempt.host
                     )
             except asyncio.CancelledError:
                 task = None
@@ -271,24 +269,6 @@ class Steps:
 
 def _unstorable(name: str) -> str:
     return f"step {name!r} succeeded and will not run again, but its result cannot be stored"
-
-
-async def _retried(attempt: Callable[[], Awaitable[Any]], policy: RetryPolicy, step: WorkingStep, host: AttemptHost) -> Any:
-    """Run a step under its own policy, and raise the error of its last attempt, or of one that was cancelled."""
-    failures, task = 0, step.task
-    while True:
-        try:
-            async with attempt_timeout(policy.timeout_s):
-                return await attempt()
-        except Exception as error:
-            failures += 1
-            if step.is_closed or (task is not None and task.cancelling() > step.cancellations):
-                raise
-            if any(most is not None and failures >= most for most in (policy.attempts, attempts_allowed_by(error))):
-                raise
-            release_frames(error)
-        async with host.retrying():
-            await asyncio.sleep(policy.delay_s(failures, random.random()))
 
 
 @cache

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator, Hashable
 from concurrent.futures import Future
 from contextvars import ContextVar, copy_context
 from functools import partial
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 CLOSED_MESSAGE: Final = "the step's attempt has ended"
 
@@ -106,6 +106,26 @@ class RunListener(Protocol):
 
     def step_reused(self, run: StepRun) -> None:
         """Note that a step within another one returns its recorded result."""
+
+
+class FailedRun(NamedTuple):
+    """A run after which the step's own policy repeats it. Setting `is_due` ends the delay."""
+
+    name: str
+    attempts: int
+    began_us: int
+    delay_s: float
+    is_due: asyncio.Event
+
+
+class RetryListener(Protocol):
+    """Follows the steps of an attempt that are retried under their own policies."""
+
+    def run_failed(self, run: FailedRun, error: Exception) -> None:
+        """Note that a step waits for its next run."""
+
+    def step_ended(self, name: str) -> None:
+        """Note that a step with a failed run has returned, has failed for good, or was cancelled."""
 
 
 current_run: Final = ContextVar[StepRun | None]("current_run", default=None)

@@ -110,6 +110,7 @@ from trilogue.durable.workers.rules.effects import (
     DelayEffect,
     DeletePastEffect,
     Effect,
+    EndDelaysEffect,
     HandledSession,
     LoadAlarmsEffect,
     LoadCheckpointEffect,
@@ -681,6 +682,7 @@ class _PartitionWorker:
             ResumeCallEffect: _resume_call,
             CancelCallEffect: lambda effect: self._calls.cancel(effect.handled),
             SignalCallEffect: lambda effect: self._calls.signalled(effect.handled),
+            EndDelaysEffect: lambda effect: self._calls.end_delays(effect.handled),
             WriteCommitEffect: self._commit_after_events,
             SendEffect: self._sends.post,
             WriteCheckpointEffect: self._write_checkpoint,  # That of a former partition goes to its ended log, and fails.

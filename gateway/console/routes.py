@@ -212,10 +212,10 @@ async def _read_marks(parts: ClientParts, group: str, sessions: list[str]) -> di
         return await asyncio.gather(*(commits_of(access, names, own) for access, names, own in shares if own))
 
     return {
-        session: "paused" if commit.parked.is_paused else "parked" if commit.needs_operator else "failing"
+        session: "paused" if commit.parked and commit.parked.is_paused else "parked" if commit.needs_operator else "failing"
         for commits in await with_all_partitions(parts, group, read)
         for session, commit in commits.items()
-        if commit.parked is not None
+        if commit.parked is not None or (commit.claim is not None and commit.claim.failing)
     }
 
 

@@ -167,11 +167,15 @@ def _group(status: GroupStatus, rights: Rights) -> dict[str, Any]:
 
 
 def _troubled(status: GroupStatus) -> Iterator[dict[str, Any]]:
-    hung = {one["session"] for one in status["hung"]}
+    listed = {one["session"] for one in status["hung"]}
     for running in status["hung"]:
         yield {**running, "group": status["group"], "status": "hung", "attempts": 0, "reason": ""}
+    for failing in status.get("failing", ()):
+        listed.add(failing["session"])
+        step = failing["steps"][0]
+        yield {**failing, "group": status["group"], "status": "failing", "attempts": step["attempts"], "reason": step["error"]}
     for parked in status["parked"]:
-        if parked["session"] not in hung:
+        if parked["session"] not in listed:
             state = "paused" if parked["paused"] else "parked" if parked["retry_in_s"] is None else "failing"
             yield {**parked, "group": status["group"], "status": state}
 

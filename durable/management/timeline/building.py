@@ -16,6 +16,7 @@ from trilogue.client.calls.outcomes import failure_in
 from trilogue.client.calls.pending_schedules import PendingSchedule, by_due_time, method_of, pending_schedule, schedule_name_of
 from trilogue.client.commits.commits import NO_LOGS
 from trilogue.client.commits.signals import STOP, stop_of
+from trilogue.durable.management.failing_calls import explains_stall
 from trilogue.durable.management.group_status import HUNG_S
 from trilogue.durable.management.timeline.evidence import (
     EventEvidence,
@@ -35,6 +36,7 @@ from trilogue.durable.management.timeline.values import (
     steps_of,
     summary_of,
     value_of,
+    with_failing,
 )
 from trilogue.durable.workers.awaiting.sleeping_calls import WaitStatus
 from trilogue.durable.workers.rules.long_calls import kept_message
@@ -148,7 +150,10 @@ def actor_status(past: ActorPast) -> str:
     if (running_s := _running_s(past)) is not None:
         is_asleep = past.sleep.wait is not None and past.blocked_s is None
         stalled_s = running_s if commit.claim is None else min(running_s, past.sleep.stalled_s(commit.claim, past.now_us))
-        return "hung" if stalled_s >= HUNG_S and not is_asleep else "running"
+        is_explained = past.blocked_s is None and explains_stall(past.failing, past.now_us, HUNG_S)
+        if stalled_s >= HUNG_S and not is_asleep and not is_explained:
+            return "hung"
+        return "failing" if past.failing.steps else "running"
     if commit.suspension is not None and past.sleep.wait is not None:
         return "suspended"
     if commit.parked is not None:
@@ -241,6 +246,11 @@ class _Entries:
             error = Error(type=failure.type_name, message=failure.message, traceback=failure.traceback)
         elif outcome is not None:
             status, result = "succeeded", result_of(outcome, self._bytes_max)
+        steps = steps_of(record.steps, self._bytes_max, record.entries, has_ended=record.ending is not None)
+        retry_us = 0 if parked is None else parked.retry_us
+        if is_current and (failing := self._past.failing).steps:
+            steps, retry_us = with_failing(steps, failing), min(one.due_us for one in failing.steps)
+            error = Error(type=failing.steps[0].error_type, message=failing.steps[0].message, traceback="")
         failures = sum(record.failures.values())
         has_further_attempt = status in ("succeeded", "running", "hung", "suspended") or (
             status == "failed" and outcome is not None
@@ -258,10 +268,10 @@ class _Entries:
             result=result,
             error=error,
             attempts=failures + has_further_attempt if failures else None,
-            retry_ms=parked.retry_us // 1000 if status == "failing" and parked is not None else None,
+            retry_ms=retry_us // 1000 if status == "failing" else None,
             running_s=_running_s(self._past) if status in ("running", "hung") and wait is None else None,
             may_cancel=False,
-            **steps_of(record.steps, self._bytes_max, record.entries, has_ended=record.ending is not None),
+            **steps,
             wait=wait,
             signals=[WaitingSignal(name=one.name, value=value_of(one.value, self._bytes_max)) for one in signals],
             is_stopping=isinstance(key, int) and stop_of(key) in self._commit.signals,

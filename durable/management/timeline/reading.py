@@ -14,9 +14,11 @@ from trilogue.actors.protocol.messages import Message
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
+from trilogue.client.commits.failing_steps import FailingSteps
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.connection.queries import History
 from trilogue.client.parts import ClientParts
+from trilogue.durable.management.failing_calls import failing_steps_in
 from trilogue.durable.management.timeline.logged import with_logs
 from trilogue.durable.workers.awaiting.sleeping_calls import Sleep, sleeps_of
 
@@ -46,6 +48,11 @@ class ActorPast(NamedTuple):
     blocked_s: float | None  # For how long the actor's call has blocked its worker, which cannot write a claim meanwhile.
     now_us: int
     sleep: Sleep = Sleep()
+
+    @property
+    def failing(self) -> FailingSteps:
+        """The steps of the unfinished event that are retried under their own policies."""
+        return failing_steps_in(self.commits[-1], self.workers)
 
 
 async def read_page(history: History, session: str, limit: int, *, before: int | None = None, after: int | None = None) -> Page:

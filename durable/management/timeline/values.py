@@ -10,12 +10,13 @@ import math
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
-from typing import Any, Final, Literal, TypedDict
+from typing import Any, Final, Literal, NotRequired, TypedDict
 
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage
 from trilogue.client.calls.large_values import ref_of_call, ref_of_outcome
 from trilogue.client.calls.outcomes import JSON, failure_in
 from trilogue.client.commits.commits import unpack
+from trilogue.client.commits.failing_steps import FailingSteps
 from trilogue.durable.catalogue.readable import may_shorten, readable, schedule_text
 from trilogue.durable.replay.inline_form import journal_of
 from trilogue.durable.replay.journal import FAILURES, CallJournal, Kind, StepResult, Subject
@@ -46,9 +47,11 @@ class TimelineStep(TypedDict):
     """A step or a wait of a call, or a call that it awaits."""
 
     name: str
-    status: Literal["succeeded", "failed", "waiting", "done"]
+    status: Literal["succeeded", "failed", "waiting", "done", "failing"]
     result: Value | None
     error: str | None
+    attempts: NotRequired[int]  # Present only if it is failing.
+    retry_ms: NotRequired[int]  # Likewise.
 
 
 class TimelineSteps(TypedDict):
@@ -133,6 +136,19 @@ def steps_of(
         awaited_calls=len(journal.calls),
         awaited_calls_ended=len(journal.calls) - sum(isinstance(subject, int) for subject in waiting),
     )
+
+
+def with_failing(recorded: TimelineSteps, failing: FailingSteps) -> TimelineSteps:
+    """Add the steps that are being retried, which have no outcome in the journal yet."""
+    names = {one.name for one in failing.steps}
+    steps = [one for one in recorded["steps"] if one["name"] not in names]
+    steps += [
+        TimelineStep(
+            name=one.name, status="failing", result=None, error=one.error, attempts=one.attempts, retry_ms=one.due_us // 1000
+        )
+        for one in failing.steps
+    ]
+    return {**recorded, "steps": steps, "steps_more": recorded["steps_more"] + failing.more}
 
 
 def _request(journal: CallJournal, subject: Subject, bytes_max: float) -> TimelineStep:

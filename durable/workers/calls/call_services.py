@@ -30,7 +30,7 @@ from trilogue.durable.replay.journal import Kind
 from trilogue.durable.replay.loop_hooks import Scope
 from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.recorder import Recorder
-from trilogue.durable.replay.step_runs import StepRun
+from trilogue.durable.replay.step_runs import RetryListener, StepRun
 from trilogue.durable.replay.unstarted_calls import UnstartedCalls
 from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.states import constant_new_state
@@ -182,6 +182,15 @@ class CallServices(CommitDraft):
         """See `AttemptHost`."""
         return self.host.retrying(self.handled)
 
+    def retry_listener(self) -> RetryListener:
+        """See `AttemptHost`."""
+        return self.own_requests().own_failing()
+
+    def end_delays(self) -> None:
+        """Let the failing steps run again now."""
+        if self._requests is not None and self._requests.failing is not None:
+            self._requests.failing.end_delays()
+
     def emitter(self) -> Emitter | None:
         """See `RunningCall`."""
         if self._emitter is None and self._writers is not None and self.event.seq and not self.is_over:
@@ -332,6 +341,8 @@ class CallServices(CommitDraft):
             result.waits = self.machine.report()
         if (requests := self._requests) is not None:
             result.steps, result.journal = requests.attempt.recorder.report()
+            if requests.failing is not None:
+                result.failing = requests.failing.report()
             if requests.awaited is not None:
                 result.awaited_positions, requests.awaited_positions = {*requests.awaited_positions}, []
                 result.seqs_logged = requests.awaited.turns.seqs_logged

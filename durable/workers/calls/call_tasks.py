@@ -82,6 +82,11 @@ class RunningCalls:
         if (one := self._table.running.get(handled)) is not None:
             one.call.signalled()
 
+    def end_delays(self, handled: HandledSession) -> None:
+        """Let the failing steps of the session's call run again now, if it is still running."""
+        if (one := self._table.running.get(handled)) is not None:
+            one.call.end_delays()
+
     def close(self) -> None:
         """Stop tracking all calls without reporting them."""
         self._table.sweep_timer.stop()

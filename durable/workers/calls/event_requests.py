@@ -25,14 +25,18 @@ from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.replay.stopping import Stop
 from trilogue.durable.replay.waits import WaitRunner
+from trilogue.durable.workers.calls.step_failures import FailuresHost, StepFailures
 
 
-class RequestsHost(AttemptHost, AwaitingHost, Protocol):
+class RequestsHost(AttemptHost, AwaitingHost, FailuresHost, Protocol):
     """The services that a handler call provides to its requests."""
 
     event: Event
     sender_id: str
     start: CallStart
+
+    async def keep(self, deaths: int = 0) -> None:
+        """See `FailuresHost`."""
 
     def whole_start(self) -> CallStart:
         """Return `start` with the defaults that are constant."""
@@ -53,6 +57,7 @@ class EventRequests:
         self.awaited: AwaitedCalls | None = None
         self.handles: HandleSteps | None = None
         self.waits: WaitRunner | None = None
+        self.failing: StepFailures | None = None
         self.awaited_positions: list[int] = []  # Of the awaited calls among the next commit's sends.
         self._host = host
         self._stop: Stop | None = None
@@ -80,6 +85,12 @@ class EventRequests:
             self.copy_message()
         return self.waits
 
+    def own_failing(self) -> StepFailures:
+        """Return the steps that are retried under their own policies."""
+        if self.failing is None:
+            self.failing = StepFailures(self._host, self.attempt)
+        return self.failing
+
     def close(self, *, has_failed: bool) -> None:
         """End the attempt, whose event is unfinished."""
         self.attempt.close()
@@ -93,7 +104,7 @@ class EventRequests:
         self.attempt.release()
         if self._stop is not None:
             self._stop.release()
-        self.awaited = self.handles = None
+        self.awaited = self.handles = self.failing = None
 
     @property
     def bars_for_restart(self) -> Bars | None:

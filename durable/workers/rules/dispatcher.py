@@ -82,6 +82,7 @@ from trilogue.durable.workers.rules.effects import (
     DelayEffect,
     DeletePastEffect,
     Effect,
+    EndDelaysEffect,
     HandledSession,
     LoadCommitEffect,
     LoadLogEffect,
@@ -623,7 +624,9 @@ class Dispatcher:
     ) -> None:
         """Drop the cached commit, because another writer may have stored a newer one. `lost` has failed because of that."""
         has_work = handled.machine is not None or handled.results or lost is not None
-        if has_work and handled.commit is not None and handled.handler.runner is not None:
+        claim = handled.commit and handled.commit.claim
+        may_be_amended = handled.handler.runner is not None or bool(claim and claim.failing)
+        if has_work and handled.commit is not None and may_be_amended:
             self._block(handled, Phase.REBASING, RebaseEffect(handled, handled.commit, lost, waiter))
         elif waiter is not None:
             self.effects.append(ResumeCallEffect(waiter, False))
@@ -642,6 +645,9 @@ class Dispatcher:
         if newest.only_amends(superseded) and not is_too_late:
             handled.number = number
             handled.commit = superseded._replace(cancelled=newest.cancelled, signals=newest.signals)
+            if newest.retries_steps_of(superseded):
+                handled.commit = handled.commit._replace(claim=newest.claim)
+                self.effects.append(EndDelaysEffect(handled))
             if added and handled.machine is not None:
                 handled.machine.signals_stored(added)
                 self.effects.append(SignalCallEffect(handled))
@@ -846,7 +852,7 @@ class Dispatcher:
         deaths = deaths_of(handled, last) if result.is_claim else result.deaths
         progress_us = self.now_us if has_progressed(last, result) else last.claim.progress_us if last.claim else 0
         is_seized = handled.claims.expired == handled.number
-        claim = Claim(self._worker, self._token, handled.called_us, deaths, is_seized, progress_us)
+        claim = Claim(self._worker, self._token, handled.called_us, deaths, is_seized, progress_us, result.failing)
         parked = last.parked if result.cursor == last.cursor else None
         commit = commit_after(last, result, state, handled.number + 1, parked, claim)
         if result.is_claim and result.awaited_positions:

@@ -88,6 +88,7 @@ class CallResult:
     is_stopped: bool = False  # True if the event has ended because of its stop.
     is_undoing: bool = False  # True if it has failed because a request has failed after its stop.
     deaths: int = 0  # What the claim counts, unless `is_claim`.
+    failing: Sequence[Any] = ()  # The claim's `failing`.
     values: Sequence[ValueWrite] = ()  # The large values to which `sends` and `results` refer, until they are written.
     logs_state: bool = False  # True if the sends leave the commit no room for the state.
 
@@ -291,6 +292,12 @@ class SignalCallEffect(NamedTuple):
     handled: HandledSession
 
 
+class EndDelaysEffect(NamedTuple):
+    """Let the failing steps of the session's call run again now. There is no response event."""
+
+    handled: HandledSession
+
+
 class CheckCommitEffect(NamedTuple):
     """Get the newest commit's number, and whether the claim's worker is alive. Respond with `Dispatcher.checked`."""
 
@@ -413,6 +420,7 @@ Effect = (
     | TrimLogsEffect
     | CancelCallEffect
     | SignalCallEffect
+    | EndDelaysEffect
     | CheckCommitEffect
     | DeletePastEffect
     | WarnEffect

@@ -46,6 +46,8 @@ function attemptsOf({ attempts, retry_ms: retryMs, running_s: runningS, status, 
 }
 
 const stepRow = step => h("li", badge(step.status), h("b", named(step.name)),
+  step.attempts > 0 && h("span.faint",
+    `${counted(step.attempts, "attempt")} · the next is due ${fromNow(Math.max(step.retry_ms, Date.now()))}`),
   step.result && h("code", `→ ${valueLine(step.result)}`), step.error && h("code.reason", step.error))
 
 const signalRow = ({ name, value }) => h("li", h("b", named(name)), h("code", named(valueLine(value))))

@@ -1,0 +1,76 @@
+"""Decides whether a running call counts as failing because of its steps (``failing_steps``), and describes it. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final, TypedDict
+
+from trilogue.client.commits.commits import HandlerCommit
+from trilogue.client.commits.failing_steps import REPORTS_APART_S, FailingSteps, failing_steps_of
+
+
+class FailingStepStatus(TypedDict):
+    """A step that is retried under its own policy. `retry_in_s` is 0 if its next run is due or has begun."""
+
+    name: str
+    attempts: int
+    error: str
+    for_s: float
+    retry_in_s: float
+
+
+class FailingSession(TypedDict):
+    """A session whose call has failing steps. The call is message `seq` or `timer`."""
+
+    session: str
+    seq: int | None
+    timer: str | None
+    for_s: float
+    waiting: int
+    worker: str
+    steps: list[FailingStepStatus]  # The first has been failing the longest.
+    steps_more: int
+
+
+_NONE: Final = FailingSteps(())
+
+
+def failing_steps_in(commit: HandlerCommit, workers: Collection[str] | None) -> FailingSteps:
+    """Return the failing steps of the commit's call, unless its worker is known to be gone. The next one begins anew."""
+    claim = commit.claim
+    if claim is None or not claim.failing or (workers is not None and claim.worker not in workers):
+        return _NONE
+    return failing_steps_of(claim.failing)
+
+
+def explains_stall(failing: FailingSteps, now_us: int, patience_s: float) -> bool:
+    """Return whether any step waits for its next run, or may be in one that takes about as long as its last.
+
+    Otherwise the call may be hung. The claim may lack the newest failures.
+    """
+    return any(now_us < one.due_us + 2 * one.took_us + 1e6 * (patience_s + REPORTS_APART_S) for one in failing.steps)
+
+
+def failing_session(session: str, commit: HandlerCommit, failing: FailingSteps, waiting: int, now_us: int) -> FailingSession:
+    """Describe a session that has failing steps."""
+    assert commit.claim is not None
+    steps = [
+        FailingStepStatus(
+            name=one.name,
+            attempts=one.attempts,
+            error=one.error,
+            for_s=max(0.0, (now_us - one.since_us) / 1e6),
+            retry_in_s=max(0.0, (one.due_us - now_us) / 1e6),
+        )
+        for one in failing.steps
+    ]
+    return FailingSession(
+        session=session,
+        seq=None if commit.steps_timer else commit.cursor + 1,
+        timer=commit.steps_timer or None,
+        for_s=steps[0]["for_s"],
+        waiting=waiting,
+        worker=commit.claim.worker,
+        steps=steps,
+        steps_more=failing.more,
+    )

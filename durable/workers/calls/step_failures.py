@@ -1,0 +1,137 @@
+"""Reports the failing steps of one attempt (``failing_steps``) in the log and in the call's claim. Rules:
+
+1. Each commit of the call lists them. If it makes none, a change gets a commit of its own after `FIRST_REPORT_S`, so that a
+   step which recovers at once costs none. Such commits are at least `REPORTS_APART_S` apart.
+2. The log has a step's failures 1, 2, 4, 8 and so on, and any that comes `LOG_AGAIN_US` after the last logged one. The
+   worker's bound applies too (``failure_log``).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from contextvars import Context
+from itertools import islice
+from typing import Final, NamedTuple, Protocol
+
+from trilogue.client.commits.commits import pack
+from trilogue.client.commits.failing_steps import REPORTS_APART_S, FailingStep, FailingSteps
+from trilogue.client.values.exceptions import text_of
+from trilogue.durable.handlers.tracebacks import traceback_of_step
+from trilogue.durable.replay.attempt import Attempt
+from trilogue.durable.replay.step_runs import FailedRun
+from trilogue.durable.workers.rules.effects import HandledSession
+
+logger = logging.getLogger("trilogue.client.handlers.worker")
+
+FIRST_REPORT_S: Final = 1.0
+LOG_AGAIN_US: Final = 60_000_000
+LISTED_STEPS_MAX: Final = 8
+LISTED_BYTES_MAX: Final = 3_000  # A full commit has this much room beyond its limit. One step always fits.
+NAME_CHARACTERS_MAX: Final = 200
+TYPE_CHARACTERS_MAX: Final = 100
+MESSAGE_CHARACTERS_MAX: Final = 400
+
+
+class FailuresHost(Protocol):
+    """The call whose steps fail."""
+
+    handled: HandledSession
+
+    async def keep(self, deaths: int = 0) -> None:
+        """Commit the call's progress, with a claim that counts this many `deaths`."""
+
+
+class _Failing(NamedTuple):
+    step: FailingStep
+    is_due: asyncio.Event
+    logged_us: int
+
+
+class StepFailures:
+    """The `RetryListener` of one attempt."""
+
+    def __init__(self, host: FailuresHost, attempt: Attempt) -> None:
+        self._host = host
+        self._attempt = attempt
+        self._loop = asyncio.get_running_loop()
+        self._failing: dict[str, _Failing] = {}  # In the order of their first failures.
+        self._reported: FailingSteps | None = None
+        self._committed_s = -math.inf
+        self._timer: asyncio.TimerHandle | None = None
+        self._commit: asyncio.Task[None] | None = None
+
+    def run_failed(self, run: FailedRun, error: Exception) -> None:
+        """See `RetryListener`."""
+        now_us, last = self._attempt.host.now_us(), self._failing.get(run.name)
+        step = FailingStep(
+            name=text_of(run.name, NAME_CHARACTERS_MAX),
+            attempts=run.attempts,
+            error_type=text_of(type(error).__name__, TYPE_CHARACTERS_MAX),
+            message=text_of(error, MESSAGE_CHARACTERS_MAX),
+            since_us=now_us if last is None else last.step.since_us,
+            due_us=now_us + round(1e6 * run.delay_s),
+            took_us=max(0, now_us - run.began_us),
+        )
+        logged_us = now_us if last is None else last.logged_us
+        if run.attempts.bit_count() == 1 or now_us - logged_us >= LOG_AGAIN_US:
+            logged_us = now_us
+            text = "%s has failed in attempt %d of step %r, and tries again in %.1f s (see `trilogue handlers status`): %s"
+            logger.warning(text, self._host.handled.sender, run.attempts, step.name, run.delay_s, traceback_of_step(error))
+        self._failing[run.name] = _Failing(step, run.is_due, logged_us)
+        self._commit_later()
+
+    def step_ended(self, name: str) -> None:
+        """See `RetryListener`."""
+        self._failing.pop(name, None)
+        if not self._is_over:
+            self._commit_later()
+            return
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._commit is not None and self._attempt.machine.is_over:  # A worker that has ended never responds.
+            self._commit.cancel()
+
+    def end_delays(self) -> None:
+        """Let each step that waits for its next run begin that now."""
+        now_us = self._attempt.host.now_us()
+        for name, one in self._failing.items():
+            self._failing[name] = one._replace(step=one.step._replace(due_us=min(one.step.due_us, now_us)))
+            one.is_due.set()
+
+    def report(self) -> FailingSteps | tuple[()]:
+        """Return the `Claim.failing` of the commit that is being built."""
+        self._reported = self.listed()
+        return self._reported or ()
+
+    def listed(self) -> FailingSteps | None:
+        """Return the steps that a claim would list now, if any are failing."""
+        steps = [one.step for one in islice(self._failing.values(), LISTED_STEPS_MAX)]
+        while len(steps) > 1 and len(pack(steps)) > LISTED_BYTES_MAX:
+            steps.pop()
+        return FailingSteps(steps, len(self._failing) - len(steps)) if steps else None
+
+    @property
+    def _is_over(self) -> bool:
+        return self._attempt.is_closed or self._attempt.machine.is_over or self._loop.is_closed()
+
+    def _commit_later(self) -> None:
+        if self._timer is None:
+            due_s = max(self._loop.time() + FIRST_REPORT_S, self._committed_s + REPORTS_APART_S)
+            self._timer = self._loop.call_at(due_s, self._begin_commit, context=Context())
+
+    def _begin_commit(self) -> None:
+        self._timer = None
+        if self._is_over:
+            return
+        if self._commit is None or self._commit.done():
+            self._commit = self._loop.create_task(self._commit_changes())
+        else:
+            self._commit_later()
+
+    async def _commit_changes(self) -> None:
+        if not self._is_over and self.listed() != self._reported:
+            self._committed_s = self._loop.time()
+            commit = self._host.handled.commit
+            await self._host.keep(commit.claim.deaths if commit and commit.claim else 0)

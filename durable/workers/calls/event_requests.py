@@ -104,6 +104,8 @@ class EventRequests:
         self.attempt.release()
         if self._stop is not None:
             self._stop.release()
+        if self.failing is not None:
+            self.failing.release()
         self.awaited = self.handles = self.failing = None
 
     @property

@@ -87,11 +87,13 @@ class StepFailures:
         self._failing.pop(name, None)
         if not self._is_over:
             self._commit_later()
-            return
-        if self._timer is not None:
-            self._timer.cancel()
-        if self._commit is not None and self._attempt.machine.is_over:  # A worker that has ended never responds.
-            self._commit.cancel()
+
+    def release(self) -> None:
+        """Drop what would keep the call in memory, whose handler has ended."""
+        for pending in self._timer, self._commit:
+            if pending is not None and not self._loop.is_closed():
+                pending.cancel()
+        self._timer = self._commit = None
 
     def end_delays(self) -> None:
         """Let each step that waits for its next run begin that now."""

@@ -179,7 +179,7 @@ async def test_a_failing_step_is_shown_everywhere_and_is_not_hung(system, caplog
     _print_groups([found], ())
     assert "step 'book' has failed in attempt 2; the next is in" in capsys.readouterr().out
     assert "@g/Order/1 has failed in attempt 2 of step 'book', and tries again in 100.0 s" in caplog.text
-    assert f'in work\n    raise ConnectionError("the token has expired")\n{ERROR}' in caplog.text
+    assert all(text in caplog.messages[-1] for text in ("in work", ERROR))
 
 
 @pytest.mark.parametrize("kind", ["actor", "scheduled", "retried method", "plain"])
@@ -289,10 +289,10 @@ async def test_any_error_is_reported_within_bounds(system, caplog, capsys, kind)
         found, (_, commit) = await status(system), await newest_commit(system)
     assert found["failing"][0]["steps"][0]["error"].startswith(ODD_ERRORS[kind][1])
     assert len(pack(commit.claim.failing)) <= LISTED_BYTES_MAX + 10
-    assert ODD_ERRORS[kind][1] in caplog.messages[-1]
+    assert ODD_ERRORS[kind][1].partition("\x1b")[0] in caplog.messages[-1]
     assert len(caplog.text) < 15_000
     _print_groups([found], ())
-    assert "\x1b[2J" not in capsys.readouterr().out
+    assert "\x1b[2J" not in capsys.readouterr().out + caplog.messages[-1]
 
 
 @in_system

@@ -172,6 +172,20 @@ def test_a_failing_call_is_found_and_retried_without_a_reload(page, gateway, ord
     assert page.evaluate("window.wasNotReloaded")
 
 
+def test_a_failing_step_is_found_and_its_delay_is_ended(page, gateway, order, order_id):
+    order.pay_patiently.send()
+    visit(page, gateway)
+    link(card(page, "Needs attention"), f"Order/{order_id}").click()
+
+    call = entry(page, 1)
+    expect(status_of(call)).to_have_text("failing")
+    expect(call.locator(".steps")).to_contain_text(re.compile("charge.*1 attempt · the next is due in.*<b>the bank is down"))
+
+    console_shop.repaired.add(order_id)
+    button(call, "Retry now").click()
+    expect(status_of(call)).to_have_text("succeeded")
+
+
 def test_the_first_page_shows_the_parts_and_plots_the_traffic(page, gateway, order):
     visit(page, gateway)
     expect(card(page, "Partitions").locator("tbody tr")).to_have_text([re.compile("open")])

@@ -6,8 +6,9 @@ import math
 import signal
 import sys
 import threading
-from collections.abc import AsyncGenerator, Callable, Coroutine, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
+from datetime import datetime, timedelta
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
@@ -27,8 +28,9 @@ from trilogue.durable.handlers.actor_classes import add_actor_class
 from trilogue.durable.handlers.group import Function, Group
 from trilogue.durable.handlers.limit import Limit, limit_settings
 from trilogue.durable.management import listing, operator_commands, rebuilding
+from trilogue.durable.management.failed_calls import resume_all, selected_calls
 from trilogue.durable.management.rebuilding import RebuildReport
-from trilogue.durable.management.unfinished_calls import CallQuery, UnfinishedCall, classes_of, unfinished_calls
+from trilogue.durable.management.unfinished_calls import CallQuery, UnfinishedCall, classes_of
 from trilogue.durable.retries import DEFAULT_RETRY, RetryPolicy
 from trilogue.durable.workers.worker_thread import WorkerThread
 
@@ -227,28 +229,78 @@ class App:
 
     @overload
     def calls(
-        self, client: Client, of: type | None = None, *, status: str | None = None, waits_for: str | None = None
+        self,
+        client: Client,
+        of: type | None = None,
+        *,
+        status: str | None = None,
+        waits_for: str | None = None,
+        method: str | None = None,
+        error_type: str | None = None,
+        since: datetime | timedelta | None = None,
+        until: datetime | timedelta | None = None,
     ) -> Coroutine[Any, Any, list[UnfinishedCall]]: ...
 
     @overload
     def calls(
-        self, client: SyncClient, of: type | None = None, *, status: str | None = None, waits_for: str | None = None
+        self,
+        client: SyncClient,
+        of: type | None = None,
+        *,
+        status: str | None = None,
+        waits_for: str | None = None,
+        method: str | None = None,
+        error_type: str | None = None,
+        since: datetime | timedelta | None = None,
+        until: datetime | timedelta | None = None,
     ) -> list[UnfinishedCall]: ...
 
     def calls(
-        self, client: Client | SyncClient, of: type | None = None, *, status: str | None = None, waits_for: str | None = None
+        self,
+        client: Client | SyncClient,
+        of: type | None = None,
+        *,
+        status: str | None = None,
+        waits_for: str | None = None,
+        method: str | None = None,
+        error_type: str | None = None,
+        since: datetime | timedelta | None = None,
+        until: datetime | timedelta | None = None,
     ) -> Any:
         """Return the first unfinished call of each actor, sorted by class and id. With a `Client`, await it.
 
-        The result is not a snapshot. Raises `Forbidden` if the token is restricted.
+        With ``status="failed"``, return instead the calls that have ended with an error or were skipped in the last seven days,
+        and that nothing has continued. The result is not a snapshot. Raises `Forbidden` if the token is restricted.
 
         Args:
             client: An open client.
             of: Only this actor class.
             status: Only calls with this `UnfinishedCall.status`.
             waits_for: Only calls that wait for a "signal", "sleep", "actor" or "limit", or for one by name: "signal:approval".
+            method: Only calls of the method with this name.
+            error_type: Only failed calls whose error's class has this name, such as "KeyError".
+            since: Only calls that have failed at this time or later. A `timedelta` is an age.
+            until: Only calls that have failed before this time, which may be an age too.
         """
-        return _call_with(client, partial(unfinished_calls, query=CallQuery(classes_of(self.group, of), status, waits_for)))
+        query = CallQuery(
+            classes_of(self.group, of), status, waits_for, method=method, error_type=error_type, since=since, until=until
+        )
+        return _call_with(client, partial(selected_calls, query=query))
+
+    @overload
+    def resume(self, client: Client, calls: Iterable[UnfinishedCall]) -> Coroutine[Any, Any, list[int | None]]: ...
+
+    @overload
+    def resume(self, client: SyncClient, calls: Iterable[UnfinishedCall]) -> list[int | None]: ...
+
+    def resume(self, client: Client | SyncClient, calls: Iterable[UnfinishedCall]) -> Any:
+        """Resume failed calls that `calls` has returned, as `CallHandle.resume` does. With a `Client`, await it.
+
+        Return the seq of each new call, or None if the failed one has expired or was deleted meanwhile. The new calls are
+        stored, but may not have run yet. A call is resumed only once, so repeat this after `Unavailable` or a crash. Raises
+        `UsageError` for anything but a failed call of this app, `Forbidden` and `VersionMismatch`.
+        """
+        return _call_with(client, partial(resume_all, classes=classes_of(self.group, None), calls=calls))
 
     # As for `state`: the result is `Any` to a type checker, because pyarrow has no type hints.
     @overload

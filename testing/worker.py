@@ -382,6 +382,8 @@ class ProbedPartition(_PartitionWorker):
             if not write.session.startswith(RESERVED) or write.session.startswith(GRANTS):
                 self._pass(send, write.handled.session, write.session)
         elif isinstance(write, WriteCommitEffect) and write.commit.claim is None:  # With a claim, the call is still running.
+            if write.handled.commit is not None and write.handled.commit.failure_note is not None:  # It only drops that note.
+                return
             if (key := _commit_key(write)) in self._rewritten:
                 self._rewritten.remove(key)
                 if commit == "before_commit":  # Whether a signal beats a commit is a race, which must not add a point.

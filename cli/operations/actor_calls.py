@@ -30,9 +30,10 @@ from trilogue.cluster.locate import LocatedSystem, check_system_responds, client
 from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue, ClassDescription, NotInCatalogue, read_catalogue
 from trilogue.durable.catalogue.readable import readable, result_json
 from trilogue.durable.management import operator_commands
+from trilogue.durable.management.failed_calls import selected_calls
 from trilogue.durable.management.timeline.building import Timeline, timeline_of
 from trilogue.durable.management.timeline.reading import read_past
-from trilogue.durable.management.unfinished_calls import CallQuery, calls_report, unfinished_calls
+from trilogue.durable.management.unfinished_calls import CallQuery, calls_report
 from trilogue.durable.states import MISSING_CHUNKS
 from trilogue.durable.workers.awaiting.sleeping_calls import WaitStatus, sleeps_of
 
@@ -149,7 +150,7 @@ async def calls(
     async with client_of(system) as client:
         catalogue = await _catalogue(client)
         groups = {name: _group_of(catalogue, name) for name in (catalogue.names if only is None else [only])}
-        return calls_report(await unfinished_calls(client, replace(query, classes=groups)), limit)
+        return calls_report(await selected_calls(client, replace(query, classes=groups)), limit)
 
 
 async def classes(system: LocatedSystem, only: str | None) -> list[ClassDescription]:

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Mapping
+from collections.abc import Awaitable, Collection, Mapping
 from functools import partial
 from time import time_ns
 from typing import Any, Final, Protocol, cast
@@ -76,6 +76,12 @@ class StoredCalls(Protocol):
 
     async def signal(self, group: str, session: str, seq: int, name: str, value: bytes, key: str | None) -> bool:
         """Implement `CallHandle.signal`. `value` is in the value codec."""
+
+    async def resume(self, group: str, session: str, seq: int) -> int:
+        """Return the seq for `CallHandle.resume`."""
+
+    async def continuations(self, calls: Mapping[tuple[str, str], Collection[int]]) -> dict[tuple[str, int], bytes]:
+        """Return the packed continuation of each call that has failed, by session and seq. `calls` is by group and session."""
 
     def events(self, group: str, session: str, seq: int, after: int) -> EventSource:
         """Implement `CallHandle.events`."""

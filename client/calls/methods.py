@@ -284,6 +284,18 @@ class CallHandle(Generic[R]):
         key = None if key is None else check_key(key)
         return await method._caller().stored.signal(method._group, method._session, self.seq, name, packed, key)
 
+    async def resume(self) -> CallHandle[R]:
+        """Continue this call, which has ended with an error or was skipped, and return the handle of the new call.
+
+        The new call takes its turn on the actor's present state, with this call's arguments, finished steps and `Context.key`.
+        This seq keeps its error. Resuming it again returns the same new call, so repeat this after `Unavailable`.
+
+        Raises `NoResult` if the call has not failed, or has failed more than seven days ago. Raises `Forbidden` for a token
+        with rights, and `VersionMismatch` while a worker or the SessionActor runs an earlier release.
+        """
+        method = self._method
+        return CallHandle(method, await method._caller().stored.resume(method._group, method._session, self.seq))
+
     def __repr__(self) -> str:
         return f"<call {self.seq} to actor {self._method._session!r}>"
 
@@ -378,6 +390,10 @@ class SyncCallHandle(Generic[R]):
     def signal(self, name: str, value: Any = True, *, key: str | None = None) -> bool:
         """Store a value for the call's `Context.receive`, like `CallHandle.signal`."""
         return self._run(lambda: self._async.signal(name, value, key=key))
+
+    def resume(self) -> SyncCallHandle[R]:
+        """Continue this call, which has failed, and return the handle of the new call, like `CallHandle.resume`."""
+        return SyncCallHandle(self._run, self._run(self._async.resume))
 
     def __repr__(self) -> str:
         return repr(self._async)

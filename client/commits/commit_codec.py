@@ -1,7 +1,8 @@
 """The stored form of a `HandlerCommit`. No other module knows it. Pure.
 
-A commit is the msgpack array of its fields up to `taken`. Release 0.3.0 drops the fields that it does not know, and must not
-misread a commit that has a record log, signals or a suspension. So these are stored in fields that it preserves:
+A commit is the msgpack array of its fields up to `taken`, and then its `failure_note` if it has one. Release 0.3.0 drops the
+fields that it does not know, and must not misread a commit that has a record log, signals or a suspension. So these are stored
+in fields that it preserves:
 
 1. The manifests are among the steps and in place of the timers, under `LOG_KEY`. That is no string, so code which lists
    steps or schedules raises an error instead of showing too few. The field `logs` has only what is spent.
@@ -42,7 +43,7 @@ _NESTED: Final[list[tuple[int, Any]]] = [
 
 def pack_commit(commit: HandlerCommit) -> bytes:
     """Serialize a commit. Its record logs must be up to date (`LogsWrite`)."""
-    count = _STORED_FIELDS
+    count = _STORED_FIELDS - (commit.failure_note is None)
     if commit.sends or commit.parked is not None:
         commit = _with_grant_numbers(commit, +1)
     elif commit[COMMON_FIELDS:] == RARE_DEFAULTS:  # Missing fields get their defaults.

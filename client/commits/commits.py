@@ -10,6 +10,8 @@
     $trilogue/takeovers/GROUP~K          the shares whose last worker did not finish their backlog
     $trilogue/workers/GROUP~K            each worker's patterns and warnings; only in partition 0
 
+``failures.notes`` has the sessions of failed calls.
+
 K is the lowest number that puts the internal session in the same partition as the sessions that it describes. Retention removes
 superseded commits and checkpoints. The other sessions are trimmed by the code that writes them (``actors.session.retention``).
 
@@ -126,7 +128,7 @@ NO_LOGS: Final = RecordLogs()
 class HandlerCommit(NamedTuple):
     """The complete state of a session after its messages up to `cursor` were handled. Treat the fields as immutable.
 
-    ``commit_codec`` stores the fields in this order. Add a new field after `taken`, with a default, and set it by name.
+    ``commit_codec`` stores the fields in this order. Add a new field after `failure_note`, with a default, and set it by name.
     """
 
     cursor: int
@@ -158,6 +160,7 @@ class HandlerCommit(NamedTuple):
     # for the latest message of ``kept_outcomes``. This commit sends that message if it archives any such result.
     awaited_by: Sequence[Any] = ()
     taken: Taken = {}  # noqa: RUF012  # The tokens of the latest signals that calls have got.
+    failure_note: bytes | None = None  # A packed `FailureNote` that may not be published yet (``failures.notes``).
     signals: Sequence[CallSignal] = ()
     suspension: Suspension | None = None  # Set if the unfinished event only waits.
 

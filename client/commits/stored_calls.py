@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import secrets
+from collections.abc import Collection, Mapping
 from functools import partial
 from itertools import starmap
 from typing import Final
@@ -15,6 +16,7 @@ from trilogue.client.calls.pending_schedules import PendingSchedule, by_due_time
 from trilogue.client.commits.cancelling import cancel_call, check_call_exists
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.commits.event_reader import EventReader
+from trilogue.client.commits.failures.resuming import find_continuations, resume_calls
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.commits.record_io import with_timers
 from trilogue.client.commits.signalling import signal_call
@@ -63,6 +65,17 @@ class CommittedCalls:
         await check_call_exists(self._parts.history, session, seq)
         token = token_of(seq, name, secrets.token_hex() if key is None else key)
         return await signal_call(self._parts, group, session, CallSignal(seq, name, token, value))
+
+    async def resume(self, group: str, session: str, seq: int) -> int:
+        """See `StoredCalls`."""
+        [resumed] = await resume_calls(self._parts, group, session, [lambda actor: actor.failure_of(seq)])
+        if isinstance(resumed, NoResult):
+            raise NoResult(f"call {seq} cannot be resumed: {resumed}")
+        return resumed
+
+    async def continuations(self, calls: Mapping[tuple[str, str], Collection[int]]) -> dict[tuple[str, int], bytes]:
+        """See `StoredCalls`."""
+        return await find_continuations(self._parts, calls)
 
     def events(self, group: str, session: str, seq: int, after: int) -> EventReader:
         """See `StoredCalls`."""

@@ -84,9 +84,9 @@ class Context:
     def key(self) -> str:
         """A unique id of this event that is the same on every attempt. Use it as an idempotency key for other systems.
 
-        It consists of printable ASCII characters, so it is valid in an HTTP header.
+        A call that is resumed keeps its key. The key is printable ASCII, so it is valid in an HTTP header.
         """
-        event = self._call.event
+        event = self._call.origin or self._call.event
         position = f"{event.timer}@{event.at_us}" if event.timer else event.seq
         key = f"{self._call.own_sender.removeprefix('@')}/{position}"
         if key.isascii() and key.isprintable():

@@ -12,6 +12,7 @@
    and scheduled calls fail like awaited ones. The error of a one-way call is stored as its result. A scheduled call has no seq,
    so its error is stored as a `DeadLetter` in the actor's own session.
 7. A scheduled call has the sender and the restrictions of the party that has set the schedule.
+8. A continuation has the key, the time, the sender, the restrictions and the receivers of its origin (``continuations``).
 """
 
 from __future__ import annotations
@@ -42,6 +43,14 @@ from trilogue.client.calls.call_messages import (
     start_of_call,
     unpack_call,
     unpack_comparison,
+)
+from trilogue.client.calls.continuations import (
+    CONTINUED,
+    Continuation,
+    continuation_of,
+    party_of,
+    unpack_continuation,
+    without_continuation,
 )
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
 from trilogue.client.calls.large_values import LARGE_ARGUMENTS
@@ -193,8 +202,10 @@ class ActorRunner:
                 running.event = event._replace(sender=sender, own=False)
         else:
             restricted = is_restricted(running.sender_id, event.packed_headers if type(event) is EventWithHeaders else b"")
+            if CONTINUED in call.arguments and not restricted and (origin := _continue(running, call)) is not None:
+                call, restricted = without_continuation(call), origin.is_restricted
         kind = call.kind
-        running.is_answered = kind == CALL or restricted or _receivers(call, running.sender_id).on_error is not None
+        running.is_answered = kind == CALL or restricted or _receivers_in(running, call).on_error is not None
         if call.detail is not None and kind == CALL and is_handler_id(running.sender_id):
             running.chain = call.chain
         if kind <= SEND:
@@ -267,7 +278,7 @@ class ActorRunner:
         if call.kind == CALL:
             running.results[event.seq] = outcome = method.outcome_of(value, call.is_json)
             running.sends_bytes += len(outcome)
-        elif (receiver := _receivers(call, running.sender_id).reply_to) is not None:
+        elif (receiver := _receivers_in(running, call).reply_to) is not None:
             context.send(receiver.session, _reply(receiver, method.reply_of(value), running))
 
     async def _within_timeout(self, method: MethodInterface, running: Awaitable[Any], scope: Scope | None = None) -> Any:
@@ -295,24 +306,24 @@ class ActorRunner:
 
     def cancels(self, message: StoredEvent, timer: str) -> bool:
         """Return whether the message cancels the timer."""
-        return (call := unpack_call(message.body)) is not None and scheduled_calls.cancels(call, _party_of(message), timer)
+        return (call := unpack_call(message.body)) is not None and scheduled_calls.cancels(call, party_of(message), timer)
 
     def sender_of(self, event: StoredEvent) -> str:
         """Return the name of the party that has caused the event (rule 7)."""
-        return _party_of(event).sender or sender_of(event.sender_id)
+        return party_of(event).sender or sender_of(event.sender_id)
 
     def may_park(self, event: StoredEvent) -> bool:
         """Return whether the event can wait for other code before it has begun. A client that waits gets an error instead."""
         call = unpack_call(event.body)
         is_awaited_by_client = call is None or (call.kind == CALL and not is_handler_id(event.sender_id))
-        return not is_awaited_by_client and not _party_of(event).is_restricted
+        return not is_awaited_by_client and not party_of(event).is_restricted
 
     def retry_of(self, event: StoredEvent) -> RetryPolicy:
         """Return the event's retry policy (rules 2 to 4, and 6)."""
         if (call := unpack_call(event.body)) is None:
             return ONE_ATTEMPT
-        is_answered = call.kind == CALL or _receivers(call, event.sender_id).on_error is not None
-        restricted = _party_of(event).is_restricted
+        is_answered = call.kind == CALL or _receivers_of(event, call).on_error is not None
+        restricted = party_of(event).is_restricted
         policy = self._policies.get(call.method) or (ONE_ATTEMPT if is_answered or restricted else self._retry)
         if restricted and policy.attempts is None:
             policy = replace(policy, attempts=DEFAULT_RETRY.attempts)
@@ -322,7 +333,7 @@ class ActorRunner:
         self, session: str, event: StoredEvent, failure: Parked, error: BaseException | None
     ) -> FailureAnswer | None:
         """Return the result or send that reports an event's final failure, or None if the failure must park the actor."""
-        call, party, described = unpack_call(event.body), _party_of(event), _failure(error, failure.reason)
+        call, party, described = unpack_call(event.body), party_of(event), _failure(error, failure.reason)
         if failure.timer and party.is_restricted:
             # Everyone who may read the actor sees this letter, so it has no traceback.
             text = str(described)[:TRACEBACK_CHARACTERS_MAX].encode(errors="replace").decode()
@@ -335,7 +346,7 @@ class ActorRunner:
 
     def error_replies(self, event: StoredEvent, outcome: bytes) -> list[tuple[str, Content]]:
         """Return the send that reports a failed outcome to the call's `on_error` method, if it has one."""
-        if (call := unpack_call(event.body)) is None or (receiver := _receivers(call, event.sender_id).on_error) is None:
+        if (call := unpack_call(event.body)) is None or (receiver := _receivers_of(event, call).on_error) is None:
             return []
         return [(receiver.session, _reply(receiver, pack(str(failure_in(outcome)))))]
 
@@ -417,12 +428,6 @@ def _invoke(method: MethodInterface, context: Context, arguments: dict[str, Any]
     return function(context, **arguments) if method.takes_context else function(**arguments)
 
 
-def _party_of(event: StoredEvent) -> Party:
-    if event.seq:
-        return Party(sender_of(event.sender_id), is_restricted(event.sender_id, event.headers))
-    return (unpack_call(event.body) and party_of_timer(event.body)) or OWN
-
-
 def _check_restricted(method: MethodInterface, sender: str) -> None:
     """Raise `Forbidden` unless a restricted caller with this name may call the method."""
     if method.is_internal:
@@ -436,11 +441,27 @@ def _check_unchanged(method: MethodInterface, state: Any, committed: State) -> N
         raise UsageError(f"{method.label} is read-only, but has changed the state: remove @read_only")
 
 
-def _receivers(call: CallMessage, sender_id: str) -> _Receivers:
-    """Return the receivers of a one-way call's result and error (rule 5)."""
-    if call.detail is None or call.kind != SEND or not is_handler_id(sender_id):
+def _continue(running: RunningCall, call: CallMessage) -> Continuation | None:
+    """Let the running event appear as the call that it continues (rule 8)."""
+    origin = running.origin = unpack_continuation(call.arguments[CONTINUED]) if call.kind <= SEND else None
+    if origin is not None:
+        running.event = running.event._replace(sender=origin.sender, at_us=origin.at_us)
+    return origin
+
+
+def _receivers_in(running: RunningCall, call: CallMessage) -> _Receivers:
+    if call.detail is None or (running.origin is None and not is_handler_id(running.sender_id)):
         return _NO_RECEIVERS
-    match call.detail:
+    return _receivers(call)
+
+
+def _receivers_of(event: StoredEvent, call: CallMessage) -> _Receivers:
+    return _receivers(call) if is_handler_id(event.sender_id) or continuation_of(event) is not None else _NO_RECEIVERS
+
+
+def _receivers(call: CallMessage) -> _Receivers:
+    """Return the receivers of a one-way call's result and error, if its sender may name them (rule 5)."""
+    match call.detail if call.kind == SEND else None:
         case [reply_to, on_error, *_]:
             return _Receivers(_receiver(reply_to), _receiver(on_error))
     return _NO_RECEIVERS

@@ -12,6 +12,7 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.calls.call_messages import CallMessage
 from trilogue.client.calls.child_handle import HandleRequests
+from trilogue.client.calls.continuations import Continuation
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
 from trilogue.client.calls.parties import Party, StoredEvent
 from trilogue.client.calls.unfinished import Expression
@@ -82,6 +83,7 @@ class RunningCall(Protocol):
     limits: Limits
     event: Event  # The current event.
     sender_id: str  # The current event's sender id, if the event is a message.
+    origin: Continuation | None  # Set if the event continues a failed call. It is then the only event.
     cursor: int  # The last handled seq.
     is_answered: bool  # True if a failure of the current event is reported to its caller.
     unreadable: UnreadablePart | None

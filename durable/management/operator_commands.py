@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Final, Literal
 
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.errors import HistoryTrimmed, SessionParked, Unavailable, UsageError
+from trilogue.actors.protocol.errors import HistoryTrimmed, SessionParked, Unavailable, UsageError, VersionMismatch
 from trilogue.actors.protocol.format.handler_sessions import LogKind, values_of_class
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.runtime.clocks import wall_us
@@ -38,6 +38,7 @@ from trilogue.durable.catalogue.entries import owner_of, read_catalogue
 from trilogue.durable.catalogue.publishing import free_class_names
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.management.group_status import unfinished
+from trilogue.durable.management.skipped_calls import keeping_skipped
 from trilogue.durable.states import StateCodec
 
 Order = Literal["retry", "skip", "pause", "resume"]
@@ -161,7 +162,11 @@ async def order(client: Client, group: str, session: str, what: Order, seq: int 
         seen.append(_obstacle(commit))
         is_same = what == "pause" or seen[-1] == seen[0]  # Repeating a `skip` must not skip a second message.
         is_meant = seq is None or _is_next(commit, seq)
-        return _changed(commit, what, head) if is_same and is_meant else None
+        changed = _changed(commit, what, head) if is_same and is_meant else None
+        if what == "skip" and changed is not None:
+            with contextlib.suppress(VersionMismatch):  # An earlier release cannot keep the call.
+                changed = await keeping_skipped(client, access, names, session, commit, changed)
+        return changed
 
     async def once(access: PartitionAccess, names: GroupSessionNames) -> bool:
         amendment = await amend_commit(access, names, session, partial(change, access, names))

@@ -39,7 +39,9 @@ from trilogue.durable.workers.awaiting.queued_calls import read_limits
 from trilogue.durable.workers.awaiting.sleeping_calls import Sleep, open_requests, sleeps_of
 from trilogue.durable.workers.rules.long_calls import is_due, kept_message
 
-STATUSES: Final = "waiting", "running", "hung", "suspended", "failing", "parked", "paused"
+STATUSES: Final = "waiting", "running", "hung", "suspended", "failing", "parked", "paused", "failed"
+FAILED: Final = "failed"
+_OF_FAILED: Final = "failed_at", "error_type", "error", "sender"
 WAIT_KINDS: Final = "signal", "sleep", "actor", "limit"
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 _TIME_US_MAX: Final = (datetime(9999, 1, 1, tzinfo=UTC) - _EPOCH) // timedelta(microseconds=1)
@@ -47,7 +49,7 @@ _TIME_US_MAX: Final = (datetime(9999, 1, 1, tzinfo=UTC) - _EPOCH) // timedelta(m
 
 @dataclass(frozen=True, kw_only=True)
 class UnfinishedCall:
-    """An actor's first unfinished call, as `App.calls` returns it."""
+    """An actor's first unfinished call, or a failed call that can be resumed, as `App.calls` returns it."""
 
     class_name: str
     """The actor's class."""
@@ -58,7 +60,7 @@ class UnfinishedCall:
     seq: int | None
     """The seq for `ActorMethod.handle`, or None for a scheduled call."""
     status: str
-    """One of waiting, running, hung, suspended, failing, parked and paused."""
+    """One of waiting, running, hung, suspended, failing, parked, paused and failed."""
     waits_for: tuple[str, ...]
     """Up to 32 of its waits, such as "signal:approval", "sleep:cooling off", "limit:model" or "actor:Order/17"."""
     stored_at: datetime | None
@@ -67,6 +69,14 @@ class UnfinishedCall:
     """When its next sleep, timeout or retry is due, in UTC."""
     queued: int
     """How many calls wait behind it."""
+    failed_at: datetime | None = None
+    """When a failed call has ended, in UTC. The fields from here on are None for any other call."""
+    error_type: str | None = None
+    """The name of its error's class, or "Skipped" if it was skipped without an error."""
+    error: str | None = None
+    """The first 500 characters of its error's message."""
+    sender: str | None = None
+    """Who has made it, as in `Context.sender`."""
 
 
 @dataclass(frozen=True)
@@ -78,10 +88,26 @@ class CallQuery:
     waits_for: str | None = None
     limit: int | None = None
     may_see: Callable[[str, str], bool] = lambda _group, _session: True
+    method: str | None = None
+    error_type: str | None = None
+    since: datetime | timedelta | None = None
+    until: datetime | timedelta | None = None
 
     def __post_init__(self) -> None:
+        for name in ("method", "error_type"):
+            if not isinstance(value := getattr(self, name), str | None):
+                raise UsageError(f"{name}={value!r:.100}: pass a name, as a str")
+        for name in ("error_type", "since", "until"):
+            if getattr(self, name) is not None and self.status != FAILED:
+                raise UsageError(f"{name} selects only among failed calls: add the status {FAILED!r}")
+        for name in ("since", "until"):
+            time = getattr(self, name)
+            if not isinstance(time, timedelta | None) and (not isinstance(time, datetime) or time.utcoffset() is None):
+                raise UsageError(f"{name}={time!r:.100}: pass a datetime with a time zone, or a timedelta for an age")
+        if self.status == FAILED and self.waits_for is not None:
+            raise UsageError("a failed call waits for nothing: omit what it waits for, or the status")
         if self.status is not None and self.status not in STATUSES:
-            raise UsageError(f"{self.status!r:.100} is no status of an unfinished call: use one of {', '.join(STATUSES)}")
+            raise UsageError(f"{self.status!r:.100} is no status of a call: use one of {', '.join(STATUSES)}")
         kind, colon, name = str(self.waits_for).partition(":")
         if self.waits_for is not None and (kind not in WAIT_KINDS or (colon and not name)):
             advice = "use signal, sleep, actor or limit, or add a name, as in signal:approval"
@@ -117,7 +143,13 @@ def calls_report(calls: Sequence[UnfinishedCall], limit: int) -> dict[str, Any]:
     rows = [asdict(one) for one in calls[:limit]]
     for row in rows:
         row["class"] = row.pop("class_name")
-        for key, time in (("at_ms", row.pop("stored_at")), ("due_ms", row.pop("due"))):
+        times = {"at_ms": row.pop("stored_at"), "due_ms": row.pop("due")}
+        if row["status"] == FAILED:
+            times["failed_ms"] = row.pop("failed_at")
+        else:
+            for key in _OF_FAILED:
+                del row[key]
+        for key, time in times.items():
             row[key] = time and (time - _EPOCH) // timedelta(milliseconds=1)
     return {"calls": rows, "more": len(calls) > limit}
 
@@ -184,6 +216,8 @@ class _PartitionCalls:
         elif message is None and (kept := kept_message(commit, await self._journal_of(session, commit))):
             message = _method_in(kept.body), kept.stored_at_us
         method, stored_at_us = message or (None, 0)
+        if self._query.method not in (None, method):
+            return None
         class_name, _, actor_id = session.partition("/")
         return UnfinishedCall(
             class_name=class_name,
@@ -192,8 +226,8 @@ class _PartitionCalls:
             seq=None if timer else _next_seq(commit),
             status=actor_status(actor),
             waits_for=tuple(sorted(waits, key=self._query.selects, reverse=True)[:LISTED_NAMES_MAX]),
-            stored_at=_time_of(stored_at_us),
-            due=_time_of(due_us),
+            stored_at=time_of(stored_at_us),
+            due=time_of(due_us),
             queued=max(0, actor.page.last_seq - commit.cursor - len(commit.cancelled) - (not timer)),
         )
 
@@ -229,5 +263,5 @@ def _method_in(body: bytes) -> str | None:
     return None if (call := unpack_call(body)) is None else call.method[:NAME_CHARACTERS_MAX]
 
 
-def _time_of(time_us: int) -> datetime | None:
+def time_of(time_us: int) -> datetime | None:
     return _EPOCH + timedelta(microseconds=min(time_us, _TIME_US_MAX)) if time_us else None

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.actors.protocol.format.headers import Content, HeadedBody
 from trilogue.client.calls.call_messages import Arguments, CallMessage, pack_call, unpack_call
+from trilogue.client.calls.continuations import CONTINUED, continuing, without_continuation
 from trilogue.client.calls.large_values import (
     LARGE_ARGUMENTS,
     LargeValue,
@@ -92,7 +93,9 @@ class CallValues:
         if (size_bytes := sum(map(len, call.arguments.values()))) < DETACHED_BYTES_MIN:
             return send
         self._check(f"the arguments of the call of {call.method} to {session!r}", size_bytes)
-        body = pack_call(*call._replace(arguments=self._detach_arguments(call.arguments)))
+        detached = call._replace(arguments=self._detach_arguments(without_continuation(call).arguments))
+        continued = call.arguments.get(CONTINUED)
+        body = pack_call(*(continuing(detached, continued) if isinstance(continued, bytes) else detached))
         return session, HeadedBody(body, content.headers) if isinstance(content, HeadedBody) else body
 
     def make_room(self, excess_bytes: int, results: dict[int, bytes], *sends: list[Send]) -> int:

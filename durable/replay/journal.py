@@ -42,7 +42,7 @@ class Kind(IntEnum):
     FAILED = 3  # A step's exception (``failures``).
     TIMED_OUT = 4  # The seconds after which a timeout cancelled the request.
     CANCELLED = 5  # The seconds after which anything else cancelled it.
-    RETRIED = 6  # None. The step has failed, or the call's failure is void, so a later attempt may do the work again.
+    RETRIED = 6  # The step has failed, or the call is void, so the work is due again. For a call: None, or its continuation.
     CALLED = 7  # A `CallRecord`.
     STORED = 8  # The call's seq, or 0 if it was refused. Only in a log; otherwise the commit's `call_seqs` has it.
     CAUGHT = 9  # None. The handler has acted on the call's failure.
@@ -64,6 +64,8 @@ class Kind(IntEnum):
     HANDED = 25  # The call's seq. Its start has returned its handle.
     JOINED = 26  # None, or the session and the seq if another event has made the call. A handle's result is awaited.
     USED = 27  # A `CallRecord` that describes a use of a handle (``handle_uses``). Its subject is that use's step.
+    CONTINUES = 28  # The index of the void call that this call continues.
+    INTERRUPTED = 29  # {class: group} of the called actors. An attempt has failed while calls were outstanding.
 
 
 FAILURES: Final = (Kind.FAILED, Kind.TIMED_OUT, Kind.CANCELLED)

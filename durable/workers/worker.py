@@ -97,6 +97,7 @@ from trilogue.durable.workers.group.group_start import begin_group, retention_wa
 from trilogue.durable.workers.group.notices import Notices
 from trilogue.durable.workers.limits.permits import Permits
 from trilogue.durable.workers.limits.places import AwaitedPool
+from trilogue.durable.workers.partition.failure_keeper import FailureKeeper
 from trilogue.durable.workers.partition.recovery import recover
 from trilogue.durable.workers.partition.sends import OnWritten, Sends
 from trilogue.durable.workers.partition.turns import BRIEF_COMMIT_BYTES_MAX, SHARED_TURN_MS, PartitionTurns
@@ -111,11 +112,14 @@ from trilogue.durable.workers.rules.effects import (
     DeletePastEffect,
     Effect,
     EndDelaysEffect,
+    FindChainEffect,
     HandledSession,
+    KeepFailureEffect,
     LoadAlarmsEffect,
     LoadCheckpointEffect,
     LoadCommitEffect,
     LoadLogEffect,
+    PublishNoteEffect,
     ReadFramesEffect,
     ReadMessagesEffect,
     RebaseEffect,
@@ -144,6 +148,7 @@ T = TypeVar("T")
 _Load = LoadCommitEffect | RebaseEffect
 _Read = ReadMessagesEffect | SearchMessagesEffect
 _LogEffect = LoadLogEffect | WriteChunksEffect | WriteValuesEffect | TrimLogsEffect
+_FailureEffect = KeepFailureEffect | PublishNoteEffect | FindChainEffect
 _OtherEffect = DelayEffect | DeletePastEffect | LoadCheckpointEffect | LoadAlarmsEffect | ReadFramesEffect
 
 REVIEW_FIRST_S: Final = 15.0
@@ -182,6 +187,7 @@ class HandlerWorker:
         self.notices = Notices(group, slot.worker)
         self.replaced_resources: Resources = {}  # The values that a test provides instead of setting them up.
         self.states = StateLoader(self.tasks)
+        self.failures = FailureKeeper()
         self.version = GroupVersion()
         self.contested = Contested()
         self.inline_session: str | None = None  # The session whose non-async handler is running.
@@ -398,6 +404,7 @@ class _PartitionWorker:
             may_log_records=lambda: worker.version.lowest >= RECORD_LOGS_SINCE,
             contested=worker.contested.numbers,
             may_be_large=worker.version.takes_large_values,
+            may_continue=worker.version.takes_continuations,
         )
         self.resources = worker.resources
         self._loop = self.loop = asyncio.get_running_loop()
@@ -693,6 +700,7 @@ class _PartitionWorker:
             **dict.fromkeys(get_args(_Load), self._queue_load),
             **dict.fromkeys(get_args(_Read), self._queue_read),
             **dict.fromkeys(get_args(_LogEffect), spawning(self._do_for_logs, "trilogue-logs")),
+            **dict.fromkeys(get_args(_FailureEffect), spawning(self._do_for_failures, "trilogue-failures")),
             **dict.fromkeys(get_args(_OtherEffect), spawning(self._do_async, "trilogue-answer")),
         }
 
@@ -818,6 +826,18 @@ class _PartitionWorker:
         else:
             await self.in_partition_of(session, partial(trim_spent, session=session))
             self._now().logs_trimmed(effect.handled)
+
+    async def _do_for_failures(self, effect: _FailureEffect) -> None:
+        session, keeper = effect.handled.session, self._worker.failures
+        if isinstance(effect, KeepFailureEffect):
+            note = await self.in_partition_of(session, partial(keeper.keep, effect))
+            self._now().failure_kept(effect, note)
+        elif isinstance(effect, PublishNoteEffect):
+            await self.in_partition_of(session, partial(keeper.publish, effect))
+            self._now().note_published(effect)
+        else:
+            found = await self.in_partition_of(session, partial(keeper.find, effect))
+            self._now().chain_found(effect, found)
 
     def _commits_of(self, handled: HandledSession, names: GroupSessionNames) -> str:
         return handled.name if names is self._names else names.renamed(handled.name)

@@ -20,8 +20,9 @@ from trilogue.client.commits.state_io import current_state
 from trilogue.client.parts import ClientParts
 from trilogue.durable.bookkeeping.parked_list import commits_of
 from trilogue.durable.catalogue.entries import Catalogue
+from trilogue.durable.management.failed_calls import selected_calls
 from trilogue.durable.management.timeline.reading import read_page, read_past
-from trilogue.durable.management.unfinished_calls import CallQuery, calls_report, unfinished_calls
+from trilogue.durable.management.unfinished_calls import CallQuery, calls_report
 from trilogue.gateway.actor_calls import ActorRoutes
 from trilogue.gateway.authentication import AdmittedRequest
 from trilogue.gateway.console import access, actions, call_events, views
@@ -117,7 +118,7 @@ class ConsoleRoutes:
         wanted = CallQuery(classes, query.get("status"), query.get("waits_for"), PAGE_ENTRIES_MAX + 1, may_see)
         try:
             async with asyncio.timeout(LISTING_S_MAX), self._listing:
-                return json_response(calls_report(await unfinished_calls(self._client, wanted), PAGE_ENTRIES_MAX))
+                return json_response(calls_report(await selected_calls(self._client, wanted), PAGE_ENTRIES_MAX))
         except TimeoutError:
             return problem(503, "the calls could not be listed in time: use `trilogue calls`")
 

@@ -3,7 +3,7 @@
 1. An outcome never changes, and the called actor keeps it. So the handler may see it before it is committed. Of a large
    outcome, the journal has only the reference, and each attempt reads the value.
 2. If this code cannot read a result, it cannot continue the event.
-3. If a call fails, and the attempt then fails without having acted on that, the next attempt makes a new call.
+3. If a call fails, and the attempt then fails without having acted on that, the next attempt continues it (``continuing``).
 4. A started call has the same record as an awaited one, so a deploy may turn one into the other. Its chain is empty, because
    nothing need wait for it. Rule 3 does not apply if it was cancelled or stopped.
 """
@@ -23,6 +23,7 @@ from trilogue.client.calls.outcomes import ERROR, LARGE, VALUE, failure_in
 from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.caught import OpenFailure
+from trilogue.durable.replay.children.continuing import note_interruption, voiding
 from trilogue.durable.replay.children.host import AwaitingHost
 from trilogue.durable.replay.children.issuing import CallIssuer, check_chain
 from trilogue.durable.replay.children.stops import ChildStops
@@ -48,7 +49,7 @@ class AwaitedCalls:
         self._host = host
         self.chain = chain
         self._unstarted = host.unstarted_calls()
-        self._failed: dict[int, None] = {}  # The calls whose failures have reached this attempt.
+        self._failed: dict[int, bytes] = {}  # The failures that have reached this attempt, by their calls.
 
     async def result(self, call: OutgoingCall, value_of: Callable[[bytes], Any]) -> Any:
         """Send the call, unless an earlier attempt has. Return `value_of` its outcome, which raises a failure."""
@@ -159,9 +160,10 @@ class AwaitedCalls:
 
     def fail(self) -> None:
         """Note that the attempt has failed (rule 3)."""
-        for index in self._failed:
+        for index, outcome in self._failed.items():
             if self._journal.get(Kind.CAUGHT, index) is None and index not in self._journal.failures:
-                self._attempt.recorder.add(JournalEntry(Kind.RETRIED, index))
+                self._attempt.recorder.add(voiding(self._journal, index, outcome))
+        note_interruption(self._attempt.recorder, self.issuer.groups)
         running = sum(self._journal.get(Kind.RETURNED, index) is None for index in range(len(self._journal.calls)))
         if self._failed and not self._attempt.overflow and running > ORPHANED_CALLS_MAX:
             text = f"{self._attempt.host.session!r} has failed, but {running:,} calls that it awaited run on"
@@ -191,7 +193,7 @@ class AwaitedCalls:
             attempt.commit_soon()
         is_called_off = whole != _TIMED_OUT and is_cancellation(whole) and self._journal.get(Kind.HANDED, index) is not None
         if whole.startswith(ERROR) and not is_called_off:
-            self._failed[index] = None
+            self._failed[index] = whole
         await attempt.deliver(request, entry)
         return whole
 

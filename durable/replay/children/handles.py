@@ -1,7 +1,7 @@
 """What one attempt does with the handles of calls (`ChildHandle`). Rules:
 
-1. A signal, a stop and a question about a call are steps. Their names (``handle_uses``) contain the call's seq, so a call
-   that replaces a failed one gets its signals again.
+1. A signal, a stop and a question about a call are steps. Their names (``handle_uses``) contain the call's seq. A call
+   that continues a failed one inherits its signals, so it gets only those again that came after that failure.
 2. A step may run twice, so a signal has a key that all attempts share. An actor remembers only its last keys, so the signals
    to one actor take turns, and each is recorded before the next one is sent.
 3. The result of a call that another event has made is recorded like a step's. Its call is never cancelled or made again.
@@ -24,6 +24,7 @@ from trilogue.client.calls.outcomes import LARGE
 from trilogue.client.commits.commits import pack, unpack
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.children.awaited_calls import AwaitedCalls, label_of
+from trilogue.durable.replay.children.continuing import earlier_calls
 from trilogue.durable.replay.children.handle_uses import HandleUses
 from trilogue.durable.replay.children.host import AwaitingHost
 from trilogue.durable.replay.children.issuing import check_chain
@@ -92,7 +93,9 @@ class HandleSteps:
 
     async def signal(self, stored: StoredCall, name: str, value: bytes, key: str | None) -> bool:
         """See `HandleRequests`."""
-        step = await self._name_for(f"signal {name!r} to", stored, value, key)
+        first_seq, earlier = (None, 0) if stored.record is None else earlier_calls(self._journal, stored.record)
+        first = await self._name_for(f"signal {name!r} to", stored._replace(seq=first_seq or stored.seq), value, key)
+        *former, step = first, *(f"{first} (continuation {number})" for number in range(1, earlier + 1))
         if key is None:  # The actor also remembers a refusal by its key, and a fix may bring another value.
             has_failed = self._journal.get(Kind.RETRIED, step) is not None
             key = blake2b(repr((self._key, step, has_failed and value)).encode(errors="replace")).hexdigest()
@@ -106,6 +109,11 @@ class HandleSteps:
                 self._attempt.check()
                 return await self._host.ask(stores)
 
+        for one in former:
+            if self._journal.get(Kind.RETURNED, one) is not None and await self._step(one, in_turn):
+                return True
+        if former:
+            self._attempt.expected_steps.add(step)
         return await self._step(step, in_turn)
 
     async def _name_for(self, verb: str, stored: StoredCall, value: bytes | None = None, key: str | None = None) -> str:

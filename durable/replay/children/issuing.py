@@ -13,11 +13,13 @@ from itertools import filterfalse
 from typing import Final
 
 from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.large_values import LARGE_ARGUMENTS
 from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.call_values import Send
+from trilogue.durable.replay.children.continuing import VoidCalls
 from trilogue.durable.replay.children.host import AwaitingHost
 from trilogue.durable.replay.children.stops import ChildStops
 from trilogue.durable.replay.children.turns import CallTurns, Leaving, PendingCall, origin_of, record_of
@@ -41,10 +43,17 @@ class CallIssuer:
         self._stops = stops
         self._unstarted = host.unstarted_calls()
         self._matchers = attempt.matchers
+        self._void = None if attempt.matchers is None else VoidCalls(attempt.journal, attempt.host.warn)
+        self._groups: dict[str, str] = {}  # By the called actors.
         # These two are indexed by the `id` of a send.
         self._waits: dict[int, PendingCall] = {}
         self._dropped: dict[int, object] = {}  # Calls that must not leave. They are removed from the sends in one pass.
         self._names: set[tuple[str, str, str]] = set()
+
+    @property
+    def groups(self) -> dict[str, str]:
+        """The groups of the classes that the attempt has called."""
+        return {class_of(session): group for session, group in self._groups.items()}
 
     def reserve_name(self, call: OutgoingCall) -> None:
         """Keep other calls from using the call's name, if it has one. A failure frees that again."""
@@ -62,6 +71,7 @@ class CallIssuer:
     async def index_of(self, call: OutgoingCall, request: BranchRequest, chain: Sequence[str]) -> int:
         """Return the index of the call's record. A new call joins a commit, with the `chain` of the actors that wait for it."""
         wait = self._waits[id(call.send)] = PendingCall(call, request, chain)
+        self._groups[call.session] = call.group
         try:
             check_chain(call, chain)
             if self._matchers is None:
@@ -144,6 +154,9 @@ class CallIssuer:
             due = self._unsent(due, waits, self._matchers)
         for wait in waits.values() if self._attempt.landmarks.positions else ():
             self._attempt.note_new_work(wait.request, f"makes a new call of {wait.call.method} to {wait.call.session!r}")
+        if self._void:
+            for wait, index in zip(waits.values(), self._void.take([one.record for one in waits.values()]), strict=True):
+                wait.continues = index
         self._host.sends = staying
         self._turns.add((Leaving(send, waits.get(id(send))) for send in due), len(waits))
 

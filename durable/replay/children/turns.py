@@ -15,12 +15,14 @@ from typing import Any, Final, NamedTuple
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.actors.protocol.format.headers import Content, HeadedBody
 from trilogue.client.calls.call_messages import CALL, OutgoingCall, pack_call, unpack_call
+from trilogue.client.calls.continuations import CONTINUED
 from trilogue.client.calls.early_results import Listening
 from trilogue.client.commits.commits import listed_seqs, pack
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.call_values import Send
+from trilogue.durable.replay.children.continuing import argument_of
 from trilogue.durable.replay.children.host import AwaitingHost
-from trilogue.durable.replay.journal import CallRecord, CallTooLong, JournalEntry, Kind
+from trilogue.durable.replay.journal import CallJournal, CallRecord, CallTooLong, JournalEntry, Kind
 from trilogue.durable.replay.matching.call_records import call_record, digest_of
 from trilogue.durable.replay.matching.landmarks import AT_START, SendOrigin
 from trilogue.durable.replay.matching.records import Seeker
@@ -41,6 +43,7 @@ class PendingCall:
     chain: Sequence[str]  # The actors that will wait for it.
     is_new: bool = False  # False while it may take a stored record.
     seeker: Seeker | None = None  # Set if it has looked for one.
+    continues: int | None = None  # The index of the void call that it continues.
     is_abandoned: bool = False
     error: Exception | None = None
 
@@ -137,7 +140,7 @@ class CallTurns:
                 continue
             session, content = send
             record = record_of(self._attempt, send) if wait is None else wait.record
-            send = send if wait is None else (session, _as_awaited(wait, content))
+            send = send if wait is None else (session, _as_awaited(self._journal, wait, content))
             size = bytes_of_send(send) + len(session.encode()) + CALL_SEQ_BYTES
             record_bytes = len(pack(record))
             left_bytes = room_bytes - (0 if recorder.may_log else recorder.commit_bytes + 2 * record_bytes)
@@ -170,6 +173,8 @@ class CallTurns:
             attempt.recorder.add(JournalEntry(Kind.LEFT, "", 0, record))
         else:
             attempt.recorder.add(JournalEntry(Kind.CALLED, index, 0, record))
+            if wait.continues is not None:
+                attempt.recorder.add(JournalEntry(Kind.CONTINUES, index, 0, wait.continues))
             self.listenings[index] = self._host.listen_for(wait.call)
             attempt.identify(wait.request, index)
             attempt.begin(wait.request)
@@ -199,8 +204,11 @@ def record_of(attempt: Attempt, send: Send) -> CallRecord:
     return call_record(session, call.method, call.arguments, branch)._replace(preview="", after=passed.subject)
 
 
-def _as_awaited(wait: PendingCall, content: Content) -> Content:
-    body = pack_call(CALL, wait.call.method, wait.call.arguments, False, [*wait.chain])
+def _as_awaited(journal: CallJournal, wait: PendingCall, content: Content) -> Content:
+    arguments = wait.call.arguments
+    if wait.continues is not None and (continued := argument_of(journal, wait.continues)):
+        arguments = {**arguments, CONTINUED: continued}
+    body = pack_call(CALL, wait.call.method, arguments, False, [*wait.chain])
     return HeadedBody(body, content.headers) if isinstance(content, HeadedBody) else body
 
 

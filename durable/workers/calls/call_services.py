@@ -14,6 +14,7 @@ from trilogue.actors.protocol.messages import Message
 from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.caller import Caller
+from trilogue.client.calls.continuations import Continuation
 from trilogue.client.calls.early_results import Listening
 from trilogue.client.calls.large_values import ValueRef
 from trilogue.client.calls.unfinished import Expression
@@ -54,6 +55,7 @@ class CallServices(CommitDraft):
     __slots__ = (
         "_emitter",
         "_holds",
+        "_recorder",
         "_requests",
         "_writers",
         "chain",
@@ -62,6 +64,7 @@ class CallServices(CommitDraft):
         "is_async",
         "is_refused",
         "machine",
+        "origin",
         "own_sender",
         "scope",
         "start",
@@ -76,6 +79,8 @@ class CallServices(CommitDraft):
         self._holds = holds
         self._emitter: Emitter | None = None
         self._requests: EventRequests | None = None
+        self._recorder: Recorder | None = None  # Set if the first event's journal was needed before its attempt.
+        self.origin: Continuation | None = None
         self.own_sender = effect.handled.sender
         self.is_async: bool = effect.handled.handler.is_async
         self.is_answered = False
@@ -144,13 +149,16 @@ class CallServices(CommitDraft):
     def own_requests(self) -> EventRequests:
         """Return the requests of the current event."""
         if self._requests is None:
-            effect, commit = self._effect, self._effect.commit
-            recorder = Recorder(self.stored_steps, effect.journal, effect.may_log, self._room_bytes, effect.may_be_large)
+            commit, recorder = self._effect.commit, self._recorder or self._new_recorder()
             has_begun = bool(self.stored_steps) or (commit.claim is not None and self.cursor == commit.cursor)
             may_lag = has_begun and commit.suspension is None
             attempt = Attempt(self, recorder, self._own_scope().own_branches(), bars=self.handled.bars, may_lag=may_lag)
             self._requests = EventRequests(self, attempt)
         return self._requests
+
+    def _new_recorder(self) -> Recorder:
+        effect = self._effect
+        return Recorder(self.stored_steps, effect.journal, effect.may_log, self._room_bytes, effect.may_be_large)
 
     @property
     def begun_attempt(self) -> Attempt | None:

@@ -146,6 +146,8 @@ class RunningCalls:
             await one.places.settle()
             if read is not None:
                 await call.load_arguments(read)
+            if effect.commit.call_seqs:
+                await call.review_children()
             if self._host.holds.noticed and effect.claiming is not Claiming.FIRST:  # The job may need the `Isolation`.
                 await self._await_holds(effect, one)
             if is_owned := self._dispatcher.owns(one.call.session):

@@ -10,8 +10,8 @@ A *call* runs a handler on one timer, or on the pending messages in order. It do
    already have run the step.
 5. A call takes no further message once it has run for `call_ms`, has run a step, has emitted, or has half filled a commit
    that has sends or results. It also ends before a message that was stored after a timer was due, when the session is
-   forgotten, and after an event that has changed a context variable (``call_variables``). A message with large arguments
-   begins a new call (``value_transfers``), and an event that has used a large value or has left a task ends its call.
+   forgotten, and after an event that has changed a context variable (``call_variables``). A continuation or a message with
+   large arguments begins a new call. An event that has used a large value or has left a task ends its call.
 6. Before a failed event is retried, its running steps get `LAST_STEPS_S_MAX` to end, so that the retry does not repeat them.
 7. An event is *stopped* if its handler has got a stop, and raises `CancelledError`. It may also return, or fail as usual. It
    fails too if a branch has ended with the error of a request after the stop, and nothing has awaited that branch.
@@ -36,9 +36,12 @@ from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
 from trilogue.actors.protocol.invariants import InvariantBroken, require
 from trilogue.client.calls import tracer
+from trilogue.client.calls.outcomes import failure_behind
 from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.commits.commits import Parked
+from trilogue.client.commits.failures.notes import MESSAGE_CHARACTERS_MAX, CallError
 from trilogue.client.values.collections.base import is_unreadable_item
+from trilogue.client.values.exceptions import text_of
 from trilogue.durable.call_machine import RUNNING, CallPhase
 from trilogue.durable.handlers.call_start import NO_START
 from trilogue.durable.handlers.context import Context
@@ -46,13 +49,13 @@ from trilogue.durable.handlers.event import Event, EventWithHeaders
 from trilogue.durable.handlers.running_call import UnreadablePart
 from trilogue.durable.handlers.tracebacks import traceback_of
 from trilogue.durable.replay.attempt import Attempt, Superseded
-from trilogue.durable.replay.call_values import REFERENCE_MARK
+from trilogue.durable.replay.children.continuing import void_failed_since
 from trilogue.durable.replay.compensation import STOP_MESSAGE
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.journal import Kind
 from trilogue.durable.replay.matching.review import Occasion
 from trilogue.durable.replay.unstarted_calls import UnstartedCalls
-from trilogue.durable.retries import AWAITS_CODE, attempts_allowed_by, needs_newer_code
+from trilogue.durable.retries import AWAITS_CODE, attempts_allowed_by, is_expected, needs_newer_code
 from trilogue.durable.states import StateCodec, constant_new_state, dump_new_state
 from trilogue.durable.workers.awaiting.stop_holds import StopHolds, chain_of
 from trilogue.durable.workers.calls.call_services import CallServices
@@ -65,6 +68,7 @@ from trilogue.durable.workers.values.value_transfers import ValueRead
 # A call with more messages than this always gets an asyncio task. That is cheaper than checking each for an async method.
 BODIES_CHECKED_MAX: Final = 16
 LAST_STEPS_S_MAX: Final = 5
+_BEGINS_CALL: Final = b": upgrade trilogue>"  # Both `LARGE_ARGUMENTS` and `CONTINUED` end like this.
 _new = tuple.__new__
 
 
@@ -93,6 +97,17 @@ class HandlerCall(CallServices):
     async def load_arguments(self, wanted: ValueRead) -> None:
         """Read the large arguments of the first event, before `run`."""
         self.large_values().loaded = await self.host.read_value(self.handled, wanted)
+
+    async def review_children(self) -> None:
+        """Void the children that have failed since the first event's last attempt, before `run`."""
+        group = self.own_sender[1:].partition("/")[0]
+        recorder = self._recorder = self._new_recorder()
+        await void_failed_since(
+            recorder,
+            self._effect.commit.call_seqs,
+            group,
+            lambda calls: self.host.ask(lambda caller: caller.stored.continuations(calls)),
+        )
 
     async def run(self) -> CallResult:
         """Handle the events, capturing any handler exception in the result. Never suspends unless the handler is async."""
@@ -176,7 +191,7 @@ class HandlerCall(CallServices):
                     return
                 if seq > commit.cursor + 1 and (holds := self._holds) and holds.noticed and holds.holder_of(chain_of(body)):
                     return
-                if seq > commit.cursor + 1 and self.runner is not None and REFERENCE_MARK in body:
+                if seq > commit.cursor + 1 and self.runner is not None and _BEGINS_CALL in body:
                     return
                 if seq > commit.cursor + 1 and not self._may_begin(handled, seq):
                     return
@@ -189,7 +204,7 @@ class HandlerCall(CallServices):
         """Drop what refers back to this call, whose handler has ended, so that it needs no garbage collection."""
         if self._requests is not None:
             self._requests.release()
-        self._requests = self._emitter = self.unstarted = None
+        self._requests = self._recorder = self._emitter = self.unstarted = None
 
     def _prepare_event(self, context: Context, codec: StateCodec) -> None:
         """Prepare an event that may make requests, so that all its attempts start from the same state (``call_start``)."""
@@ -279,7 +294,10 @@ class HandlerCall(CallServices):
         attempts_max = 1 if self.is_refused else attempts_allowed_by(error)
         if self._requests is not None and (overflow := self._requests.attempt.overflow):
             error, attempts_max = MessageTooLarge(overflow).with_traceback(error.__traceback__), 1
-        return replace(self.end(traceback_of(error), attempts_max), error=error if self.is_answered else None)
+        inner = failure_behind(error)
+        type_name = type(error).__name__ if inner is None else inner.type_name
+        cause = CallError(type_name, text_of(error, MESSAGE_CHARACTERS_MAX), is_expected(error) or self.is_refused)
+        return replace(self.end(traceback_of(error), attempts_max), error=error if self.is_answered else None, cause=cause)
 
     def _obstacle(self, error: BaseException) -> BaseException | None:
         """Return why only other code can continue the event, which has raised this error (rules 8 and 9)."""

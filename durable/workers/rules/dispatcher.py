@@ -42,6 +42,7 @@ session with new messages begins. Rules 17 to 21 are in ``claims``.
 Rules 27 to 29, about states in change logs, are in ``state_keeper``.
 Rules 30 to 33, about journals and timers in record logs, are in ``log_keeper``.
 Rules 34 to 37, about sleeps, signals and stops, are in ``long_calls``.
+Rules 38 to 41, about failed calls and their continuations, are in ``endings``.
 """
 
 from __future__ import annotations
@@ -62,9 +63,11 @@ from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, RunOutcome
 from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
+from trilogue.client.calls.continuations import CONTINUED_MARK, continuation_of
 from trilogue.client.commits.chunked_log import MANIFEST
 from trilogue.client.commits.commit_codec import commit_of, pack_commit
 from trilogue.client.commits.commits import AT_ONCE, SIGNALLED, SPAN_US, Claim, GroupSessionNames, HandlerCommit, Parked, pack
+from trilogue.client.commits.failures.notes import FailureNote
 from trilogue.client.commits.record_logs import LogsWrite, unread_log, without_records
 from trilogue.client.commits.signals import Timeouts, remaining
 from trilogue.client.commits.state_log import INLINE_BYTES_MAX, StoredState
@@ -83,10 +86,13 @@ from trilogue.durable.workers.rules.effects import (
     DeletePastEffect,
     Effect,
     EndDelaysEffect,
+    FindChainEffect,
     HandledSession,
+    KeepFailureEffect,
     LoadCommitEffect,
     LoadLogEffect,
     PendingRun,
+    PublishNoteEffect,
     ReadFramesEffect,
     ReadMessagesEffect,
     RebaseEffect,
@@ -103,7 +109,15 @@ from trilogue.durable.workers.rules.effects import (
     WriteValuesEffect,
     named_run,
 )
-from trilogue.durable.workers.rules.failures import Failures
+from trilogue.durable.workers.rules.endings import (
+    InheritedWork,
+    RunningContinuation,
+    inheriting,
+    lost_chain,
+    outcome_of_lost,
+    settling,
+)
+from trilogue.durable.workers.rules.failures import Failures, NextCommit, passed_with
 from trilogue.durable.workers.rules.imports import displaced_writes, pause_before
 from trilogue.durable.workers.rules.log_keeper import parked_without_log, with_cached_timers
 from trilogue.durable.workers.rules.long_calls import (
@@ -174,11 +188,13 @@ class Dispatcher:
         may_log_records: Callable[[], bool] = lambda: False,
         contested: Mapping[str, int] = {},
         may_be_large: Callable[[], bool] = lambda: False,
+        may_continue: Callable[[], bool] = lambda: False,
     ) -> None:
         """`handler_of` returns None for a session that has no handler. `worker` and `token` identify this worker's claims.
 
         A worker's dispatchers share one `cache`. `may_log` returns whether states may have change logs (rule 29), and
         `may_log_records` whether record logs may begin (rule 33). `may_be_large` is as in `CallHandlerEffect`.
+        `may_continue` returns whether all of the group's workers know continuations.
         """
         self._is_careful = False
         self._may_log_records = may_log_records
@@ -198,7 +214,7 @@ class Dispatcher:
         self.scheduler = CallScheduler(limits)
         self.backlog = self.scheduler.backlog
         self.states = StateKeeper(names, limits, cache or StateCache(), may_log, may_be_large)
-        self._failures = Failures(names.group, limits)
+        self._failures = Failures(names.group, limits, may_continue)
         self.progress = PartitionProgress(self, names, patterns, limits)
 
     def validate(self) -> None:
@@ -355,7 +371,7 @@ class Dispatcher:
         if handled in self.scheduler.waiting:
             self.scheduler.end_wait(handled)
         handled.begun_seq = 0
-        handled.begun_timer = handled.begins_above = None
+        handled.begun_timer = handled.begins_above = handled.continuing = None
         handled.stored = handled.next_stored = None
         self.scheduler.end_turn(handled)
         handled.party = None
@@ -426,6 +442,9 @@ class Dispatcher:
         if commit.is_forgotten:
             self._block(handled, Phase.DELETING, DeletePastEffect(handled, commit.cursor, handled.number))
             return True
+        if commit.failure_note is not None:
+            self._block(handled, Phase.PUBLISHING, PublishNoteEffect(handled, commit))
+            return True
         if commit.logs is not None and commit.logs.spent:
             self._block(handled, Phase.TRIMMING_LOGS, TrimLogsEffect(handled))
             return True
@@ -477,9 +496,13 @@ class Dispatcher:
             runs = runs_up_to(runs, seq - 1)
         if commit.signals and runs and (stopped := first_stopped(handled, commit)) is not None:
             if stopped == commit.cursor + 1:
-                self._commit(handled, *self._failures.after_stop(handled, commit, ()))
+                self._follow(handled, self._failures.after_stop(handled, commit, ()))
                 return
             runs = runs_up_to(runs, stopped - 1)
+        if runs and CONTINUED_MARK in runs[0].bodies[commit.cursor + 1 - runs[0].first_seq]:
+            if self._must_find_chain(handled, commit):
+                return
+            runs = runs_up_to(runs, commit.cursor + 1)
         state = self.states.state_of(handled, commit.state) if commit.state.startswith(MANIFEST) else commit.state
         if state is None:
             self._load_log(handled, commit, LogKind.STATE)
@@ -492,7 +515,7 @@ class Dispatcher:
         if commit.claim is not None or self._is_careful or commit.cursor < handled.claims.singly_upto:
             effect = guarded(effect, self._is_careful)
             if effect.deaths >= DEATHS_MAX:
-                self._commit(handled, *self._failures.after_deaths(effect, self.now_us))
+                self._follow(handled, self._failures.after_deaths(effect, self.now_us))
                 return
         if handled.has_had_call:
             self.scheduler.end_turn(handled)
@@ -696,6 +719,55 @@ class Dispatcher:
         self._commit(handled, handled.commit._replace(is_forgotten=False))
         self._advance(handled)
 
+    # ------------------------------------------------------------------ failed calls
+
+    def _follow(self, handled: HandledSession, following: NextCommit) -> None:
+        """Write the commit that follows a failure, once that is kept (rule 38)."""
+        commit, sends, ended = following
+        if ended is None:
+            self._commit(handled, commit, sends)
+        else:
+            self._block(handled, Phase.KEEPING, KeepFailureEffect(handled, ended, commit, sends))
+
+    def failure_kept(self, effect: KeepFailureEffect, note: FailureNote) -> None:
+        """Commit a failure whose work is stored."""
+        effect.handled.unblock(Phase.KEEPING)
+        self._commit(effect.handled, effect.commit._replace(failure_note=pack(note)), effect.sends)
+        self._advance(effect.handled)
+
+    def note_published(self, effect: PublishNoteEffect) -> None:
+        """Write the commit that drops a published note."""
+        effect.handled.unblock(Phase.PUBLISHING)
+        self._commit(effect.handled, effect.commit._replace(failure_note=None))
+        self._advance(effect.handled)
+
+    def _must_find_chain(self, handled: HandledSession, commit: HandlerCommit) -> bool:
+        """Look for the inheritance of the next message, if it is a continuation that may lack it (rule 39)."""
+        event = next_message(handled, commit.cursor)
+        if handled.handler.runner is None or (continuation := continuation_of(event)) is None:
+            return False
+        if commit.steps:
+            handled.continuing = RunningContinuation(event.seq, continuation)
+        elif handled.continuing is None or handled.continuing.seq != event.seq:
+            self._block(handled, Phase.FINDING_CHAIN, FindChainEffect(handled, event, continuation))
+        return handled.is_blocked
+
+    def chain_found(self, effect: FindChainEffect, found: InheritedWork | FailureNote | None) -> None:
+        """Handle what a continuation inherits, or the note that has settled its chain, or None if nothing is kept."""
+        handled, commit = effect.handled, effect.handled.commit
+        assert commit is not None
+        handled.unblock(Phase.FINDING_CHAIN)
+        if isinstance(found, FailureNote):
+            self._commit(handled, passed_with(handled, commit, found.outcome))
+        elif found is None and (error := lost_chain(handled.session, effect.continuation, self.now_us)):
+            self.effects.append(WarnEffect(f"lost chain {handled.handler.pattern}", str(error)))
+            self._commit(handled, passed_with(handled, commit, outcome_of_lost(error)))
+        elif (changed := inheriting(commit, found or InheritedWork())) is not commit:
+            self._commit(handled, changed)
+        else:
+            handled.continuing = RunningContinuation(effect.event.seq, effect.continuation)
+        self._advance(handled)
+
     # ------------------------------------------------------------------ claims
 
     def still_running(self, handled: HandledSession) -> None:
@@ -793,7 +865,9 @@ class Dispatcher:
     def _commit_if_plain(self, handled: HandledSession, result: CallResult) -> bool:
         """Write the commit of a call that has only changed a small state and returned. Return False for any other call."""
         last = handled.commit
-        if last is None or handled.stored is not None or (plain := plain_commit_after(last, result, handled)) is None:
+        if last is None or handled.stored is not None or handled.continuing is not None:
+            return False
+        if (plain := plain_commit_after(last, result, handled)) is None:
             return False
         handled.tries, handled.timed_out = 0, _NO_TIMEOUTS
         self._write_commit(handled, plain, None)
@@ -839,13 +913,19 @@ class Dispatcher:
             return
         commit = commit_after(last, result, state, handled.number + 1, None if result.bars is None else last.parked)
         if result.failure is not None:
-            if following := self._failures.after_failure(handled, last, commit, result, self.now_us):
-                self._commit(handled, *following)
+            self._take_failure(handled, last, commit, result)
             return
         may_echo = (sends or result.steps_timer) and commit.suspension is None and result.bars is None
         if may_echo and (warning := count_echo(handled, last, commit, sends, self.now_us)):
             self.effects.append(warning)
         self._commit(handled, commit, sends)
+
+    def _take_failure(self, handled: HandledSession, last: HandlerCommit, commit: HandlerCommit, result: CallResult) -> None:
+        if result.awaited_positions:  # A kept journal needs the seqs of its calls, so these leave first.
+            handled.results.insert(0, replace(result, sends=(), results={}, journal=(), awaited_positions=(), stored=None))
+            self._commit(handled, commit._replace(parked=last.parked if commit.cursor == last.cursor else None), result.sends)
+        elif following := self._failures.after_failure(handled, last, commit, result, self.now_us):
+            self._follow(handled, following)
 
     def _commit_progress(self, handled: HandledSession, last: HandlerCommit, result: CallResult, state: bytes) -> None:
         """Write the commit of a call that continues, with a claim (rule 17)."""
@@ -920,6 +1000,8 @@ class Dispatcher:
         waiter: CommitWaiter | None = None,
     ) -> None:
         """Write the next commit with `sends`. If needed, also schedule a timer wake-up or list the session as parked."""
+        if (continuing := handled.continuing) is not None and commit.cursor >= continuing.seq and handled.commit is not None:
+            commit, handled.continuing = settling(commit, handled.commit, continuing), None
         parked, due_us = commit.parked, None
         if parked is not None:
             if handled.commit is None or handled.commit.parked is None or not parked.retry_us:
@@ -1032,7 +1114,7 @@ class Dispatcher:
             handled.commit = commit.with_seqs(handled.first_seqs)
             handled.first_seqs = {}
         if handled.refused and (following := self._failures.after_refusal(write, outcome, self.now_us)):
-            self._commit(handled, *following)
+            self._follow(handled, following)
         self._advance(handled)
 
 

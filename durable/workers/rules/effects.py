@@ -12,7 +12,10 @@ from trilogue.actors.protocol.format.handler_sessions import LogKind, Results
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.invariants import violated
+from trilogue.client.calls.continuations import Continuation
+from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.commits.commits import Claim, HandlerCommit, Parked, Send
+from trilogue.client.commits.failures.notes import CallError, EndedCall
 from trilogue.client.commits.record_logs import LogsWrite
 from trilogue.client.commits.signals import Timeouts
 from trilogue.client.commits.state_log import StateWrite, StoredState
@@ -21,6 +24,7 @@ from trilogue.client.values.collections.references import State
 from trilogue.durable.call_machine import CallMachine, WaitReport
 from trilogue.durable.replay.call_values import ValueWrite
 from trilogue.durable.replay.matching.findings import Bars
+from trilogue.durable.workers.rules.endings import RunningContinuation
 from trilogue.durable.workers.rules.phases import BLOCKED, IDLE, READY, RUNNING, TRANSITIONS, Phase
 from trilogue.durable.workers.rules.scheduling.parties import PartyLoad
 
@@ -76,6 +80,7 @@ class CallResult:
     is_claim: bool = False  # True if the call only needs to claim the session.
     attempts_max: int | None = None  # Set if this kind of failure allows fewer attempts than the retry policy.
     error: BaseException | None = None  # The exception behind `failure`. It is set only if a caller waits for the outcome.
+    cause: CallError | None = None  # Describes that exception, even if no caller waits.
     is_outdated: bool = False  # True if the event has not begun, because only other code can read its call.
     must_park: bool = False  # True if its last attempt parks the session, although it has a caller or a dead letter.
     bars: Bars | None = None  # Set if the event must start again, and avoid these choices of records.
@@ -183,6 +188,7 @@ class HandledSession:
     # The time at which a timer first failed, and the last seq that was searched for a message that cancels it.
     searched_for_us: int = 0
     searched_upto: int = 0
+    continuing: RunningContinuation | None = None
 
     @property
     def is_blocked(self) -> bool:
@@ -313,6 +319,30 @@ class DeletePastEffect(NamedTuple):
     number: int
 
 
+class KeepFailureEffect(NamedTuple):
+    """Write the work of a call that `commit` will end, with these `sends`. Respond with `Dispatcher.failure_kept`."""
+
+    handled: HandledSession
+    ended: EndedCall
+    commit: HandlerCommit
+    sends: Sequence[tuple[str, Content]]
+
+
+class PublishNoteEffect(NamedTuple):
+    """Publish the `failure_note` of a stored commit. Respond with `Dispatcher.note_published`."""
+
+    handled: HandledSession
+    commit: HandlerCommit
+
+
+class FindChainEffect(NamedTuple):
+    """Find what is kept of the chain that the next message continues. Respond with `Dispatcher.chain_found`."""
+
+    handled: HandledSession
+    event: StoredEvent
+    continuation: Continuation
+
+
 class WarnEffect(NamedTuple):
     """Report a probable mistake in a handler, once per `key`. There is no response event."""
 
@@ -423,6 +453,9 @@ Effect = (
     | EndDelaysEffect
     | CheckCommitEffect
     | DeletePastEffect
+    | KeepFailureEffect
+    | PublishNoteEffect
+    | FindChainEffect
     | WarnEffect
     | ResumeCallEffect
     | WriteEffect

@@ -2,25 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
 from zlib import crc32
 
+from trilogue.actors.protocol.errors import CallFailed
 from trilogue.actors.protocol.format.handler_sessions import Results
 from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE, Content, unpack_headers
 from trilogue.actors.protocol.format.wire_messages import Code
-from trilogue.actors.protocol.ids import sender_of
+from trilogue.actors.protocol.ids import is_handler_id, sender_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.actors.protocol.timing.backoff import retry_after_s
 from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
+from trilogue.client.calls.continuations import continuable
+from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.commits.commits import (
     HandlerCommit,
     Parked,
     pack,
 )
+from trilogue.client.commits.failures.notes import CallError, EndedCall, ended_call, error_in
 from trilogue.durable.retries import DEFAULT_RETRY, DeadLetter
 from trilogue.durable.workers.rules.effects import (
     CallHandlerEffect,
@@ -28,24 +32,28 @@ from trilogue.durable.workers.rules.effects import (
     HandledSession,
     SendEffect,
 )
-from trilogue.durable.workers.rules.pending_events import failed_event, next_message, policy_of
+from trilogue.durable.workers.rules.endings import RefusalRates
+from trilogue.durable.workers.rules.pending_events import failed_event, next_message, policy_of, runs_after
 
 UNDO_ATTEMPTS_MIN: Final = 10
 MEMORY_DELAY_S_MAX: Final = 3  # A longer retry delay is committed instead of kept in memory.
 
 
 class NextCommit(NamedTuple):
-    """A commit that the dispatcher must write, and the messages that it sends."""
+    """A commit that the dispatcher must write, the messages that it sends, and the failure that must be kept first."""
 
     commit: HandlerCommit
     sends: Sequence[tuple[str, Content]] = ()
+    ended: EndedCall | None = None
 
 
 class Failures:
     """Counts the attempts of one group's sessions, and sets their delays."""
 
-    def __init__(self, group: str, limits: Limits) -> None:
+    def __init__(self, group: str, limits: Limits, may_continue: Callable[[], bool]) -> None:
         self._group = group
+        self._may_continue = may_continue
+        self._refusals = RefusalRates()
         self._limits = limits
 
     def after_failure(
@@ -74,7 +82,7 @@ class Failures:
             if result.must_park:
                 handled.tries = 0
                 return NextCommit(commit._replace(parked=failure), result.sends)
-            return self._give_up(handled, commit, failure, result.sends, result.error)
+            return self._give_up(handled, commit, failure, result.sends, now_us, result)
         delay_s = policy.delay_s(handled.tries, crc32(f"{handled.name}{now_us}".encode()) / 2**32)
         if before is not None or handled.tries >= self._limits.call_tries_max or delay_s > MEMORY_DELAY_S_MAX:
             failure = failure._replace(retry_us=now_us + round(1e6 * delay_s))
@@ -86,11 +94,10 @@ class Failures:
 
     def after_stop(self, handled: HandledSession, commit: HandlerCommit, sends: Sequence[tuple[str, Content]]) -> NextCommit:
         """End the stopped call that follows `commit`, and answer its caller or its `on_error` method (rule 36)."""
-        seq, outcome, runner = commit.cursor + 1, cancelled_outcome(Cancellation.STOPPED), handled.handler.runner
+        outcome, runner = cancelled_outcome(Cancellation.STOPPED), handled.handler.runner
         replies = [] if runner is None else runner.error_replies(next_message(handled, commit.cursor), outcome)
         handled.tries = 0
-        ended = commit._replace(parked=Parked("", 0, seq)).skipped()._replace(alarm_us=commit.alarm_us, sends=())
-        return NextCommit(_answered(handled, ended, {seq: outcome}), [*sends, *replies])
+        return NextCommit(passed_with(handled, commit, outcome), [*sends, *replies])
 
     def after_deaths(self, effect: CallHandlerEffect, now_us: int) -> NextCommit:
         """Give up on an event that keeps killing its workers (rule 19)."""
@@ -99,7 +106,7 @@ class Failures:
         timer = effect.timer
         reason = f"{effect.deaths} workers have died while they handled this event: it may exhaust memory, or crash a library"
         failure = Parked(reason, now_us, commit.cursor + (not timer), timer, attempts=effect.deaths)
-        return self._give_up(handled, commit._replace(claim=None), failure, ())
+        return self._give_up(handled, commit._replace(claim=None), failure, (), now_us)
 
     def _give_up(
         self,
@@ -107,7 +114,8 @@ class Failures:
         commit: HandlerCommit,
         failure: Parked,
         sends: Sequence[tuple[str, Content]],
-        error: BaseException | None = None,
+        now_us: int,
+        result: CallResult | None = None,
     ) -> NextCommit:
         """Answer the event's caller, and dead-letter the event. If neither is possible, park the session."""
         target = policy_of(handled, commit, failure).dead_letter
@@ -116,14 +124,19 @@ class Failures:
         runner, has_target = handled.handler.runner, target not in (None, handled.session)
         answer = None
         if runner is not None:
+            error = None if result is None else result.error
             answer = runner.answer_failure(handled.session, failed_event(handled, commit, failure), failure, error)
         if answer is None and not has_target:
             return NextCommit(commit, sends)
         seq, sender_id, body, packed = event = failed_event(handled, commit, failure)
         headers = unpack_headers(packed)
+        ended = self._ended(handled, commit, event, None if result is None else result.cause, now_us)
         commit = commit.skipped()._replace(alarm_us=commit.alarm_us, sends=())
         if answer is not None:
-            commit = _answered(handled, commit, answer.results)
+            results = answer.results
+            if ended is not None and ended.note.may_continue and is_handler_id(sender_id):
+                results = {at: continuable(outcome, ended.note.continuation.packed()) for at, outcome in results.items()}
+            commit = _answered(handled, commit, results)
             sends = [*sends, *answer.sends]
         if target is not None and has_target:
             group = self._group
@@ -135,7 +148,27 @@ class Failures:
                 if len(encoded := one.to_bytes()) <= room_bytes:
                     break
             sends = [*sends, (target, encoded)]
-        return NextCommit(commit, sends)
+        return NextCommit(commit, sends, ended if ended is not None and self._is_kept(handled, ended, now_us) else None)
+
+    def _ended(
+        self, handled: HandledSession, commit: HandlerCommit, event: StoredEvent, cause: CallError | None, now_us: int
+    ) -> EndedCall | None:
+        """Describe the event at which `commit` is parked, if it is an actor's call."""
+        runner, failure = handled.handler.runner, commit.parked
+        assert failure is not None
+        if runner is None:
+            return None
+        at_us = commit.timer_due_us(failure.timer) if failure.timer else runs_after(handled, commit.cursor)[0].stored_at_us
+        ended = ended_call(commit, event, at_us, failure, cause or error_in(failure.reason, CallFailed.__name__), now_us)
+        if ended is None:
+            return None
+        note = ended.note._replace(may_continue=self._may_continue())
+        return ended._replace(note=note, is_known_method=note.method in runner.interface.methods)
+
+    def _is_kept(self, handled: HandledSession, ended: EndedCall, now_us: int) -> bool:
+        note = ended.note
+        kind = handled.handler.pattern, note.method if ended.is_known_method else "", note.error_type
+        return not note.is_refusal or note.continuation.has_journal or self._refusals.admits(kind, now_us)
 
     def after_refusal(self, last_send: SendEffect, outcome: RunOutcome, now_us: int) -> NextCommit | None:
         """Retry a commit's refused sends after a delay, or park the session. `last_send` was the last to get its `outcome`."""
@@ -156,6 +189,13 @@ class Failures:
             reason = f"session {last_send.session!r} refuses the handler's messages: {HEADERS_NEED_UPGRADE}"
         parked = Parked(reason, now_us, commit.cursor, refused=refused)
         return NextCommit(commit._replace(parked=parked, next_n={}, claim=None))
+
+
+def passed_with(handled: HandledSession, commit: HandlerCommit, outcome: bytes | None) -> HandlerCommit:
+    """Return the commit that ends the message after `commit` without an effect, and with this outcome."""
+    seq = commit.cursor + 1
+    passed = commit._replace(parked=Parked("", 0, seq)).skipped()._replace(alarm_us=commit.alarm_us, sends=())
+    return _answered(handled, passed, {} if outcome is None else {seq: outcome})
 
 
 def _answered(handled: HandledSession, commit: HandlerCommit, answers: Results) -> HandlerCommit:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from trilogue.actors.protocol.delivery.feeds import BEFORE_SHARES
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, SHARES_SINCE, unpack_shares
-from trilogue.actors.protocol.format.wire_messages import LARGE_VALUES_SINCE
+from trilogue.actors.protocol.format.wire_messages import CONTINUATIONS_SINCE, LARGE_VALUES_SINCE
 
 
 class GroupVersion:
@@ -30,6 +30,10 @@ class GroupVersion:
     def takes_large_values(self) -> bool:
         """Return whether no partition has reported a release that lacks them. A silent partition must not make calls fail."""
         return min(self._reported.values(), default=0) >= LARGE_VALUES_SINCE
+
+    def takes_continuations(self) -> bool:
+        """Like `takes_large_values`, for continuations."""
+        return min(self._reported.values(), default=0) >= CONTINUATIONS_SINCE
 
 
 def shares_and_version(packed: bytes | None = None, has_outdated: bool = True, version: int = 0, *_: object) -> tuple[int, int]:

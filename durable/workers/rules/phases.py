@@ -28,6 +28,9 @@ class Phase(IntEnum):  # A plain `Enum` computes its hash in Python, which would
     READING = auto()  # `ReadMessagesEffect`
     SEARCHING = auto()  # `SearchMessagesEffect`
     DELETING = auto()  # `DeletePastEffect`
+    FINDING_CHAIN = auto()  # `FindChainEffect`
+    KEEPING = auto()  # `KeepFailureEffect`
+    PUBLISHING = auto()  # `PublishNoteEffect`
     CHECKING = auto()  # `CheckCommitEffect`
     DELAYED = auto()  # `DelayEffect`
     WRITING_CHUNKS = auto()  # `WriteChunksEffect`
@@ -50,6 +53,9 @@ _ONLY_BETWEEN_CALLS: Final = {
     Phase.READING,
     Phase.SEARCHING,
     Phase.DELETING,
+    Phase.FINDING_CHAIN,
+    Phase.KEEPING,
+    Phase.PUBLISHING,
 }
 _ALSO_DURING_CALLS: Final = {
     Phase.CHECKING,
@@ -72,6 +78,9 @@ TRANSITIONS: Final[Mapping[Phase, Set[Phase]]] = {
     Phase.READING: {READY},
     Phase.SEARCHING: {READY},
     Phase.DELETING: {READY},
+    Phase.FINDING_CHAIN: {READY},
+    Phase.KEEPING: {READY},
+    Phase.PUBLISHING: {READY},
     Phase.CHECKING: {READY, RUNNING},
     Phase.DELAYED: {READY, RUNNING},
     Phase.WRITING_CHUNKS: {READY, RUNNING},

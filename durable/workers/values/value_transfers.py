@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 from trilogue.actors.protocol.sequencing.restricted_calls import is_restricted
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.calls.call_messages import SCHEDULE, SEND, unpack_call
+from trilogue.client.calls.continuations import CONTINUED
 from trilogue.client.calls.large_values import ValueRef, ref_of_call
 from trilogue.client.commits.partition_io import retry_forever
 from trilogue.client.direct.value_store import LEASE_S, ValueStore
@@ -56,6 +57,7 @@ def first_read_of(effect: CallHandlerEffect) -> ValueRead | None:
         return None
     # The first attempt has noted the use, unless an earlier release has made it.
     has_run = bool(commit.steps) or (commit.parked is not None and not needs_newer_code(commit.parked.reason))
+    has_run = has_run and CONTINUED not in call.arguments  # A continuation has steps before its first attempt.
     return ValueRead(effect.handled.session, ref, 0 if has_run else seq)
 
 

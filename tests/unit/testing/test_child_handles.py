@@ -38,7 +38,8 @@ class Child:
 
     async def flaky(self, ctx: Context) -> int:
         number = await ctx.receive("number", int)
-        if await ctx.once("is first", lambda: ran.append("flaky") or len(ran) == 1):
+        ran.append("flaky")
+        if len(ran) == 1:
             raise OSError("down")
         return number
 
@@ -241,7 +242,7 @@ def test_a_stop_reaches_the_calls_that_the_parent_has_started_and_no_others(syst
     assert not other.done()
 
 
-def test_a_retry_replaces_a_failed_child_and_signals_it_again(system, recwarn):
+def test_a_retry_continues_a_failed_child_with_its_signal(system, recwarn):
     ran.clear()
     system.start(app)
     handle = system.client.actor(Parent, "p").retry.start()

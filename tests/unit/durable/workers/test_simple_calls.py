@@ -110,7 +110,8 @@ async def commits_of_random_calls(system, seed, prefix):
     listed = [GroupSessionNames("twins", partition_of(one, PARTITIONS), PARTITIONS).commits(one) for one in sessions]
     messages = [one for name in listed for one in await system.client.history(name, last=1_000)]
     bodies = (re.sub(rb"~\d", b"~0", one.body.replace(prefix.encode(), b"???")) for one in messages)  # Only names may differ.
-    return [commit for commit in map(commit_of, bodies) if commit.claim is None]
+    commits = (commit for commit in map(commit_of, bodies) if commit.claim is None)
+    return [commit._replace(failure_note=commit.failure_note is not None) for commit in commits]  # A note has times.
 
 
 @pytest.mark.parametrize("seed", range(3))

@@ -1,0 +1,103 @@
+"""The forms in which a call continues a failed one, and in which an error says how. Pure. Rules:
+
+1. A *continuation* is a call with the extra argument `CONTINUED`. No parameter can have this name, so a worker of an earlier
+   release fails the call instead of running it anew.
+2. That argument describes the *origin*, which is the first call of its chain. The method sees the origin's key, time and
+   sender, and has its restrictions.
+3. In the call of a restricted caller, the argument means nothing, and is refused like any unknown one.
+4. The error of a call that a handler awaits has the argument for its continuation as a further item.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+import msgpack
+
+from trilogue.actors.protocol.ids import sender_of
+from trilogue.actors.protocol.sequencing.restricted_calls import is_restricted
+from trilogue.client.calls.call_messages import SEND, CallMessage, unpack_call
+from trilogue.client.calls.outcomes import ERROR, LARGE, Failure
+from trilogue.client.calls.parties import OWN, Party, StoredEvent, party_of_timer
+
+CONTINUED: Final = "<continued call: upgrade trilogue>"
+CONTINUED_MARK: Final = CONTINUED.encode()  # A body without these bytes is no continuation.
+START_ANEW: Final = b""
+"""What an error has under rule 4 if its call can never be continued."""
+
+
+class Continuation(NamedTuple):
+    """The origin of a chain, and one of its failures. The order of the fields is the stored format."""
+
+    seq: int  # 0 for a scheduled call.
+    timer: str
+    at_us: int  # When the origin was stored or due.
+    sender: str
+    is_restricted: bool
+    failed_seq: int
+    failed_us: int
+    has_journal: bool
+
+    @property
+    def origin(self) -> int | tuple[str, int]:
+        """What identifies the chain among those of its actor."""
+        return self.seq or (self.timer, self.at_us)
+
+    def packed(self) -> bytes:
+        """Return the stored form."""
+        packed: bytes = msgpack.packb(self)
+        return packed
+
+
+def unpack_continuation(packed: object) -> Continuation | None:
+    """Decode `Continuation.packed`, or return None for anything else."""
+    with suppress(ValueError, TypeError, msgpack.UnpackException):
+        found = Continuation(*msgpack.unpackb(packed)[: len(Continuation._fields)])
+        if [*map(type, found)] == [int, str, int, str, bool, int, int, bool]:
+            return found
+    return None
+
+
+def continuation_of(event: StoredEvent) -> Continuation | None:
+    """Return what a stored message continues, or None if it is no continuation."""
+    if not event.seq or CONTINUED_MARK not in event.body or is_restricted(event.sender_id, event.headers):
+        return None
+    call = unpack_call(event.body)
+    return None if call is None or call.kind > SEND else unpack_continuation(call.arguments.get(CONTINUED))
+
+
+def continuing(call: CallMessage, packed: bytes) -> CallMessage:
+    """Return the call as a continuation."""
+    return call._replace(arguments={**call.arguments, CONTINUED: packed})
+
+
+def without_continuation(call: CallMessage) -> CallMessage:
+    """Return the call with only its method's own arguments."""
+    return call._replace(arguments={name: value for name, value in call.arguments.items() if name != CONTINUED})
+
+
+def party_of(event: StoredEvent) -> Party:
+    """Return who has caused an actor's event (rule 2)."""
+    if not event.seq:
+        return (unpack_call(event.body) and party_of_timer(event.body)) or OWN
+    if (continuation := continuation_of(event)) is not None:
+        return Party(continuation.sender, continuation.is_restricted)
+    return Party(sender_of(event.sender_id), is_restricted(event.sender_id, event.headers))
+
+
+def continuable(outcome: bytes, packed: bytes) -> bytes:
+    """Return the outcome of a failed call with the argument for its continuation (rule 4)."""
+    failure = Failure(*msgpack.unpackb(outcome[1:]))
+    items: bytes = msgpack.packb([*failure, packed])
+    return ERROR + items
+
+
+def continuation_in(outcome: bytes) -> bytes | None:
+    """Return what `continuable` has added to an outcome, or None."""
+    if outcome[:1] != ERROR or outcome[:2] == LARGE:
+        return None
+    match msgpack.unpackb(outcome[1:])[len(Failure._fields) :]:
+        case [bytes(packed), *_]:
+            return packed
+    return None

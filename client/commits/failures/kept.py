@@ -1,0 +1,123 @@
+"""Writes and reads what is kept of failed calls (``notes``). A call that raises `Unavailable` can be repeated."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing
+from datetime import timedelta
+from typing import Final
+
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.format.records import Run
+from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation, MutationOutcome
+from trilogue.client.commits.chunked_log import NO_LOG, Append
+from trilogue.client.commits.commit_codec import commit_of
+from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, pack
+from trilogue.client.commits.failures.notes import (
+    ActorFailures,
+    EndedCall,
+    FailedWork,
+    FailureNote,
+    Shelf,
+    note_in,
+    notes_of,
+    unpack_note,
+    work_in,
+    work_of,
+)
+from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commits.record_io import journal_of
+from trilogue.client.commits.record_logs import RecordReader
+from trilogue.client.commits.state_io import once, read_chunks
+from trilogue.client.reading.bulk import SeqRange
+
+PAGE_ACTORS: Final = 250
+_SENDER: Final = "$"
+
+
+async def _append(access: PartitionAccess, name: str, body: bytes) -> int:
+    """A session remembers each sender forever, and mutations use few of them."""
+    result = await access.parts.mutations.once(Mutation(name, APPEND, body=body), _SENDER, access.layout)
+    if result.outcome != MutationOutcome.DONE:
+        raise Unavailable(f"a record of a failed call was refused: {MutationOutcome(result.outcome).name}")
+    return result.seq
+
+
+async def log_time_us(access: PartitionAccess, names: GroupSessionNames) -> int:
+    """Return the partition's time, by which a client judges the age of a failure whatever its own clock says."""
+    return (await access.history.seek([names.parked], timedelta(0)))[names.parked].time_us
+
+
+async def keep_work(access: PartitionAccess, names: GroupSessionNames, session: str, ended: EndedCall) -> FailureNote:
+    """Write what precedes the commit (``notes``, rule 1), and return the note for that commit."""
+    note = ended.note
+    logged = await journal_of(access, names, session, ended.commit)
+    work = ended.work._replace(entries=[*(logged or ()), *(ended.commit.logs or NO_LOGS).new_entries])
+    size_bytes = len(work.body) + len(work.traceback) + sum(map(len, (*work.steps.values(), *work.entries)))
+    entry = ended.listed(session, size_bytes)
+
+    async def write_chunks() -> bytes:
+        if logged is None:  # A part of the journal is lost, so the failure is only listed.
+            return b""
+        append = Append(NO_LOG, work.records(), 0, access.limits)
+        seqs = [await _append(access, work_of(names, session, note.shelf), chunk) for chunk in append.chunks or ()]
+        return append.manifest(seqs, append.added_bytes).packed()
+
+    manifest, _ = await asyncio.gather(write_chunks(), _append(access, entry.list_name(names, note.shelf), pack(entry)))
+    return note._replace(work=manifest)
+
+
+async def publish(access: PartitionAccess, names: GroupSessionNames, session: str, note: FailureNote) -> None:
+    """Add a note to the actor's notes."""
+    await _append(access, notes_of(names, session, note.shelf), pack(note))
+
+
+async def read_work(access: PartitionAccess, names: GroupSessionNames, session: str, failure: FailureNote) -> FailedWork | None:
+    """Return the work of a failure, or None if it is not stored any more."""
+    reader = RecordReader(failure.work)
+    is_whole = bool(failure.work) and await read_chunks(access, work_of(names, session, failure.shelf), reader, once)
+    return work_in(reader.records) if is_whole else None
+
+
+async def read_published(access: PartitionAccess, names: GroupSessionNames, actors: Sequence[ActorFailures]) -> None:
+    """Add the published notes that these actors, which must be distinct, have not read yet."""
+    for at in range(0, len(actors), PAGE_ACTORS):
+        page = {notes_of(names, one.session, shelf): (one, shelf) for one in actors[at : at + PAGE_ACTORS] for shelf in Shelf}
+        heads = await access.heads(page)
+        spans = [SeqRange(name, actor.read_upto[shelf], heads[name]) for name, (actor, shelf) in page.items()]
+        async with aclosing(runs_in(access, spans)) as runs:
+            async for run in runs:
+                actor, _ = page[run.session]
+                actor.add(unpack_note(body) for body in run.bodies if body)
+        for name, (actor, shelf) in page.items():
+            actor.read_upto[shelf] = heads[name]
+
+
+async def read_failures(access: PartitionAccess, names: GroupSessionNames, actors: Sequence[ActorFailures]) -> None:
+    """Like `read_published`, but also add the notes that are only in commits (``notes``, rule 2)."""
+    for at in range(0, len(actors), PAGE_ACTORS):
+        page = actors[at : at + PAGE_ACTORS]
+        for actor, (_, body) in zip(page, await access.newest([names.commits(one.session) for one in page]), strict=True):
+            actor.add(filter(None, [note_in(commit_of(body))] if body else ()))
+        await read_published(access, names, page)
+
+
+async def failures_of(access: PartitionAccess, names: GroupSessionNames, session: str) -> ActorFailures:
+    """Return all notes of one actor."""
+    actor = ActorFailures(session)
+    await read_failures(access, names, [actor])
+    return actor
+
+
+async def runs_in(access: PartitionAccess, spans: Sequence[SeqRange]) -> AsyncGenerator[Run, None]:
+    """Yield the untrimmed runs of these ranges, which must be in distinct sessions."""
+    unread = [span for span in spans if span.after < span.upto]
+    while unread:
+        found = await access.read(unread)
+        for runs in found:
+            for run in runs:
+                yield run
+        last, unread = unread[len(found) - 1], unread[len(found) :]
+        if found[-1] and (after := found[-1][-1].first_seq + len(found[-1][-1].bodies) - 1) < last.upto:
+            unread.insert(0, last._replace(after=after))

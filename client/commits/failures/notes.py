@@ -1,0 +1,268 @@
+"""The stored forms of failed calls. All are ordinary messages in internal sessions. Pure.
+
+    $trilogue/states/GROUP:kept-S/SESSION~K     the actor's `FailureNote`s
+    $trilogue/states/GROUP:kept-Sd/SESSION~K    the chunks of its `FailedWork`
+    $trilogue/parked/GROUP:kept-S:KIND~K        a `ListedFailure` for each failure of one class, method and error type
+
+S is a `Shelf`. No release expires these prefixes. A division moves the first two with their actor, and copies the lists. Rules:
+
+1. A failure's work and its entry in the list are written before the commit that ends the call. They only point.
+2. That commit has the failure's note, which alone says that the call has failed. The note is then *published*: copied to the
+   actor's notes. No later commit drops it before that. So a reader that reads the commit first misses no note.
+3. The notes of a chain (``continuations``) mean the same in any order, and may repeat.
+4. A failure is *open* until a note shows a later call of its chain. It is kept for `KEPT_US`.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from enum import IntEnum, StrEnum
+from hashlib import blake2b
+from itertools import chain
+from typing import Any, Final, NamedTuple
+
+import msgpack
+
+from trilogue.actors.protocol.format.handler_sessions import PARKED, STATES, class_of, name_in_partition, plain_name
+from trilogue.actors.protocol.ids import is_handler_id, sender_of
+from trilogue.client.calls.call_messages import CALL, SEND, pack_call, unpack_call
+from trilogue.client.calls.continuations import Continuation, continuation_of, party_of, without_continuation
+from trilogue.client.calls.parties import StoredEvent
+from trilogue.client.commits.chunked_log import packed_in_parts
+from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, Parked, pack, unpack
+from trilogue.client.commits.signals import STOP, CallSignal
+
+KEPT_US: Final = 7 * 86_400 * 1_000_000
+GRACE_US: Final = 3_600 * 1_000_000
+"""An expired failure stays this much longer, for a continuation that was stored just before."""
+NAME_CHARACTERS_MAX: Final = 255
+MESSAGE_CHARACTERS_MAX: Final = 500
+_ERROR_LINE: Final = re.compile(r'^  File ".*\n(?:\s.*\n)*(?:[\w<>]+\.)*(\w+)(?:: |$)', re.MULTILINE)
+
+
+class Shelf(StrEnum):
+    """Refusals are kept apart, so that trimming a flood of them removes no error."""
+
+    ERRORS = "e"
+    REFUSALS = "r"  # The error was meant for the caller, like a `TerminalError`.
+
+
+def all_kept(names: GroupSessionNames) -> str:
+    """Return the prefix of the sessions that hold the notes and the work of a group's actors."""
+    return f"{STATES}{names.group}:kept-"
+
+
+def notes_of(names: GroupSessionNames, session: str, shelf: Shelf) -> str:
+    """Return the name of the session that holds an actor's notes."""
+    return name_in_partition(f"{all_kept(names)}{shelf}/{plain_name(session)}", names.partition, names.partitions)
+
+
+def work_of(names: GroupSessionNames, session: str, shelf: Shelf) -> str:
+    """Return the name of the session that holds the chunks of an actor's failed work."""
+    return name_in_partition(f"{all_kept(names)}{shelf}d/{plain_name(session)}", names.partition, names.partitions)
+
+
+def all_lists(names: GroupSessionNames, shelf: Shelf | None = None) -> str:
+    """Return the prefix of a group's lists of failures."""
+    return f"{PARKED}{names.group}:kept-{shelf or ''}"
+
+
+class ListedFailure(NamedTuple):
+    """Points to a failure that may have been committed. The order of the fields is the stored format."""
+
+    session: str
+    method: str  # "" if the class has no such method, so that callers cannot create lists.
+    error_type: str
+    seq: int
+    failed_us: int
+    size_bytes: int = 0  # Of its work.
+
+    def list_name(self, names: GroupSessionNames, shelf: Shelf) -> str:
+        """Return the name of the list that gets this entry."""
+        kind = blake2b(pack((class_of(self.session), self.method, self.error_type)), digest_size=8).hexdigest()
+        return name_in_partition(f"{all_lists(names, shelf)}:{kind}", names.partition, names.partitions)
+
+
+def unpack_listed(body: bytes) -> ListedFailure:
+    """Decode an entry of a list, ignoring fields from later versions."""
+    return ListedFailure(*unpack(body)[: len(ListedFailure._fields)])
+
+
+class NoteKind(IntEnum):
+    """What a `FailureNote` says."""
+
+    FAILED = 1  # The call `continuation.failed_seq` has ended with an error, or was skipped.
+    RESUMED = 2  # The call `next_seq` continues that call.
+    SETTLED = 3  # The call `next_seq` has ended the chain: it has returned, or was stopped.
+
+
+class FailureNote(NamedTuple):
+    """One fact about a chain. The order of the fields is the stored format."""
+
+    kind: int
+    continuation: Continuation
+    next_seq: int = 0
+    outcome: bytes | None = None  # That of a settled chain. In a commit, the results have it instead.
+    method: str = ""
+    error_type: str = ""
+    message: str = ""
+    attempts: int = 0
+    is_refusal: bool = False
+    may_continue: bool = False  # False if the actor's group had workers that would refuse a continuation.
+    work: bytes = b""  # The `ChunkManifest` of the `FailedWork`.
+    has_begun: bool = False  # Whether that has steps or signals. A continuation can be skipped before it has inherited any.
+
+    @property
+    def shelf(self) -> Shelf:
+        """Where the note and its work are stored."""
+        return Shelf.REFUSALS if self.is_refusal else Shelf.ERRORS
+
+    @property
+    def seq(self) -> int:
+        """The newest call of the chain that this note names."""
+        return self.next_seq or self.continuation.failed_seq
+
+    def is_kept(self, now_us: int) -> bool:
+        """Return whether a failure has not expired."""
+        return now_us < self.continuation.failed_us + KEPT_US
+
+    def resumed_by(self, seq: int) -> FailureNote:
+        """Return the note that this failure has a continuation."""
+        return FailureNote(NoteKind.RESUMED, self.continuation, seq, is_refusal=self.is_refusal)
+
+
+def unpack_note(body: bytes) -> FailureNote:
+    """Decode a note, ignoring fields from later versions."""
+    kind, continuation, *rest = unpack(body)[: len(FailureNote._fields)]
+    return FailureNote(kind, Continuation(*continuation[: len(Continuation._fields)]), *rest)
+
+
+def note_in(commit: HandlerCommit) -> FailureNote | None:
+    """Return the commit's note as it is published (rule 2)."""
+    if commit.failure_note is None:
+        return None
+    note = unpack_note(commit.failure_note)
+    return note._replace(outcome=commit.results.get(note.next_seq))
+
+
+class FailedWork(NamedTuple):
+    """What a continuation needs. It is stored as a log of records: the fields before `entries`, and then each entry."""
+
+    body: bytes  # The call as an operator repeats it.
+    traceback: str
+    steps: Mapping[str, bytes]  # This and `call_seqs` are as in the commit.
+    call_seqs: Sequence[Any]
+    signals: Sequence[CallSignal]  # Those that the call has not received.
+    entries: Sequence[bytes] = ()  # Those of a logged journal.
+
+    def records(self) -> Iterator[bytes | memoryview]:
+        """Return the stored form in parts."""
+        first = msgpack.packb(self[: self._fields.index("entries")], unicode_errors="replace")
+        return chain([first], chain.from_iterable(map(packed_in_parts, self.entries)))
+
+
+def work_in(records: Sequence[Any]) -> FailedWork:
+    """Decode the records of `FailedWork.records`."""
+    (body, traceback, steps, call_seqs, signals, *_), *entries = records
+    return FailedWork(body, traceback, steps, call_seqs, [CallSignal(*one) for one in signals], entries)
+
+
+class CallError(NamedTuple):
+    """The error that has ended an attempt."""
+
+    type_name: str
+    message: str
+    is_expected: bool = False
+
+
+def error_in(reason: str, default_type: str) -> CallError:
+    """Return the error that ends a traceback. Any other text becomes the message of an error with the default type."""
+    if not (lines := [*_ERROR_LINE.finditer(reason)]):
+        return CallError(default_type, reason.rpartition("\n")[2])
+    return CallError(lines[-1][1], reason[lines[-1].end() :])
+
+
+class EndedCall(NamedTuple):
+    """A failure that is about to be committed. Its `work` lacks the entries that `commit` has in a log or has added."""
+
+    note: FailureNote
+    work: FailedWork
+    commit: HandlerCommit
+    is_known_method: bool = True
+
+    def listed(self, session: str, size_bytes: int) -> ListedFailure:
+        """Return the failure's entry in its list."""
+        note, method = self.note, self.note.method if self.is_known_method else ""
+        return ListedFailure(session, method, note.error_type, note.seq, note.continuation.failed_us, size_bytes)
+
+
+def ended_call(
+    commit: HandlerCommit, event: StoredEvent, at_us: int, failure: Parked, error: CallError, now_us: int
+) -> EndedCall | None:
+    """Describe the unfinished event of `commit`, which was stored or due at `at_us`. Return None if it runs no method."""
+    call = unpack_call(event.body)
+    if call is None or call.kind > SEND:
+        return None
+    party, earlier = party_of(event), continuation_of(event)
+    first = event.seq, failure.timer, at_us, party.sender or sender_of(event.sender_id), party.is_restricted
+    signals = [one for one in commit.signals if one.seq == event.seq and one.name != STOP]
+    has_begun, continuation = bool(commit.steps or signals), earlier or Continuation(*first, 0, 0, False)
+    continuation = continuation._replace(
+        failed_seq=event.seq, failed_us=now_us, has_journal=has_begun or continuation.has_journal
+    )
+    note = FailureNote(
+        NoteKind.FAILED,
+        continuation,
+        method=_bounded(call.method, NAME_CHARACTERS_MAX),
+        error_type=_bounded(error.type_name, NAME_CHARACTERS_MAX),
+        message=_bounded(error.message, MESSAGE_CHARACTERS_MAX),
+        attempts=failure.attempts,
+        is_refusal=error.is_expected and earlier is None,  # A chain must not lose a later failure before an earlier one.
+        has_begun=has_begun,
+    )
+    has_receivers = call.kind != CALL and (earlier is not None or is_handler_id(event.sender_id))
+    body = pack_call(*without_continuation(call)._replace(detail=call.detail if has_receivers else None))
+    return EndedCall(note, FailedWork(body, failure.reason, commit.steps, commit.call_seqs, signals), commit)
+
+
+def _bounded(text: str, characters_max: int) -> str:
+    return text[:characters_max].encode(errors="replace").decode()
+
+
+class ActorFailures:
+    """The notes of one actor."""
+
+    def __init__(self, session: str) -> None:
+        self.session = session
+        self.read_upto = dict.fromkeys(Shelf, 0)  # The last seqs that were read.
+        self.by_time: dict[tuple[int, int], FailureNote] = {}  # The failures, by their seqs and times.
+        self._by_seq: dict[int, FailureNote] = {}
+        self._last: dict[Hashable, FailureNote] = {}  # See `last_end`.
+        self._next_seqs: dict[Hashable, set[int]] = {}  # The calls of each chain.
+
+    def add(self, notes: Iterable[FailureNote]) -> None:
+        """Take in notes (rule 3)."""
+        for note in notes:
+            origin = note.continuation.origin
+            self._next_seqs.setdefault(origin, set()).add(note.seq)
+            if note.kind == NoteKind.FAILED:
+                self.by_time[note.seq, note.continuation.failed_us] = self._by_seq[note.seq] = note
+            if note.kind in (NoteKind.FAILED, NoteKind.SETTLED):
+                self._last[origin] = max(note, self._last.get(origin, note), key=_progress_of)
+
+    def failure_of(self, seq: int) -> FailureNote | None:
+        """Return the failure of the call with this seq."""
+        return self._by_seq.get(seq) if seq else None
+
+    def next_seq(self, failure: FailureNote) -> int | None:
+        """Return the seq of the call that continues a failure, or None while that is open."""
+        return min((seq for seq in self._next_seqs.get(failure.continuation.origin, ()) if seq > failure.seq), default=None)
+
+    def last_end(self, continuation: Continuation) -> FailureNote | None:
+        """Return the note that has settled the chain, or else the failure that has got furthest."""
+        return self._last.get(continuation.origin)
+
+
+def _progress_of(note: FailureNote) -> tuple[bool, bool, int]:
+    return note.kind == NoteKind.SETTLED, note.has_begun, note.seq

@@ -1,0 +1,105 @@
+"""Resumes failed calls, by storing their ``continuations``. Rules:
+
+1. A failure's continuation is message 1 of a sender id that depends only on that failure. So it is stored once, however many
+   commands try, and wherever they are interrupted.
+2. A parent may continue the same failure meanwhile. The actor's worker runs the first continuation, and gives its outcome to
+   the second.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
+from hashlib import blake2b
+from typing import Any, Final
+
+from trilogue.actors.net.request_strategies import retry_until
+from trilogue.actors.protocol.errors import NoResult, VersionMismatch
+from trilogue.actors.protocol.format.wire_messages import CONTINUATIONS_SINCE, MessageType
+from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, partition_of
+from trilogue.actors.protocol.layout import Layout
+from trilogue.client.calls.call_messages import pack_call, unpack_call
+from trilogue.client.calls.continuations import continuing
+from trilogue.client.calls.large_values import detach_arguments
+from trilogue.client.commits.commits import GroupSessionNames, pack
+from trilogue.client.commits.failures.kept import failures_of, log_time_us, publish, read_failures, read_work
+from trilogue.client.commits.failures.notes import ActorFailures, FailureNote
+from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
+from trilogue.client.parts import ClientParts
+
+RESUMING_SENDER: Final = "operator"
+
+Choice = Callable[[ActorFailures], FailureNote | None]
+"""Picks one of an actor's failures."""
+
+
+async def resume_calls(parts: ClientParts, group: str, session: str, choices: Sequence[Choice]) -> list[int | NoResult]:
+    """Resume failures of one actor in this order. Return the seq of each continuation, or why it has none.
+
+    Raises `Forbidden`, `VersionMismatch`, or `Unavailable`, after which the call can be repeated.
+    """
+    await parts.links.layout()
+    parts.links.routes.trust.need_all_rights("resume calls")
+    results: list[int | NoResult] = []
+
+    async def once(access: PartitionAccess, names: GroupSessionNames) -> None:
+        _, actor = await asyncio.gather(_check_workers(access, group), failures_of(access, names, session))
+        while len(results) < len(choices):
+            results.append(await _resume(access, names, actor, choices[len(results)](actor)))
+
+    await retry_until(parts.links.deadline(), partial(with_partition_for, parts, group, session, once))
+    return results
+
+
+async def _check_workers(access: PartitionAccess, group: str) -> None:
+    def read(status: Any) -> int:
+        return int(status.get("worker_versions", {group: 0}).get(group, CONTINUATIONS_SINCE))
+
+    if await access.links.ask(access.log, read, MessageType.STATUS) < CONTINUATIONS_SINCE:
+        raise VersionMismatch(f"an earlier release cannot resume calls: upgrade all machines and {group}'s workers")
+
+
+async def _resume(
+    access: PartitionAccess, names: GroupSessionNames, actor: ActorFailures, failure: FailureNote | None
+) -> int | NoResult:
+    session = actor.session
+    if failure is not None and (seq := actor.next_seq(failure)) is not None:
+        return seq
+    if failure is None or not failure.is_kept(await log_time_us(access, names)):
+        return NoResult(f"{session!r} keeps no such failed call: it has not ended with an error, or that was over 7 days ago")
+    work = await read_work(access, names, session, failure)
+    if work is None or (call := unpack_call(work.body)) is None:
+        return NoResult(f"the arguments or the journal of the failed call of {failure.method} to {session!r} were deleted")
+    packed = failure.continuation.packed()
+    body = pack_call(*continuing(call, packed))
+    if len(body) > access.limits.body_bytes_max:
+        arguments, value = detach_arguments(call.arguments)
+        await access.parts.values.write_arguments(session, value)
+        body = pack_call(*continuing(call._replace(arguments=arguments), packed))
+    outbox_id = blake2b(pack((names.group, packed)), digest_size=OUTBOX_ID_HEX_DIGITS // 2).hexdigest()
+    ack = await access.writes.write(session, RESUMING_SENDER, 1, body, outbox_id, access.layout)
+    await publish(access, names, session, note := failure.resumed_by(ack.seq))
+    actor.add([note])
+    return ack.seq
+
+
+async def find_continuations(
+    parts: ClientParts, calls: Mapping[tuple[str, str], Collection[int]]
+) -> dict[tuple[str, int], bytes]:
+    """Return the packed continuation of each call that has failed, by its session and seq. `calls` is by group and session."""
+
+    async def under(layout: Layout) -> dict[tuple[str, int], bytes]:
+        places: dict[tuple[int, str], list[ActorFailures]] = {}
+        for group, session in calls:
+            places.setdefault((partition_of(session, layout.partitions), group), []).append(ActorFailures(session))
+        found: dict[tuple[str, int], bytes] = {}
+        for (partition, group), actors in places.items():
+            access = PartitionAccess(parts, partition, layout)
+            await read_failures(access, access.names_of(group), actors)
+            for actor in actors:
+                failures = filter(None, map(actor.failure_of, calls[group, actor.session]))
+                found |= {(actor.session, one.seq): one.continuation.packed() for one in failures if one.may_continue}
+        return found
+
+    return await parts.links.across(under)

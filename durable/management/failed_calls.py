@@ -1,0 +1,208 @@
+"""Lists and resumes the open failures of actors' calls (``commits.failures``). No worker is needed.
+
+The lists lead to the actors, and their notes decide. So the cost depends on the failures, and not on the number of actors.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Iterable, Sequence
+from contextlib import aclosing
+from datetime import UTC, datetime, timedelta
+from functools import partial
+from itertools import chain, islice, zip_longest
+from typing import Final, NamedTuple
+
+from trilogue.actors.protocol.errors import NoResult, UsageError
+from trilogue.actors.protocol.format.handler_sessions import class_of
+from trilogue.client.client import Client, parts_of
+from trilogue.client.commits.commits import GroupSessionNames
+from trilogue.client.commits.failures.kept import log_time_us, read_failures, read_published, runs_in
+from trilogue.client.commits.failures.notes import (
+    KEPT_US,
+    ActorFailures,
+    FailureNote,
+    ListedFailure,
+    all_lists,
+    unpack_listed,
+)
+from trilogue.client.commits.failures.resuming import resume_calls
+from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions
+from trilogue.client.reading.bulk import SeqRange, SessionBounds
+from trilogue.durable.management.unfinished_calls import FAILED, CallQuery, UnfinishedCall, time_of, unfinished_calls
+
+PAGE_ENTRIES: Final = 500
+ACTORS_AT_ONCE_MAX: Final = 16
+_EPOCH: Final = datetime.fromtimestamp(0, UTC)
+
+
+class OpenFailedCall(NamedTuple):
+    """A failure that nothing continues."""
+
+    group: str
+    session: str
+    note: FailureNote
+
+    @property
+    def kind(self) -> tuple[str, str, str]:
+        """Its class, its method and its error's type."""
+        return class_of(self.session), self.note.method, self.note.error_type
+
+    def public(self) -> UnfinishedCall:
+        """Return the form that `App.calls` returns."""
+        class_name, _, actor_id = self.session.partition("/")
+        note, continuation = self.note, self.note.continuation
+        return UnfinishedCall(
+            class_name=class_name,
+            id=actor_id,
+            method=note.method,
+            seq=note.seq or None,
+            status=FAILED,
+            waits_for=(),
+            stored_at=time_of(continuation.at_us) if note.seq else None,
+            due=None,
+            queued=0,
+            failed_at=time_of(continuation.failed_us),
+            error_type=note.error_type,
+            error=note.message,
+            sender=continuation.sender,
+        )
+
+
+async def selected_calls(client: Client, query: CallQuery) -> list[UnfinishedCall]:
+    """Return the calls of any status that the query selects, sorted by their sessions. Raises `Unavailable` or `Forbidden`."""
+    if query.status != FAILED:
+        return await unfinished_calls(client, query)
+    return [one.public() for one in fair_share(await open_failures(client, query), query.limit)]
+
+
+async def open_failures(client: Client, query: CallQuery) -> list[OpenFailedCall]:
+    """Return the selected failures in no order. The `limit` applies to each kind in each partition, and prefers the newest."""
+
+    async def of_partition(access: PartitionAccess, names: GroupSessionNames) -> list[OpenFailedCall]:
+        lists = [one async for one in access.named(all_lists(names)) if one.first_seq <= one.last_seq]
+        return await _PartitionFailures(access, names, query, await log_time_us(access, names)).read(lists) if lists else []
+
+    async def of_group(partitions: list[Partition]) -> list[list[OpenFailedCall]]:
+        return await asyncio.gather(*(of_partition(*one) for one in partitions))
+
+    found: list[OpenFailedCall] = []
+    for group in dict.fromkeys(query.classes.values()):
+        found += chain.from_iterable(await with_all_partitions(parts_of(client), group, of_group))
+    return found
+
+
+def fair_share(failures: Iterable[OpenFailedCall], limit: int | None) -> list[OpenFailedCall]:
+    """Return up to `limit` failures, sorted by actor and time. The kinds take turns, so that no flood hides another kind."""
+    by_kind: dict[tuple[bool, tuple[str, ...]], list[OpenFailedCall]] = {}
+    for one in sorted(failures, key=lambda one: -one.note.continuation.failed_us):
+        by_kind.setdefault((one.note.is_refusal, one.kind), []).append(one)
+    in_turns = filter(None, chain.from_iterable(zip_longest(*(by_kind[kind] for kind in sorted(by_kind)))))
+    return sorted(islice(in_turns, limit), key=lambda one: (one.session, one.note.continuation.failed_us, one.note.seq))
+
+
+def _microseconds(time: datetime | timedelta, now_us: int) -> int:
+    if isinstance(time, timedelta):
+        return now_us - time // timedelta(microseconds=1)
+    return (time - _EPOCH) // timedelta(microseconds=1)
+
+
+class _PartitionFailures:
+    """Reads the selected failures of one group and partition."""
+
+    def __init__(self, access: PartitionAccess, names: GroupSessionNames, query: CallQuery, now_us: int) -> None:
+        self._access = access
+        self._names = names
+        self._query = query
+        self._since_us = max(now_us - KEPT_US + 1, 0 if query.since is None else _microseconds(query.since, now_us))
+        self._until_us = None if query.until is None else _microseconds(query.until, now_us)
+        self._actors: dict[str, ActorFailures] = {}
+
+    async def read(self, lists: Sequence[SessionBounds]) -> list[OpenFailedCall]:
+        found: dict[tuple[str, int, int], OpenFailedCall] = {}
+        for bounds in lists:
+            limit = None if self._query.limit is None else len(found) + self._query.limit
+            async with aclosing(self._pages(bounds)) as pages:
+                async for entries in pages:
+                    found |= await self._open_among(entries)
+                    if limit is not None and len(found) >= limit:
+                        break
+        return [*found.values()]
+
+    async def _pages(self, bounds: SessionBounds) -> AsyncGenerator[list[ListedFailure], None]:
+        """Yield the selected entries of a list, the newest pages first."""
+        name, first_seq, upto = bounds
+        while upto >= first_seq:
+            span = SeqRange(name, max(first_seq - 1, upto - PAGE_ENTRIES), upto)
+            entries = [unpack_listed(body) async for run in runs_in(self._access, [span]) for body in run.bodies if body]
+            if not entries or not self._selects_kind(entries[0]):
+                return
+            yield [*filter(self._selects, entries)]
+            upto = span.after
+
+    def _selects_kind(self, entry: ListedFailure) -> bool:
+        query = self._query
+        is_of_class = query.classes.get(class_of(entry.session)) == self._names.group
+        has_method = query.method in (None, entry.method) or not entry.method
+        return is_of_class and has_method and query.error_type in (None, entry.error_type)
+
+    def _selects(self, entry: ListedFailure) -> bool:
+        is_in_time = self._since_us <= entry.failed_us and (self._until_us is None or entry.failed_us < self._until_us)
+        return is_in_time and self._names.has(entry.session) and self._query.may_see(self._names.group, entry.session)
+
+    async def _open_among(self, entries: Sequence[ListedFailure]) -> dict[tuple[str, int, int], OpenFailedCall]:
+        actors = self._actors
+        new = {one.session: ActorFailures(one.session) for one in entries if one.session not in actors}
+        actors |= new
+        await read_published(self._access, self._names, [*new.values()])
+        unpublished = {one.session for one in entries if (one.seq, one.failed_us) not in actors[one.session].by_time}
+        await read_failures(self._access, self._names, [actors[session] for session in unpublished])
+        found = {}
+        for entry in entries:
+            actor = actors[entry.session]
+            note = actor.by_time.get((entry.seq, entry.failed_us))
+            if note is not None and actor.next_seq(note) is None and self._query.method in (None, note.method):
+                found[entry.session, entry.seq, entry.failed_us] = OpenFailedCall(self._names.group, entry.session, note)
+        return found
+
+
+async def resume_listed(client: Client, classes: dict[str, str], calls: Iterable[UnfinishedCall]) -> list[int | NoResult]:
+    """Resume failed calls of `classes`, which maps each to its group. Return the new seq of each, or why it has none.
+
+    The calls of one actor are resumed in the given order. Raises `UsageError`, `Forbidden`, `VersionMismatch` or `Unavailable`.
+    """
+    calls = [*calls]
+    by_actor: dict[str, list[int]] = {}
+    for at, call in enumerate(calls):
+        if not isinstance(call, UnfinishedCall) or call.status != FAILED or call.class_name not in classes:
+            raise UsageError(
+                f"{call!r:.200} is no failed call of this app: pass what `calls` returns for the status {FAILED!r}"
+            )
+        by_actor.setdefault(f"{call.class_name}/{call.id}", []).append(at)
+    results: dict[int, int | NoResult] = {}
+    remaining = iter(by_actor.items())
+
+    async def resume_some() -> None:
+        for session, places in remaining:
+            choices = [partial(_failure_of, calls[at]) for at in places]
+            resumed = await resume_calls(parts_of(client), classes[class_of(session)], session, choices)
+            results.update(zip(places, resumed, strict=True))
+
+    tasks = [asyncio.create_task(resume_some()) for _ in range(ACTORS_AT_ONCE_MAX)]
+    try:
+        await asyncio.gather(*tasks)
+    finally:
+        for task in tasks:
+            task.cancel()
+    return [results[at] for at in range(len(calls))]
+
+
+def _failure_of(call: UnfinishedCall, actor: ActorFailures) -> FailureNote | None:
+    if call.seq or call.failed_at is None:
+        return actor.failure_of(call.seq or 0)
+    return actor.by_time.get((0, _microseconds(call.failed_at, 0)))
+
+
+async def resume_all(client: Client, classes: dict[str, str], calls: Iterable[UnfinishedCall]) -> list[int | None]:
+    """Implement `App.resume`."""
+    return [None if isinstance(one, NoResult) else one for one in await resume_listed(client, classes, calls)]

@@ -1,0 +1,63 @@
+"""Keeps the call that an operator skips, as a worker keeps one that has failed (``commits.failures``)."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from trilogue.actors.protocol.format.handler_sessions import class_of
+from trilogue.actors.protocol.format.records import headers_of
+from trilogue.actors.protocol.ids import sender_id_of
+from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
+from trilogue.client.calls.parties import StoredEvent
+from trilogue.client.client import Client
+from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, Parked, pack
+from trilogue.client.commits.failures.kept import keep_work, log_time_us, publish
+from trilogue.client.commits.failures.notes import CallError, ended_call, error_in, note_in
+from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commits.record_io import journal_of, with_timers
+from trilogue.client.reading.bulk import SeqRange
+from trilogue.durable.catalogue.entries import owner_of, read_catalogue
+from trilogue.durable.workers.rules.long_calls import kept_message
+
+SKIPPED: Final = CallError("Skipped", "an operator has skipped the call")
+
+
+async def keeping_skipped(
+    client: Client, access: PartitionAccess, names: GroupSessionNames, session: str, last: HandlerCommit, skipped: HandlerCommit
+) -> HandlerCommit:
+    """Return the commit `skipped`, which follows `last`, with the note of the call that it skips, if any."""
+    timer = last.unfinished_timer
+    if not timer and skipped.cursor != last.cursor + 1:
+        return skipped
+    entry = (await read_catalogue(client)).entries.get(class_of(session))
+    if entry is None or owner_of(entry) != names.group or (found := await _event_of(access, names, session, last)) is None:
+        return skipped
+    failure = last.parked
+    if failure is None or failure.is_paused:
+        failure, error = Parked("", 0, 0, timer), SKIPPED
+    else:
+        error = error_in(failure.reason, SKIPPED.type_name)
+    if (ended := ended_call(last, *found, failure, error, await log_time_us(access, names))) is None:
+        return skipped
+    if (earlier := note_in(last)) is not None:
+        await publish(access, names, session, earlier)
+    return skipped._replace(failure_note=pack(await keep_work(access, names, session, ended)))
+
+
+async def _event_of(
+    access: PartitionAccess, names: GroupSessionNames, session: str, commit: HandlerCommit
+) -> tuple[StoredEvent, int] | None:
+    """Return the commit's next event and its time, or None if that is not stored."""
+    if timer := commit.unfinished_timer:
+        commit = await with_timers(access, names, session, commit)
+        if timer not in commit.timers:
+            return None
+        return StoredEvent(0, sender_id_of(names.sender(session), SHARED_ID), commit.timer_body(timer)), commit.timer_due_us(
+            timer
+        )
+    seq = commit.cursor + 1
+    [runs] = await access.read([SeqRange(session, seq - 1, seq)])
+    for run in runs:
+        return StoredEvent(seq, run.sender_id, run.bodies[0] or b"", next(iter(headers_of(run)), b"")), run.stored_at_us
+    kept = kept_message(commit, await journal_of(access, names, session, commit) or ())
+    return None if kept is None else (StoredEvent(seq, kept.sender_id, kept.body, kept.headers), kept.stored_at_us)

@@ -1,0 +1,76 @@
+"""Executes the dispatcher's effects for failed calls (``rules.endings``)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from typing import Final
+
+from trilogue.actors.runtime.clocks import wall_us
+from trilogue.client.calls.call_messages import unpack_call
+from trilogue.client.calls.continuations import without_continuation
+from trilogue.client.commits.commits import GroupSessionNames
+from trilogue.client.commits.failures.kept import keep_work, publish, read_published, read_work
+from trilogue.client.commits.failures.notes import GRACE_US, ActorFailures, FailureNote, NoteKind, note_in
+from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.durable.replay.continued_journals import continued_journal
+from trilogue.durable.workers.rules.effects import FindChainEffect, KeepFailureEffect, PublishNoteEffect
+from trilogue.durable.workers.rules.endings import InheritedWork
+
+WRITERS_MAX: Final = 32  # Each has a sender id, which the sessions remember forever.
+CACHED_ACTORS_MAX: Final = 64
+CACHED_S_MAX: Final = 60.0
+
+
+class FailureKeeper:
+    """Serves all partitions of a worker. Each method takes the partition that has the effect's session now."""
+
+    def __init__(self) -> None:
+        self._writers = asyncio.Semaphore(WRITERS_MAX)
+        # Resuming all failures of one actor would otherwise read its notes once for each.
+        self._cached: OrderedDict[str, tuple[asyncio.TimerHandle, ActorFailures]] = OrderedDict()
+
+    async def keep(self, effect: KeepFailureEffect, access: PartitionAccess, names: GroupSessionNames) -> FailureNote:
+        """Write the failure's work, and return its note."""
+        async with self._writers:
+            return await keep_work(access, names, effect.handled.session, effect.ended)
+
+    async def publish(self, effect: PublishNoteEffect, access: PartitionAccess, names: GroupSessionNames) -> None:
+        """Publish the commit's note."""
+        note = note_in(effect.commit)
+        assert note is not None
+        async with self._writers:
+            await publish(access, names, effect.handled.session, note)
+
+    async def find(
+        self, effect: FindChainEffect, access: PartitionAccess, names: GroupSessionNames
+    ) -> InheritedWork | FailureNote | None:
+        """Return what the continuation inherits, or the note that has settled its chain, or None if nothing is kept."""
+        session = effect.handled.session
+        actor = self._notes_of(session)
+        await read_published(access, names, [actor])
+        last = actor.last_end(effect.continuation)
+        if last is None or last.kind == NoteKind.SETTLED:
+            return last
+        work = await read_work(access, names, session, last) if last.is_kept(wall_us() - GRACE_US) else None
+        if work is None or (effect.continuation.has_journal and not last.has_begun):
+            return None
+        if actor.next_seq(last) is None:
+            async with self._writers:
+                await publish(access, names, session, last.resumed_by(effect.event.seq))
+        former, call = unpack_call(work.body), unpack_call(effect.event.body)
+        assert former is not None
+        assert call is not None
+        steps, entries = continued_journal(work.steps, work.entries, former.arguments, without_continuation(call).arguments)
+        return InheritedWork(steps, entries, work.call_seqs, work.signals)
+
+    def _notes_of(self, session: str) -> ActorFailures:
+        cached, loop = self._cached, asyncio.get_running_loop()
+        if session not in cached:
+            if len(cached) >= CACHED_ACTORS_MAX:
+                _, (expiry, _) = cached.popitem(last=False)
+                expiry.cancel()
+            cached[session] = loop.call_later(CACHED_S_MAX, cached.pop, session), ActorFailures(session)
+        cached.move_to_end(session)
+        _, actor = cached[session]
+        return actor

@@ -1,0 +1,93 @@
+"""The dispatcher's part in failed calls (``commits.failures``). Pure. This continues the dispatcher's rules:
+
+*Failed calls*
+38. An actor's call that ends with an error is *kept*: its work is written, and then the commit with its note. Nothing else runs
+    until that note is published. A refusal without a journal is not kept while its kind comes too often.
+39. A continuation runs in a handler call of its own. It first gets the journal and the signals of its chain's newest failure.
+    If the chain is settled, it gets that outcome instead, and does not run.
+40. If nothing is kept of its chain, a continuation fails, because steps or the whole call may have taken effect. Only a recent
+    failure without a journal is known to have had none.
+41. The commit that ends a continuation in any other way than by an error settles its chain.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any, Final, NamedTuple
+
+from trilogue.actors.protocol.errors import TerminalError
+from trilogue.client.calls.continuations import START_ANEW, Continuation, continuable
+from trilogue.client.calls.outcomes import describe_error
+from trilogue.client.commits.commits import NO_LOGS, HandlerCommit, pack
+from trilogue.client.commits.failures.notes import KEPT_US, FailureNote, NoteKind
+from trilogue.client.commits.signals import CallSignal
+
+REFUSALS_IN_BURST_MAX: Final = 1_000
+REFUSAL_INTERVAL_US: Final = 1_000_000  # After a burst, one refusal of its kind is kept in this time.
+REFUSAL_KINDS_MAX: Final = 1_024
+
+
+class RefusalRates:
+    """Decides which refusals without a journal are kept (rule 38). Keeping one costs several writes."""
+
+    def __init__(self) -> None:
+        self._paid_us: dict[tuple[str, ...], int] = {}  # When each kind has its whole burst again.
+
+    def admits(self, kind: tuple[str, ...], now_us: int) -> bool:
+        """Count a refusal, and return whether it is kept."""
+        paid_us = max(now_us, self._paid_us.get(kind, 0)) + REFUSAL_INTERVAL_US
+        if paid_us > now_us + REFUSALS_IN_BURST_MAX * REFUSAL_INTERVAL_US:
+            return False
+        if kind not in self._paid_us and len(self._paid_us) >= REFUSAL_KINDS_MAX:
+            self._paid_us.clear()
+        self._paid_us[kind] = paid_us
+        return True
+
+
+class InheritedWork(NamedTuple):
+    """What a continuation takes over from a failure. The fields are as in a commit."""
+
+    steps: Mapping[str, bytes] = {}
+    entries: Sequence[bytes] = ()
+    call_seqs: Sequence[Any] = ()
+    signals: Sequence[CallSignal] = ()
+
+
+class RunningContinuation(NamedTuple):
+    """The session's next message, which has its inheritance."""
+
+    seq: int
+    continuation: Continuation
+
+
+def inheriting(commit: HandlerCommit, inherited: InheritedWork) -> HandlerCommit:
+    """Return the commit whose next message has its inheritance (rule 39), which may be `commit` itself."""
+    known = {*commit.taken, *(one.token for one in commit.signals)}
+    signals = [one._replace(seq=commit.cursor + 1) for one in inherited.signals if one.token not in known]
+    if signals:
+        commit = commit._replace(signals=[*signals, *commit.signals])
+    if inherited.steps:
+        logs = (commit.logs or NO_LOGS)._replace(new_entries=inherited.entries) if inherited.entries else commit.logs
+        commit = commit._replace(steps=inherited.steps, steps_timer="", call_seqs=inherited.call_seqs, logs=logs)
+    return commit
+
+
+def lost_chain(session: str, continuation: Continuation, now_us: int) -> TerminalError | None:
+    """Return why a continuation must not run although nothing is kept of its chain, or None if it may (rule 40)."""
+    if not continuation.has_journal and now_us < continuation.failed_us + KEPT_US:
+        return None
+    call = f"call {continuation.failed_seq}" if continuation.failed_seq else "scheduled call"
+    text = f"the failed {call} to {session!r} cannot be continued, because its journal has expired or was deleted"
+    return TerminalError(f"{text}: a further attempt makes a new call, which repeats its steps under a new key")
+
+
+def outcome_of_lost(error: TerminalError) -> bytes:
+    """Return the outcome for an error of `lost_chain`."""
+    return continuable(describe_error(error).to_outcome(), START_ANEW)
+
+
+def settling(commit: HandlerCommit, last: HandlerCommit, running: RunningContinuation) -> HandlerCommit:
+    """Return the commit after `last`, which passes the continuation, with the note of rule 41 if that applies."""
+    if commit.failure_note is not None or last.cursor >= running.seq or running.seq in last.cancelled:
+        return commit
+    return commit._replace(failure_note=pack(FailureNote(NoteKind.SETTLED, running.continuation, running.seq)))

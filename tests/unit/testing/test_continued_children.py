@@ -1,0 +1,260 @@
+"""A parent that is retried or resumed continues the children whose failures it has not acted on."""
+
+import asyncio
+from collections import Counter
+from dataclasses import dataclass, field
+
+import pytest
+
+from trilogue import App, CallFailed, Context, RetryPolicy, TerminalError, retried
+from trilogue.testing import at_every_crash_point
+
+app = App("parents")
+bank = App("bank")
+broken: set[str] = set()
+charges: list[str] = []
+scenarios = []
+
+
+@pytest.fixture(autouse=True)
+def _new_world():
+    broken.clear()
+    charges.clear()
+
+
+@dataclass
+class Paying:
+    paid: list[int] = field(default_factory=list)
+
+    async def collect(self, ctx: Context, cents: int, delay_s: float = 0, blob: bytes = b"") -> int:
+        await ctx.once("charge", charges.append, ctx.key)
+        if delay_s:
+            await ctx.sleep("settle", delay_s)
+        if ctx.id in broken or cents < 0:
+            raise KeyError(ctx.id)
+        self.paid.append(cents)
+        return cents + len(blob)
+
+
+@app.actor
+@dataclass
+class Payment(Paying):
+    async def collect_and_leave(self, ctx: Context, cents: int) -> int:
+        ctx.forget()
+        return await self.collect(ctx, cents)
+
+    async def delegate(self, ctx: Context, cents: int) -> int:
+        await ctx.once("note", charges.append, ctx.key)
+        return await ctx.actor(Payment, "a").collect(cents)
+
+    async def count_votes(self, ctx: Context) -> list[str]:
+        votes = [await ctx.receive("vote", str)]
+        if ctx.id in broken:
+            raise KeyError(ctx.id)
+        while vote := await ctx.receive("vote", str, timeout=600):
+            votes.append(vote)
+        return votes
+
+
+@bank.actor
+@dataclass
+class Transfer(Paying):
+    pass
+
+
+@app.actor
+@dataclass
+class Order:
+    result: object = None
+
+    async def place(self, ctx: Context) -> object:
+        self.result = await scenarios[-1](ctx)
+        return self.result
+
+    @retried(RetryPolicy(attempts=2, first_delay_s=300, jitter=0))
+    async def place_twice(self, ctx: Context) -> object:
+        return await self.place(ctx)
+
+
+def payment(ctx, id="a"):
+    return ctx.actor(Payment, id)
+
+
+def fail(system, scenario, *ids, method="place"):
+    """Start an order whose payments with these ids have a bug, and fix that after two minutes."""
+    scenarios.append(scenario)
+    broken.update(ids)
+    system.allow_failures()
+    system.start(app, bank)
+    handle = getattr(system.client.actor(Order, "1"), method).start()
+    system.advance(minutes=2)
+    broken.clear()
+    return handle
+
+
+def finish(system, handle, method="place"):
+    handle = handle.resume() if method == "place" else handle
+    system.advance(hours=1)
+    return handle.result()
+
+
+def paid(system, id="a"):
+    return app.state(system.client, f"Payment/{id}").paid
+
+
+def charged_once(count):
+    return [*Counter(charges).values()] == count * [1]
+
+
+both_ways = pytest.mark.parametrize("method", ["place", "place_twice"])
+
+
+@both_ways
+def test_a_failed_child_continues_and_one_that_succeeded_does_not_run(system, method):
+    async def scenario(ctx):
+        return [await payment(ctx, "good").collect(1), await payment(ctx).collect(2)]
+
+    assert finish(system, fail(system, scenario, "a", method=method), method) == [1, 2]
+    assert charges == ["parents/Payment/good/1", "parents/Payment/a/1"]
+    assert app.calls(system.client, status="failed") == []
+
+
+@both_ways
+def test_one_further_attempt_continues_all_children_of_a_gather_whenever_they_failed(system, method):
+    async def scenario(ctx):
+        children = [payment(ctx, "a"), payment(ctx, "b"), ctx.actor(Transfer, "c"), payment(ctx, "good")]
+        return await asyncio.gather(*(child.collect(k, delay_s=10 * k) for k, child in enumerate(children)))
+
+    assert finish(system, fail(system, scenario, "a", "b", "c", method=method), method) == [0, 1, 2, 3]
+    assert charged_once(4)
+
+
+def test_each_of_several_calls_to_one_actor_continues_its_own_failure(system):
+    order = [1, 2, 3]
+
+    async def scenario(ctx):
+        return await asyncio.gather(*(payment(ctx).collect(cents) for cents in order))
+
+    handle = fail(system, scenario, "a")
+    order.reverse()
+    assert finish(system, handle) == [3, 2, 1]
+    assert charged_once(3)
+
+
+def test_a_grandchild_continues_too(system):
+    async def scenario(ctx):
+        return await payment(ctx, "middle").delegate(5)
+
+    assert finish(system, fail(system, scenario, "a")) == 5
+    assert charged_once(2)
+
+
+@pytest.mark.parametrize("name", ["collect", "collect_and_leave"])
+@pytest.mark.parametrize("is_child_first", [True, False])
+def test_a_child_runs_once_if_it_and_its_parent_are_both_resumed(system, is_child_first, name):
+    async def scenario(ctx):
+        return await getattr(payment(ctx), name)(5)
+
+    handle = fail(system, scenario, "a")
+    calls = app.calls(system.client, status="failed")
+    for call in reversed(calls) if is_child_first else calls:
+        app.resume(system.client, [call])
+        system.settle()
+    assert handle.resume().result() == 5
+    assert charged_once(1)
+    assert paid(system) == ([5] if name == "collect" else [])
+    assert app.calls(system.client, status="failed") == []
+
+
+def test_a_method_that_catches_the_error_and_calls_again_makes_a_new_call(system):
+    async def scenario(ctx):
+        try:
+            return await payment(ctx).collect(5)
+        except KeyError:
+            await ctx.sleep("back off", 600)
+            return await payment(ctx).collect(5)
+
+    handle = fail(system, scenario, "a")
+    system.advance(hours=1)
+    assert handle.result() == 5
+    assert charges == ["parents/Payment/a/1", "parents/Payment/a/2"]
+
+
+@pytest.mark.parametrize("name", ["", "payment"])
+def test_a_child_continues_with_the_arguments_of_a_fixed_parent(system, recwarn, name):
+    amounts = [-5]
+
+    async def scenario(ctx):
+        collect = payment(ctx).collect
+        return await (collect.options(name=name) if name else collect)(amounts[-1])
+
+    handle = fail(system, scenario)
+    amounts.append(5)
+    assert finish(system, handle) == 5
+    assert charged_once(1)
+    assert any("continues the steps of" in str(one.message) for one in recwarn) == (not name)
+
+
+def test_a_child_with_large_arguments_continues(system):
+    async def scenario(ctx):
+        return await payment(ctx).collect(0, blob=bytes(3 << 20))
+
+    assert finish(system, fail(system, scenario, "a")) == 3 << 20
+    assert charged_once(1)
+
+
+@both_ways
+def test_a_started_child_gets_each_signal_once(system, method):
+    async def scenario(ctx):
+        child = await payment(ctx).count_votes.start()
+        await child.signal("vote", "before")
+        await ctx.sleep("pause", 30)
+        await child.signal("vote", "after its failure")
+        return await child.result()
+
+    assert finish(system, fail(system, scenario, "a", method=method), method) == ["before", "after its failure"]
+
+
+def test_a_call_that_leaves_with_its_parents_failure_is_not_made_again(system):
+    async def scenario(ctx):
+        task = asyncio.ensure_future(payment(ctx).collect(5))
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        if "parent" in broken:
+            raise TerminalError("bug")
+        return await task
+
+    for turns in range(5):
+        charges.clear()
+        assert finish(system, fail(system, scenario, "parent")) == 5
+        assert charged_once(1), turns
+
+
+def test_a_child_whose_journal_has_expired_fails_loudly_before_it_is_made_again(system):
+    async def scenario(ctx):
+        child = asyncio.ensure_future(payment(ctx).collect(5))
+        await ctx.sleep("rest", 6 * 86_400)
+        return await child
+
+    handle = fail(system, scenario, "a")
+    system.advance(days=8)
+    second = handle.resume()
+    with pytest.warns(RuntimeWarning, match="cannot be continued"):
+        system.settle()
+    with pytest.raises(CallFailed, match="journal has expired or was deleted"):
+        second.result()
+    assert charged_once(1)
+    assert second.resume().result() == 5
+
+
+@at_every_crash_point
+def test_a_parent_and_its_child_finish_once_through_every_crash(system):
+    async def scenario(ctx):
+        return await payment(ctx).collect(5)
+
+    charges.clear()
+    fail(system, scenario, "a")
+    app.resume(system.client, app.calls(system.client, status="failed"))
+    system.settle()
+    assert (app.state(system.client, "Order/1").result, paid(system)) == (5, [5])
+    assert {*charges} == {"parents/Payment/a/1"}

@@ -34,6 +34,7 @@ from trilogue.client.commits.partition_io import PartitionAccess, partition_for,
 from trilogue.client.commits.signals import Suspension
 from trilogue.client.parts import ClientParts
 from trilogue.cluster.ray_steps import own_ray_work
+from trilogue.durable.bookkeeping.failure_review import PAUSE_S, review_failures
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.limit_host import GrantedUse, waiting_thread
 from trilogue.durable.handlers.resources import Resources
@@ -182,6 +183,7 @@ class ProbedPartition(_PartitionWorker):
     _dispatcher_class = _VirtualDispatcher
     _steps_class = _ProbedSteps
     _has_retried = False
+    _reviewed_us = 0
     suspensions = SuspensionPolicy(linger_s_per_entry=0, brief_wait_us=0)
 
     def __init__(self, worker: ProbedWorker, access: PartitionAccess) -> None:
@@ -282,6 +284,13 @@ class ProbedPartition(_PartitionWorker):
     def clock_moved(self) -> None:
         """Make the dispatcher read the clock."""
         self._schedule()
+
+    async def review_failures(self) -> None:
+        """Free the expired failures, if that is due by the virtual clock."""
+        if self.now_us() >= self._reviewed_us + 1e6 * PAUSE_S:
+            self._reviewed_us = self.now_us()
+            with contextlib.suppress(ClientClosed):  # The worker has crashed or stopped meanwhile.
+                await review_failures(self._access, self._names)
 
     def warn(self, key: str, text: str) -> None:
         self._seen.warnings.setdefault(key, text)

@@ -27,6 +27,7 @@ from typing import Final
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.client import Client
+from trilogue.client.commits.failures.notes import KEPT_US
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.resources import Resources
 from trilogue.testing.completion_order import CompletionOrder
@@ -72,6 +73,7 @@ class WorkerRunner:
         self.errors: list[str] = []  # Why workers or actors have stopped.
         self._loop = loop
         self._clock = clock
+        self._first_expiry_us = clock.us + KEPT_US  # No failed call expires earlier.
         self._new_client = new_client
         self._timeout_s = timeout_s
         self._tasks = Tasks(self._died)
@@ -155,6 +157,8 @@ class WorkerRunner:
                 if self._loop.expire_timeout():
                     continue
                 if clock.us == end_us:
+                    for partition in self._partitions() if clock.us > self._first_expiry_us else ():
+                        await partition.review_failures()
                     return
                 dues_us = *alarms[:1], *(wait.due_us for wait in waits.values()), *filter(None, sleepers.values())
                 rates = self.seen.rates.values()

@@ -1,12 +1,19 @@
-"""Trims all internal sessions of one kind, such as the commits of a removed group."""
+"""Trims many internal sessions, such as the commits of a removed group."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import aclosing
 
 from trilogue.client.commits.partition_io import PartitionAccess
+
+
+async def trim_each(access: PartitionAccess, firsts: Mapping[str, int]) -> None:
+    """Trim each of these sessions before its seq."""
+    trims, count = [*firsts.items()], access.limits.trims_at_once_max
+    for at in range(0, len(trims), count):
+        await asyncio.gather(*(access.history.trim(*one) for one in trims[at : at + count]))
 
 
 async def trim_all(access: PartitionAccess, prefix: str, is_still_due: Callable[[], Awaitable[bool]] | None = None) -> int:

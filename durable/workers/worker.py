@@ -65,6 +65,7 @@ from trilogue.client.values.classes import note_handler_in
 from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER
 from trilogue.durable.bookkeeping.chunk_sweeper import keep_sweeping
 from trilogue.durable.bookkeeping.event_expiry import expire_events
+from trilogue.durable.bookkeeping.failure_review import keep_reviewing
 from trilogue.durable.bookkeeping.kept_outcomes import release_kept
 from trilogue.durable.bookkeeping.parked_list import retry_parked, review_parked
 from trilogue.durable.bookkeeping.suspended_list import SuspendedList
@@ -453,6 +454,7 @@ class _PartitionWorker:
         self._following = self.tasks.spawn(self._follow(), f"trilogue-feed-{names.partition}")
         self.tasks.spawn(self._collect_values(), "trilogue-values")
         self.tasks.spawn(keep_sweeping(access, names, lambda: self._dispatcher.shares & 1), "trilogue-chunks")
+        self.tasks.spawn(keep_reviewing(access, names, lambda: self._dispatcher.shares & 1), "trilogue-failure-review")
 
     @property
     def is_divided(self) -> bool:

@@ -1,0 +1,59 @@
+"""Frees the space of failed calls (``commits.failures``). It only trims, so it also works on a full disk. Rules:
+
+1. Notes, work and lists *expire* by the log time of their messages. So does work whose commit was never written.
+2. The worker with share 0 of a partition reviews it regularly. Without failures, that costs two requests.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import aclosing
+from datetime import timedelta
+from typing import Final
+
+from trilogue.actors.protocol.errors import TrilogueError
+from trilogue.client.commits.commits import GroupSessionNames
+from trilogue.client.commits.failures.notes import GRACE_US, KEPT_US, all_kept, all_lists
+from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS
+from trilogue.durable.bookkeeping.trimming import trim_each
+
+logger = logging.getLogger("trilogue.client.handlers.worker")
+
+FIRST_PAUSE_S: Final = 15.0
+PAUSE_S: Final = 600.0
+
+
+async def keep_reviewing(access: PartitionAccess, names: GroupSessionNames, is_responsible: Callable[[], object]) -> None:
+    """Review the partition at intervals, whenever this worker `is_responsible` for it."""
+    pause_s = FIRST_PAUSE_S
+    while True:
+        await asyncio.sleep(pause_s)
+        pause_s = FIRST_PAUSE_S
+        try:
+            if is_responsible():
+                await review_failures(access, names)
+                pause_s = PAUSE_S
+        except TrilogueError as error:
+            logger.info("failed calls will be reviewed again: %s", error)
+
+
+async def review_failures(access: PartitionAccess, names: GroupSessionNames) -> None:
+    """Review the failed calls of a group's actors in one partition."""
+    for prefix in all_kept(names), all_lists(names):
+        page: list[str] = []
+        async with aclosing(access.named(prefix)) as sessions:
+            async for name, first_seq, last_seq in sessions:
+                if first_seq <= last_seq:
+                    page.append(name)
+                if len(page) == PAGE_SESSIONS:
+                    await _expire(access, page)
+                    page = []
+        await _expire(access, page)
+
+
+async def _expire(access: PartitionAccess, sessions: Sequence[str]) -> None:
+    young = await access.history.seek(sessions, timedelta(microseconds=KEPT_US + GRACE_US))
+    await trim_each(access, {name: one.seq for name, one in young.items() if one.seq > one.first_available})

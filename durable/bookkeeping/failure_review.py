@@ -1,7 +1,8 @@
 """Frees the space of failed calls (``commits.failures``). It only trims, so it also works on a full disk. Rules:
 
 1. Notes, work and lists *expire* by the log time of their messages. So does work whose commit was never written.
-2. The worker with share 0 of a partition reviews it regularly. Without failures, that costs two requests.
+2. The worker with share 0 of a partition reviews it regularly, and also applies ``failure_eviction``. Without failures, that
+   costs four requests.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.commits.failures.notes import GRACE_US, KEPT_US, all_kept, all_lists
 from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.durable.bookkeeping.failure_eviction import Warn, evict_failures
 from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS
 from trilogue.durable.bookkeeping.trimming import trim_each
 
@@ -26,7 +28,9 @@ FIRST_PAUSE_S: Final = 15.0
 PAUSE_S: Final = 600.0
 
 
-async def keep_reviewing(access: PartitionAccess, names: GroupSessionNames, is_responsible: Callable[[], object]) -> None:
+async def keep_reviewing(
+    access: PartitionAccess, names: GroupSessionNames, is_responsible: Callable[[], object], warn: Warn
+) -> None:
     """Review the partition at intervals, whenever this worker `is_responsible` for it."""
     pause_s = FIRST_PAUSE_S
     while True:
@@ -34,6 +38,7 @@ async def keep_reviewing(access: PartitionAccess, names: GroupSessionNames, is_r
         pause_s = FIRST_PAUSE_S
         try:
             if is_responsible():
+                await evict_failures(access, names, warn)
                 await review_failures(access, names)
                 pause_s = PAUSE_S
         except TrilogueError as error:

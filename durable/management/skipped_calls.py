@@ -41,7 +41,8 @@ async def keeping_skipped(
         return skipped
     if (earlier := note_in(last)) is not None:
         await publish(access, names, session, earlier)
-    return skipped._replace(failure_note=pack(await keep_work(access, names, session, ended)))
+    note, _ = await keep_work(access, names, session, ended)
+    return skipped._replace(failure_note=pack(note))
 
 
 async def _event_of(

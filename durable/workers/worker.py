@@ -188,7 +188,7 @@ class HandlerWorker:
         self.notices = Notices(group, slot.worker)
         self.replaced_resources: Resources = {}  # The values that a test provides instead of setting them up.
         self.states = StateLoader(self.tasks)
-        self.failures = FailureKeeper()
+        self.failures = FailureKeeper(self.notices.warn)
         self.version = GroupVersion()
         self.contested = Contested()
         self.inline_session: str | None = None  # The session whose non-async handler is running.
@@ -454,7 +454,7 @@ class _PartitionWorker:
         self._following = self.tasks.spawn(self._follow(), f"trilogue-feed-{names.partition}")
         self.tasks.spawn(self._collect_values(), "trilogue-values")
         self.tasks.spawn(keep_sweeping(access, names, lambda: self._dispatcher.shares & 1), "trilogue-chunks")
-        self.tasks.spawn(keep_reviewing(access, names, lambda: self._dispatcher.shares & 1), "trilogue-failure-review")
+        self.tasks.spawn(keep_reviewing(access, names, lambda: self._dispatcher.shares & 1, self.warn), "trilogue-review")
 
     @property
     def is_divided(self) -> bool:

@@ -11,6 +11,7 @@ from typing import Final
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation, MutationOutcome
+from trilogue.client.calls.large_values import ref_of_body
 from trilogue.client.commits.chunked_log import NO_LOG, Append
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, pack
@@ -19,6 +20,7 @@ from trilogue.client.commits.failures.notes import (
     EndedCall,
     FailedWork,
     FailureNote,
+    ListedFailure,
     Shelf,
     note_in,
     notes_of,
@@ -49,13 +51,16 @@ async def log_time_us(access: PartitionAccess, names: GroupSessionNames) -> int:
     return (await access.history.seek([names.parked], timedelta(0)))[names.parked].time_us
 
 
-async def keep_work(access: PartitionAccess, names: GroupSessionNames, session: str, ended: EndedCall) -> FailureNote:
-    """Write what precedes the commit (``notes``, rule 1), and return the note for that commit."""
+async def keep_work(
+    access: PartitionAccess, names: GroupSessionNames, session: str, ended: EndedCall
+) -> tuple[FailureNote, ListedFailure]:
+    """Write what precedes the commit (``notes``, rule 1). Return the note for that commit, and the list's new entry."""
     note = ended.note
     logged = await journal_of(access, names, session, ended.commit)
     work = ended.work._replace(entries=[*(logged or ()), *(ended.commit.logs or NO_LOGS).new_entries])
     size_bytes = len(work.body) + len(work.traceback) + sum(map(len, (*work.steps.values(), *work.entries)))
-    entry = ended.listed(session, size_bytes)
+    large = ref_of_body(work.body)
+    entry = ended.listed(session, size_bytes + (0 if large is None else large.size_bytes))
 
     async def write_chunks() -> bytes:
         if logged is None:  # A part of the journal is lost, so the failure is only listed.
@@ -65,7 +70,7 @@ async def keep_work(access: PartitionAccess, names: GroupSessionNames, session: 
         return append.manifest(seqs, append.added_bytes).packed()
 
     manifest, _ = await asyncio.gather(write_chunks(), _append(access, entry.list_name(names, note.shelf), pack(entry)))
-    return note._replace(work=manifest)
+    return note._replace(work=manifest), entry
 
 
 async def publish(access: PartitionAccess, names: GroupSessionNames, session: str, note: FailureNote) -> None:

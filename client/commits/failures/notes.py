@@ -76,7 +76,7 @@ class ListedFailure(NamedTuple):
     error_type: str
     seq: int
     failed_us: int
-    size_bytes: int = 0  # Of its work.
+    size_bytes: int = 0  # Of its work, including large arguments.
 
     def list_name(self, names: GroupSessionNames, shelf: Shelf) -> str:
         """Return the name of the list that gets this entry."""

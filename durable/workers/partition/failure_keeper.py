@@ -13,6 +13,7 @@ from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.commits.failures.kept import keep_work, publish, read_published, read_work
 from trilogue.client.commits.failures.notes import GRACE_US, ActorFailures, FailureNote, NoteKind, note_in
 from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.durable.bookkeeping.failure_eviction import FloodGuard, Warn
 from trilogue.durable.replay.continued_journals import continued_journal
 from trilogue.durable.workers.rules.effects import FindChainEffect, KeepFailureEffect, PublishNoteEffect
 from trilogue.durable.workers.rules.endings import InheritedWork
@@ -25,7 +26,8 @@ CACHED_S_MAX: Final = 60.0
 class FailureKeeper:
     """Serves all partitions of a worker. Each method takes the partition that has the effect's session now."""
 
-    def __init__(self) -> None:
+    def __init__(self, warn: Warn) -> None:
+        self._floods = FloodGuard(warn)
         self._writers = asyncio.Semaphore(WRITERS_MAX)
         # Resuming all failures of one actor would otherwise read its notes once for each.
         self._cached: OrderedDict[str, tuple[asyncio.TimerHandle, ActorFailures]] = OrderedDict()
@@ -33,7 +35,9 @@ class FailureKeeper:
     async def keep(self, effect: KeepFailureEffect, access: PartitionAccess, names: GroupSessionNames) -> FailureNote:
         """Write the failure's work, and return its note."""
         async with self._writers:
-            return await keep_work(access, names, effect.handled.session, effect.ended)
+            note, entry = await keep_work(access, names, effect.handled.session, effect.ended)
+        await self._floods.added(access, names, note.shelf, entry)
+        return note
 
     async def publish(self, effect: PublishNoteEffect, access: PartitionAccess, names: GroupSessionNames) -> None:
         """Publish the commit's note."""

@@ -5,12 +5,13 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from trilogue import App, Context, TerminalError
+from trilogue import App, Context, NoResult, TerminalError
 from trilogue.client.client import parts_of
 from trilogue.client.commits.failures.kept import keep_work
 from trilogue.client.commits.failures.notes import all_kept, all_lists
 from trilogue.client.commits.partition_io import all_partitions
 from trilogue.client.sync import with_client
+from trilogue.durable.bookkeeping import failure_eviction
 from trilogue.durable.workers.partition import failure_keeper
 
 app = App("space")
@@ -44,6 +45,10 @@ class Order:
         if world.is_broken:
             raise TerminalError("no money")
         return ctx.key
+
+    async def worsen(self, ctx: Context) -> None:
+        await ctx.once("look", world.charges.append, ctx.key)
+        raise TerminalError("no money") if world.is_broken else KeyError("trackng")
 
     async def decline(self, ctx: Context) -> str:
         return await self.refuse(ctx)
@@ -100,3 +105,69 @@ def test_work_whose_commit_was_never_written_is_freed_too(system, monkeypatch):
     system.advance(days=8)
     system.start(app)
     assert stored(system) == {}
+
+
+@pytest.mark.parametrize("actors", [1, 7, 80])
+def test_a_flood_of_refusals_with_steps_keeps_the_newest_and_evicts_no_other_kind(system, monkeypatch, actors):
+    monkeypatch.setattr(failure_eviction, "LISTED_REFUSALS_MAX", 8)
+    system.start(app)
+    error, other = system.client.actor(Order, "0").pay.start(), system.client.actor(Order, "other").decline.start()
+    handles = []
+    for number in range(80):
+        handles.append(system.client.actor(Order, str(number % actors)).refuse.start())
+        with pytest.raises(TerminalError):
+            handles[-1].result()
+    counts, kept = stored(system), len(failed(system, method="refuse"))
+    assert counts == {"e": 1, "ed": 1, "e:": 1, "r": kept + 1, "rd": kept + 1, "r:": kept + 1}
+    assert kept == (8 if actors == 1 else 16), "each of the two partitions has a list"
+    world.is_broken = False
+    charges = len(world.charges)
+    for handle in (error, other, *handles[-8:]):
+        handle.resume().result()
+    assert len(world.charges) == charges
+    with pytest.raises(NoResult):
+        handles[0].resume()
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [{"step_bytes": 300_000}, {"data": bytes(300_000)}, {"data": bytes(5_000_000)}],
+    ids=["steps", "arguments", "large"],
+)
+def test_refusals_are_bounded_by_their_size_and_the_newest_stays(system, monkeypatch, arguments):
+    monkeypatch.setattr(failure_eviction, "LISTED_REFUSAL_BYTES_MAX", 1_000_000)
+    system.start(app)
+    handles = [system.client.actor(Order, "1").refuse.start(**arguments) for _ in range(8)]
+    system.settle()
+    kept = 1 if len(arguments.get("data", b"")) > 1_000_000 else 3
+    assert [one.seq for one in failed(system)] == [one.seq for one in handles[-kept:]]
+    assert stored(system)["rd"] <= 2 * kept
+
+
+def test_refusals_that_arrive_at_once_leave_nothing_that_no_list_has(system, monkeypatch):
+    monkeypatch.setattr(failure_eviction, "LISTED_REFUSALS_MAX", 2)
+    system.start(app)
+    for _ in range(3):
+        system.stop(app)
+        for number in range(100):
+            system.client.actor(Order, str(number)).refuse.start()
+        system.start(app)
+        counts = stored(system)
+        assert counts["r"] == counts["rd"] == counts["r:"] <= 102
+
+
+def test_evicting_errors_gives_a_warning_and_takes_the_refusal_that_began_their_chain(system, monkeypatch, caplog):
+    monkeypatch.setattr(failure_eviction, "LISTED_ERRORS_MAX", 3)
+    system.start(app)
+    order = system.client.actor(Order, "1")
+    refused = order.worsen.start()
+    system.settle()
+    world.is_broken = False
+    refused.resume()
+    handles = [order.worsen.start() for _ in range(2)]
+    assert stored(system)["rd"] == 1
+    assert "keeps only" not in caplog.text
+    handles.append(order.worsen.start())
+    assert "rd" not in stored(system)
+    assert [one.seq for one in failed(system)] == [one.seq for one in handles]
+    assert "keeps only the newest 3 calls that have failed in Order.worsen with KeyError" in caplog.text

@@ -196,6 +196,7 @@ nav:
           - Growth: reference/operations/growth.md
           - Disks: reference/operations/disks.md
           - Hung and sleeping calls: reference/operations/hung-actors.md
+          - Commands for failed calls: reference/operations/failed-calls.md
           - Metrics and alerts: reference/operations/metrics.md
           - The console: reference/operations/console.md
           - Rights: reference/operations/rights.md

@@ -225,11 +225,11 @@ async def _move_when_due(worker: Worker, namespace: str, group_to_spread: str | 
 
 async def _export_group(group: str, system: str) -> None:
     from trilogue.client import Client
-    from trilogue.durable.management import group_status
+    from trilogue.durable.management.failure_counts import status_with_failures
 
     async def sample() -> list[MetricSample]:
         async with Client() as client:
-            status = await group_status.status(client, group, parked_max=PARKED_COUNTED_MAX)
+            status = await status_with_failures(client, group, parked_max=PARKED_COUNTED_MAX)
         return list(samples_of_group(system or NO_NAME, status))
 
     await _export(sample, DEFAULT_LIMITS.handlers_metrics_ms)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, Final
 
 import typer
@@ -10,6 +11,15 @@ import typer
 from trilogue.actors.printable import printable_block
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.cli.commands.declaring import Commands
+from trilogue.cli.commands.failed_calls import (
+    CallOptions,
+    ErrorType,
+    Method,
+    Since,
+    Until,
+    need_failed_status,
+    print_failed_calls,
+)
 from trilogue.cli.commands.options import Address, Data, Json, flag, named_by, option, read_standard_input, seconds_option
 from trilogue.cli.commands.output import FAILURE, end_with, json_lines, print_table
 from trilogue.cli.commands.sessions import local_time
@@ -116,24 +126,41 @@ def timeline(
     end_with(found, json, timeline_lines(found, named_by(address, data)))
 
 
-@app.command(help="List the first unfinished call of each actor, and what it waits for.")
+@app.command(help="List the first unfinished call of each actor and what it waits for, or the calls that have failed.")
 def calls(
     class_name: Annotated[str | None, typer.Argument(metavar="[CLASS]", help="Only this class.")] = None,
     status: Annotated[
-        str | None, option("STATUS", "Only waiting, running, hung, suspended, failing, parked or paused calls.", "--status")
+        str | None,
+        option(
+            "STATUS",
+            "Only waiting, running, hung, suspended, failing, parked or paused calls. "
+            "With failed, list instead the calls that have ended with an error or were skipped, and can be resumed.",
+            "--status",
+        ),
     ] = None,
     waits_for: Annotated[
         str | None, option("KIND[:NAME]", "Only calls that wait for a signal, sleep, actor or limit, such as signal:approval.")
     ] = None,
     limit: Annotated[int, option("N", "Print at most N calls.", min=1, max=1_000_000)] = 100,
+    method: Method = None,
+    error_type: ErrorType = None,
+    since: Since = None,
+    until: Until = None,
     address: Address = None,
     data: Data = None,
     json: Json = False,
 ) -> None:
     from trilogue.cli.operations import actor_calls
+    from trilogue.durable.management.unfinished_calls import FAILED, CallQuery
 
+    selection = CallOptions(class_name, method, error_type, since, until)
+    need_failed_status([name for name in selection.options() if name not in ("--class", "--method")], status)
+    query = CallQuery({}, status, waits_for, method=method, error_type=error_type, since=since, until=until)
     with reporting_interruption("listing the calls"):
-        report = run(actor_calls.calls(locate(address, data), class_name, status, waits_for, limit))
+        report = run(actor_calls.calls(locate(address, data), class_name, query, limit))
+    if status == FAILED:
+        show = partial(print_failed_calls, selection=selection, named=named_by(address, data))
+        end_with(report, json, show if report["calls"] else "no failed call matches")
     end_with(report, json, _print_calls if report["calls"] else "no unfinished call matches")
 
 

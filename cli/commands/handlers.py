@@ -9,14 +9,26 @@ from typing import Annotated, Final
 
 import typer
 
-from trilogue.actors.protocol.errors import UsageError, counted
+from trilogue.actors.protocol.errors import Unavailable, UsageError, counted
 from trilogue.actors.runtime.process import rare_collections
 from trilogue.cli.commands.declaring import Commands
-from trilogue.cli.commands.options import Address, Data, Json, named_by
+from trilogue.cli.commands.failed_calls import (
+    CallOptions,
+    ErrorType,
+    Method,
+    Since,
+    Until,
+    confirm_resuming,
+    counts_in_words,
+    need_failed_status,
+    resumed_in_words,
+)
+from trilogue.cli.commands.options import Address, Data, Json, flag, named_by, option
 from trilogue.cli.commands.output import PROBLEMS_SHOWN, end_with, print_lines
 from trilogue.cli.console import OutputConsole
-from trilogue.cli.operations import handler_groups
+from trilogue.cli.operations import handler_groups, resuming
 from trilogue.cli.operations.user_code import print_handler_logs
+from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.cluster.app import start_workers
 from trilogue.cluster.health.groups import limit_in_words
 from trilogue.cluster.locate import check_system_responds, locate
@@ -24,7 +36,9 @@ from trilogue.cluster.on_ray.worker_homes import join_system
 from trilogue.cluster.terminal import duration, reporting_interruption, run, shell_command_line, write_lines
 from trilogue.durable.management import operator_commands
 from trilogue.durable.management.failing_calls import FailingSession
+from trilogue.durable.management.failure_counts import kinds_among
 from trilogue.durable.management.group_status import BacklogStatus, GroupStatus, HungSession, ParkedSession
+from trilogue.durable.management.unfinished_calls import FAILED, CallQuery
 
 app = Commands(help="Run a group of handlers, show its status, and manage its sessions.", no_args_is_help=True)
 
@@ -34,7 +48,9 @@ Sessions = Annotated[list[str] | None, typer.Argument(metavar="SESSION…", help
 AllEligible = Annotated[bool, typer.Option("--all", help="All eligible sessions (not for `pause`).")]
 ORDERS: Final[dict[operator_commands.Order, tuple[str, str, str]]] = {
     "retry": (
-        "Retry parked or retrying sessions and failing steps now, or replay suspended calls.",
+        "Retry parked or retrying sessions and failing steps now, or replay suspended calls. "
+        "With `--status failed` or --seq, resume failed calls instead, after a count and a confirmation. "
+        "Exit code 1: a failed call could not be resumed.",
         "is being retried",
         "is not parked",
     ),
@@ -47,6 +63,7 @@ ORDERS: Final[dict[operator_commands.Order, tuple[str, str, str]]] = {
     ),
 }
 """For each command: its help text, its output for a changed session, and its output for an unchanged session."""
+_PARTLY_RESUMED: Final = "some calls may be resumed: repeat the command for the others"
 
 
 @app.command("run", help="Run the handlers of an App until Ctrl-C, or until they are stopped or replaced.")
@@ -77,7 +94,8 @@ def run_group(
 
 
 @app.command(
-    help="Show each group's backlog, and its hung, failing and parked sessions. Exit code 1: a handler has failed, "
+    help="Show each group's backlog, its hung, failing and parked sessions, and its failed calls. "
+    "Exit code 1: a session is parked or retrying, "
     "a group has no worker, or its workers have different patterns."
 )
 def status(
@@ -105,7 +123,20 @@ def _add_order(what: operator_commands.Order) -> None:
         json: Json = False,
     ) -> None:
         done = _order(what, group, sessions or (), everything, address, data)
+        if what == "resume" and not json:
+            _point_to_failed_calls(group, done, address, data)
         end_with({"group": group, "changed": done}, json, _changes_in_words(done, *ORDERS[what][1:]))
+
+
+def _point_to_failed_calls(group: str, done: dict[str, bool], address: Address, data: Data) -> None:
+    """Whoever has retried or resumed an actor in vain may have meant its failed calls."""
+    if unchanged := [session for session, is_changed in done.items() if not is_changed]:
+        with reporting_interruption("looking for failed calls"):
+            failed = run(resuming.having_failures(locate(address, data), group, unchanged))
+        for session in failed[:PROBLEMS_SHOWN]:
+            words = "handlers", "retry", *named_by(address, data), "--status", "failed"
+            command = shell_command_line(*words, names=(group, session))
+            print_lines(f"{session} has failed calls: to resume them, run `{command}`", stderr=True)
 
 
 def _order(
@@ -125,7 +156,63 @@ def _changes_in_words(done: dict[str, bool], changed: str, same: str) -> list[st
     ]
 
 
-_add_order("retry")
+@app.command(help=ORDERS["retry"][0])
+def retry(
+    group: GroupName,
+    sessions: Sessions = None,
+    everything: AllEligible = False,
+    status: Annotated[
+        str | None, option("STATUS", "With failed: resume the failed calls of the sessions, or of all actors.", "--status")
+    ] = None,
+    seq: Annotated[int | None, option("SEQ", "Resume this failed call of the one session.", min=1, max=SEQ_MAX)] = None,
+    class_name: Annotated[str | None, option("CLASS", "Only failed calls of this class.", "--class")] = None,
+    method: Method = None,
+    error_type: ErrorType = None,
+    since: Since = None,
+    until: Until = None,
+    yes: Annotated[bool, flag("Skip the confirmation prompt.", "--yes")] = False,
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    selection, sessions = CallOptions(class_name, method, error_type, since, until), sessions or []
+    if status not in (None, FAILED):
+        raise UsageError(f"--status {status!r:.100}: only failed selects calls here; omit it to retry parked sessions")
+    if seq is not None and (len(sessions) != 1 or everything or selection.options()):
+        raise UsageError("--seq names one call: give exactly one session, and no other selection")
+    need_failed_status([*selection.options()], status)
+    if status is None and seq is None:
+        changed = _order("retry", group, sessions, everything, address, data)
+        if not json:
+            _point_to_failed_calls(group, changed, address, data)
+        end_with({"group": group, "changed": changed}, json, _changes_in_words(changed, *ORDERS["retry"][1:]))
+    if sessions and everything:
+        raise UsageError("name the sessions, or pass --all")
+    system = locate(address, data)
+    system.trust.need_all_rights("resume calls")
+    with reporting_interruption("counting the failed calls", "nothing was resumed"):
+        if seq is None:
+            query = CallQuery({}, FAILED, method=method, error_type=error_type, since=since, until=until)
+            failures = run(resuming.select(system, group, sessions, class_name, query))
+        else:
+            failure, new_seq = run(resuming.select_one(system, group, sessions[0], seq))
+            failures = [failure]
+        kinds = [one.kind for one in kinds_among(failures)]
+        made_by_actors = sum(map(resuming.is_made_by_another_actor, failures))
+        if failures and (seq is None or new_seq is None):  # For a resumed call, the rest only reports its continuation.
+            confirm_resuming(kinds, made_by_actors, is_confirmed=yes, is_quiet=json)  # A script may parse both streams as one.
+    with reporting_interruption("resuming the calls", _PARTLY_RESUMED):
+        try:
+            done = run(resuming.resume(system, failures))
+        except Unavailable as error:
+            raise Unavailable(f"{error}; {_PARTLY_RESUMED}") from None
+    resumed, refused = done["resumed"], done["refused"]
+    end_with(
+        {"group": group, "kinds": kinds, "made_by_actors": made_by_actors, "resumed": resumed, "refused": refused},
+        json,
+        resumed_in_words(resumed, refused),
+        not refused,
+    )
 
 
 @app.command(help=ORDERS["skip"][0])
@@ -240,6 +327,8 @@ def _print_groups(groups: Sequence[GroupStatus], named: Sequence[object]) -> Non
         if (more := len(one["parked"]) - PROBLEMS_SHOWN) > 0:
             retry = shell_command_line("handlers", "retry", *named, one["group"], "--all")
             write(f"  parked  {more:,} more: --json lists them; `{retry}`")
+        for line, style in counts_in_words(one["group"], one["failed"], named) if "failed" in one else ():
+            write(line, style)
 
 
 def _behind_in_words(behind: BacklogStatus) -> str:

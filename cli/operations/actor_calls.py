@@ -30,10 +30,10 @@ from trilogue.cluster.locate import LocatedSystem, check_system_responds, client
 from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue, ClassDescription, NotInCatalogue, read_catalogue
 from trilogue.durable.catalogue.readable import readable, result_json
 from trilogue.durable.management import operator_commands
-from trilogue.durable.management.failed_calls import selected_calls
+from trilogue.durable.management.failed_calls import fair_share, open_failures
 from trilogue.durable.management.timeline.building import Timeline, timeline_of
 from trilogue.durable.management.timeline.reading import read_past
-from trilogue.durable.management.unfinished_calls import CallQuery, calls_report
+from trilogue.durable.management.unfinished_calls import FAILED, CallQuery, calls_report, unfinished_calls
 from trilogue.durable.states import MISSING_CHUNKS
 from trilogue.durable.workers.awaiting.sleeping_calls import WaitStatus, sleeps_of
 
@@ -142,15 +142,17 @@ async def timeline(
         )
 
 
-async def calls(
-    system: LocatedSystem, only: str | None, status: str | None, waits_for: str | None, limit: int
-) -> dict[str, Any]:
-    """Report the unfinished calls of all classes, or of the one that is named."""
-    query = CallQuery({}, status, waits_for, limit + 1)
+async def calls(system: LocatedSystem, only: str | None, query: CallQuery, limit: int) -> dict[str, Any]:
+    """Report up to `limit` of the calls that the query selects in all classes, or in the one that is named."""
     async with client_of(system) as client:
         catalogue = await _catalogue(client)
         groups = {name: _group_of(catalogue, name) for name in (catalogue.names if only is None else [only])}
-        return calls_report(await selected_calls(client, replace(query, classes=groups)), limit)
+        query = replace(query, classes=groups, limit=limit + 1)
+        if query.status != FAILED:
+            return calls_report(await unfinished_calls(client, query), limit)
+        failures = await open_failures(client, query)
+    shown = calls_report([one.public() for one in fair_share(failures, limit)], limit)["calls"]
+    return {"calls": [{**one, "group": groups[one["class"]]} for one in shown], "more": len(failures) > limit}
 
 
 async def classes(system: LocatedSystem, only: str | None) -> list[ClassDescription]:

@@ -22,6 +22,7 @@ from trilogue.cluster.on_ray.worker_homes import join_system
 from trilogue.cluster.terminal import run, write_lines
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.management import group_status, listing, operator_commands, rebuilding
+from trilogue.durable.management.failure_counts import status_with_failures
 from trilogue.durable.management.rebuilding import RebuildReport
 from trilogue.durable.workers.rules.imports import IMPORTED
 
@@ -61,7 +62,8 @@ def load_group(target: str) -> Group:
     return found.group
 
 
-async def _groups(client: Client, only: str | None) -> list[str]:
+async def groups_named(client: Client, only: str | None) -> list[str]:
+    """Return all groups, or only the one that is named, which must exist."""
     groups = await operator_commands.groups(client)
     if only is not None and only not in groups:
         raise UsageError(f"there is no group {only!r}; existing groups: {', '.join(groups) or 'none'}")
@@ -71,7 +73,7 @@ async def _groups(client: Client, only: str | None) -> list[str]:
 async def status(system: LocatedSystem, group: str | None) -> list[group_status.GroupStatus]:
     """Return the status of `group`, or of all groups if it is None."""
     async with client_of(system) as client:
-        return [await group_status.status(client, name) for name in await _groups(client, group)]
+        return [await status_with_failures(client, name) for name in await groups_named(client, group)]
 
 
 async def order(system: LocatedSystem, group: str, sessions: Sequence[str], what: operator_commands.Order) -> dict[str, bool]:
@@ -81,7 +83,7 @@ async def order(system: LocatedSystem, group: str, sessions: Sequence[str], what
     "retry" then applies to the sessions with failing steps too.
     """
     async with client_of(system) as client:
-        await _groups(client, group)
+        await groups_named(client, group)
         if not sessions:
             found = await group_status.status(client, group)
             eligible = [one for one in found["parked"] if one["paused"] == (what == "resume")]
@@ -99,7 +101,7 @@ async def order(system: LocatedSystem, group: str, sessions: Sequence[str], what
 async def stop_calls(system: LocatedSystem, group: str, sessions: Sequence[str]) -> dict[str, bool]:
     """Stop the call that holds up each of `sessions`, and return {session: whether it had one}."""
     async with client_of(system) as client:
-        await _groups(client, group)
+        await groups_named(client, group)
         return {session: await operator_commands.stop_call(client, group, session) for session in dict.fromkeys(sessions)}
 
 
@@ -108,7 +110,7 @@ def stop(system: LocatedSystem, group: str) -> list[str]:
 
     async def check() -> None:
         async with client_of(system) as client:
-            await _groups(client, group)
+            await groups_named(client, group)
 
     run(check())
     stopped: set[str] = set()
@@ -126,7 +128,7 @@ def stop(system: LocatedSystem, group: str) -> list[str]:
 async def remove(system: LocatedSystem, group: str) -> int:
     """Delete the states and timers of a stopped group, and return the number of its sessions."""
     async with client_of(system) as client:
-        await _groups(client, group)
+        await groups_named(client, group)
         return await operator_commands.remove(client, group)
 
 
@@ -135,7 +137,7 @@ async def rebuild(system: LocatedSystem, group: Group, targets: Sequence[str]) -
     classes = {one.pattern.removesuffix("/*"): one.pattern for one in group.handlers if listing.id_prefix_of(one)}
     selections = [listing.select(group, classes.get(target, target)) for target in dict.fromkeys(targets)]
     async with client_of(system) as client:
-        await _groups(client, group.name)
+        await groups_named(client, group.name)
         reports = [await rebuilding.rebuild(client, one) for one in selections]
     refused = {session: reason for one in reports for session, reason in one.refused.items()}
     return RebuildReport(sum(one.changed for one in reports), sum(one.unchanged for one in reports), refused)

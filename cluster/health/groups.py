@@ -17,12 +17,14 @@ from trilogue.cluster.status_types import StuckKind, StuckSessions, SystemStatus
 from trilogue.cluster.terminal import duration, shell_command_line
 from trilogue.durable.management import group_status, operator_commands
 from trilogue.durable.management.failing_calls import FailingSession
-from trilogue.durable.management.group_status import GroupStatus, HungSession, ParkedSession
+from trilogue.durable.management.failure_counts import failure_counts
+from trilogue.durable.management.group_status import FailedCounts, GroupStatus, HungSession, ParkedSession
 
 LOOK_S_MAX: Final = 3.0
 GROUPS_AT_ONCE: Final = 8
 PARKED_READ_MAX: Final = 200  # Per partition.
 SESSIONS_NAMED_MAX: Final = 3
+KINDS_NAMED_MAX: Final = 3
 
 
 class GroupProblem(NamedTuple):
@@ -115,6 +117,39 @@ def group_problems_in_words(status: SystemStatus) -> Iterator[GroupProblem]:
         command = shell_command_line("handlers", "status", *data)
         text = f"{_listed(groups[:SESSIONS_NAMED_MAX], len(groups))} could not be checked for hung and parked sessions in time"
         yield GroupProblem("handlers", f"{text}; `{command}` waits longer", "")
+
+
+async def failed_calls_in_words(system: LocatedSystem, status: SystemStatus) -> list[str]:
+    """Describe each group's failed calls. They hold nothing up, so they are no problem of the system."""
+    found: dict[str, FailedCounts | None] = {}
+    turns = asyncio.Semaphore(GROUPS_AT_ONCE)
+
+    async def count(client: Client, group: str) -> None:
+        async with turns:
+            found[group] = await failure_counts(client, group)
+
+    if {one["state"] for one in status["partitions"]} == {"open"}:
+        with contextlib.suppress(TrilogueError, TimeoutError):
+            async with asyncio.timeout(LOOK_S_MAX), system._replace(addresses=status["addresses"]).client() as client:
+                found |= dict.fromkeys(await operator_commands.groups(client))
+                await asyncio.gather(*(count(client, group) for group in found))
+    calls = shell_command_line("calls", *(("--data", status["data"]) if status["data"] else ()), "--status", "failed")
+    lines = []
+    for group, counts in found.items():
+        if counts is None:
+            lines.append(f"the failed calls of {group} could not be counted in time; `{calls}` waits longer")
+        elif counts["kinds"]:
+            lines.append(f"{group} has {_failed_in_words(counts)}; `{calls}` lists them, and says how to resume them")
+    return lines
+
+
+def _failed_in_words(counts: FailedCounts) -> str:
+    kinds = [
+        f"{'' if one['exact'] else 'at least '}{one['count']:,} of {one['class']}.{one['method']} with {one['error_type']}"
+        for one in counts["kinds"][:KINDS_NAMED_MAX]
+    ]
+    many = f"{'' if counts['exact'] else 'at least '}{counted(counts['errors'] + counts['refusals'], 'failed call')}"
+    return f"{many} ({', '.join(kinds)}{', and other kinds' if counts['kinds'][KINDS_NAMED_MAX:] else ''})"
 
 
 def limit_in_words(limit: LimitStatus) -> str:

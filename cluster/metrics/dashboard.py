@@ -119,6 +119,7 @@ ROWS: Final = {
         Panel("Longest time without progress", "s", _each("group", "handler_hung_seconds")),
         Panel("Blocked workers", "short", _each("group", "handler_blocked_workers")),
         Panel("Retrying sessions", "short", _each("group", "handler_retrying_sessions")),
+        Panel("Failed calls", "short", {"{{group}}: {{kind}}": "max by (group, kind) (@handler_failed_calls)"}),
     ),
 }
 

@@ -94,6 +94,12 @@ def _is_retrying(parked: ParkedSession) -> bool:
     return parked["retry_in_s"] is not None
 
 
+def _failed_calls(status: GroupStatus) -> dict[str, int]:
+    """The labels are fixed, because Ray may keep exporting the last value of a series that has ended."""
+    failed = status.get("failed")
+    return {"error": failed["errors"], "refusal": failed["refusals"]} if failed else {}
+
+
 def _longest_hung_s(status: GroupStatus) -> float:
     return max((one["for_s"] for one in status["hung"]), default=0.0)
 
@@ -158,6 +164,7 @@ OF_GROUPS: Final[tuple[Metric[GroupStatus], ...]] = (
     Metric("handler_hung_sessions", "Sessions whose call has made no progress for at least 10 s", lambda s: len(s["hung"])),
     Metric("handler_hung_seconds", "How long the oldest of those calls has made no progress", _longest_hung_s),
     Metric("handler_blocked_workers", "Workers whose event loop is blocked by one of those calls", _blocked_workers),
+    Metric("handler_failed_calls", "Failed calls that can be resumed; a lower bound if there are many", _failed_calls, "kind"),
 )
 OF_GATEWAYS: Final[tuple[Metric[GatewayStatus], ...]] = (
     Metric("gateway_up", "1 while the gateway reports to the Supervisor", lambda s: s["state"] == "open"),

@@ -19,6 +19,7 @@ from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.metrics.definitions import PARKED_COUNTED_MAX, PREFIX, MetricSample, samples_of, samples_of_group
 from trilogue.cluster.status import StatusPoller
 from trilogue.durable.management import group_status, operator_commands
+from trilogue.durable.management.failure_counts import status_with_failures
 
 
 class SystemCollector(Collector):
@@ -71,7 +72,7 @@ class SystemCollector(Collector):
                 async with asyncio.timeout(2 * limits.status_ms / 1000), system.client() as client:
                     groups = await operator_commands.groups(client)
                     self._groups = await asyncio.gather(
-                        *(group_status.status(client, name, parked_max=PARKED_COUNTED_MAX) for name in groups)
+                        *(status_with_failures(client, name, parked_max=PARKED_COUNTED_MAX) for name in groups)
                     )
         name = self._poller.name
         of_actors = [sample for one in status["actors"].values() for sample in samples_of(name, one)]

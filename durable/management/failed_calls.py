@@ -81,7 +81,7 @@ async def open_failures(client: Client, query: CallQuery) -> list[OpenFailedCall
 
     async def of_partition(access: PartitionAccess, names: GroupSessionNames) -> list[OpenFailedCall]:
         lists = [one async for one in access.named(all_lists(names)) if one.first_seq <= one.last_seq]
-        return await _PartitionFailures(access, names, query, await log_time_us(access, names)).read(lists) if lists else []
+        return await PartitionFailures(access, names, query, await log_time_us(access, names)).read(lists) if lists else []
 
     async def of_group(partitions: list[Partition]) -> list[list[OpenFailedCall]]:
         return await asyncio.gather(*(of_partition(*one) for one in partitions))
@@ -107,7 +107,7 @@ def _microseconds(time: datetime | timedelta, now_us: int) -> int:
     return (time - _EPOCH) // timedelta(microseconds=1)
 
 
-class _PartitionFailures:
+class PartitionFailures:
     """Reads the selected failures of one group and partition."""
 
     def __init__(self, access: PartitionAccess, names: GroupSessionNames, query: CallQuery, now_us: int) -> None:

@@ -76,6 +76,31 @@ class HungSession(TypedDict):
     blocks_worker: NotRequired[bool]  # Present only if the call blocks its worker's event loop.
 
 
+FailedKind = TypedDict(
+    "FailedKind",
+    {
+        "class": str,
+        "method": str,
+        "error_type": str,
+        "refusal": bool,
+        "count": int,
+        "exact": bool,
+        "error": str,
+        "failed_ms": int,
+    },
+)
+"""The failed calls of one class, method and error type. `error` and `failed_ms` are those of the newest."""
+
+
+class FailedCounts(TypedDict):
+    """A group's failed calls that can be resumed. If `exact` is false, here or in a kind, its counts are lower bounds."""
+
+    errors: int
+    refusals: int
+    exact: bool
+    kinds: list[FailedKind]
+
+
 class GroupStatus(TypedDict):
     """The data of `trilogue handlers status --json`. The lists of sessions begin with the longest wait."""
 
@@ -90,6 +115,7 @@ class GroupStatus(TypedDict):
     limits: NotRequired[list[LimitStatus]]  # The named limits that are in use. Present only if there are any.
     held_back: NotRequired[list[str]]  # The work that waits because of a worker's bound. Likewise.
     failing: NotRequired[list[FailingSession]]  # The calls whose steps are retried under their own policies. Likewise.
+    failed: NotRequired[FailedCounts | None]  # Added by ``failure_counts``. None if they could not be counted.
 
 
 async def status(client: Client, group: str, *, parked_max: int | None = None) -> GroupStatus:

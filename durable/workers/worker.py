@@ -54,6 +54,7 @@ from trilogue.client.calls.early_results import Listening
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.cancelling import STOP_NOTICE
 from trilogue.client.commits.commits import WRITER, Claim, GroupSessionNames
+from trilogue.client.commits.failures.notes import NAME_CHARACTERS_MAX
 from trilogue.client.commits.forgetting import delete_past, running_session
 from trilogue.client.commits.partition_io import Partition, PartitionAccess, access_to, retry_forever
 from trilogue.client.commits.record_io import trim_spent
@@ -94,6 +95,7 @@ from trilogue.durable.workers.calls.step_threads import StepThreads
 from trilogue.durable.workers.calls.step_work import StepWork
 from trilogue.durable.workers.calls.unended_runs import UnendedRuns
 from trilogue.durable.workers.group.contested import Contested
+from trilogue.durable.workers.group.failure_log import HOW_TO_RESUME, or_briefly
 from trilogue.durable.workers.group.group_start import begin_group, retention_warnings
 from trilogue.durable.workers.group.notices import Notices
 from trilogue.durable.workers.limits.permits import Permits
@@ -965,10 +967,14 @@ class _PartitionWorker:
     def _report(self, dispatcher: Dispatcher, handled: HandledSession, result: CallResult | None) -> None:
         if result is not None and (failure := result.failure) is not None and handled.commit is not None:
             what = f"timer {failure.timer!r}" if failure.timer else f"message {failure.seq}"
+            cause = f" with {result.cause.type_name[:NAME_CHARACTERS_MAX]}" if result.cause else ""
+            brief = or_briefly(f"{handled.sender} has failed at {what}{cause}")
             if result.error is None and not result.is_stopped:
-                logger.warning("%s has failed at %s (see `trilogue handlers status`): %s", handled.sender, what, failure.reason)
+                text = "%s has failed at %s (see `trilogue handlers status`): %s"
+                logger.warning(text, handled.sender, what, failure.reason, extra=brief)
             elif result.error is not None and not is_expected(result.error):
-                logger.warning("%s has failed at %s, whose caller gets the error: %s", handled.sender, what, failure.reason)
+                text = "%s has failed at %s, whose caller gets the error (%s): %s"
+                logger.warning(text, handled.sender, what, HOW_TO_RESUME, failure.reason, extra=brief)
         dispatcher.call_reported(handled, result)
         if result is not None and result.error is not None:
             release_frames(result.error)

@@ -152,6 +152,9 @@ EMBEDDING = (
 )
 """The recipes of docs/guides/actors/embedding.md."""
 
+RESUMING = in_file("fault/test_resuming_after_a_deploy", "test_one_command_finishes_all_failed_orders_and_none_pays_twice")
+"""The recovery from a deployed bug, in which the command that resumes calls is killed."""
+
 REGRESSIONS = (
     *in_file("fault/test_ray_client_datasets", "test_datasets_work_in_tasks_and_are_refused_with_advice_in_the_program"),
     *in_file(
@@ -161,7 +164,7 @@ REGRESSIONS = (
 )
 """The long tests that have failed in exploration."""
 
-FIXED = frozenset(UPGRADES).union(FIRST_STEPS, EMBEDDING, REGRESSIONS, *FAULTS.values())
+FIXED = frozenset(UPGRADES).union(FIRST_STEPS, EMBEDDING, RESUMING, REGRESSIONS, *FAULTS.values())
 
 
 def is_fixed(test_id: str) -> bool:

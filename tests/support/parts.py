@@ -40,7 +40,7 @@ PARTS = {
         *files("model", "random_methods random_deploys"),
         *files("simulation", "calls_simulation growth_simulation handlers_simulation long_calls_simulation"),
         *files("integration", "agent_streams agents durable_agents blocking_actor cancelling_blocked_calls stuck_sessions"),
-        *files("integration", "operating_sleeping_calls timeline_command stop_signal test_system"),
+        *files("integration", "failed_calls_commands operating_sleeping_calls timeline_command stop_signal test_system"),
         *files("integration", "recipe_bench catchup_bench bench_timer rolling_deploys"),
         *files(
             "integration", "call_errors_in_ray handlers_on_ray launch manual_job ray_errors ray_jobs ray_start shipped_hints"
@@ -48,7 +48,7 @@ PARTS = {
         *files(
             "integration", "cursor restarts tables writing_datasets in_process state_outlives_retention ray_steps databases"
         ),
-        *files("fault", "bank_under_kills batch_job in_process_under_kills"),
+        *files("fault", "bank_under_kills batch_job in_process_under_kills resuming_after_a_deploy"),
     ),
     "web": (
         "integration/javascript/",

@@ -1,7 +1,7 @@
 """Bounds the rate at which workers log failures, which any caller can provoke.
 
 Failures are of one kind if they are raised at the same line, so a flood of one failure does not hide another. Each event loop
-has its own bound and clock.
+has its own bound and clock. Beyond the bound, a failed call is still named in one short line, up to a second bound.
 """
 
 from __future__ import annotations
@@ -13,10 +13,19 @@ from weakref import WeakKeyDictionary
 
 from trilogue.actors.runtime.log_repeats import LogRepeats
 
+HOW_TO_RESUME: Final = "`trilogue calls --status failed` lists it, and `trilogue handlers retry --status failed APP` resumes it"
 _LOGGERS: Final = ("trilogue.client.handlers.worker", "trilogue.client.handlers.method_runner")
 _FRAME: Final = '  File "'
 _PLACE_CHARACTERS_MAX: Final = 500
 _repeats: Final = WeakKeyDictionary[asyncio.AbstractEventLoop, LogRepeats]()
+_brief_repeats: Final = WeakKeyDictionary[asyncio.AbstractEventLoop, LogRepeats]()
+BRIEF_LINES_PER_MINUTE_MAX: Final = 1_000
+_BRIEF: Final = "trilogue_brief"
+
+
+def or_briefly(text: str) -> dict[str, str]:
+    """Return the `extra` of a record that is replaced by this text if its kind is beyond the bound."""
+    return {_BRIEF: text}
 
 
 def bound_failure_logs() -> None:
@@ -34,6 +43,9 @@ def _is_admitted(record: logging.LogRecord) -> bool:
     _, has_frame, rest = message.rpartition(_FRAME)
     place = rest.partition("\n")[0][:_PLACE_CHARACTERS_MAX] if has_frame else ""
     suffix = _repeats.setdefault(loop, LogRepeats()).suffix_of((record.pathname, record.lineno, place), loop.time())
-    if suffix:
+    if suffix is None and (brief := getattr(record, _BRIEF, None)) is not None:
+        suffix = _brief_repeats.setdefault(loop, LogRepeats(BRIEF_LINES_PER_MINUTE_MAX)).suffix_of(None, loop.time())
+        record.msg, record.args = brief + (suffix or ""), ()
+    elif suffix:
         record.msg, record.args = message + suffix, ()
     return suffix is not None

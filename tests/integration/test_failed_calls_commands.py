@@ -1,0 +1,163 @@
+"""The commands list, count and resume failed calls."""
+
+import contextlib
+import io
+import json
+import re
+import shlex
+import sys
+from dataclasses import dataclass
+
+import pytest
+import typer
+
+from local_system.scripts import DEADLINE_S
+from local_system.waiting import eventually
+from trilogue import App, CallFailed, Context, SyncClient, TerminalError, launch
+from trilogue.cli import main as cli
+from trilogue.client.commits.failures import resuming
+from trilogue.durable.management import failure_counts
+
+TEXT = "[/x]\x1b[2J\u202e\nforged"
+app = App("shop")
+bugs = set()
+charges = []
+
+
+@app.actor
+@dataclass
+class Order:
+    async def pay(self, ctx: Context) -> str:
+        await ctx.once("charge", charges.append, ctx.key)
+        if bugs:
+            raise KeyError("trackng")
+        return "paid"
+
+    def refuse(self) -> None:
+        raise TerminalError(TEXT)
+
+
+@app.actor
+@dataclass
+class Zone:
+    async def order(self, ctx: Context) -> str:
+        return await ctx.actor(Order, "child").pay()
+
+
+@pytest.fixture
+def trilogue(tmp_path, capsys):
+    def run(line):
+        words = shlex.split(line)
+        capsys.readouterr()
+        code = cli.run(words if "--data" in words else [*words, "--data", str(tmp_path / "data")])
+        printed = "".join(capsys.readouterr())
+        assert all(line.isprintable() for line in printed.split("\n"))
+        return code, json.loads(printed) if "--json" in words else printed
+
+    bugs.add("typo")
+    charges.clear()
+    with launch(data=tmp_path / "data", in_process=True, allow_tmpfs=True, partitions=1), app.start():
+        yield run
+
+
+@pytest.fixture
+def client(trilogue):
+    """Fail three orders, one of them inside a parent, and refuse six calls."""
+    with SyncClient("ann") as client:
+        methods = [client.actor(Order, "a").pay, client.actor(Order, "b").pay, client.actor(Zone, "z").order]
+        for method in [*methods, *[client.actor(Order, "a").refuse] * 6]:
+            with contextlib.suppress(CallFailed, TerminalError, KeyError):
+                method()
+        yield client
+
+
+def listed(trilogue, options=""):
+    calls = trilogue(f"calls --status failed --json {options}")[1]["calls"]
+    return [f"{one['class']}/{one['id']}.{one['method']}" for one in calls]
+
+
+def suggested(text):
+    return re.findall(r"`trilogue (handlers retry .*?)`", text)
+
+
+def test_failed_calls_are_listed_and_counted_and_no_flood_hides_a_kind(trilogue, client, monkeypatch):
+    assert trilogue("calls") == (0, "no unfinished call matches\n")
+    assert listed(trilogue, "Order --method pay --since 1h") == ["Order/a.pay", "Order/b.pay", "Order/child.pay"]
+    assert listed(trilogue, "--limit 3") == ["Order/a.refuse", "Order/child.pay", "Zone/z.order"]
+    assert trilogue("calls --status failed --until 1h") == (0, "no failed call matches\n")
+    text = trilogue("calls --status failed --limit 9")[1]
+    assert re.search(r"Order +b +1 +pay +\d{4}-.* KeyError +'trackng'", text)
+    assert "more calls match" in text
+    code, text = trilogue("handlers status")
+    assert code == 0
+    assert re.search(r"3 calls of Order.pay with KeyError.*6 calls of Order.refuse refused with TerminalError", text, re.DOTALL)
+    assert re.findall(r'handler_failed_calls\{.*kind="(\w+)".*\} (\d+)', trilogue("metrics")[1]) == [
+        ("error", "4"),
+        ("refusal", "6"),
+    ]
+    [finding] = [one for one in trilogue("doctor --json")[1]["findings"] if one["topic"] == "calls"]
+    assert (finding["advice"], "10 failed calls (3 of Order.pay with KeyError" in finding["found"]) == ("", True)
+    monkeypatch.setattr(failure_counts, "COUNTED_ENTRIES_MAX", 8)
+    failed = trilogue("handlers status --json")[1]["groups"][0]["failed"]
+    assert [(one["count"], one["exact"]) for one in failed["kinds"]] == [(3, True), (1, True), (4, False)]
+    assert "at least 4 calls of Order.refuse" in trilogue("handlers status")[1]
+    monkeypatch.setattr(failure_counts, "COUNT_S_MAX", 0)
+    code, text = trilogue("handlers status")
+    assert (code, "could not be counted" in text) == (0, True)
+
+
+def test_the_suggested_commands_resume_what_was_counted_once(trilogue, client, monkeypatch):
+    bugs.clear()
+    assert trilogue("handlers retry shop --all") == (0, "no session is eligible\n")
+    [of_actor] = suggested(trilogue("handlers retry shop Order/b")[1])
+    code, text = trilogue(of_actor)
+    assert (code, "1 failed call to resume" in text, "pass --yes" in text) == (2, True, True)
+    of_kind, of_one = suggested(trilogue("calls --status failed --error-type KeyError --since 1h --until 2099-01-01")[1])
+    assert trilogue(f"{of_one} --yes")[1].startswith("call 1 to Order/a continues as call 8\n")
+    assert trilogue(of_one) == (0, "call 1 to Order/a continues as call 8\n")
+    assert client.actor(Order, "a").pay.handle(8).result() == "paid"
+    monkeypatch.setattr(sys.stdin, "isatty", lambda: True)
+    monkeypatch.setattr(typer, "confirm", lambda *_, **__: False)
+    code, text = trilogue(of_kind)
+    assert (code, "other actors have made 1 of them" in text, len(listed(trilogue))) == (1, True, 9)
+
+    def fail_another_and_agree(*_, **__):
+        with pytest.raises((CallFailed, TerminalError)):
+            client.actor(Order, "late").refuse()
+        return True
+
+    monkeypatch.setattr(typer, "confirm", fail_another_and_agree)
+    assert trilogue("handlers retry shop --status failed --class Order --method pay")[0] == 0
+    assert trilogue("handlers retry shop Zone/z Order/late --status failed")[0] == 0
+    eventually(lambda: not trilogue("calls --json")[1]["calls"], DEADLINE_S, "the continuations have run")
+    assert listed(trilogue) == [*["Order/a.refuse"] * 6, *["Order/late.refuse"] * 2]
+    assert len(charges) == len(set(charges)) == 3
+    assert trilogue(of_kind) == (0, "no failed call matches\n")
+
+
+def test_bad_selections_and_calls_that_cannot_be_resumed_are_reported(trilogue, client, monkeypatch, tmp_path):
+    for line, expected_code, words in [
+        ("calls --error-type KeyError", 2, "add --status failed"),
+        ("handlers retry shop --all --method pay", 2, "add --status failed"),
+        ("handlers retry shop --status parked", 2, "only failed"),
+        ("handlers retry shop --seq 1", 2, "exactly one session"),
+        ("handlers retry shop Order --status failed", 2, "CLASS/ID"),
+        ("handlers retry shop --status failed --class Ordre", 2, "its classes: Order, Zone"),
+        ("handlers retry shpo --status failed", 2, "existing groups: shop"),
+        ("handlers retry shop Order/b --seq 7 --yes", 1, "keeps no failed call 7"),
+    ]:
+        code, text = trilogue(line)
+        assert (code, words in text) == (expected_code, True), (line, text)
+
+    async def deleted(*_):
+        return None
+
+    monkeypatch.setattr(resuming, "read_work", deleted)
+    code, report = trilogue("handlers retry shop Order/b --status failed --yes --json")
+    assert (code, report["resumed"], [one["seq"] for one in report["refused"]]) == (1, [], [1])
+    assert trilogue(f"tokens new web --write '*' --read '*' --to {tmp_path / 'web.token'}")[0] == 0
+    address = trilogue("status --json")[1]["addresses"][0]
+    monkeypatch.setenv("TRILOGUE_TOKEN_FILE", str(tmp_path / "web.token"))
+    with contextlib.redirect_stderr(errors := io.StringIO()):
+        assert cli.run(["handlers", "retry", "shop", "--status", "failed", "--yes", "--address", address]) != 0
+    assert "may not resume calls" in errors.getvalue()

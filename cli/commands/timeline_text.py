@@ -30,6 +30,8 @@ def timeline_lines(timeline: Timeline, named: Sequence[object]) -> list[str]:
         lines.append(f"the calls before {timeline['first_seq']} are deleted")
     for entry in reversed(timeline["entries"]):
         lines += _entry_lines(entry)
+    if timeline["failures_more"]:
+        lines.append("some failures are not shown: `trilogue calls --status failed` lists those that can be resumed")
     lines += map(_schedule_line, timeline["schedules"])
     if timeline["schedules_more"]:
         lines.append(f"{timeline['schedules_more']:,} later schedules are not shown")
@@ -45,13 +47,22 @@ def _entry_lines(entry: TimelineEntry) -> Iterator[str]:
     kind = "" if entry["kind"] == "call" else f"{entry['kind']} "
     call = "" if entry["method"] is None else _call_text(entry["method"], entry["arguments"])
     yield f"{entry['seq'] or '-':>6}  {when}  {entry['caller'] or '?'}  {kind}{call} {entry['detail']}".rstrip()
+    if (continues := entry["continues"]) is not None:
+        yield f"{_INDENT}continues " + (f"call {continues['seq']}" if continues["seq"] else "a scheduled call")
+        if continues["outcome_of"]:
+            yield f"{_INDENT}did not run, and has the outcome of call {continues['outcome_of']}"
     for step in entry["steps"]:
         result = f": {_text_of(step['result'])}" if step["result"] else ""
         error = f" (error: {step['error']})" if step["error"] else ""
         tries = ""
         if "attempts" in step:
             tries = f" after attempt {step['attempts']}, the next at {local_time(1000 * step['retry_ms'])}"
-        yield f"{_INDENT}step {step['name']} {step['status']}{tries}{result}{error}"
+        origin = f" (continues call {step['continues']})" if "continues" in step else ""
+        origin += " (inherited)" if "is_inherited" in step else ""
+        yield f"{_INDENT}step {step['name']}{origin} {step['status']}{tries}{result}{error}"
+    if entry["failure"] is not None and entry["failure"]["is_too_large"]:
+        advice = f": try --before {entry['seq'] + 1} --limit 1" if entry["seq"] else ""
+        yield f"{_INDENT}its steps are too large for this page{advice}"
     if more := entry["steps_more"]:
         yield f"{_INDENT}omitted: {more:,} of {more + len(entry['steps']):,} steps"
     if entry["awaited_calls"] > 1:
@@ -74,6 +85,8 @@ def _outcome_text(entry: TimelineEntry) -> str:
         text += f", {entry['attempts']} attempts"
     if entry["retry_ms"] is not None:
         text += f", the next at {local_time(1000 * entry['retry_ms'])}"
+    if entry["failure"] is not None and entry["failure"]["resumed_as"]:
+        text += f", resumed as {entry['failure']['resumed_as']}"
     if entry["is_stopping"]:
         text += ", being stopped"
     if entry["wait"] is not None:

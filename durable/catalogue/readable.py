@@ -14,9 +14,12 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import UsageError, counted
+from trilogue.actors.protocol.messages import Message
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage, unpack_call
+from trilogue.client.calls.continuations import Continuation, continuation_of, without_continuation
 from trilogue.client.calls.large_values import ref_of_call
 from trilogue.client.calls.outcomes import JSON
+from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.calls.schedules import NAME_CHARACTERS_MAX, UNSET, schedule_of
 from trilogue.client.values.arrays import as_lists, load_array
 from trilogue.client.values.collections.references import DURABLE_CLASSES, State, unpack_state
@@ -54,12 +57,24 @@ def call_text(body: bytes) -> str | None:
     try:
         texts = {
             name: one if isinstance(one, str) else json.dumps(readable(one, shortens=True), ensure_ascii=False)
-            for name, one in call.arguments.items()
+            for name, one in without_continuation(call).arguments.items()
         }
     except Exception:  # Anyone who may write to the session can store any bytes as an argument.
         return None
     arguments = ", ".join(f"{name}={text}" for name, text in texts.items())
     return f"{_KINDS[call.kind]}{call.method}({arguments}) {schedule_text(call)}".rstrip()
+
+
+def continuation_in(message: Message) -> Continuation | None:
+    """Return what a message continues, or None if it is no continuation."""
+    return continuation_of(StoredEvent(message.seq, message.sender_id, message.body, getattr(message, "packed_headers", b"")))
+
+
+def continuation_text(message: Message) -> str:
+    """Say which call a message continues, or return "" if it is no continuation."""
+    if (continuation := continuation_in(message)) is None:
+        return ""
+    return f"continues call {continuation.failed_seq}" if continuation.failed_seq else "continues a scheduled call"
 
 
 def schedule_text(call: CallMessage) -> str:

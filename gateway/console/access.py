@@ -2,9 +2,10 @@
 
 1. The right to read a session shows its messages, and an actor's calls with their outcomes and events.
 2. States, schedules, steps, waits, signals and tracebacks also need the right to read the actor's commits, which contain them.
-3. The system's health and the list of unfinished calls need the right to watch.
+3. The system's health and the lists of unfinished and failed calls need the right to watch.
 4. An *operator* of a session may watch the system, and may trim that session. Such a token could delete the calls anyway.
 5. A browser may use the console's routes only from the console's own origin, even if the gateway allows others.
+6. Resuming a failed call stores a call, so an operator also needs the right to write.
 """
 
 from __future__ import annotations
@@ -24,6 +25,11 @@ def may_read_commits(rights: Rights, has_keys: bool, group: str, session: str, p
 def is_operator(rights: Rights, session: str) -> bool:
     """Apply rule 4."""
     return rights.watch and not session.startswith(HIDDEN) and bool(rights.may("trim")(session))
+
+
+def may_resume(rights: Rights, session: str) -> bool:
+    """Apply rule 6."""
+    return is_operator(rights, session) and bool(rights.may("write")(session))
 
 
 def check_may_watch(rights: Rights) -> None:

@@ -37,14 +37,19 @@ class Action(NamedTuple):
     key: str
 
 
-def action_of(request: Request) -> Action:
-    """Parse the body of a request. Raises `BadRequest` or `UsageError`."""
+def json_body(request: Request, bytes_max: int) -> object:
+    """Return the body of a request that changes something. Raises `BadRequest`."""
     # A page of another site cannot send this type without the browser asking the gateway first.
     if request.headers.get(b"content-type", b"").partition(b";")[0].strip().lower() != JSON.encode():
         raise BadRequest(415, f"an action's Content-Type must be {JSON}")
-    if len(request.body) > BODY_BYTES_MAX:
-        raise too_large(BODY_BYTES_MAX)
-    match value_of(request.body):
+    if len(request.body) > bytes_max:
+        raise too_large(bytes_max)
+    return value_of(request.body)
+
+
+def action_of(request: Request) -> Action:
+    """Parse the body of a request. Raises `BadRequest` or `UsageError`."""
+    match json_body(request, BODY_BYTES_MAX):
         case {"action": str(action), "session": str(session), "group": str(group), **more} if action in _RESPONSES:
             seq, key = more.get("seq") or 0, more.get("key") or ""
             if type(seq) is int and (action in _CANCELLATIONS) <= seq <= SEQ_MAX and type(key) is str:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
@@ -20,12 +22,12 @@ from trilogue.client.commits.state_io import current_state
 from trilogue.client.parts import ClientParts
 from trilogue.durable.bookkeeping.parked_list import commits_of
 from trilogue.durable.catalogue.entries import Catalogue
-from trilogue.durable.management.failed_calls import selected_calls
+from trilogue.durable.management.failed_calls import open_failures, resume_listed, selected_calls
 from trilogue.durable.management.timeline.reading import read_page, read_past
-from trilogue.durable.management.unfinished_calls import CallQuery, calls_report
+from trilogue.durable.management.unfinished_calls import FAILED, CallQuery, calls_report
 from trilogue.gateway.actor_calls import ActorRoutes
 from trilogue.gateway.authentication import AdmittedRequest
-from trilogue.gateway.console import access, actions, call_events, views
+from trilogue.gateway.console import access, actions, call_events, failures, views
 from trilogue.gateway.console.system_view import SystemView
 from trilogue.gateway.heavy_work import INLINE_S_MAX, HeavyWork
 from trilogue.gateway.responses import BadRequest, HttpResponse, json_response, problem, query_of
@@ -37,6 +39,7 @@ STATE_BYTES_MAX: Final = 256 << 10
 LARGE_STATE_BYTES_MAX: Final = 128 << 20
 LISTING_S_MAX: Final = 20.0
 _DECODING_S: Final = 4 * INLINE_S_MAX
+_KIND: Final = "class", "method", "error_type"
 Route = Callable[[AdmittedRequest], Awaitable[HttpResponse]]
 
 
@@ -59,6 +62,9 @@ class ConsoleRoutes:
             "classes": self._classes,
             "marks": self._marks,
             "calls": self._calls,
+            "failures": partial(self._failures, failures.kinds_report, ()),
+            "failure": partial(self._failures, failures.kind_report, _KIND),
+            "selection": partial(self._failures, failures.selection_report, _KIND),
             "timeline": self._timeline,
             "events": self._events,
             "state": self._state,
@@ -69,7 +75,7 @@ class ConsoleRoutes:
         """Respond to a request, whose name is the rest of its path."""
         request = call.request
         access.check_same_origin(request.headers)
-        routes = self._reads if request.method == "GET" else {"action": self._act}
+        routes = self._reads if request.method == "GET" else {"action": self._act, "resume": self._resume}
         if request.name not in routes:
             return problem(404, "nothing is here: reload the console")
         return await routes[request.name](call)
@@ -108,26 +114,46 @@ class ConsoleRoutes:
         """Respond with the unfinished calls of those actors whose commits the member may read."""
         access.check_may_watch(call.rights)
         query = dict(query_of(call.request, ("class", "status", "waits_for")))
+        visible = await self._visible_calls(call, query.get("class"))
+        wanted = replace(visible, status=query.get("status"), waits_for=query.get("waits_for"), limit=PAGE_ENTRIES_MAX + 1)
+        async with self._listing_turn():
+            return json_response(calls_report(await selected_calls(self._client, wanted), PAGE_ENTRIES_MAX))
+
+    async def _failures(self, report: failures.Report, parameters: tuple[str, ...], call: AdmittedRequest) -> HttpResponse:
+        """Respond with a report on the failed calls that the member may see. A page omits parameters that are empty."""
+        access.check_may_watch(call.rights)
+        query = dict.fromkeys(parameters, "") | dict(query_of(call.request, parameters))
+        visible = await self._visible_calls(call, query.get("class"))
+        wanted = replace(visible, status=FAILED, method=query.get("method"), error_type=query.get("error_type"))
+        async with self._listing_turn():
+            found = await open_failures(self._client, replace(wanted, limit=failures.COUNTED_CALLS_MAX + 1))
+        return json_response(report(found, partial(access.may_resume, call.rights)))
+
+    async def _visible_calls(self, call: AdmittedRequest, class_name: str | None) -> CallQuery:
         catalogue = await self._actors.current_catalogue()
-        classes = {name: catalogue.group_of(name) for name in catalogue.names if query.get("class", name) == name}
+        classes = {name: catalogue.group_of(name) for name in catalogue.names if class_name in (None, name)}
         await call.access.refresh()
 
         def may_see(group: str, session: str) -> bool:
             return call.access.may("read", session) and self._may_read_commits(call, group, session)
 
-        wanted = CallQuery(classes, query.get("status"), query.get("waits_for"), PAGE_ENTRIES_MAX + 1, may_see)
+        return CallQuery(classes, may_see=may_see)
+
+    @asynccontextmanager
+    async def _listing_turn(self) -> AsyncIterator[None]:
         try:
             async with asyncio.timeout(LISTING_S_MAX), self._listing:
-                return json_response(calls_report(await selected_calls(self._client, wanted), PAGE_ENTRIES_MAX))
+                yield
         except TimeoutError:
-            return problem(503, "the calls could not be listed in time: use `trilogue calls`")
+            raise BadRequest(503, "the calls could not be listed in time: use `trilogue calls`") from None
 
     async def _timeline(self, call: AdmittedRequest) -> HttpResponse:
         query = dict(query_of(call.request, ("class", "id", "before", "limit")))
         group, session = await self._actor_of(call, query)
         limit = _limit_of(query)
-        past = await read_past(self._parts, group, session, _number_of(query, "before"), limit)
-        rights = self._may_read_commits(call, group, session), access.is_operator(call.rights, session)
+        has_internals = self._may_read_commits(call, group, session)
+        past = await read_past(self._parts, group, session, _number_of(query, "before"), limit, with_failures=has_internals)
+        rights = has_internals, access.is_operator(call.rights, session), access.may_resume(call.rights, session)
         return await self._decode(call, views.timeline_response, past, limit, *rights)
 
     async def _events(self, call: AdmittedRequest) -> HttpResponse:
@@ -173,6 +199,17 @@ class ConsoleRoutes:
             return problem(403, f"the token of {call.rights.name} is not an operator's: {text}")
         try:
             return json_response(await actions.apply(self._client, action))
+        except (UsageError, Overloaded, VersionMismatch) as error:
+            return problem(409, str(error))
+
+    async def _resume(self, call: AdmittedRequest) -> HttpResponse:
+        calls = failures.batch_of(call.request)
+        if not all(access.may_resume(call.rights, session_of(one.class_name, one.id)) for one in calls):
+            text = "resuming needs the rights to watch the system, and to trim and write each call's session"
+            return problem(403, f"the token of {call.rights.name} is not an operator's: {text}")
+        classes = {name: await self._actors.group_of(name) for name in {one.class_name for one in calls}}
+        try:
+            return json_response(failures.resumed_report(await resume_listed(self._client, classes, calls)))
         except (UsageError, Overloaded, VersionMismatch) as error:
             return problem(409, str(error))
 

@@ -19,6 +19,7 @@ from trilogue.client.commits.commits import pack
 from trilogue.client.values.collections.references import SplitState, State
 from trilogue.client.values.collections.stored import EMPTY_DICT, EMPTY_LIST, PUT, SPLICE, Stored, StoredList
 from trilogue.durable.catalogue.entries import Catalogue
+from trilogue.durable.catalogue.readable import continuation_text
 from trilogue.durable.management.timeline.building import TimelineEntry, timeline_of
 from trilogue.durable.management.timeline.reading import ActorPast, Page
 from trilogue.durable.management.timeline.values import steps_of, summary_of, value_of
@@ -47,7 +48,7 @@ def version_of(state_field: bytes) -> str:
     return blake2b(state_field, digest_size=8).hexdigest()
 
 
-def timeline_response(past: ActorPast, limit: int, has_internals: bool, may_operate: bool) -> HttpResponse:
+def timeline_response(past: ActorPast, limit: int, has_internals: bool, may_operate: bool, may_resume: bool) -> HttpResponse:
     """Return a page of an actor's timeline. Without `has_internals`, it lacks what only the commits contain."""
     timeline = timeline_of(past, _value_bytes_max(limit))
     if not has_internals:
@@ -57,7 +58,7 @@ def timeline_response(past: ActorPast, limit: int, has_internals: bool, may_oper
         timeline["reason"] = ""
     class_name, _, actor_id = past.page.session.partition("/")
     more = {"class": class_name, "id": actor_id, "has_internals": has_internals, "may_operate": may_operate}
-    more |= {"is_sleeping": past.sleep.wait is not None}
+    more |= {"is_sleeping": past.sleep.wait is not None, "may_resume": may_resume}
     return json_response({**timeline, **more, "state_version": version_of(past.commits[-1].state) if has_internals else ""})
 
 
@@ -133,7 +134,8 @@ def _message(message: Message, bytes_max: int) -> dict[str, Any]:
 def _content(message: Message, bytes_max: int) -> dict[str, Any]:
     body = message.body
     if "/" in message.session and (call := unpack_call(body)) is not None:
-        return {"call": summary_of(call, bytes_max)}
+        summary = summary_of(call, bytes_max)
+        return {"call": {**summary, "detail": summary["detail"] or continuation_text(message)}}
     with contextlib.suppress(UnicodeDecodeError):
         text = body.decode()
         value = value_of(text, bytes_max) if len(body) <= bytes_max and text.lstrip().startswith(("{", "[", '"')) else {}

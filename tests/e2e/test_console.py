@@ -15,11 +15,12 @@ import pytest
 from playwright.sync_api import expect, sync_playwright
 
 import console_shop
-from console_shop import Order, Register
+from console_shop import Order, Purchase, Register
 from local_system.bare import TOKEN, serving
 from local_system.browser import chromium
 from local_system.gateway import LocalGateway, token_of
 from local_system.waiting import eventually
+from sizes import sizes
 from trilogue.client import CallFailed, SyncClient
 from trilogue.durable.workers.worker_thread import WorkerThread
 
@@ -184,6 +185,63 @@ def test_a_failing_step_is_found_and_its_delay_is_ended(page, gateway, order, or
     console_shop.repaired.add(order_id)
     button(call, "Retry now").click()
     expect(status_of(call)).to_have_text("succeeded")
+
+
+def group_row(page, name):
+    return page.locator(".failures > li").filter(has=link(page, name))
+
+
+@sizes("orders", ci=6, long=500)
+def test_after_a_deploy_one_group_of_failed_calls_is_finished_with_one_key_each(page, gateway, client, order_id, orders):
+    def place(name, bug, count):
+        ids = [f"{order_id}-{name}-{k}" for k in range(count)]
+        for handle in [client.actor(Purchase, one).place.start(bug, has_child=k % 2 == 1) for k, one in enumerate(ids)]:
+            with pytest.raises((KeyError, ValueError)):
+                handle.result(DEADLINE_S)
+        return ids
+
+    def finished(ids):
+        return [one for one in ids if client.actor(Purchase, one).has_finished()]
+
+    console_shop.bugs.update(["typo", MARKUP])
+    fixed, others = place("typo", "typo", orders), place("other", MARKUP, 4)
+    visit(page, gateway)
+    link(page, "Failures").click()
+    typos = group_row(page, "KeyError in Purchase.place")
+    expect(typos).to_contain_text(f"{orders} calls")
+    expect(group_row(page, "KeyError in Payment.collect")).to_contain_text(f"{orders // 2} calls")
+
+    console_shop.bugs.clear()
+    button(typos, "Resume all").click()
+    button(page.get_by_role("dialog"), "Go back").click()
+    assert finished(fixed) == []
+    button(typos, "Resume all").click()
+    confirm(page, f"Resume {orders} calls")
+    expect(page.locator("#notice")).to_have_text(f"{orders} of {orders} calls are resumed.")
+    eventually(lambda: finished(fixed) == fixed, DEADLINE_S, "the resumed orders have finished")
+    expect(page.locator(".failures > li").filter(has_text="KeyError")).to_have_count(0)
+    expect(group_row(page, "ValueError in Purchase.place")).to_contain_text(f"{MARKUP}4 calls")
+    assert finished(others) == []
+
+    link(page, "ValueError in Purchase.place").click()
+    expect(card(page, "Calls").locator("li")).to_contain_text(4 * [MARKUP])
+    link(page, f"Purchase/{others[0]} #1").click()
+    expect(entry(page, 1).locator(".steps")).to_contain_text("charge")
+    button(entry(page, 1), "Resume call").click()
+    confirm(page, "Resume call")
+    link(entry(page, 1), "#2").click()
+    expect(status_of(entry(page, 2))).to_have_text("succeeded")
+    expect(entry(page, 2)).to_contain_text(re.compile("continues #1.*charge.*inherited"))
+    expect(page.locator("#view")).not_to_contain_text("upgrade trilogue")
+
+    visit(page, gateway, "failure", **{"class": "Purchase", "method": "place", "error_type": "ValueError"})
+    button(page, "Resume all").click()
+    confirm(page, "Resume 3 calls")
+    eventually(lambda: finished(others) == others, DEADLINE_S, "the other orders have finished")
+    charges = [(order, key) for order, key in console_shop.bank if order.startswith(order_id)]
+    assert sorted(order for order, _ in charges) == sorted(fixed + others)
+    assert len({key for _, key in charges}) == orders + 4
+    assert page.locator("#planted").count() == 0
 
 
 def test_the_first_page_shows_the_parts_and_plots_the_traffic(page, gateway, order):
@@ -676,12 +734,16 @@ def test_no_view_is_wider_than_a_phone(page, gateway, client, order_id):
     order.note("w" * 500)
     order.note.schedule(after=3600, name="w" * 100)("w" * 500)
     order.pay.send("w" * 500)
+    with pytest.raises(CallFailed):
+        client.actor(Order, f"w{long_id}").refuse("w" * 500)
     page.set_viewport_size({"width": 375, "height": 700})
     page.emulate_media(color_scheme="dark")
     for view, query, last_loaded in [
         ("system", {}, f".attention a:has-text('{order_id}')"),
         ("actors", {"q": order_id}, "tbody a"),
         ("actor", {"class": "Order", "id": long_id}, ".traceback"),
+        ("failures", {}, ".failures a >> nth=0"),
+        ("failure", {"class": "Order", "method": "refuse", "error_type": "TerminalError"}, ".failures .when >> nth=0"),
         ("sessions", {"q": f"Order/{order_id}"}, "tbody a"),
         ("session", {"name": f"Order/{long_id}"}, ".signature >> nth=0"),
     ]:

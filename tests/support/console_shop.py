@@ -105,6 +105,40 @@ class Register:
         self.lines.extend(f"{'.' * 500} line {k}" for k in range(count))
 
 
+bugs: set[str] = set()
+"""The bugs that are deployed."""
+bank: list[tuple[str, str]] = []
+"""The order and the key of each charge."""
+
+
+async def charge_then_fail(ctx: Context, bug: str) -> None:
+    await ctx.once("charge", bank.append, (ctx.id, ctx.key))
+    if bug in bugs:
+        raise KeyError("trackng") if bug == "typo" else ValueError(bug)
+
+
+@app.actor
+@dataclass
+class Payment:
+    async def collect(self, ctx: Context, bug: str) -> None:
+        await charge_then_fail(ctx, bug)
+
+
+@app.actor
+@dataclass
+class Purchase:
+    is_done: bool = False
+
+    async def place(self, ctx: Context, bug: str, has_child: bool) -> str:
+        await (ctx.actor(Payment, ctx.id).collect(bug) if has_child else charge_then_fail(ctx, bug))
+        self.is_done = True
+        return "placed"
+
+    @read_only
+    def has_finished(self) -> bool:
+        return self.is_done
+
+
 @app.on("inbox-*", retry=RetryPolicy(attempts=1))
 def read_mail(event, ctx) -> None:
     raise ValueError("unreadable mail")

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import heapq
 import re
+from bisect import bisect_right
+from collections import Counter
 from collections.abc import Iterator
+from dataclasses import replace
 from itertools import starmap
 from typing import Final, TypedDict
 
@@ -16,8 +20,10 @@ from trilogue.client.calls.outcomes import failure_in
 from trilogue.client.calls.pending_schedules import PendingSchedule, by_due_time, method_of, pending_schedule, schedule_name_of
 from trilogue.client.commits.commits import NO_LOGS
 from trilogue.client.commits.signals import STOP, stop_of
+from trilogue.durable.catalogue.readable import continuation_in
 from trilogue.durable.management.failing_calls import explains_stall
 from trilogue.durable.management.group_status import HUNG_S
+from trilogue.durable.management.skipped_calls import SKIPPED
 from trilogue.durable.management.timeline.evidence import (
     EventEvidence,
     EventKey,
@@ -26,6 +32,7 @@ from trilogue.durable.management.timeline.evidence import (
     has_failed,
     unfinished_event,
 )
+from trilogue.durable.management.timeline.failures import KeptFailure, firing_of
 from trilogue.durable.management.timeline.reading import ActorPast
 from trilogue.durable.management.timeline.values import (
     CallSummary,
@@ -37,6 +44,7 @@ from trilogue.durable.management.timeline.values import (
     summary_of,
     value_of,
     with_failing,
+    with_inherited,
 )
 from trilogue.durable.workers.awaiting.sleeping_calls import WaitStatus
 from trilogue.durable.workers.rules.long_calls import kept_message
@@ -61,6 +69,21 @@ class WaitingSignal(TypedDict):
     value: Value
 
 
+class FailureFacts(TypedDict):
+    """A failure that is kept. It can be resumed unless `resumed_as` has the seq of the call that continues it."""
+
+    failed_us: int
+    resumed_as: int | None
+    is_too_large: bool  # Whether its steps and its traceback were not read. A page with one call has more room.
+
+
+class ContinuationFacts(TypedDict):
+    """What a continuation continues. `seq` is None for a scheduled call."""
+
+    seq: int | None
+    outcome_of: int | None  # The earlier continuation whose outcome this one has taken instead of running.
+
+
 class TimelineEntry(CallSummary, TimelineSteps):
     """One call. `seq` is None for a scheduled call, whose `at_ms` is its due time. `attempts` is a lower bound."""
 
@@ -79,6 +102,8 @@ class TimelineEntry(CallSummary, TimelineSteps):
     wait: WaitStatus | None
     signals: list[WaitingSignal]
     is_stopping: bool  # Whether the call has a stop, and has not ended yet.
+    failure: FailureFacts | None
+    continues: ContinuationFacts | None
 
 
 class ScheduleEntry(TypedDict):
@@ -110,6 +135,7 @@ class Timeline(TypedDict):
     schedules_more: int
     entries: list[TimelineEntry]
     older: int | None
+    failures_more: bool  # Whether the actor has too many failures for the page to show all of its own.
 
 
 def timeline_of(past: ActorPast, value_bytes_max: float) -> Timeline:
@@ -130,7 +156,8 @@ def timeline_of(past: ActorPast, value_bytes_max: float) -> Timeline:
         schedules=[_schedule_entry(one, value_bytes_max) for one in schedules],
         schedules_more=max(0, len(timers) - SCHEDULES_MAX),
         entries=[*_Entries(past, value_bytes_max)][::-1],
-        older=first_shown if first_shown > page.first_seq else None,
+        older=first_shown if first_shown > page.first_seq else past.failures.older,
+        failures_more=past.failures.has_more,
     )
 
 
@@ -191,16 +218,36 @@ class _Entries:
     def __iter__(self) -> Iterator[TimelineEntry]:
         page = self._past.page
         timers: dict[int, list[TimelineEntry]] = {}
-        for firing, record in self._evidence.timers:
-            after_seq = max(record.cursor, page.first_seq - 1)
-            timers.setdefault(after_seq, []).append(self._of_timer(firing, record))
+        for after_seq, entry in self._timers():
+            timers.setdefault(after_seq, []).append(entry)
         if not page.messages or page.messages[0].seq == page.first_seq:
-            yield from timers.get(page.first_seq - 1, ())
-            if isinstance(self._current, int) and self._current < page.first_seq:
+            earlier = [*map(self._of_deleted_failure, self._past.failures.of_deleted)]
+            yield from heapq.merge(earlier, timers.get(page.first_seq - 1, ()), key=lambda one: one["at_ms"] or 0)
+            if isinstance(self._current, int) and self._current < min(page.first_seq, self._past.before or page.first_seq):
                 yield self._of_deleted(self._current)
         for message in page.messages:
             yield self._of_message(message)
             yield from timers.get(message.seq, ())
+
+    def _timers(self) -> Iterator[tuple[int, TimelineEntry]]:
+        """Yield each scheduled call with the seq that it follows. Those that only a failure's note shows are the oldest."""
+        page, before, failures = self._past.page, self._past.before, self._past.failures
+        is_beyond = before is not None and before <= page.first_seq  # A newer page has shown the commits' first timers.
+        kept = {firing_of(one.note): one for one in failures.of_timers}
+        known = dict(self._evidence.timers)
+        only_kept = {firing: one for firing, one in kept.items() if firing not in known}
+        times = [message.stored_at_us for message in page.messages]
+        for firing, failure in only_kept.items():
+            at = bisect_right(times, firing.due_us)
+            yield page.messages[at - 1].seq if at else page.first_seq - 1, self._of_timer(firing, EventEvidence(), failure)
+        unmatched = Counter(firing.timer for firing in failures.firings if firing not in known)
+        for firing, record in known.items():
+            if firing.due_us < 0 and unmatched[firing.timer]:  # The trail lists the same call without its time.
+                unmatched[firing.timer] -= 1
+                continue
+            is_on_other_page = is_beyond or (record.cursor < page.first_seq and firing in failures.firings)
+            if firing in kept or not is_on_other_page:
+                yield max(record.cursor, page.first_seq - 1), self._of_timer(firing, record, kept.get(firing))
 
     def _of_message(self, message: Message) -> TimelineEntry:
         seq, commit = message.seq, self._commit
@@ -212,9 +259,33 @@ class _Entries:
             summary = CallSummary(kind=kind, method=None, arguments={}, detail=text)
         record = self._evidence.of_message(seq)
         outcome = cancelled_outcome(commit.cancelled[seq]) if seq in commit.cancelled else self._past.outcomes.get(seq)
-        entry = self._entry(seq, record, summary, message.sender, message.stored_at_us, outcome)
+        failure = None if call is None else self._past.failures.of_messages.get(seq)  # An erased call shows nothing.
+        entry = self._entry(seq, _with_failure(record, failure), summary, message.sender, message.stored_at_us, outcome)
         entry["may_cancel"] = outcome is None and not commit.has_begun(seq) and seq != self._current
-        return entry
+        if (continuation := continuation_in(message)) is not None:
+            entry = self._as_continuation(entry, seq, continuation.failed_seq)
+        return _as_failure(entry, failure)
+
+    def _as_continuation(self, entry: TimelineEntry, seq: int, failed_seq: int) -> TimelineEntry:
+        failures = self._past.failures
+        is_cancelled = entry["status"] == "cancelled"
+        settled = failures.settled_by.get(seq) if seq <= self._commit.cursor and not is_cancelled else None
+        entry["continues"] = ContinuationFacts(seq=failed_seq or None, outcome_of=None if settled is None else settled.seq)
+        if settled is not None:
+            return entry if entry["is_answered"] else {**entry, "status": "succeeded" if settled.outcome is None else "done"}
+        if is_cancelled or seq not in failures.inherited or (work := failures.inherited[seq].work) is None:
+            return entry
+        steps = with_inherited(entry, steps_of(work.steps, self._bytes_max, work.entries, has_ended=True))
+        return {**entry, "steps": steps["steps"], "steps_more": steps["steps_more"]}
+
+    def _of_deleted_failure(self, failure: KeptFailure) -> TimelineEntry:
+        note, origin = failure.note, failure.note.continuation
+        call = None if failure.work is None else unpack_call(failure.work.body)
+        arguments = {} if call is None else arguments_of(call, self._bytes_max)
+        summary = CallSummary(kind="deleted", method=note.method, arguments=arguments, detail="")
+        record = _with_failure(self._evidence.of_message(note.seq), failure)
+        at_us = origin.at_us if note.seq == origin.seq else origin.failed_us  # The time of a continuation is not kept.
+        return _as_failure(self._entry(note.seq, record, summary, origin.sender, at_us, None), failure)
 
     def _of_deleted(self, seq: int) -> TimelineEntry:
         """Describe the unfinished call from its commit alone. It holds up the actor although its message is deleted."""
@@ -226,14 +297,19 @@ class _Entries:
         summary: CallSummary = {**summary_of(call, self._bytes_max), "kind": "deleted"}
         return self._entry(seq, record, summary, sender_of(kept.sender_id), kept.stored_at_us, None)
 
-    def _of_timer(self, firing: Firing, record: EventEvidence) -> TimelineEntry:
+    def _of_timer(self, firing: Firing, record: EventEvidence, failure: KeptFailure | None) -> TimelineEntry:
+        record = _with_failure(record, failure)
         schedule = pending_schedule(firing.timer, firing.due_us, record.body)
         name = schedule_name_of(firing.timer)
         arguments = {} if schedule is None else arguments_of(schedule.call, self._bytes_max)
         detail = f"name {name}" if name else ""
         summary = CallSummary(kind="scheduled", method=method_of(firing.timer), arguments=arguments, detail=detail)
         caller = "" if schedule is None else schedule.sender or f"@{self._past.group}/{self._past.page.session}"
-        return self._entry(firing, record, summary, caller, firing.due_us, None)
+        if schedule is None and failure is not None:
+            call = None if failure.work is None else unpack_call(failure.work.body)
+            summary["arguments"] = {} if call is None else arguments_of(call, self._bytes_max)
+            caller = failure.note.continuation.sender
+        return _as_failure(self._entry(firing, record, summary, caller, firing.due_us, None), failure)
 
     def _entry(
         self, key: EventKey, record: EventEvidence, summary: CallSummary, caller: str, at_us: int, outcome: bytes | None
@@ -275,7 +351,35 @@ class _Entries:
             wait=wait,
             signals=[WaitingSignal(name=one.name, value=value_of(one.value, self._bytes_max)) for one in signals],
             is_stopping=isinstance(key, int) and stop_of(key) in self._commit.signals,
+            failure=None,
+            continues=None,
         )
+
+
+def _with_failure(record: EventEvidence, failure: KeptFailure | None) -> EventEvidence:
+    """Add what is kept of a failure. Once its commits are gone, a call that was skipped with an error counts as failed."""
+    if failure is None:
+        return record
+    is_skipped = failure.note.error_type == SKIPPED.type_name or (record.ending == "skipped" and bool(record.reason))
+    record = replace(record, ending="skipped" if is_skipped else "failed")
+    if (work := failure.work) is None:
+        return record
+    return replace(record, steps=work.steps, entries=work.entries, reason=work.traceback or record.reason)
+
+
+def _as_failure(entry: TimelineEntry, failure: KeptFailure | None) -> TimelineEntry:
+    if failure is None:
+        return entry
+    note, error = failure.note, entry["error"]
+    if error is None and note.error_type != SKIPPED.type_name:
+        error = Error(type=note.error_type, message=note.message, traceback="")
+    elif error is not None and not error["traceback"] and failure.work is not None:
+        error = {**error, "traceback": failure.work.traceback}
+    attempts = entry["attempts"] or (note.attempts if note.attempts > 1 else None)
+    facts = FailureFacts(
+        failed_us=note.continuation.failed_us, resumed_as=failure.resumed_as, is_too_large=failure.is_too_large
+    )
+    return {**entry, "error": error, "attempts": attempts, "failure": facts}
 
 
 def error_in(reason: str) -> Error | None:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from datetime import UTC, datetime
-from functools import partial
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import Forbidden, HistoryTrimmed, NoResult
@@ -19,6 +19,7 @@ from trilogue.client.commits.partition_io import PartitionAccess, with_partition
 from trilogue.client.connection.queries import History
 from trilogue.client.parts import ClientParts
 from trilogue.durable.management.failing_calls import failing_steps_in
+from trilogue.durable.management.timeline.failures import PageBounds, PageFailures, read_page_failures
 from trilogue.durable.management.timeline.logged import with_logs
 from trilogue.durable.workers.awaiting.sleeping_calls import Sleep, sleeps_of
 
@@ -48,6 +49,8 @@ class ActorPast(NamedTuple):
     blocked_s: float | None  # For how long the actor's call has blocked its worker, which cannot write a claim meanwhile.
     now_us: int
     sleep: Sleep = Sleep()
+    failures: PageFailures = PageFailures()
+    before: int | None = None
 
     @property
     def failing(self) -> FailingSteps:
@@ -91,9 +94,26 @@ async def _last_of(history: History, session: str, after: int, upto: int) -> lis
     return found
 
 
-async def read_past(parts: ClientParts, group: str, session: str, before: int | None, limit: int) -> ActorPast:
+async def read_past(
+    parts: ClientParts, group: str, session: str, before: int | None, limit: int, *, with_failures: bool = True
+) -> ActorPast:
     """Return the records of up to `limit` calls before the seq `before`. Raises `Unavailable` or `Forbidden`."""
-    return await with_partition_for(parts, group, session, partial(_read_past, session, before, limit))
+
+    async def once(access: PartitionAccess, names: GroupSessionNames) -> ActorPast:
+        past = (await _read_past(session, before, limit, access, names))._replace(before=before)
+        if with_failures:
+            with contextlib.suppress(Forbidden):  # A token may cover the commits without the kept failures.
+                bounds = await _bounds_of(access.history, past.page, before, limit)
+                return past._replace(failures=await read_page_failures(access, names, session, past.commits[-1], bounds))
+        return past
+
+    return await with_partition_for(parts, group, session, once)
+
+
+async def _bounds_of(history: History, page: Page, before: int | None, limit: int) -> PageBounds:
+    last = page.messages[-1].seq if page.messages else page.first_seq - 1
+    following = await _first_of(history, page.session, last, min(last + 1, page.last_seq))
+    return PageBounds(page.messages, page.first_seq, before, limit, following[0].stored_at_us if following else math.inf)
 
 
 async def _read_past(

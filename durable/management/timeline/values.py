@@ -7,17 +7,20 @@ from __future__ import annotations
 
 import json
 import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 from typing import Any, Final, Literal, NotRequired, TypedDict
 
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage
+from trilogue.client.calls.continuations import unpack_continuation, without_continuation
 from trilogue.client.calls.large_values import ref_of_call, ref_of_outcome
 from trilogue.client.calls.outcomes import JSON, failure_in
 from trilogue.client.commits.commits import unpack
 from trilogue.client.commits.failing_steps import FailingSteps
 from trilogue.durable.catalogue.readable import may_shorten, readable, schedule_text
+from trilogue.durable.replay.children.continuing import argument_of
 from trilogue.durable.replay.inline_form import journal_of
 from trilogue.durable.replay.journal import FAILURES, CallJournal, Kind, StepResult, Subject
 from trilogue.durable.replay.matching.waits import wait_named_by
@@ -52,6 +55,8 @@ class TimelineStep(TypedDict):
     error: str | None
     attempts: NotRequired[int]  # Present only if it is failing.
     retry_ms: NotRequired[int]  # Likewise.
+    continues: NotRequired[int]  # Present only for a call that continues a failed one, whose seq this is.
+    is_inherited: NotRequired[bool]  # Present only if a continuation has this result from the failed call.
 
 
 class TimelineSteps(TypedDict):
@@ -102,7 +107,7 @@ def arguments_of(call: CallMessage, bytes_max: float) -> dict[str, Value]:
     """Describe a call's arguments. Large ones are stored together, and appear as one."""
     if (ref := ref_of_call(call)) is not None:
         return {"arguments": {"omitted_bytes": ref.size_bytes}}
-    arguments = [*call.arguments.items()][:ARGUMENTS_MAX]
+    arguments = [*without_continuation(call).arguments.items()][:ARGUMENTS_MAX]
     return {str(name)[:NAME_CHARACTERS_MAX]: value_of(stored, bytes_max) for name, stored in arguments}
 
 
@@ -125,7 +130,7 @@ def steps_of(
     kinds = Kind.CALLED, Kind.WAITING, Kind.JOINED, Kind.RETURNED, *FAILURES
     subjects = dict.fromkeys(one.subject for one in journal.entries if one.kind in kinds)
     ended = {one.subject for one in journal.entries if one.kind in (Kind.RETURNED, Kind.WOKEN)} | journal.failures.keys()
-    ended |= {subject for subject in subjects if _is_only_started(journal, subject)}
+    ended |= {subject for subject in subjects if _is_only_started(journal, subject) or journal.is_void(subject)}
     waiting = [] if has_ended else [subject for subject in subjects if subject not in ended]
     shown = {*islice(dict.fromkeys([*waiting[: STEPS_MAX // 2], *islice(reversed(subjects), STEPS_MAX)]), STEPS_MAX)}
     steps = [_request(journal, subject, bytes_max) for subject in subjects if subject in shown]
@@ -151,14 +156,37 @@ def with_failing(recorded: TimelineSteps, failing: FailingSteps) -> TimelineStep
     return {**recorded, "steps": steps, "steps_more": recorded["steps_more"] + failing.more}
 
 
+def with_inherited(own: TimelineSteps, former: TimelineSteps) -> TimelineSteps:
+    """Mark the steps that a continuation has from the failed call. They stand in for its own steps if those are unknown."""
+    finished = [one for one in former["steps"] if one["status"] == "succeeded"]
+    if not own["steps"]:
+        own = {**own, "steps": finished, "steps_more": former["steps_more"]}
+    unmarked = Counter(one["name"] for one in finished)  # Awaited calls may share a name.
+    steps: list[TimelineStep] = []
+    for one in own["steps"]:
+        is_inherited = one["status"] == "succeeded" and unmarked[one["name"]] > 0
+        unmarked[one["name"]] -= is_inherited
+        steps.append({**one, "is_inherited": True} if is_inherited else one)
+    return {**own, "steps": steps}
+
+
 def _request(journal: CallJournal, subject: Subject, bytes_max: float) -> TimelineStep:
     if isinstance(subject, int):
         verb = "start" if _is_only_started(journal, subject) else "await"
         name = f"{verb} {journal.calls[subject].session} {journal.calls[subject].method}"
-        return _awaited_call(journal, subject, name, bytes_max)
+        step = _awaited_call(journal, subject, name, bytes_max)
+        if journal.is_void(subject) and step["status"] != "failed":  # Only the called actor has its error.
+            step = TimelineStep(name=name, status="failed", result=None, error=None)
+        return {**step, "continues": seq} if (seq := _continued_seq(journal, subject)) else step
     if isinstance(subject, str) and journal.get(Kind.JOINED, subject) is not None:
         return _awaited_call(journal, subject, subject, bytes_max)
     return _step(journal, subject, bytes_max) if isinstance(subject, str) else _wait(journal, subject, bytes_max)
+
+
+def _continued_seq(journal: CallJournal, index: int) -> int | None:
+    entry = journal.get(Kind.CONTINUES, index)
+    continuation = None if entry is None else unpack_continuation(argument_of(journal, entry.value))
+    return None if continuation is None else continuation.failed_seq
 
 
 def _is_only_started(journal: CallJournal, subject: Subject) -> bool:

@@ -18,14 +18,15 @@ const ACTIONS = {
 const underWay = new Set()
 let noticeTimer
 
-export function notify(text, isError) {
+/** Shows a notice, or removes it if there is no text. An error stays until it is dismissed. */
+export function notify(text, isError, { stays = false } = {}) {
   const dismiss = () => render($("notice"))
   clearTimeout(noticeTimer)
-  render($("notice"), h(isError ? "p.error" : "p", sentence(text), isError && button("Dismiss", dismiss)))
-  if (!isError) noticeTimer = setTimeout(dismiss, NOTICE_MS)
+  render($("notice"), text && h(isError ? "p.error" : "p", sentence(text), isError && button("Dismiss", dismiss)))
+  if (!isError && !stays) noticeTimer = setTimeout(dismiss, NOTICE_MS)
 }
 
-function confirmed({ label, verb, consequence }, what) {
+export function confirmed({ label, verb, consequence }, what) {
   const dialog = $("confirm")
   render($("question"), `${verb} `, what, "?")
   render($("consequence"), consequence, " This cannot be undone.")

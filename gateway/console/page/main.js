@@ -5,6 +5,7 @@
 import { actorView } from "./actor.js"
 import { callsView } from "./calls.js"
 import { $, h, render, visible } from "./dom.js"
+import { failureView, failuresView } from "./failures.js"
 import { moment, sentence } from "./format.js"
 import { Feed, get, hasToken, signIn, signOut } from "./network.js"
 import { button, empty, linkTo, loaded, named } from "./parts.js"
@@ -14,6 +15,7 @@ import { systemView } from "./system.js"
 
 const VIEWS = new Map(Object.entries({
   system: systemView, actors: actorsView, actor: actorView, calls: callsView, sessions: sessionsView, session: sessionView,
+  failures: failuresView, failure: failureView,
 }))
 const unknownView = () => ({ title: "Not found", feeds: [], draw: () => empty("The console has no such page.") })
 
@@ -28,7 +30,8 @@ function navigate() {
   if (!me.data) return
   const [, path, search] = location.hash.match(/^#?\/?([^?]*)\??(.*)$/)
   const query = Object.fromEntries(new URLSearchParams(search))
-  const name = path || (me.data.watch ? "system" : "actors"), key = JSON.stringify([name, query.class, query.id, query.name])
+  const name = path || (me.data.watch ? "system" : "actors")
+  const key = JSON.stringify([name, query.class, query.id, query.name, query.method, query.error_type])
   const isFirst = !view, isPaged = query.before !== route?.query.before || query.after !== route?.query.after
   if (view && key === route.key) {
     route.query = query
@@ -80,7 +83,7 @@ function bar(isSignedIn) {
     h("a.brand", { href: "#/", "aria-label": "trilogue" },
       h("img", { src: "icon.svg", alt: "", width: 24, height: 24 }), h("span", "trilogue")),
     isSignedIn && h("nav", me.data.watch && tab("system", "System"), tab("actors", "Actors"),
-      me.data.watch && tab("calls", "Calls"), tab("sessions", "Sessions")),
+      me.data.watch && [tab("calls", "Calls"), tab("failures", "Failures")], tab("sessions", "Sessions")),
     isSignedIn && me.data.tokens && h("div.member", h("span.faint", named(me.data.name)), button("Sign out", leave)),
   ]
 }

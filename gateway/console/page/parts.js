@@ -22,6 +22,10 @@ export const VERBATIM = { autocomplete: "off", autocapitalize: "none", spellchec
 export const linkTo = (view, query = {}) => `#/${view}?${queryOf(query)}`.replace(/\?$/, "")
 export const linkToActor = actor => linkTo("actor", { class: actor.class, id: actor.id })
 
+/** Links to the page of the actor's timeline that begins with this call, and opens it. A scheduled call has no seq. */
+export const linkToCall = (actor, seq) =>
+  linkTo("actor", { class: actor.class, id: actor.id, before: seq && seq + 1, open: seq })
+
 /** A name that a user chose. It cannot change the direction of the text around it. */
 export const named = text => h("bdi", text.replace(/[\n\t]/g, codeOf))
 export const time = ms => h("time", ms === null ? "–" : moment(ms))

@@ -6,13 +6,15 @@ import { eventsOf } from "./events.js"
 import { count, counted, duration, fromNow, sentence } from "./format.js"
 import { Feed, get } from "./network.js"
 import {
-  argumentsOf, badge, button, card, empty, facts, isOmitted, kindTag, linkTo, named, pager, shortened, signature, time, toggle,
-  valueBlock, valueLine,
+  argumentsOf, badge, button, card, empty, facts, isOmitted, kindTag, linkTo, linkToCall, named, pager, shortened, signature,
+  time, toggle, valueBlock, valueLine,
 } from "./parts.js"
+import { resumeButton } from "./resuming.js"
 import { signalForm } from "./signal.js"
 
 const PAGE_ENTRIES = 50
 const KEPT_MAX_ENTRIES = 5
+const OLDER_POLL_MS = 3000  // An older page may need a long search for its failures.
 const STUCK = ["failing", "parked", "hung"]
 const UNFINISHED = [...STUCK, "waiting", "running", "suspended"]
 
@@ -46,6 +48,8 @@ function attemptsOf({ attempts, retry_ms: retryMs, running_s: runningS, status, 
 }
 
 const stepRow = step => h("li", badge(step.status), h("b", named(step.name)),
+  step.is_inherited && h("span.tag", "inherited"),
+  step.continues && h("span.tag", `continues #${step.continues}`),
   step.attempts > 0 && h("span.faint",
     `${counted(step.attempts, "attempt")} · the next is due ${fromNow(Math.max(step.retry_ms, Date.now()))}`),
   step.result && h("code", `→ ${valueLine(step.result)}`), step.error && h("code.reason", step.error))
@@ -59,12 +63,29 @@ const waitFacts = wait => [
   ["Until", moment(wait.until_ms)],
 ]
 
+const callName = seq => seq === null ? "a scheduled call" : `#${seq}`
+
+const chainTags = ({ failure, continues }) => [
+  continues && h("span.tag", `continues ${callName(continues.seq)}`),
+  failure?.resumed_as && h("span.tag", `resumed as #${failure.resumed_as}`),
+]
+
+function chainFacts({ failure, continues }, actor) {
+  const linked = seq => seq === null ? callName(seq) : h("a", { href: linkToCall(actor, seq) }, callName(seq))
+  return [
+    ["Continues", continues && linked(continues.seq)],
+    ["Outcome", continues?.outcome_of && ["It did not run, and has the outcome of ", linked(continues.outcome_of), "."]],
+    ["Resumed as", failure?.resumed_as && linked(failure.resumed_as)],
+    ["Not loaded", failure?.is_too_large && "Its steps are too large for this page."],
+  ]
+}
+
 const summaryOf = entry => h("summary",
   h("span.seq", entry.seq === null ? "–" : `#${entry.seq}`),
   badge(entry.status),
   h("span.what",
     h("span.call", entry.method === null ? named(shortened(entry.detail)) : signature(entry),
-      entry.kind !== "call" && kindTag(entry)),
+      entry.kind !== "call" && kindTag(entry), chainTags(entry)),
     h("code.outcome", named(outcomeLine(entry)))),
   h("span.when", time(entry.at_ms), named(entry.caller)))
 
@@ -76,6 +97,8 @@ function buttonsOf(entry, actor) {
     hasBegun && seq !== null && !entry.is_stopping && actionButton("stop", actor, what, { seq }),
     (isStuck(entry) || isInterrupted || status === "suspended") && actionButton("skip", actor, what, { seq }),
     entry.may_cancel && actionButton("cancel", actor, what, { seq }),
+    actor.may_resume && entry.failure?.resumed_as === null &&
+      resumeButton({ ...actor, seq, failed_us: entry.failure.failed_us }, what),
   ]
 }
 
@@ -85,6 +108,7 @@ function detailsOf(entry, actor, events, showAll) {
   return h("div.details",
     facts([
       ["Progress", [attemptsOf(entry), endedCalls(entry)].filter(Boolean).join(" · ")],
+      ...chainFacts(entry, actor),
       ...(entry.wait ? waitFacts(entry.wait) : []),
       ["Waiting signals", entry.signals.length > 0 && h("ol.signals", entry.signals.map(signalRow))],
       ["Caller", entry.caller && named(entry.caller)],
@@ -106,7 +130,7 @@ export function timelineOf(route) {
   const opened = new Set(), enlarged = new Map()  // by the keys of entries
   const entryAt = async seq =>
     (await get("api/timeline", { ...actor, before: seq + 1, limit: 1 })).entries.find(one => one.seq === seq)
-  let firstKey = null
+  let firstKey = null, linkedKey = null
 
   /** Besides its page, this keeps the call that holds up the actor, and open entries that newer ones have pushed out. */
   async function load(previous) {
@@ -121,7 +145,7 @@ export function timelineOf(route) {
     const byKey = new Map([...kept, ...current].map(one => [one.key, one]))
     return { ...page, kept: [...byKey.values()].sort((a, b) => b.seq - a.seq) }
   }
-  const feed = new Feed(load, () => 1000)
+  const feed = new Feed(load, () => route.query.before ? OLDER_POLL_MS : 1000)
   const isOpenEntry = entry => holdsUp(entry) || opened.has(entry.key)
   const events = eventsOf(actor, () => [...feed.data?.entries ?? [], ...feed.data?.kept ?? []]
     .filter(one => one.seq !== null && isOpenEntry(one))
@@ -136,7 +160,12 @@ export function timelineOf(route) {
   function entryRow(entry, page) {
     const large = enlarged.get(entry.key), isLarge = large?.status === entry.status
     const isOpen = isOpenEntry(entry)
-    const showAll = !isLarge && entry.seq !== null && valuesOf(entry).some(isOmitted) && (() => enlarge(entry))
+    const hasOmitted = valuesOf(entry).some(isOmitted) || entry.failure?.is_too_large
+    const showAll = !isLarge && entry.seq !== null && hasOmitted && (() => enlarge(entry))
+    const work = isLarge && entry.failure?.is_too_large && large.failure && {
+      steps: large.steps, steps_more: large.steps_more, error: large.error,
+      failure: { ...entry.failure, is_too_large: large.failure.is_too_large },
+    }
     const values = isLarge && { arguments: large.arguments, result: large.result, signals: large.signals }
     function ontoggle(event) {
       opened[event.target.open ? "add" : "delete"](entry.key)
@@ -146,12 +175,14 @@ export function timelineOf(route) {
     return h("li", { key: entry.key, class: isStuck(entry) && "stuck" }, h("details", { open: isOpen, ontoggle },
       summaryOf(entry),
       isOpen && [
-        detailsOf({ ...entry, ...values }, page, events.draw(entry.seq), showAll),
+        detailsOf({ ...entry, ...values, ...work }, page, events.draw(entry.seq), showAll),
         large?.problem && h("p.error", large.problem),
       ]))
   }
 
   function draw(page) {
+    if (route.query.open && route.query.open !== linkedKey) opened.add(route.query.open)
+    linkedKey = route.query.open
     // The call that holds up the actor comes first, however many wait behind it. It stays there to show its outcome.
     const all = [...page.entries, ...page.kept]
     firstKey = all.find(holdsUp)?.key ?? (opened.has(firstKey) ? firstKey : null)
@@ -159,6 +190,7 @@ export function timelineOf(route) {
     const none = page.last_seq === 0 ? "This actor has had no calls yet." : "These calls are no longer stored."
     return card("Timeline", toggle("Live", feed.isLive, isOn => [feed, events.feed].forEach(one => one.setLive(isOn))),
       rows.length > 0 ? h("ol.rows.timeline", rows) : empty(none),
+      page.failures_more && empty("Some failures are not shown. ", h("a", { href: linkTo("failures") }, "List the open ones")),
       pager({
         "Newest": page.before && linkTo("actor", actor),
         "Older": page.older !== null && linkTo("actor", { ...actor, before: page.older }),

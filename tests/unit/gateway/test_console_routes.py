@@ -190,7 +190,7 @@ async def test_pages_cover_a_long_history_once_and_never_call_a_skipped_call_a_s
             entries, query["before"] = entries + page["entries"], page["older"]
     assert [one["seq"] for one in entries] == [*range(200, 0, -1)]
     statuses = {one["seq"]: one["status"] for one in entries}
-    assert {statuses[seq] for seq in skipped} == {"skipped", "done", "failed"}
+    assert {statuses[seq] for seq in skipped} == {"failed"}
     assert {status for seq, status in statuses.items() if seq not in skipped} == {"succeeded", "done"}
     awaited = [one for one in entries if one["kind"] == "call"]
     assert [one["result"]["json"] for one in awaited] == [one["seq"] - sum(k < one["seq"] for k in skipped) for one in awaited]

@@ -1,0 +1,68 @@
+// Resumes failed calls: one, or those of a group that were counted for the confirmation. Repeating either is safe.
+
+import { confirmed, notify } from "./actions.js"
+import { count, counted, sentence } from "./format.js"
+import { Failure, get, post } from "./network.js"
+import { button } from "./parts.js"
+
+const BATCH_CALLS = 100
+const underWay = new Set()
+
+/** Sends the calls in their order, and adds the result of each to `results`. */
+async function send(calls, results) {
+  for (let at = 0; at < calls.length; at += BATCH_CALLS) {
+    notify(`resuming: ${count(at)} of ${counted(calls.length, "call")} so far. Keep this tab open`, false, { stays: true })
+    const { json } = await post("api/resume", JSON.stringify({ calls: calls.slice(at, at + BATCH_CALLS) }))
+    results.push(...json.results)
+  }
+}
+
+function report(results) {
+  const problems = results.filter(one => one.problem), [first] = results
+  if (results.length === 1) return notify(first.problem ?? `the call is resumed as #${first.seq}`, problems.length > 0)
+  const rest = problems.length > 0 ? `, and ${count(problems.length)} could not be. For example, ${problems[0].problem}` : ""
+  notify(`${count(results.length - problems.length)} of ${counted(results.length, "call")} are resumed${rest}`, rest !== "")
+}
+
+/** `choose` returns the confirmed calls, or none. */
+async function resume(key, choose) {
+  if (underWay.has(key)) return
+  underWay.add(key)
+  const results = []
+  try {
+    const calls = await choose()
+    await send(calls, results)
+    if (calls.length > 0) report(results)
+  } catch (error) {
+    if (!(error instanceof Failure)) throw error
+    const done = results.filter(one => one.seq).length, progress = done > 0 ? ` At least ${count(done)} are resumed.` : ""
+    notify(`${sentence(error.message)}${progress}${error.isTransient ? " It is safe to resume again." : ""}`, true)
+  } finally {
+    underWay.delete(key)
+    dispatchEvent(new Event("refresh"))
+  }
+}
+
+const ask = (label, what, more = "") => confirmed({
+  label, verb: "Resume", consequence: `A resumed call runs under the present code, without repeating its finished steps.${more}`,
+}, what)
+
+/** Returns the button that resumes one call. `what` names it in the confirmation. */
+export function resumeButton({ class: name, id, seq, failed_us: failedUs }, what) {
+  const call = { class: name, id, seq, failed_us: failedUs }
+  return button("Resume call", () => resume(JSON.stringify(call), async () => await ask("Resume call", what) ? [call] : []))
+}
+
+/** Returns the button that resumes the group that `query` selects. */
+export function resumeAllButton(query, what) {
+  async function choose() {
+    const { hash } = location
+    notify("counting the calls", false, { stays: true })
+    const { calls, has_more: hasMore } = await get("api/selection", query)
+    notify(calls.length === 0 && "no call of this group is left", false)
+    if (calls.length === 0 || hash !== location.hash) return []
+    const number = counted(calls.length, "call"), more = hasMore ? " The group has further calls, which stay listed." : ""
+    return await ask(`Resume ${number}`, [`${number} with `, what], more) ? calls : []
+  }
+  return button("Resume all", () => resume(JSON.stringify(query), choose))
+}

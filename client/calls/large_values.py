@@ -113,6 +113,13 @@ def detach_outcome(*parts: bytes) -> tuple[bytes, LargeValue]:
     return LARGE + len(items).to_bytes(2) + b"".join(map(msgpack.packb, items)), large
 
 
+def refs_of_outcomes_in(data: bytes) -> list[ValueRef]:
+    """Return the references of all large outcomes that these bytes contain, such as an entry of a journal."""
+    outcome, _ = detach_outcome()
+    _, *after_each = data.split(outcome[:-REF_BYTES])
+    return [unpack_ref(rest[:REF_BYTES]) for rest in after_each]
+
+
 def ref_of_outcome(outcome: bytes) -> ValueRef | None:
     """Return the reference that stands for the outcome, or None if the outcome is whole."""
     return unpack_ref(outcome[-REF_BYTES:]) if outcome[:2] == LARGE else None

@@ -1,4 +1,4 @@
-"""Forgets a session: deletes its messages, and its commits, states and results in every group. No worker is needed. Rules:
+"""Forgets a session: deletes its messages, and its commits, states, results and failed calls. No worker is needed. Rules:
 
 1. Each group's commit is first replaced by an empty, paused one, the *hold*. After the hold, no commit can build on the old
    state. The hold also keeps workers from reading the session while its messages are deleted.
@@ -32,6 +32,7 @@ from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.commits.amending import NumberedCommit, amend_commit
 from trilogue.client.commits.chunked_log import CHUNKS_AT_ONCE_MAX, states_of
 from trilogue.client.commits.commits import FORGETTING, GroupSessionNames, HandlerCommit, Parked, Send
+from trilogue.client.commits.failures.notes import kept_sessions
 from trilogue.client.commits.partition_io import PartitionAccess, access_to
 from trilogue.client.commits.value_review import review_for
 from trilogue.client.parts import ClientParts
@@ -70,7 +71,7 @@ async def delete_past(access: PartitionAccess, names: GroupSessionNames, session
     commits = names.commits(session)
     results = names.results(session)
     logs = [states_of(names, session, kind) for kind in LogKind]
-    logs.append(names.kept_outcomes(session))
+    logs += names.kept_outcomes(session), *kept_sessions(names, session)
     heads = await access.history.heads([results, *logs])
     # Read the commits' head second. If it is unchanged, nothing in those sessions is newer than the forgetting.
     if (await access.history.heads([commits]))[commits] == number:
@@ -114,6 +115,9 @@ class _Forgetting:
             for kind in LogKind:
                 await self._delete_chunks(states_of(one, session, kind), may_grow=group in holds)
             await self._delete(one.commits(session), holds.get(group, ANY))
+            heads = await access.heads(kept_sessions(one, session))  # These follow the commits, which a slow worker checks.
+            for kept in filter(heads.get, heads):
+                await self._delete(kept)
         for group, number in holds.items():
             await amend_commit(access, names[group], session, partial(_end_hold, group, number, upto))
         await self._delete_values()

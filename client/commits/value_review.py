@@ -3,10 +3,11 @@
 1. a message of the actor has its reference, or an unfinished call or a schedule may have it;
 2. it is the outcome of an unfinished call, or an outcome in the newest commit, the archive or the kept outcomes;
 3. a *holder* has its reference: the handler that has yet to send the call, or that has the outcome in its journal;
-4. it has an open lease. Each call that refers to the value ends one lease, and the others expire.
+4. it has an open lease. Each call that refers to the value ends one lease, and the others expire;
+5. a kept failure has it as its arguments, a holder's kept journal has it, or it is the outcome of a settled chain.
 
-A reference moves from a holder to a message to a timer, and from a commit to the archive. A review reads these places in that
-order, so it cannot miss a moving reference. It writes nothing but deletions, so it works on a full disk.
+A reference moves from a holder to a message to a timer, and from a commit to the archive or a kept failure. A review reads
+these places in that order, so it cannot miss a moving reference. It writes nothing but deletions, so it works on a full disk.
 """
 
 from __future__ import annotations
@@ -23,6 +24,8 @@ from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, check_session, sender_id_of
 from trilogue.client.calls.large_values import ref_of_body
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, pack, unpack
+from trilogue.client.commits.failures.erasing import erase_copies
+from trilogue.client.commits.failures.kept_values import KeptValuesCache
 from trilogue.client.commits.partition_io import PartitionAccess, access_to, partitions_of_handler
 from trilogue.client.commits.record_io import journal_of, with_timers
 from trilogue.client.connection.routes import Divided
@@ -156,7 +159,8 @@ class _ActorReview:
     async def free(self, values: list[NotedValue]) -> dict[str, Referrer]:
         access, actor = self._access, self._actor
         now_us, first_seq, _, _ = (await access.history.seek([actor], timedelta(0)))[actor]
-        held = await asyncio.gather(*(_is_held(access, value, now_us) for value in values))
+        failures = KeptValuesCache(now_us)
+        held = await asyncio.gather(*(_holder_of(access, value, now_us, failures) for value in values))
         await self.load_commits()
         deleted_upto = (await access.history.extent(actor)).deleted_upto
         found = await asyncio.gather(*(self._noted_referrer(value, first_seq, deleted_upto) for value in values))
@@ -168,13 +172,20 @@ class _ActorReview:
             scheduled = await self._scheduled()
         except (Unavailable, UsageError):  # Timers that are changing or lost must not hold up the review of other actors.
             return {one.bounds.session: TEMPORARY for one in values}
-        for value, is_held in zip(values, held, strict=True):
+        in_failures: dict[bytes, tuple[str, int]] = {}
+        for names, number, _ in self._commits:
+            in_failures |= (await failures.of(access, names, actor, number)).own
+        for value, holder in zip(values, held, strict=True):
             name, digest = value.bounds.session, value.header.digest
             if digest in waiting:
                 kept.setdefault(name, Referrer(actor, max(waiting[digest])))
             elif digest in scheduled:
                 kept.setdefault(name, scheduled[digest])
-            elif is_held or (self._review.honours_leases and value.is_leased(self._review.removed.get(digest, ()), now_us)):
+            elif digest in in_failures:
+                kept.setdefault(name, Referrer(*in_failures[digest]))
+            elif holder is not None:
+                kept.setdefault(name, holder)
+            elif self._review.honours_leases and value.is_leased(self._review.removed.get(digest, ()), now_us):
                 kept.setdefault(name, TEMPORARY)
         unused = (one.bounds for one in values if one.bounds.session not in kept)
         await asyncio.gather(*(access.delete(bounds.session, bounds.last_seq) for bounds in unused))
@@ -246,25 +257,28 @@ class _ActorReview:
         return None
 
 
-async def _is_held(access: PartitionAccess, value: NotedValue, now_us: int) -> bool:
-    """Apply rule 3. A running call commits an outcome only with its next step, so it holds a recent one in any case."""
+async def _holder_of(access: PartitionAccess, value: NotedValue, now_us: int, failures: KeptValuesCache) -> Referrer | None:
+    """Apply rules 3 and 5. A running call commits an outcome only with its next step, so it holds a recent one in any case."""
     digest = value.header.digest
     for (holder, use), at_us in {(note.holder, note.use): at_us for note, at_us in value.notes if note.holder}.items():
         group, _, session = holder.removeprefix("@").partition("/")
         for partition in partitions_of_handler(holder, access.layout.partitions):
             there = PartitionAccess(access.parts, partition, access.layout)
             names = there.names_of(group)
-            _, commit = await there.newest_commit(names, session)
+            number, commit = await there.newest_commit(names, session)
             if use == ValueUse.LEASE:
                 if digest in pack(commit.parked) or await _is_unsent(access, value.header, holder, commit):
-                    return True
-            elif commit.steps:
+                    return TEMPORARY
+                continue
+            if commit.steps:
                 if now_us < at_us + LEASE_S * 1_000_000:
-                    return True
+                    return TEMPORARY
                 entries = await journal_of(there, names, session, commit)
                 if entries is None or any(digest in entry for entry in (*commit.steps.values(), *entries)):
-                    return True
-    return False
+                    return TEMPORARY
+            if (place := (await failures.of(there, names, session, number)).held.get(digest)) is not None:
+                return Referrer(*place)
+    return None
 
 
 async def _is_unsent(access: PartitionAccess, header: ValueHeader, holder: str, commit: HandlerCommit) -> bool:
@@ -301,7 +315,7 @@ async def review_for(access: PartitionAccess, session: str, *, honours_leases: b
 
 @asynccontextmanager
 async def freeing_values(parts: ClientParts, session: str) -> AsyncIterator[None]:
-    """Delete the values of the messages that the block removes. With a restricted token, that is left to the workers."""
+    """Delete the values and kept copies of the messages that the block removes. A restricted token leaves that to workers."""
 
     async def prepare(_: object) -> ValueReview | None:
         if parts.links.routes.trust.rights is not None:
@@ -315,6 +329,7 @@ async def freeing_values(parts: ClientParts, session: str) -> AsyncIterator[None
 
     review = await parts.links.across(prepare) if "/" in check_session(session) else None
     yield
+    await erase_copies(parts, session)
     if review is not None:
         with suppress(Unavailable, Divided):  # The block has taken effect, and the workers free what remains.
             await review.free_all(values_of(session))

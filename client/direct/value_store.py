@@ -99,13 +99,17 @@ class ValueStore:
 
     async def note_use(self, actor: str, ref: ValueRef, seq: int) -> None:
         """Keep a value for as long as the message `seq`, which refers to it. Call this before that message is handled."""
+        await self.add_note(actor, ref, ValueNote(ValueUse.ARGUMENTS, seq))
+
+    async def add_note(self, actor: str, ref: ValueRef, note: ValueNote) -> None:
+        """Add a note to a value, if that is stored."""
 
         async def under(layout: Layout) -> None:
             name = value_name(actor, ref.digest, layout.partitions)
             now = await self._mutations.look(name, layout)
             header = await header_at(History(self._links, layout), name, now.properties.after)
             if header is not None and now.head > now.properties.after + header.pieces:
-                await self._append(name, now, ANY, msgpack.packb(ValueNote(ValueUse.ARGUMENTS, seq)), layout)
+                await self._append(name, now, ANY, msgpack.packb(note), layout)
 
         await self._links.across(under)
 

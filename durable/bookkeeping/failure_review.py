@@ -1,8 +1,8 @@
 """Frees the space of failed calls (``commits.failures``). It only trims, so it also works on a full disk. Rules:
 
 1. Notes, work and lists *expire* by the log time of their messages. So does work whose commit was never written.
-2. The worker with share 0 of a partition reviews it regularly, and also applies ``failure_eviction``. Without failures, that
-   costs four requests.
+2. The worker with share 0 of a partition reviews it regularly, and also applies ``failure_eviction`` and
+   ``withdrawn_failures``. Without failures, that costs five requests.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.durable.bookkeeping.failure_eviction import Warn, evict_failures
 from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS
 from trilogue.durable.bookkeeping.trimming import trim_each
+from trilogue.durable.bookkeeping.withdrawn_failures import review_withdrawn
 
 logger = logging.getLogger("trilogue.client.handlers.worker")
 
@@ -40,6 +41,7 @@ async def keep_reviewing(
             if is_responsible():
                 await evict_failures(access, names, warn)
                 await review_failures(access, names)
+                await review_withdrawn(access, names)
                 pause_s = PAUSE_S
         except TrilogueError as error:
             logger.info("failed calls will be reviewed again: %s", error)

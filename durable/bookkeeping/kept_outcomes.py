@@ -6,21 +6,29 @@
 3. A worker of the called actor regularly *releases* the copies whose callers have finished the event that made the call. That
    is certain once a caller has no unfinished event, or another one than at an earlier review.
 4. A review appends the remaining copies again before it trims, so that a parked caller holds only its own outcomes.
+5. A caller's kept failure holds the outcomes that its journal lacks, until it expires or its chain is settled.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Collection
+from collections.abc import AsyncGenerator, Callable, Collection
 from contextlib import aclosing
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.format.handler_sessions import COMMITS, name_in_partition
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import GroupSessionNames, pack, unpack
+from trilogue.client.commits.failures.kept import log_time_us, read_failures, read_work
+from trilogue.client.commits.failures.notes import GRACE_US, ActorFailures, FailedWork
 from trilogue.client.commits.partition_io import PartitionAccess, partitions_of_handler
 from trilogue.client.commits.timers import first_due_us
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS
+
+CACHED_WORKS_MAX: Final = 10_000
+
+AwaitedCalls = Callable[[FailedWork], set[tuple[str, int | None]]]
+"""Returns the sessions and the seqs of the calls whose outcomes a kept journal lacks. A seq is None if it is not known."""
 
 
 class KeptOutcome(NamedTuple):
@@ -45,22 +53,74 @@ async def find_kept(access: PartitionAccess, names: GroupSessionNames, session: 
     return found
 
 
-async def release_kept(access: PartitionAccess, names: GroupSessionNames) -> None:
-    """Review the kept outcomes of a group's actors in one partition (rules 3 and 4)."""
+class _FailedCallers:
+    """Applies rule 5 during one review."""
+
+    def __init__(self, access: PartitionAccess, names: GroupSessionNames, awaited_calls: AwaitedCalls) -> None:
+        self._access = access
+        self._names = names
+        self._awaited_calls = awaited_calls
+        self._by_work: dict[tuple[str, bytes], set[tuple[str, int | None]]] = {}
+
+    async def awaiting(self, name: str, callers: Collection[str]) -> set[tuple[str, int | None]]:
+        """Return the callers and the seqs of the outcomes that their failures hold in the session of kept outcomes `name`."""
+        access = self._access
+        places: dict[tuple[int, str], list[ActorFailures]] = {}
+        for caller in callers:
+            group, _, session = caller.removeprefix("@").partition("/")
+            for partition in partitions_of_handler(caller, access.layout.partitions):
+                places.setdefault((partition, group), []).append(ActorFailures(session))
+        found = set()
+        for (partition, group), actors in places.items():
+            there = PartitionAccess(access.parts, partition, access.layout)
+            names = there.names_of(group)
+            await read_failures(there, names, actors)
+            for actor in actors:
+                calls = await self._awaited_by(there, names, actor)
+                found |= {(names.sender(actor.session), seq) for to, seq in calls if self._names.kept_outcomes(to) == name}
+        return found
+
+    async def _awaited_by(
+        self, access: PartitionAccess, names: GroupSessionNames, actor: ActorFailures
+    ) -> set[tuple[str, int | None]]:
+        failures = [last for last in map(actor.last_end, actor.chains()) if last is not None and last.has_children]
+        now_us = await log_time_us(access, names) if failures else 0
+        calls: set[tuple[str, int | None]] = set()
+        for failure in failures:
+            if not failure.is_kept(now_us - GRACE_US):
+                continue
+            if (key := (names.sender(actor.session), failure.work)) not in self._by_work:
+                if len(self._by_work) >= CACHED_WORKS_MAX:
+                    self._by_work.clear()
+                work = await read_work(access, names, actor.session, failure)
+                self._by_work[key] = set() if work is None else self._awaited_calls(work)
+            calls |= self._by_work[key]
+        return calls
+
+
+async def release_kept(access: PartitionAccess, names: GroupSessionNames, awaited_calls: AwaitedCalls) -> None:
+    """Review the kept outcomes of a group's actors in one partition (rules 3 to 5)."""
+    failed = _FailedCallers(access, names, awaited_calls)
     async with aclosing(access.named(names.all_kept_outcomes)) as sessions:
         async for name, first_seq, last_seq in sessions:
             async with aclosing(_pages(access, name, first_seq - 1, last_seq)) as pages:
-                await _review(access, name, pages, first_seq - 1)
+                await _review(access, name, pages, first_seq - 1, failed)
 
 
 async def _review(
-    access: PartitionAccess, name: str, pages: AsyncGenerator[tuple[int, list[list[KeptOutcome]]], None], after: int
+    access: PartitionAccess,
+    name: str,
+    pages: AsyncGenerator[tuple[int, list[list[KeptOutcome]]], None],
+    after: int,
+    failed: _FailedCallers,
 ) -> None:
     """Release the outcomes in these pages, which follow the seq `after`. Nothing is written while nothing changes."""
     unchanged_upto = after
     async for upto, messages in pages:
-        events = await _unfinished_events(access, {one.caller for message in messages for one in message})
-        remaining = [[*filter(None, (_still_awaited(one, events) for one in message))] for message in messages]
+        callers = {one.caller for message in messages for one in message}
+        events = await _unfinished_events(access, callers)
+        held = await failed.awaiting(name, callers)  # An event becomes a failure, so this is read second.
+        remaining = [[*filter(None, (_still_awaited(one, events, held) for one in message))] for message in messages]
         if remaining == messages:
             unchanged_upto = upto
             continue
@@ -71,7 +131,9 @@ async def _review(
         after = unchanged_upto = upto
 
 
-def _still_awaited(kept: KeptOutcome, events: dict[str, Any]) -> KeptOutcome | None:
+def _still_awaited(kept: KeptOutcome, events: dict[str, Any], held: Collection[tuple[str, int | None]]) -> KeptOutcome | None:
+    if (kept.caller, kept.seq) in held or (kept.caller, None) in held:
+        return kept._replace(event=None)  # The continuation is another event.
     event = events.get(kept.caller)
     return kept._replace(event=event) if event is not None and kept.event in (None, event) else None
 

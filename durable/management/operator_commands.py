@@ -23,6 +23,7 @@ from trilogue.client.commits.chunked_log import all_states
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import FORGETTING, REMOVED, SIGNALLED, GroupSessionNames, HandlerCommit
 from trilogue.client.commits.failing_steps import failing_steps_of
+from trilogue.client.commits.failures.notes import all_kept, all_lists
 from trilogue.client.commits.partition_io import (
     Partition,
     PartitionAccess,
@@ -60,7 +61,7 @@ async def groups(client: Client) -> list[str]:
 
 
 async def remove(client: Client, group: str) -> int:
-    """Delete the group's states, results and timers, and count its sessions. Raises `UsageError` if it has workers.
+    """Delete the group's states, results, timers and failures, and count its sessions. Raises `UsageError` if it has workers.
 
     The messages stay, so a later group with the same classes or patterns handles them again, unless it begins "now".
     """
@@ -72,7 +73,10 @@ async def _remove(client: Client, group: str, partitions: list[Partition]) -> in
     if any(await asyncio.gather(*(workers_of(*one) for one in partitions))):
         raise UsageError(f"{group} has workers: `trilogue handlers stop {group}` first")
     classes = [name for name, entry in (await read_catalogue(client)).entries.items() if owner_of(entry) == group]
-    for access, _ in partitions:  # This comes first, because a repeated removal would no longer find the classes.
+    for access, names in partitions:  # Kept journals would hold large values.
+        await trim_all(access, all_kept(names))
+        await trim_all(access, all_lists(names))
+    for access, _ in partitions:  # This comes early, because a repeated removal would no longer find the classes.
         for name in await classes_with_values(access, classes):
             await ValueReview(access, ()).free_all(values_of_class(name))
     await free_class_names(client, group)

@@ -14,6 +14,7 @@ from typing import Any, Final, NamedTuple
 from trilogue.actors.protocol.format.headers import HeadedBody
 from trilogue.actors.protocol.ids import is_handler_id
 from trilogue.client.calls.call_messages import SEND, CallMessage, unpack_call
+from trilogue.client.calls.continuations import CONTINUED
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
 from trilogue.client.calls.large_values import ValueRef, ref_of_call, ref_of_outcome, with_arguments
 from trilogue.client.calls.outcomes import JSON, VALUE, failure_in
@@ -192,7 +193,9 @@ def _receivers_of(call: CallMessage | None, sender_id: str) -> tuple[tuple[str, 
                 return session, method
         return None
 
-    match call.detail if call is not None and call.kind == SEND and is_handler_id(sender_id) else None:
+    if call is None or call.kind != SEND or not (is_handler_id(sender_id) or CONTINUED in call.arguments):
+        return None, None
+    match call.detail:
         case [reply_to, on_error, *_]:
             return receiver(reply_to), receiver(on_error)
     return None, None

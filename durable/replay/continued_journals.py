@@ -11,8 +11,15 @@ from collections.abc import Mapping, Sequence
 
 from trilogue.client.calls.call_messages import Arguments
 from trilogue.client.calls.large_values import LARGE_ARGUMENTS
+from trilogue.client.commits.failures.notes import FailedWork
+from trilogue.durable.replay.children.continuing import outstanding_calls
 from trilogue.durable.replay.inline_form import InlineForm, journal_of
 from trilogue.durable.replay.journal import CallJournal, JournalEntry, Kind
+
+
+def awaited_calls(work: FailedWork) -> set[tuple[str, int | None]]:
+    """Return the sessions and the seqs of the children whose outcomes a continuation of this work may still fetch."""
+    return {(session, seq) for _, session, seq in outstanding_calls(journal_of(work.steps, work.entries), work.call_seqs)}
 
 
 def continued_journal(

@@ -78,6 +78,7 @@ from trilogue.durable.handlers.limit_host import GrantedUse, limit_host
 from trilogue.durable.handlers.resources import Resources, opened
 from trilogue.durable.replay import loop_hooks
 from trilogue.durable.replay.assumptions import warn_of_failed_assumptions
+from trilogue.durable.replay.continued_journals import awaited_calls
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.step_runs import StepRun, StepWrapper
 from trilogue.durable.retries import is_expected, needs_newer_code
@@ -562,7 +563,7 @@ class _PartitionWorker:
             with contextlib.suppress(TrilogueError):  # The next loop iteration tries again.
                 if self._dispatcher.shares & 1:  # One worker reviews the whole partition.
                     await review_parked(self._access, self._names)
-                    await release_kept(self._access, self._names)
+                    await release_kept(self._access, self._names, awaited_calls)
                     await expire_events(self._access, self._names)
             end_s = self._loop.time() + REVIEW_S
             while (left_s := end_s - self._loop.time()) > 0:

@@ -78,6 +78,11 @@ def is_events_name(name: str) -> bool:
     return name.startswith(STATES) and name.removeprefix(STATES).partition("/")[0].endswith(LogKind.EVENTS)
 
 
+def is_kept_session(session: str) -> bool:
+    """Return whether the session holds copies of failed calls. Of all internal sessions, only these allow erasures."""
+    return session.startswith(STATES) and ":kept-" in session.removeprefix(STATES).partition("/")[0]
+
+
 def plain_name(session: str) -> str:
     """Return a form of the session name that can be embedded in other names.
 

@@ -31,6 +31,7 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import InvalidBatch, MessageTooLarge, ProtocolError
 from trilogue.actors.protocol.format.grants import is_revocation
+from trilogue.actors.protocol.format.handler_sessions import is_kept_session
 from trilogue.actors.protocol.format.headers import check_packed
 from trilogue.actors.protocol.format.records import (
     CLEARED,
@@ -282,9 +283,9 @@ def _refusal(mutation: Mutation, now: MutationResult) -> MutationOutcome | None:
         if properties.content_type or properties.closed:
             return MutationOutcome.EXISTS
     elif action == REPLACE:
-        if not (0 if mutation.erases_anything else properties.after) < mutation.seq <= now.head or mutation.session.startswith(
-            HIDDEN
-        ):
+        is_stored = (0 if mutation.erases_anything else properties.after) < mutation.seq <= now.head
+        is_kept_copy = mutation.erases_anything and is_kept_session(mutation.session)
+        if not is_stored or (mutation.session.startswith(HIDDEN) and not is_kept_copy):
             return MutationOutcome.MISSING
     elif not now.exists and (action != APPEND or mutation.content_type or mutation.closes):
         return MutationOutcome.MISSING

@@ -70,7 +70,7 @@ async def keep_work(
         return append.manifest(seqs, append.added_bytes).packed()
 
     manifest, _ = await asyncio.gather(write_chunks(), _append(access, entry.list_name(names, note.shelf), pack(entry)))
-    return note._replace(work=manifest), entry
+    return note._replace(work=manifest, has_large_outcomes=bool(work.large_outcomes())), entry
 
 
 async def publish(access: PartitionAccess, names: GroupSessionNames, session: str, note: FailureNote) -> None:

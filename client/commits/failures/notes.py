@@ -28,6 +28,7 @@ from trilogue.actors.protocol.format.handler_sessions import PARKED, STATES, cla
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
 from trilogue.client.calls.call_messages import CALL, SEND, pack_call, unpack_call
 from trilogue.client.calls.continuations import Continuation, continuation_of, party_of, without_continuation
+from trilogue.client.calls.large_values import ValueRef, ref_of_call, refs_of_outcomes_in
 from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.commits.chunked_log import packed_in_parts
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, Parked, pack, unpack
@@ -61,6 +62,11 @@ def notes_of(names: GroupSessionNames, session: str, shelf: Shelf) -> str:
 def work_of(names: GroupSessionNames, session: str, shelf: Shelf) -> str:
     """Return the name of the session that holds the chunks of an actor's failed work."""
     return name_in_partition(f"{all_kept(names)}{shelf}d/{plain_name(session)}", names.partition, names.partitions)
+
+
+def kept_sessions(names: GroupSessionNames, session: str) -> list[str]:
+    """Return the names of all sessions that hold an actor's work and notes."""
+    return [name_of(names, session, shelf) for name_of in (work_of, notes_of) for shelf in Shelf]
 
 
 def all_lists(names: GroupSessionNames, shelf: Shelf | None = None) -> str:
@@ -112,6 +118,10 @@ class FailureNote(NamedTuple):
     may_continue: bool = False  # False if the actor's group had workers that would refuse a continuation.
     work: bytes = b""  # The `ChunkManifest` of the `FailedWork`.
     has_begun: bool = False  # Whether that has steps or signals. A continuation can be skipped before it has inherited any.
+    # These let reviews skip reading the work.
+    arguments_digest: bytes = b""  # Set if the arguments are a large value.
+    has_large_outcomes: bool = False
+    has_children: bool = False
 
     @property
     def shelf(self) -> Shelf:
@@ -155,6 +165,10 @@ class FailedWork(NamedTuple):
     call_seqs: Sequence[Any]
     signals: Sequence[CallSignal]  # Those that the call has not received.
     entries: Sequence[bytes] = ()  # Those of a logged journal.
+
+    def large_outcomes(self) -> list[ValueRef]:
+        """Return the references that stand for the children's outcomes in the journal."""
+        return [ref for part in (*self.steps.values(), *self.entries) for ref in refs_of_outcomes_in(part)]
 
     def records(self) -> Iterator[bytes | memoryview]:
         """Return the stored form in parts."""
@@ -220,6 +234,8 @@ def ended_call(
         attempts=failure.attempts,
         is_refusal=error.is_expected and earlier is None,  # A chain must not lose a later failure before an earlier one.
         has_begun=has_begun,
+        arguments_digest=b"" if (ref := ref_of_call(call)) is None else ref.digest,
+        has_children=bool(commit.call_seqs),
     )
     has_receivers = call.kind != CALL and (earlier is not None or is_handler_id(event.sender_id))
     body = pack_call(*without_continuation(call)._replace(detail=call.detail if has_receivers else None))
@@ -240,14 +256,18 @@ class ActorFailures:
         self._by_seq: dict[int, FailureNote] = {}
         self._last: dict[Hashable, FailureNote] = {}  # See `last_end`.
         self._next_seqs: dict[Hashable, set[int]] = {}  # The calls of each chain.
+        self._chains: dict[Hashable, Continuation] = {}
+        self._failures: dict[Hashable, dict[int, FailureNote]] = {}  # Those of each chain, by their seqs.
 
     def add(self, notes: Iterable[FailureNote]) -> None:
         """Take in notes (rule 3)."""
         for note in notes:
             origin = note.continuation.origin
             self._next_seqs.setdefault(origin, set()).add(note.seq)
+            self._chains[origin] = note.continuation
             if note.kind == NoteKind.FAILED:
                 self.by_time[note.seq, note.continuation.failed_us] = self._by_seq[note.seq] = note
+                self._failures.setdefault(origin, {})[note.seq] = note
             if note.kind in (NoteKind.FAILED, NoteKind.SETTLED):
                 self._last[origin] = max(note, self._last.get(origin, note), key=_progress_of)
 
@@ -258,6 +278,18 @@ class ActorFailures:
     def next_seq(self, failure: FailureNote) -> int | None:
         """Return the seq of the call that continues a failure, or None while that is open."""
         return min((seq for seq in self._next_seqs.get(failure.continuation.origin, ()) if seq > failure.seq), default=None)
+
+    def chains(self) -> list[Continuation]:
+        """Return a continuation for each chain."""
+        return [*self._chains.values()]
+
+    def seqs_of(self, continuation: Continuation) -> set[int]:
+        """Return the seqs of the chain's known messages."""
+        return {continuation.seq, continuation.failed_seq, *self._next_seqs.get(continuation.origin, ())} - {0}
+
+    def failures_in(self, continuation: Continuation) -> list[FailureNote]:
+        """Return the chain's failures."""
+        return [*self._failures.get(continuation.origin, {}).values()]
 
     def last_end(self, continuation: Continuation) -> FailureNote | None:
         """Return the note that has settled the chain, or else the failure that has got furthest."""

@@ -23,6 +23,7 @@ from trilogue.client.calls.call_messages import pack_call, unpack_call
 from trilogue.client.calls.continuations import continuing
 from trilogue.client.calls.large_values import detach_arguments
 from trilogue.client.commits.commits import GroupSessionNames, pack
+from trilogue.client.commits.failures.erasing import erase, erase_withdrawn, is_withdrawn, removals_of
 from trilogue.client.commits.failures.kept import failures_of, log_time_us, publish, read_failures, read_work
 from trilogue.client.commits.failures.notes import ActorFailures, FailureNote
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
@@ -69,7 +70,8 @@ async def _resume(
     if failure is None or not failure.is_kept(await log_time_us(access, names)):
         return NoResult(f"{session!r} keeps no such failed call: it has not ended with an error, or that was over 7 days ago")
     work = await read_work(access, names, session, failure)
-    if work is None or (call := unpack_call(work.body)) is None:
+    is_gone = await is_withdrawn(access, names, actor, failure.continuation, await removals_of(access, session))
+    if is_gone or work is None or (call := unpack_call(work.body)) is None:
         return NoResult(f"the arguments or the journal of the failed call of {failure.method} to {session!r} were deleted")
     packed = failure.continuation.packed()
     body = pack_call(*continuing(call, packed))
@@ -81,6 +83,9 @@ async def _resume(
     ack = await access.writes.write(session, RESUMING_SENDER, 1, body, outbox_id, access.layout)
     await publish(access, names, session, note := failure.resumed_by(ack.seq))
     actor.add([note])
+    if await is_withdrawn(access, names, actor, failure.continuation, removals := await removals_of(access, session)):
+        await erase(access, session, [ack.seq] if ack.seq > removals.deleted_upto else [])  # ``erasing``, rule 3
+        await erase_withdrawn(access, names, session)
     return ack.seq
 
 

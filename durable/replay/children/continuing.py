@@ -110,6 +110,15 @@ def _outstanding(journal: CallJournal) -> Iterator[int]:
             yield index
 
 
+def outstanding_calls(journal: CallJournal, call_seqs: Sequence[Any]) -> Iterator[tuple[int, str, int | None]]:
+    """Yield the index, the session and the seq, if that is known, of each call whose outcome the journal lacks."""
+    first, listed = listed_seqs(call_seqs)
+    for index in _outstanding(journal):
+        stored = journal.get(Kind.STORED, index)
+        seq = stored.value if stored is not None else listed[index - first] if 0 <= index - first < len(listed) else None
+        yield index, journal.calls[index].session, seq if isinstance(seq, int) else None
+
+
 def note_interruption(recorder: Recorder, groups: Mapping[str, str]) -> None:
     """Apply rule 3 to a failed attempt. `groups` has the groups of the classes that it has called."""
     journal = recorder.journal
@@ -123,13 +132,10 @@ async def void_failed_since(recorder: Recorder, call_seqs: Sequence[Any], own_gr
     journal = recorder.journal
     if not journal.entries or (interruption := journal.entries[-1]).kind != Kind.INTERRUPTED:
         return
-    first, listed = listed_seqs(call_seqs)
     indexes: dict[tuple[str, int], int] = {}
     calls: dict[tuple[str, str], list[int]] = {}
-    for index in _outstanding(journal):
-        stored, session = journal.get(Kind.STORED, index), journal.calls[index].session
-        seq = stored.value if stored is not None else listed[index - first] if 0 <= index - first < len(listed) else None
-        if isinstance(seq, int):
+    for index, session, seq in outstanding_calls(journal, call_seqs):
+        if seq is not None:
             indexes[session, seq] = index
             calls.setdefault((interruption.value.get(class_of(session), own_group), session), []).append(seq)
     for call, argument in (await find(calls)).items() if calls else ():

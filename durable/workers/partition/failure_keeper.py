@@ -6,17 +6,22 @@ import asyncio
 from collections import OrderedDict
 from typing import Final
 
+from trilogue.actors.protocol.errors import TerminalError
+from trilogue.actors.protocol.ids import is_handler_id, sender_of
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.calls.call_messages import unpack_call
 from trilogue.client.calls.continuations import without_continuation
+from trilogue.client.calls.large_values import ref_of_outcome
 from trilogue.client.commits.commits import GroupSessionNames
+from trilogue.client.commits.failures.erasing import check_published, check_written, is_withdrawn, removals_of
 from trilogue.client.commits.failures.kept import keep_work, publish, read_published, read_work
 from trilogue.client.commits.failures.notes import GRACE_US, ActorFailures, FailureNote, NoteKind, note_in
 from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.direct.value_store import ValueNote, ValueUse
 from trilogue.durable.bookkeeping.failure_eviction import FloodGuard, Warn
 from trilogue.durable.replay.continued_journals import continued_journal
 from trilogue.durable.workers.rules.effects import FindChainEffect, KeepFailureEffect, PublishNoteEffect
-from trilogue.durable.workers.rules.endings import InheritedWork
+from trilogue.durable.workers.rules.endings import InheritedWork, lost_chain, without_chain
 
 WRITERS_MAX: Final = 32  # Each has a sender id, which the sessions remember forever.
 CACHED_ACTORS_MAX: Final = 64
@@ -34,8 +39,10 @@ class FailureKeeper:
 
     async def keep(self, effect: KeepFailureEffect, access: PartitionAccess, names: GroupSessionNames) -> FailureNote:
         """Write the failure's work, and return its note."""
+        session = effect.handled.session
         async with self._writers:
-            note, entry = await keep_work(access, names, effect.handled.session, effect.ended)
+            note, entry = await keep_work(access, names, session, effect.ended)
+        await check_written(access, names, session, note, effect.handled.number)
         await self._floods.added(access, names, note.shelf, entry)
         return note
 
@@ -43,22 +50,29 @@ class FailureKeeper:
         """Publish the commit's note."""
         note = note_in(effect.commit)
         assert note is not None
+        session = effect.handled.session
         async with self._writers:
-            await publish(access, names, effect.handled.session, note)
+            await publish(access, names, session, note)
+        await check_written(access, names, session, note, effect.handled.number)
+        await check_published(access, names, session, note)
 
     async def find(
         self, effect: FindChainEffect, access: PartitionAccess, names: GroupSessionNames
-    ) -> InheritedWork | FailureNote | None:
-        """Return what the continuation inherits, or the note that has settled its chain, or None if nothing is kept."""
-        session = effect.handled.session
-        actor = self._notes_of(session)
+    ) -> InheritedWork | FailureNote | TerminalError:
+        """Return what the continuation inherits, or the note that has settled its chain, or why it must not run."""
+        session, chain = effect.handled.session, effect.continuation
+        removals = await removals_of(access, session)
+        actor = ActorFailures(session) if removals.touch([chain.seq, chain.failed_seq]) else self._notes_of(session)
         await read_published(access, names, [actor])
-        last = actor.last_end(effect.continuation)
-        if last is None or last.kind == NoteKind.SETTLED:
+        last = actor.last_end(chain)
+        if last is not None and last.kind == NoteKind.SETTLED:
+            await _share_outcome(access, effect, last)
             return last
-        work = await read_work(access, names, session, last) if last.is_kept(wall_us() - GRACE_US) else None
-        if work is None or (effect.continuation.has_journal and not last.has_begun):
-            return None
+        if await is_withdrawn(access, names, actor, chain, removals):
+            return lost_chain(session, chain)
+        work = await read_work(access, names, session, last) if last and last.is_kept(wall_us() - GRACE_US) else None
+        if last is None or work is None or (chain.has_journal and not last.has_begun):
+            return without_chain(session, effect.event.sender_id, chain, wall_us())
         if actor.next_seq(last) is None:
             async with self._writers:
                 await publish(access, names, session, last.resumed_by(effect.event.seq))
@@ -78,3 +92,11 @@ class FailureKeeper:
         cached.move_to_end(session)
         _, actor = cached[session]
         return actor
+
+
+async def _share_outcome(access: PartitionAccess, effect: FindChainEffect, settled: FailureNote) -> None:
+    """Keep a large outcome for the further continuation that gets it, and for the parent that awaits it."""
+    if settled.outcome is not None and (ref := ref_of_outcome(settled.outcome)) is not None:
+        seq, sender_id = effect.event.seq, effect.event.sender_id
+        note = ValueNote(ValueUse.RESULT, seq, sender_of(sender_id) if is_handler_id(sender_id) else "")
+        await access.parts.values.add_note(effect.handled.session, ref, note)

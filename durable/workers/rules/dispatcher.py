@@ -54,6 +54,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.protocol.delivery.contests import Begun
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, share_of
+from trilogue.actors.protocol.errors import TerminalError
 from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.format.records import REPLACED, RUN, RUN_FIELDS, Run, headers_of
@@ -113,7 +114,6 @@ from trilogue.durable.workers.rules.endings import (
     InheritedWork,
     RunningContinuation,
     inheriting,
-    lost_chain,
     outcome_of_lost,
     settling,
 )
@@ -752,17 +752,17 @@ class Dispatcher:
             self._block(handled, Phase.FINDING_CHAIN, FindChainEffect(handled, event, continuation))
         return handled.is_blocked
 
-    def chain_found(self, effect: FindChainEffect, found: InheritedWork | FailureNote | None) -> None:
-        """Handle what a continuation inherits, or the note that has settled its chain, or None if nothing is kept."""
+    def chain_found(self, effect: FindChainEffect, found: InheritedWork | FailureNote | TerminalError) -> None:
+        """Handle what a continuation inherits, or the note that has settled its chain, or why it must not run."""
         handled, commit = effect.handled, effect.handled.commit
         assert commit is not None
         handled.unblock(Phase.FINDING_CHAIN)
         if isinstance(found, FailureNote):
             self._commit(handled, passed_with(handled, commit, found.outcome))
-        elif found is None and (error := lost_chain(handled.session, effect.continuation, self.now_us)):
-            self.effects.append(WarnEffect(f"lost chain {handled.handler.pattern}", str(error)))
-            self._commit(handled, passed_with(handled, commit, outcome_of_lost(error)))
-        elif (changed := inheriting(commit, found or InheritedWork())) is not commit:
+        elif isinstance(found, TerminalError):
+            self.effects.append(WarnEffect(f"lost chain {handled.handler.pattern}", str(found)))
+            self._commit(handled, passed_with(handled, commit, outcome_of_lost(found)))
+        elif (changed := inheriting(commit, found)) is not commit:
             self._commit(handled, changed)
         else:
             handled.continuing = RunningContinuation(effect.event.seq, effect.continuation)

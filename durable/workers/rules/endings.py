@@ -6,7 +6,7 @@
 39. A continuation runs in a handler call of its own. It first gets the journal and the signals of its chain's newest failure.
     If the chain is settled, it gets that outcome instead, and does not run.
 40. If nothing is kept of its chain, a continuation fails, because steps or the whole call may have taken effect. Only a recent
-    failure without a journal is known to have had none.
+    failure without a journal is known to have had none, unless it was imported. A withdrawn chain (``erasing``) is lost too.
 41. The commit that ends a continuation in any other way than by an error settles its chain.
 """
 
@@ -16,6 +16,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import TerminalError
+from trilogue.actors.protocol.ids import is_imported_id
 from trilogue.client.calls.continuations import START_ANEW, Continuation, continuable
 from trilogue.client.calls.outcomes import describe_error
 from trilogue.client.commits.commits import NO_LOGS, HandlerCommit, pack
@@ -72,10 +73,18 @@ def inheriting(commit: HandlerCommit, inherited: InheritedWork) -> HandlerCommit
     return commit
 
 
-def lost_chain(session: str, continuation: Continuation, now_us: int) -> TerminalError | None:
-    """Return why a continuation must not run although nothing is kept of its chain, or None if it may (rule 40)."""
+def without_chain(session: str, sender_id: str, continuation: Continuation, now_us: int) -> InheritedWork | TerminalError:
+    """Return an empty inheritance if a continuation may run although nothing is kept of its chain, or why not (rule 40)."""
+    if is_imported_id(sender_id):
+        text = f"an imported continuation of a call to {session!r} does not run, because that call has not failed here"
+        return TerminalError(f"{text}: it has taken effect when it ran again, or was not imported")
     if not continuation.has_journal and now_us < continuation.failed_us + KEPT_US:
-        return None
+        return InheritedWork()
+    return lost_chain(session, continuation)
+
+
+def lost_chain(session: str, continuation: Continuation) -> TerminalError:
+    """Return the error of a continuation whose chain has expired or was withdrawn."""
     call = f"call {continuation.failed_seq}" if continuation.failed_seq else "scheduled call"
     text = f"the failed {call} to {session!r} cannot be continued, because its journal has expired or was deleted"
     return TerminalError(f"{text}: a further attempt makes a new call, which repeats its steps under a new key")

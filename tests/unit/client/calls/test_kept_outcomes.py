@@ -16,6 +16,7 @@ from trilogue.client.commits.partition_io import partition_for
 from trilogue.cluster import App, Context
 from trilogue.durable.bookkeeping.kept_outcomes import release_kept
 from trilogue.durable.management import operator_commands
+from trilogue.durable.replay.continued_journals import awaited_calls
 
 labs, clinics = App("labs"), App("clinics")
 
@@ -78,7 +79,7 @@ async def test_a_paused_caller_gets_an_expired_outcome_and_holds_no_others(syste
         await system.client.heads(["Lab/l"])
     assert b"others" in await kept_bytes(system)
     for _ in range(2):
-        await release_kept(*await lab_partition(system))
+        await release_kept(*await lab_partition(system), awaited_calls)
     assert b"others" not in await kept_bytes(system)
     async with system.working(clinics):
         await operator_commands.order(system.client, "clinics", f"Patient/{id}", "resume")

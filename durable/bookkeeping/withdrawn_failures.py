@@ -1,0 +1,50 @@
+"""Finds the failed calls whose messages were removed over HTTP or with a restricted token (``failures.erasing``)."""
+
+from __future__ import annotations
+
+from contextlib import aclosing
+from typing import Final
+
+from trilogue.actors.protocol.format.handler_sessions import class_of
+from trilogue.client.commits.commits import GroupSessionNames
+from trilogue.client.commits.failures.erasing import erase_withdrawn
+from trilogue.client.commits.failures.kept import read_failures, runs_in
+from trilogue.client.commits.failures.notes import ActorFailures, all_lists, unpack_listed
+from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.reading.bulk import SeqRange
+
+PAGE_ENTRIES: Final = 1_000
+
+
+async def review_withdrawn(access: PartitionAccess, names: GroupSessionNames) -> None:
+    """Erase the withdrawn chains of a group's actors in one partition. Only actors with edits or deletions are read."""
+    edited: dict[str, set[str]] = {}  # By class.
+    async with aclosing(access.named(all_lists(names))) as lists:
+        async for name, first_seq, last_seq in lists:
+            for after in range(first_seq - 1, last_seq, PAGE_ENTRIES):
+                runs = runs_in(access, [SeqRange(name, after, min(after + PAGE_ENTRIES, last_seq))])
+                entries = [unpack_listed(body) async for run in runs for body in run.bodies if body]
+                sessions = {one.session for one in entries if names.has(one.session)}
+                for class_name in {*map(class_of, sessions)} - edited.keys():
+                    edited[class_name] = await _edited_actors(access, class_name)
+                extents = await access.history.extents(sessions)
+                deleted = {one.session for one in entries if one.session in sessions and extents[one.session].deleted_upto}
+                await _review(access, names, deleted | {one for one in sessions if one in edited[class_of(one)]})
+
+
+async def _review(access: PartitionAccess, names: GroupSessionNames, sessions: set[str]) -> None:
+    actors = [*map(ActorFailures, sessions)]
+    await read_failures(access, names, actors)
+    for actor in actors:
+        if actor.by_time:
+            await erase_withdrawn(access, names, actor.session)
+
+
+async def _edited_actors(access: PartitionAccess, class_name: str) -> set[str]:
+    bulk, prefix = access.parts.bulk, f"{class_name}/"
+    found: set[str] = set()
+    after: tuple[str, int] | None = prefix, 0
+    while after is not None and after[0].startswith(prefix):
+        edits, after = await bulk.edits(bulk.stores_of(access.log), after, 0)
+        found |= {edit.session for edit in edits}
+    return found

@@ -132,8 +132,8 @@ def _point_to_failed_calls(group: str, done: dict[str, bool], address: Address, 
     """Whoever has retried or resumed an actor in vain may have meant its failed calls."""
     if unchanged := [session for session, is_changed in done.items() if not is_changed]:
         with reporting_interruption("looking for failed calls"):
-            failed = run(resuming.having_failures(locate(address, data), group, unchanged))
-        for session in failed[:PROBLEMS_SHOWN]:
+            failed = run(resuming.having_failures(locate(address, data), group, unchanged[:PROBLEMS_SHOWN]))
+        for session in failed:
             words = "handlers", "retry", *named_by(address, data), "--status", "failed"
             command = shell_command_line(*words, names=(group, session))
             print_lines(f"{session} has failed calls: to resume them, run `{command}`", stderr=True)

@@ -5,22 +5,24 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from trilogue.actors.protocol.errors import NoResult, TrilogueError, UsageError
 from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.actors.protocol.ids import check_session
+from trilogue.actors.runtime.clocks import wall_us
 from trilogue.cli.operations.handler_groups import groups_named
 from trilogue.client import Client
 from trilogue.client.client import parts_of
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.commits.failures.kept import failures_of
 from trilogue.client.commits.failures.notes import ActorFailures
-from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
+from trilogue.client.commits.partition_io import with_partition_for
 from trilogue.cluster.locate import LocatedSystem, client_of
 from trilogue.durable.management.failed_calls import OpenFailedCall, fair_share, open_failures, resume_listed
 from trilogue.durable.management.failure_counts import classes_of_group
-from trilogue.durable.management.unfinished_calls import FAILED, CallQuery
+from trilogue.durable.management.unfinished_calls import CallQuery
 
 
 async def select(
@@ -31,18 +33,16 @@ async def select(
         classes = await _classes(client, group, sessions)
         if class_name is not None:
             classes = {class_name: _group_of(classes, group, class_name)}
-        return fair_share(await open_failures(client, _of_sessions(replace(query, classes=classes), sessions)), None)
+        if wanted := frozenset(sessions):
+            query = replace(query, may_see=lambda _, session: session in wanted)
+        return fair_share(await open_failures(client, replace(query, classes=classes)), None)
 
 
 async def select_one(system: LocatedSystem, group: str, session: str, seq: int) -> tuple[OpenFailedCall, int | None]:
     """Return the failure of one call, and the seq of its continuation if it has one. Raises `NoResult`."""
-
-    async def read(access: PartitionAccess, names: GroupSessionNames) -> ActorFailures:
-        return await failures_of(access, names, session)
-
     async with client_of(system) as client:
         await _classes(client, group, [session])
-        actor = await with_partition_for(parts_of(client), group, session, read)
+        actor = await _failures_of(client, group, session)
     if (note := actor.failure_of(seq)) is None:
         raise NoResult(f"{session!r} keeps no failed call {seq}: `trilogue calls --status failed` lists those that are kept")
     return OpenFailedCall(group, session, note), actor.next_seq(note)
@@ -64,13 +64,15 @@ async def resume(system: LocatedSystem, failures: Sequence[OpenFailedCall]) -> d
 
 
 async def having_failures(system: LocatedSystem, group: str, sessions: Sequence[str]) -> list[str]:
-    """Return those of the sessions that have failed calls. This is only for a hint, so an error means none."""
+    """Return those of the sessions that have failed calls. This is only for a hint, so an error ends the search."""
+    found = []
     with contextlib.suppress(TrilogueError):
         async with client_of(system) as client:
-            query = CallQuery(await classes_of_group(client, group), FAILED)
-            if actors := [session for session in sessions if class_of(session) in query.classes]:
-                return sorted({one.session for one in await open_failures(client, _of_sessions(query, actors))})
-    return []
+            for session in sessions:
+                actor = await _failures_of(client, group, session)
+                if any(note.is_kept(wall_us()) and actor.next_seq(note) is None for note in actor.by_time.values()):
+                    found.append(session)
+    return found
 
 
 def is_made_by_another_actor(failure: OpenFailedCall) -> bool:
@@ -79,9 +81,8 @@ def is_made_by_another_actor(failure: OpenFailedCall) -> bool:
     return sender.startswith("@") and sender != GroupSessionNames(failure.group, 0, 1).sender(failure.session)
 
 
-def _of_sessions(query: CallQuery, sessions: Sequence[str]) -> CallQuery:
-    wanted = frozenset(sessions)
-    return replace(query, may_see=lambda _, session: session in wanted) if wanted else query
+async def _failures_of(client: Client, group: str, session: str) -> ActorFailures:
+    return await with_partition_for(parts_of(client), group, session, partial(failures_of, session=session))
 
 
 async def _classes(client: Client, group: str, sessions: Sequence[str]) -> dict[str, str]:

@@ -25,10 +25,11 @@ from trilogue.durable.management.failed_calls import OpenFailedCall, PartitionFa
 from trilogue.durable.management.group_status import FailedCounts, FailedKind, GroupStatus
 from trilogue.durable.management.unfinished_calls import FAILED, CallQuery
 
-COUNTED_ENTRIES_MAX: Final = 2_000
+COUNTED_ENTRIES_MAX: Final = 1_000
 """The lists of a partition share this many entries."""
 COUNTED_LISTS_MAX: Final = 100
 COUNT_S_MAX: Final = 3.0
+PATIENT_COUNT_S_MAX: Final = 30.0
 
 
 class _Sample(NamedTuple):
@@ -40,18 +41,19 @@ class _Sample(NamedTuple):
 
 
 async def status_with_failures(client: Client, group: str, *, parked_max: int | None = None) -> GroupStatus:
-    """Return `group_status.status` with the key `failed`."""
+    """Return `group_status.status` with the key `failed`. A status without `parked_max` waits longer for it."""
+    timeout_s = PATIENT_COUNT_S_MAX if parked_max is None else COUNT_S_MAX
     found, failed = await asyncio.gather(
-        group_status.status(client, group, parked_max=parked_max), failure_counts(client, group)
+        group_status.status(client, group, parked_max=parked_max), failure_counts(client, group, timeout_s)
     )
     found["failed"] = failed
     return found
 
 
-async def failure_counts(client: Client, group: str) -> FailedCounts | None:
+async def failure_counts(client: Client, group: str, timeout_s: float = COUNT_S_MAX) -> FailedCounts | None:
     """Return the counts, or None if they cannot be read in time. That must not fail a status."""
     with contextlib.suppress(TrilogueError, TimeoutError):
-        async with asyncio.timeout(COUNT_S_MAX):
+        async with asyncio.timeout(timeout_s):
             return await with_all_partitions(parts_of(client), group, partial(_counts, client))
     return None
 

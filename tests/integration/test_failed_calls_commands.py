@@ -101,7 +101,7 @@ def test_failed_calls_are_listed_and_counted_and_no_flood_hides_a_kind(trilogue,
     failed = trilogue("handlers status --json")[1]["groups"][0]["failed"]
     assert [(one["count"], one["exact"]) for one in failed["kinds"]] == [(3, True), (1, True), (4, False)]
     assert "at least 4 calls of Order.refuse" in trilogue("handlers status")[1]
-    monkeypatch.setattr(failure_counts, "COUNT_S_MAX", 0)
+    monkeypatch.setattr(failure_counts, "PATIENT_COUNT_S_MAX", 0)
     code, text = trilogue("handlers status")
     assert (code, "could not be counted" in text) == (0, True)
 

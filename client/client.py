@@ -514,7 +514,8 @@ class Client:
     async def erase(self, session: str, seq: int, *, sender: str | None = None) -> None:
         """Permanently empty a message and set `Message.edit` to "erased". Idempotent; rights and errors are as for `replace`.
 
-        The stores remove the headers and all versions of the body from their files within about `erase_every_ms`.
+        The stores remove the headers and all versions of the body from their files within about `erase_every_ms`. If the
+        message is a failed call, its kept journal is erased too, so it cannot be resumed.
         """
         self._owner.check_open()
         await self._edit(session, seq, None, sender)

@@ -479,7 +479,7 @@ WRITTEN_CALLS_SINCE: Final = 13
 """The first wire version in which LISTEN also covers the awaited calls in a WRITE."""
 
 CONTINUATIONS_SINCE: Final = 14
-"""The first wire version whose workers continue failed calls."""
+"""The first wire version whose workers continue failed calls, and whose SessionActors erase the kept copies of those."""
 
 SLOW_SYNCS_SINCE: Final = 10
 """The first wire version in which STORED may have `sync_us`, and ACKED `pace_us`."""

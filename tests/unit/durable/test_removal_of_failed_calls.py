@@ -414,6 +414,8 @@ async def test_erasing_covers_copies_that_have_expired(system):
     for access, bounds in await kept_sessions(system):
         await access.history.trim(bounds.session, bounds.last_seq + 1)
     await remove(system.client, "erase")
+    for access, bounds in await kept_sessions(system):  # Only a deletion makes the stores rewrite other segments too.
+        assert (await access.history.extent(bounds.session)).deleted_upto == bounds.last_seq
     await until_off_disk(system, SECRET)
 
 

@@ -170,8 +170,8 @@ class OneWayMethod(Generic[P, R]):
     def start(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, ChildHandle[R]]:
         """Store the call at once, and return its handle without waiting for it to run: ``handle = await method.start(…)``.
 
-        The call counts once, like an awaited one: a retry of this handler makes it again only if `result` has raised its
-        error. It runs on if this handler returns or fails, but a stop of this handler stops it too.
+        The call counts once, like an awaited one: if it has failed, a retry of this handler continues it with its finished
+        steps. It runs on if this handler returns or fails, but a stop of this handler stops it too.
         Raises like a call, and `UsageError` in a step or in a handler that is not async.
         """
         self._use()

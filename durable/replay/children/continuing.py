@@ -37,6 +37,10 @@ class VoidCalls:
             for trait in _all_traits(journal.calls[index]):
                 self._by_trait.setdefault(trait, {})[index] = None
 
+    def has_alike(self, call: CallRecord) -> bool:
+        """Return whether a record has the call's name or arguments (rule 1)."""
+        return any(map(self._by_trait.get, _traits(call)))
+
     def take(self, calls: Sequence[CallRecord]) -> list[int | None]:
         """Return the index of the record that each of these concurrent new calls continues (rules 1 and 2)."""
         taken: list[int | None] = [None] * len(calls)

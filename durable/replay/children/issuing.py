@@ -107,6 +107,7 @@ class CallIssuer:
         seeker = wait.seeker = Seeker(wait.record, request.branch.passed)
         if (record := matcher.at_once(seeker)) is None:
             request.is_retry, seeker.is_retry = matchers.may_replace_failed(wait.record)
+            seeker.has_void = self._void is not None and self._void.has_alike(wait.record)
             await attempt.defer(request)
             record = attempt.match_at_last(request.branch, matcher, seeker)
         if record is None:

@@ -8,7 +8,7 @@
    c. a record with equal arguments in another section, because the steps around a call may move;
    d. the next record that is here, because any argument may change;
    e. the next record in another section, because a landmark may be gone.
-   Otherwise the call is new.
+   Otherwise the call is new. The choices d and e are not made for a call whose own record is void.
 3. The choices c to e only let the replay look further. ``review`` decides whether new work may rely on them.
 """
 
@@ -68,7 +68,7 @@ class Matcher:
                 record = self._take_here(seeker, records.first(call, ("named", call.shape)), Fit.ALIKE)
             if record is not None:
                 return record
-        return None if seeker.is_named else self._by_place(seeker, is_on_its_way)
+        return None if seeker.is_named or seeker.has_void else self._by_place(seeker, is_on_its_way)
 
     def by_arguments(self, seeker: Seeker) -> Record | None:
         """Take a record only if it is here, and has the call's arguments."""

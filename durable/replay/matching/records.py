@@ -50,6 +50,7 @@ class Seeker:
     is_one_way: bool = False
     is_unique: bool = False  # True if equal arguments mean the same request, wherever it stands.
     is_named: bool = False  # True if only equal arguments do.
+    has_void: bool = False  # True if it continues a failed call with its name or its arguments.
 
     def __str__(self) -> str:
         return f"{label_of(self.call)} {place_after(self.passed.subject)}"

@@ -108,7 +108,7 @@ class Review:
     def check_new(self, seeker: Seeker) -> None:
         """Apply rule 4 to a call that has found no record."""
         records, call, findings = self._records, seeker.call, self._findings
-        if seeker.is_retry or seeker.is_named:
+        if seeker.is_retry or seeker.is_named or seeker.has_void:
             return
         self._bar_moves()
         if seeker.is_due and (placed := self._placed_beside(seeker)) is not None:

@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import Any, Protocol
 
 from trilogue.actors.protocol.errors import MessageTooLarge
+from trilogue.client.calls.continuations import Continuation
 from trilogue.client.commits.commits import pack
 from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.handlers.call_start import NO_START, CallStart
@@ -32,6 +33,7 @@ class RequestsHost(AttemptHost, AwaitingHost, FailuresHost, Protocol):
     """The services that a handler call provides to its requests."""
 
     event: Event
+    origin: Continuation | None
     sender_id: str
     start: CallStart
 
@@ -66,8 +68,8 @@ class EventRequests:
         """Return the steps."""
         if self.steps is None:
             self._record_start()
-            event = self._host.event
-            self.steps = Steps(self.attempt, self._host.work, (event.session, event.seq or (event.timer, event.at_us)))
+            first = self._host.origin or self._host.event
+            self.steps = Steps(self.attempt, self._host.work, (self._host.session, first.seq or (first.timer, first.at_us)))
         return self.steps
 
     def own_awaited(self, chain: Sequence[str]) -> AwaitedCalls:

@@ -376,6 +376,12 @@ class Shell:
             case rules.TrimLogsEffect(handled):
                 await trim_spent(home, self._names, handled.session)
                 self.happen(dispatcher.logs_trimmed, handled)
+            case rules.KeepFailureEffect():  # Nothing is resumed here, so only the time that keeping takes matters.
+                await Answer(None)
+                self.happen(dispatcher.failure_kept, effect, effect.ended.note)
+            case rules.PublishNoteEffect():
+                await Answer(None)
+                self.happen(dispatcher.note_published, effect)
             case rules.ResumeCallEffect(waiter, is_stored):
                 waiter.set(is_stored)
             case rules.DelayEffect(handled, ms):

@@ -30,7 +30,7 @@ class Paying:
         await ctx.once("charge", charges.append, ctx.key)
         if delay_s:
             await ctx.sleep("settle", delay_s)
-        if ctx.id in broken or cents < 0:
+        if ctx.id in broken or f"{cents} cent" in broken or cents < 0:
             raise KeyError(ctx.id)
         self.paid.append(cents)
         return cents + len(blob)
@@ -258,3 +258,14 @@ def test_a_parent_and_its_child_finish_once_through_every_crash(system):
     system.settle()
     assert (app.state(system.client, "Order/1").result, paid(system)) == (5, [5])
     assert {*charges} == {"parents/Payment/a/1"}
+
+
+@both_ways
+def test_a_failed_child_does_not_take_the_record_of_a_later_call_to_its_actor(system, method):
+    async def scenario(ctx):
+        handles = [await payment(ctx, id).collect.start(cents) for id, cents in (("a", 1), ("b", 1), ("a", 2))]
+        return [await handle.result() for handle in handles]
+
+    broken.add("1 cent")
+    assert finish(system, fail(system, scenario, method=method), method) == [1, 1, 2]
+    assert charged_once(3)

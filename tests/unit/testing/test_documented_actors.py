@@ -345,7 +345,10 @@ class Shipping:
         for old, new in replacements:
             assert old in code
             code = code.replace(old, new)
-        module = module_of("documented_shipments", block_with("def statement("), "from datetime import timedelta", code)
+        imports = "from datetime import timedelta; from trilogue import Client, RetryPolicy, retried"
+        module = module_of(
+            "documented_shipments", block_with("def statement("), imports, code, block_with("def resume_shipments(")
+        )
         module.carrier, module.mail = self.carrier, self.mail
         return module
 
@@ -354,7 +357,7 @@ class Shipping:
 
 
 FIX = "trackng", "tracking"
-WITHOUT_POLICY = "@retried(RetryPolicy(attempts=None))", ""
+WITH_POLICY = "    async def ship(", "    @retried(RetryPolicy(attempts=None))\n    async def ship("
 
 
 @pytest.fixture
@@ -364,59 +367,46 @@ def shipping():
 
 @pytest.fixture
 def operate(trilogue_system, tmp_path, monkeypatch):
-    """Return a function that runs the guide's command, or the same one with another verb."""
+    """Return a function that runs the guide's command with this text."""
     (token := tmp_path / "token").write_text(trilogue_system.token)
     token.chmod(0o600)
     monkeypatch.setenv("TRILOGUE_TOKEN_FILE", str(token))
     trilogue_system.allow_failures()
 
-    def run(verb):
-        _, *words = block_with("Shipment/17", language="sh").replace("retry", verb).split()
-        assert cli.run([*words, "--address", trilogue_system.address]) == 0
+    def run(text, *options):
+        [command] = re.findall(rf"trilogue (handlers retry bank [^`\n]*{text}[^`\n]*)", TEXT)
+        assert cli.run([*command.split(), *options, "--address", trilogue_system.address]) == 0
 
     return run
 
 
 @pytest.mark.parametrize("hurries", [False, True])
 def test_a_fixed_shipment_continues_without_a_second_label(trilogue_system, shipping, operate, hurries):
-    system, faulty = trilogue_system, shipping.version()
+    system, faulty = trilogue_system, shipping.version(WITH_POLICY)
     system.start(faulty.app)
     handle = system.client.actor(faulty.Shipment, 17).ship.start("Oslo")
     system.advance(hours=4)
     [failure] = system.failures
     assert ("KeyError" in failure.error, failure.attempts > 40, handle.done()) == (True, True, False)
-    system.start(shipping.version(FIX).app)
+    system.start(shipping.version(WITH_POLICY, FIX).app)
     if hurries:
-        operate("retry")
+        operate("Shipment/17")
     system.advance(minutes=0 if hurries else 2)
     assert handle.done()
     assert (handle.result(), shipping.counts()) == ("X1", (1, 1))
 
 
 def test_a_parked_shipment_continues_after_a_fix_and_a_retry(trilogue_system, shipping, operate):
-    system, faulty = trilogue_system, shipping.version(WITHOUT_POLICY)
+    system, faulty = trilogue_system, shipping.version()
     system.start(faulty.app)
     system.client.actor(faulty.Shipment, 17).ship.send("Oslo")
     system.advance(hours=4)
-    system.start(shipping.version(WITHOUT_POLICY, FIX).app)
+    system.start(shipping.version(FIX).app)
     system.settle()
     assert [one.is_parked for one in system.failures] == [True]
-    operate("retry")
+    operate("Shipment/17")
     system.settle()
     assert (system.failures, shipping.counts()) == ([], (1, 1))
-
-
-def test_a_paused_shipment_keeps_its_last_attempts_for_the_fix(trilogue_system, shipping, operate):
-    few = "attempts=None", "attempts=10"
-    system, faulty = trilogue_system, shipping.version(few)
-    system.start(faulty.app)
-    handle = system.client.actor(faulty.Shipment, 17).ship.start("Oslo")
-    system.advance(hours=2, minutes=1)
-    operate("pause")
-    system.advance(days=1)
-    system.start(shipping.version(few, FIX).app)
-    operate("resume")
-    assert (handle.result(), shipping.counts()) == ("X1", (1, 1))
 
 
 @pytest.mark.parametrize(("changes", "labels"), [([FIX], 1), ([FIX, ('"buy label"', '"buy label 2"')], 2)])
@@ -432,18 +422,28 @@ def test_a_sleeping_shipment_wakes_with_the_new_code_and_repeats_only_a_renamed_
     assert (handle.result(), shipping.counts()) == ("X1", (labels, 1))
 
 
-def test_a_shipment_without_a_policy_ends_at_its_bug_and_a_new_call_buys_another_label(trilogue_system, shipping):
-    system, faulty = trilogue_system, shipping.version(WITHOUT_POLICY)
+@pytest.mark.parametrize("way", ["command", "listing", "handle"])
+def test_a_failed_shipment_is_resumed_without_a_second_label(trilogue_system, shipping, operate, way):
+    system, faulty = trilogue_system, shipping.version()
     system.start(faulty.app)
-    ship = system.client.actor(faulty.Shipment, 17).ship
-    handle = ship.start("Oslo")
+    handle = system.client.actor(faulty.Shipment, 17).ship.start("Oslo")
     system.advance(hours=2)
     with pytest.raises(KeyError):
         handle.result()
-    ship.start("Oslo")
+    fixed = shipping.version(FIX)
+    system.start(fixed.app)
+
+    async def resume():
+        async with system.async_client() as client:
+            await (fixed.resume_shipments(client) if way == "listing" else fixed.resume_shipment(client, "17", handle.seq))
+
+    if way == "command":
+        operate("--status failed", "--yes")
+    else:
+        asyncio.run(resume())
     system.settle()
-    first, second = shipping.carrier.buy_label.call_args_list
-    assert first != second
+    assert shipping.counts() == (1, 1)
+    assert handle.resume().result() == "X1"
 
 
 def test_swapped_steps_get_their_recorded_results(trilogue_system):

@@ -6,6 +6,10 @@
    sender, and has its restrictions.
 3. In the call of a restricted caller, the argument means nothing, and is refused like any unknown one.
 4. The error of a call that a handler awaits has the argument for its continuation as a further item.
+5. Release 0.6.0 replaces all arguments of a call with the large value to which one refers. So in a continuation, that reference
+   has a `REF_PADDING`, with which that release fails the call too.
+6. If a child refuses an argument, that release silently retries the parent, which makes a new call. So a parent's continuation
+   always has such a reference, if only an empty one. That release then logs the error, and follows the parent's policy.
 """
 
 from __future__ import annotations
@@ -17,7 +21,8 @@ import msgpack
 
 from trilogue.actors.protocol.ids import sender_of
 from trilogue.actors.protocol.sequencing.restricted_calls import is_restricted
-from trilogue.client.calls.call_messages import SEND, CallMessage, unpack_call
+from trilogue.client.calls.call_messages import CALL, SEND, CallMessage, unpack_call
+from trilogue.client.calls.large_values import LARGE_ARGUMENTS, REF_PADDING, ref_of_call
 from trilogue.client.calls.outcomes import ERROR, LARGE, Failure
 from trilogue.client.calls.parties import OWN, Party, StoredEvent, party_of_timer
 
@@ -69,12 +74,22 @@ def continuation_of(event: StoredEvent) -> Continuation | None:
 
 def continuing(call: CallMessage, packed: bytes) -> CallMessage:
     """Return the call as a continuation."""
-    return call._replace(arguments={**call.arguments, CONTINUED: packed})
+    arguments = {**without_continuation(call).arguments, CONTINUED: packed}
+    if (ref := ref_of_call(call)) is not None:
+        arguments[LARGE_ARGUMENTS] = ref.packed() + REF_PADDING
+    elif call.kind == CALL and call.detail is not None:  # Only a parent's call names the actors that wait for it.
+        arguments[LARGE_ARGUMENTS] = REF_PADDING
+    return call._replace(arguments=arguments)
 
 
 def without_continuation(call: CallMessage) -> CallMessage:
     """Return the call with only its method's own arguments."""
-    return call._replace(arguments={name: value for name, value in call.arguments.items() if name != CONTINUED})
+    arguments = {name: value for name, value in call.arguments.items() if name != CONTINUED}
+    if (ref := ref_of_call(call)) is not None:
+        arguments[LARGE_ARGUMENTS] = ref.packed()
+    elif arguments.get(LARGE_ARGUMENTS) == REF_PADDING:
+        del arguments[LARGE_ARGUMENTS]
+    return call._replace(arguments=arguments)
 
 
 def party_of(event: StoredEvent) -> Party:

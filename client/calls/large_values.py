@@ -22,6 +22,7 @@ from trilogue.client.calls.outcomes import LARGE, Failure
 LARGE_ARGUMENTS: Final = "<large arguments: upgrade trilogue>"
 DIGEST_BYTES: Final = 32
 REF_BYTES: Final = DIGEST_BYTES + 4
+REF_PADDING: Final = b"\0"  # It follows the reference in a call that continues another (``continuations``).
 _BIN32: Final = b"\xc6"
 _STR32: Final = b"\xdb"
 PACKED_NAME: Final = LARGE_ARGUMENTS.encode()
@@ -92,7 +93,9 @@ def detach_call(call: CallMessage) -> tuple[bytes, LargeValue]:
 def ref_of_call(call: CallMessage) -> ValueRef | None:
     """Return the reference that stands for the call's arguments, or None if the call has them itself."""
     packed = call.arguments.get(LARGE_ARGUMENTS)
-    return unpack_ref(packed) if type(packed) is bytes and len(packed) == REF_BYTES else None
+    if type(packed) is bytes and len(packed) >= REF_BYTES and packed[REF_BYTES:] in (b"", REF_PADDING):
+        return unpack_ref(packed[:REF_BYTES])
+    return None
 
 
 def ref_of_body(body: bytes) -> ValueRef | None:

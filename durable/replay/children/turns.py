@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.actors.protocol.format.headers import Content, HeadedBody
 from trilogue.client.calls.call_messages import CALL, OutgoingCall, pack_call, unpack_call
-from trilogue.client.calls.continuations import CONTINUED
+from trilogue.client.calls.continuations import continuing
 from trilogue.client.calls.early_results import Listening
 from trilogue.client.commits.commits import listed_seqs, pack
 from trilogue.durable.replay.attempt import Attempt
@@ -205,10 +205,9 @@ def record_of(attempt: Attempt, send: Send) -> CallRecord:
 
 
 def _as_awaited(journal: CallJournal, wait: PendingCall, content: Content) -> Content:
-    arguments = wait.call.arguments
-    if wait.continues is not None and (continued := argument_of(journal, wait.continues)):
-        arguments = {**arguments, CONTINUED: continued}
-    body = pack_call(CALL, wait.call.method, arguments, False, [*wait.chain])
+    body = pack_call(CALL, wait.call.method, wait.call.arguments, False, [*wait.chain])
+    if wait.continues is not None and (continued := argument_of(journal, wait.continues)) and (call := unpack_call(body)):
+        body = pack_call(*continuing(call, continued))
     return HeadedBody(body, content.headers) if isinstance(content, HeadedBody) else body
 
 

@@ -1,6 +1,7 @@
 """Decides whether a member may stop or signal a stored call (docs/reference/operations/rights.md#calls-to-actors). Rules:
 
 1. A member's *own* call is one whose message has the member as its sender. A nameless client's calls have no owner.
+   A continuation belongs to the owner of the call that it continues.
 2. With the right to write, a member may stop its own call, and send it the signals that `caller_may_signal` lists.
 3. With the right to trim, a member may stop and signal anybody's call.
 4. No member may stop or signal a call of an internal method.
@@ -14,11 +15,11 @@ from typing import NamedTuple
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.globs import matcher
-from trilogue.actors.protocol.ids import sender_of
 from trilogue.actors.protocol.rights import Rights
-from trilogue.actors.protocol.sequencing.restricted_calls import is_restricted
 from trilogue.client.calls.call_messages import unpack_call
 from trilogue.client.calls.caller import DEFAULT_SENDER
+from trilogue.client.calls.continuations import party_of
+from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.commits.record_io import journal_of
@@ -40,7 +41,7 @@ async def origin_of(parts: ClientParts, group: str, session: str, seq: int) -> C
     """Return the origin of a call, or None if the call has ended and its message is gone. Raises `Unavailable`."""
     for message in await parts.history.left(session, seq - 1, seq):
         if message.edit != "erased":
-            return _origin(message.sender_id, message.body, getattr(message, "packed_headers", b""))
+            return _origin(StoredEvent(seq, message.sender_id, message.body, getattr(message, "packed_headers", b"")))
     return await with_partition_for(parts, group, session, partial(_kept_origin, session, seq))
 
 
@@ -51,14 +52,14 @@ async def _kept_origin(session: str, seq: int, access: PartitionAccess, names: G
     if (logged := await journal_of(access, names, session, commit)) is None:
         raise Unavailable(f"a worker has changed the journal of {session!r} concurrently: try again")
     kept = kept_message(commit, logged)
-    return CallOrigin() if kept is None else _origin(kept.sender_id, kept.body, kept.headers)
+    return CallOrigin() if kept is None else _origin(StoredEvent(seq, kept.sender_id, kept.body, kept.headers))
 
 
-def _origin(sender_id: str, body: bytes, packed_headers: bytes) -> CallOrigin:
-    if (call := unpack_call(body)) is None:
+def _origin(event: StoredEvent) -> CallOrigin:
+    if (call := unpack_call(event.body)) is None:
         return CallOrigin()
-    sender = sender_of(sender_id)
-    is_nameless = sender == DEFAULT_SENDER and not is_restricted(sender_id, packed_headers)
+    sender, is_restricted = party_of(event)
+    is_nameless = sender == DEFAULT_SENDER and not is_restricted
     return CallOrigin("" if is_nameless else sender, call.method)
 
 

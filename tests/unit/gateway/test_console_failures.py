@@ -62,6 +62,10 @@ class Order:
     async def delegate(self, ctx: Context) -> str:
         return await ctx.actor(Order, "child").pay()
 
+    async def wait(self, ctx: Context) -> None:
+        await self.pay(ctx)
+        await ctx.receive("never")
+
     def refuse(self) -> None:
         raise TerminalError("no money")
 
@@ -324,3 +328,17 @@ async def test_a_resumed_call_of_a_restricted_caller_stays_restricted(system):
         assert [one["status"] for one in entries if one["method"] == "credit"] == 3 * ["failed"]
         assert [one["result"] for one in entries if one["method"] == "pay"] == [{"json": "ann"}, None]
         assert "credit" not in effects
+
+
+@in_system
+async def test_a_resumed_call_belongs_to_its_first_caller_and_not_to_a_member_named_operator(system):
+    async with serving(system) as console:
+        await console.post("/v1/actor/Order/17/wait", {}, prefer="respond-async")
+        await asyncio.sleep(1)
+        bugs.clear()
+        await console.resume(await console.selection(**{**PAY, "method": "wait"}))
+        await asyncio.sleep(1)
+        for name, is_owner in (("operator", False), ("ann", True)):
+            headers = {"authorization": f"Bearer {token_of(name)}"}
+            response = await AsgiRequest(console.gateway, "POST", "/v1/result/Order/17/2/cancel?running=true", **headers)
+            assert response.status == (200 if is_owner else 403), response.body

@@ -30,10 +30,10 @@ from trilogue.cluster.locate import LocatedSystem, check_system_responds, client
 from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue, ClassDescription, NotInCatalogue, read_catalogue
 from trilogue.durable.catalogue.readable import readable, result_json
 from trilogue.durable.management import operator_commands
-from trilogue.durable.management.failed_calls import fair_share, open_failures
+from trilogue.durable.management.failed_calls import listing_report
 from trilogue.durable.management.timeline.building import Timeline, timeline_of
 from trilogue.durable.management.timeline.reading import read_past
-from trilogue.durable.management.unfinished_calls import FAILED, CallQuery, calls_report, unfinished_calls
+from trilogue.durable.management.unfinished_calls import CallQuery
 from trilogue.durable.states import MISSING_CHUNKS
 from trilogue.durable.workers.awaiting.sleeping_calls import WaitStatus, sleeps_of
 
@@ -147,12 +147,7 @@ async def calls(system: LocatedSystem, only: str | None, query: CallQuery, limit
     async with client_of(system) as client:
         catalogue = await _catalogue(client)
         groups = {name: _group_of(catalogue, name) for name in (catalogue.names if only is None else [only])}
-        query = replace(query, classes=groups, limit=limit + 1)
-        if query.status != FAILED:
-            return calls_report(await unfinished_calls(client, query), limit)
-        failures = await open_failures(client, query)
-    shown = calls_report([one.public() for one in fair_share(failures, limit)], limit)["calls"]
-    return {"calls": [{**one, "group": groups[one["class"]]} for one in shown], "more": len(failures) > limit}
+        return await listing_report(client, replace(query, classes=groups), limit)
 
 
 async def classes(system: LocatedSystem, only: str | None) -> list[ClassDescription]:

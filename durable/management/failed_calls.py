@@ -8,10 +8,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import aclosing
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import chain, islice, zip_longest
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import NoResult, UsageError
 from trilogue.actors.protocol.format.handler_sessions import class_of
@@ -29,7 +30,14 @@ from trilogue.client.commits.failures.notes import (
 from trilogue.client.commits.failures.resuming import resume_calls
 from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions
 from trilogue.client.reading.bulk import SeqRange, SessionBounds
-from trilogue.durable.management.unfinished_calls import FAILED, CallQuery, UnfinishedCall, time_of, unfinished_calls
+from trilogue.durable.management.unfinished_calls import (
+    FAILED,
+    CallQuery,
+    UnfinishedCall,
+    calls_report,
+    time_of,
+    unfinished_calls,
+)
 
 PAGE_ENTRIES: Final = 500
 ACTORS_AT_ONCE_MAX: Final = 16
@@ -74,6 +82,16 @@ async def selected_calls(client: Client, query: CallQuery) -> list[UnfinishedCal
     if query.status != FAILED:
         return await unfinished_calls(client, query)
     return [one.public() for one in fair_share(await open_failures(client, query), query.limit)]
+
+
+async def listing_report(client: Client, query: CallQuery, limit: int) -> dict[str, Any]:
+    """Return up to `limit` of the selected calls as `calls_report` does. A failed call also has its group."""
+    query = replace(query, limit=limit + 1)
+    if query.status != FAILED:
+        return calls_report(await unfinished_calls(client, query), limit)
+    failures = await open_failures(client, query)
+    shown = calls_report([one.public() for one in fair_share(failures, limit)], limit)["calls"]
+    return {"calls": [{**one, "group": query.classes[one["class"]]} for one in shown], "more": len(failures) > limit}
 
 
 async def open_failures(client: Client, query: CallQuery) -> list[OpenFailedCall]:

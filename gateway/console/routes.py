@@ -22,9 +22,9 @@ from trilogue.client.commits.state_io import current_state
 from trilogue.client.parts import ClientParts
 from trilogue.durable.bookkeeping.parked_list import commits_of
 from trilogue.durable.catalogue.entries import Catalogue
-from trilogue.durable.management.failed_calls import open_failures, resume_listed, selected_calls
+from trilogue.durable.management.failed_calls import listing_report, open_failures, resume_listed
 from trilogue.durable.management.timeline.reading import read_page, read_past
-from trilogue.durable.management.unfinished_calls import FAILED, CallQuery, calls_report
+from trilogue.durable.management.unfinished_calls import FAILED, CallQuery
 from trilogue.gateway.actor_calls import ActorRoutes
 from trilogue.gateway.authentication import AdmittedRequest
 from trilogue.gateway.console import access, actions, call_events, failures, views
@@ -115,9 +115,9 @@ class ConsoleRoutes:
         access.check_may_watch(call.rights)
         query = dict(query_of(call.request, ("class", "status", "waits_for")))
         visible = await self._visible_calls(call, query.get("class"))
-        wanted = replace(visible, status=query.get("status"), waits_for=query.get("waits_for"), limit=PAGE_ENTRIES_MAX + 1)
+        wanted = replace(visible, status=query.get("status"), waits_for=query.get("waits_for"))
         async with self._listing_turn():
-            return json_response(calls_report(await selected_calls(self._client, wanted), PAGE_ENTRIES_MAX))
+            return json_response(await listing_report(self._client, wanted, PAGE_ENTRIES_MAX))
 
     async def _failures(self, report: failures.Report, parameters: tuple[str, ...], call: AdmittedRequest) -> HttpResponse:
         """Respond with a report on the failed calls that the member may see. A page omits parameters that are empty."""

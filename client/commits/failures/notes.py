@@ -10,7 +10,7 @@ S is a `Shelf`. No release expires these prefixes. A division moves the first tw
 2. That commit has the failure's note, which alone says that the call has failed. The note is then *published*: copied to the
    actor's notes. No later commit drops it before that. So a reader that reads the commit first misses no note.
 3. The notes of a chain (``continuations``) mean the same in any order, and may repeat.
-4. A failure is *open* until a note shows a later call of its chain. It is kept for `KEPT_US`.
+4. A failure is *open* until a note shows a later call of its chain that was not cancelled. It is kept for `KEPT_US`.
 """
 
 from __future__ import annotations
@@ -101,6 +101,7 @@ class NoteKind(IntEnum):
     FAILED = 1  # The call `continuation.failed_seq` has ended with an error, or was skipped.
     RESUMED = 2  # The call `next_seq` continues that call.
     SETTLED = 3  # The call `next_seq` has ended the chain: it has returned, or was stopped.
+    CANCELLED = 4  # The call `next_seq` was cancelled before it began, so it continues nothing.
 
 
 class FailureNote(NamedTuple):
@@ -256,6 +257,7 @@ class ActorFailures:
         self._by_seq: dict[int, FailureNote] = {}
         self._last: dict[Hashable, FailureNote] = {}  # See `last_end`.
         self._next_seqs: dict[Hashable, set[int]] = {}  # The calls of each chain.
+        self._cancelled: set[int] = set()
         self._chains: dict[Hashable, Continuation] = {}
         self._failures: dict[Hashable, dict[int, FailureNote]] = {}  # Those of each chain, by their seqs.
 
@@ -265,6 +267,8 @@ class ActorFailures:
             origin = note.continuation.origin
             self._next_seqs.setdefault(origin, set()).add(note.seq)
             self._chains[origin] = note.continuation
+            if note.kind == NoteKind.CANCELLED:
+                self._cancelled.add(note.seq)
             if note.kind == NoteKind.FAILED:
                 self.by_time[note.seq, note.continuation.failed_us] = self._by_seq[note.seq] = note
                 self._failures.setdefault(origin, {})[note.seq] = note
@@ -277,7 +281,11 @@ class ActorFailures:
 
     def next_seq(self, failure: FailureNote) -> int | None:
         """Return the seq of the call that continues a failure, or None while that is open."""
-        return min((seq for seq in self._next_seqs.get(failure.continuation.origin, ()) if seq > failure.seq), default=None)
+        return min((seq for seq in self.later_seqs(failure) if seq not in self._cancelled), default=None)
+
+    def later_seqs(self, failure: FailureNote) -> list[int]:
+        """Return the seqs of the chain's calls after a failure, including the cancelled ones."""
+        return [seq for seq in self._next_seqs.get(failure.continuation.origin, ()) if seq > failure.seq]
 
     def chains(self) -> list[Continuation]:
         """Return a continuation for each chain."""

@@ -1,7 +1,7 @@
 """Resumes failed calls, by storing their ``continuations``. Rules:
 
-1. A failure's continuation is message 1 of a sender id that depends only on that failure. So it is stored once, however many
-   commands try, and wherever they are interrupted.
+1. A failure's continuation is message 1 of a sender id that depends only on that failure, and on its cancelled continuations.
+   So it is stored once, however many commands try, and wherever they are interrupted.
 2. A parent may continue the same failure meanwhile. The actor's worker runs the first continuation, and gives its outcome to
    the second.
 """
@@ -79,7 +79,8 @@ async def _resume(
         arguments, value = detach_arguments(call.arguments)
         await access.parts.values.write_arguments(session, value)
         body = pack_call(*continuing(call._replace(arguments=arguments), packed))
-    outbox_id = blake2b(pack((names.group, packed)), digest_size=OUTBOX_ID_HEX_DIGITS // 2).hexdigest()
+    request = pack((names.group, packed, sorted(actor.later_seqs(failure))))
+    outbox_id = blake2b(request, digest_size=OUTBOX_ID_HEX_DIGITS // 2).hexdigest()
     ack = await access.writes.write(session, RESUMING_SENDER, 1, body, outbox_id, access.layout)
     await publish(access, names, session, note := failure.resumed_by(ack.seq))
     actor.add([note])

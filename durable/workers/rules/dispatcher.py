@@ -113,6 +113,7 @@ from trilogue.durable.workers.rules.effects import (
 from trilogue.durable.workers.rules.endings import (
     InheritedWork,
     RunningContinuation,
+    cancelling,
     inheriting,
     outcome_of_lost,
     settling,
@@ -686,9 +687,11 @@ class Dispatcher:
         why = commit.cancelled[commit.cursor + 1]
         outcome, runner = cancelled_outcome(why), handled.handler.runner
         sends: Sequence[tuple[str, Content]] = ()
-        if why == Cancellation.REQUESTED and runner is not None:
-            sends = runner.error_replies(next_message(handled, commit.cursor), outcome)
-        self._commit(handled, commit.passing_cancelled(outcome, handled.number + 1), sends)
+        passed = commit.passing_cancelled(outcome, handled.number + 1)
+        if runner is not None:
+            passed = cancelling(passed, event := next_message(handled, commit.cursor))
+            sends = runner.error_replies(event, outcome) if why == Cancellation.REQUESTED else ()
+        self._commit(handled, passed, sends)
 
     def _search_cancellation(self, handled: HandledSession, commit: HandlerCommit, parked: Parked) -> None:
         """Read the next waiting messages that were not yet searched for one that cancels the failing timer (rule 24)."""

@@ -7,7 +7,8 @@
     If the chain is settled, it gets that outcome instead, and does not run.
 40. If nothing is kept of its chain, a continuation fails, because steps or the whole call may have taken effect. Only a recent
     failure without a journal is known to have had none, unless it was imported. A withdrawn chain (``erasing``) is lost too.
-41. The commit that ends a continuation in any other way than by an error settles its chain.
+41. The commit that ends a continuation in any other way than by an error settles its chain. But if the continuation was
+    cancelled before it began, its failure is open again.
 """
 
 from __future__ import annotations
@@ -17,8 +18,9 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import TerminalError
 from trilogue.actors.protocol.ids import is_imported_id
-from trilogue.client.calls.continuations import START_ANEW, Continuation, continuable
+from trilogue.client.calls.continuations import START_ANEW, Continuation, continuable, continuation_of
 from trilogue.client.calls.outcomes import describe_error
+from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.commits.commits import NO_LOGS, HandlerCommit, pack
 from trilogue.client.commits.failures.notes import KEPT_US, FailureNote, NoteKind
 from trilogue.client.commits.signals import CallSignal
@@ -95,8 +97,15 @@ def outcome_of_lost(error: TerminalError) -> bytes:
     return continuable(describe_error(error).to_outcome(), START_ANEW)
 
 
+def cancelling(commit: HandlerCommit, event: StoredEvent) -> HandlerCommit:
+    """Return the commit that passes this cancelled message, with the note of rule 41 if that applies."""
+    if (continuation := continuation_of(event)) is None:
+        return commit
+    return commit._replace(failure_note=pack(FailureNote(NoteKind.CANCELLED, continuation, event.seq)))
+
+
 def settling(commit: HandlerCommit, last: HandlerCommit, running: RunningContinuation) -> HandlerCommit:
     """Return the commit after `last`, which passes the continuation, with the note of rule 41 if that applies."""
-    if commit.failure_note is not None or last.cursor >= running.seq or running.seq in last.cancelled:
+    if commit.failure_note is not None or last.cursor >= running.seq:
         return commit
     return commit._replace(failure_note=pack(FailureNote(NoteKind.SETTLED, running.continuation, running.seq)))

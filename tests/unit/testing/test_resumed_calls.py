@@ -173,6 +173,19 @@ def test_a_call_that_fails_again_is_listed_under_its_new_seq_and_still_has_its_f
     assert {key for key, *_ in world.seen} == {"resumed/Order/1/1"}
 
 
+def test_a_failure_whose_continuation_was_cancelled_can_be_resumed_again(system):
+    system.start(app)
+    handle = fail(system)
+    system.stop(app)
+    assert handle.resume().cancel()
+    world.is_broken = False
+    system.start(app)
+    system.settle()
+    assert [call.seq for call in failed(system)] == [handle.seq]
+    assert (handle.resume().result(), handle.resume().seq, failed(system)) == (30, handle.seq + 2, [])
+    assert world.charges == ["resumed/Order/1/1"]
+
+
 def test_a_call_without_steps_is_resumed_too(system):
     system.start(app)
     handles = [system.client.actor(Order, "1").add_unless_broken.start(cents) for cents in (1, 2, 3)]

@@ -78,6 +78,7 @@ class OutgoingCall(NamedTuple):
     name: str = ""
     has_default_timeout: bool = False
     is_foreign: bool = False  # True if another event has made it, so that no timeout may cancel it.
+    continued: bytes | None = None  # Its packed `Continuation`, once it is known to continue a failed call.
 
 
 _FIELDS: Final = len(CallMessage._fields)

@@ -32,7 +32,7 @@ from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.sequencing.restricted_calls import CALLERS_SINCE, marked
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.calls import tracer
-from trilogue.client.calls.call_messages import unpack_call
+from trilogue.client.calls.call_messages import OutgoingCall, unpack_call
 from trilogue.client.calls.early_results import EarlyResults, Listening
 from trilogue.client.calls.events import EventSource
 from trilogue.client.calls.interface import MethodInterface
@@ -79,6 +79,9 @@ class StoredCalls(Protocol):
 
     async def resume(self, group: str, session: str, seq: int) -> int:
         """Return the seq for `CallHandle.resume`."""
+
+    async def leader(self, call: OutgoingCall, seq: int) -> int | None:
+        """Return the seq of an earlier continuation that runs in the place of this stored call (``failures.leaders``)."""
 
     async def continuations(self, calls: Mapping[tuple[str, str], Collection[int]]) -> dict[tuple[str, int], bytes]:
         """Return the packed continuation of each call that has failed, by session and seq. `calls` is by group and session."""

@@ -11,11 +11,12 @@ from typing import Final
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import CallTimeout, NoResult
-from trilogue.client.calls.call_messages import SCHEDULE, unpack_call
+from trilogue.client.calls.call_messages import SCHEDULE, OutgoingCall, unpack_call
 from trilogue.client.calls.pending_schedules import PendingSchedule, by_due_time, method_of, pending_schedule
 from trilogue.client.commits.cancelling import cancel_call, check_call_exists
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.commits.event_reader import EventReader
+from trilogue.client.commits.failures.leaders import look_ahead
 from trilogue.client.commits.failures.resuming import find_continuations, resume_calls
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.commits.record_io import with_timers
@@ -72,6 +73,10 @@ class CommittedCalls:
         if isinstance(resumed, NoResult):
             raise NoResult(f"call {seq} cannot be resumed: {resumed}")
         return resumed
+
+    async def leader(self, call: OutgoingCall, seq: int) -> int | None:
+        """See `StoredCalls`."""
+        return (await look_ahead(self._parts, call, seq)).leader
 
     async def continuations(self, calls: Mapping[tuple[str, str], Collection[int]]) -> dict[tuple[str, int], bytes]:
         """See `StoredCalls`."""

@@ -3,6 +3,7 @@
 1. Notes, work and lists *expire* by the log time of their messages. So does work whose commit was never written.
 2. The worker with share 0 of a partition reviews it regularly, and also applies ``failure_eviction`` and
    ``withdrawn_failures``. Without failures, that costs five requests.
+3. Nothing of an actor expires while a resumed call waits for its turn there, unless only a digest of its name is known.
 """
 
 from __future__ import annotations
@@ -15,11 +16,14 @@ from datetime import timedelta
 from typing import Final
 
 from trilogue.actors.protocol.errors import TrilogueError
+from trilogue.actors.protocol.format.handler_sessions import described_by
+from trilogue.actors.protocol.ids import RESERVED
 from trilogue.client.commits.commits import GroupSessionNames
-from trilogue.client.commits.failures.notes import GRACE_US, KEPT_US, all_kept, all_lists
+from trilogue.client.commits.failures.kept import read_published
+from trilogue.client.commits.failures.notes import GRACE_US, KEPT_US, ActorFailures, all_kept, all_lists
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.durable.bookkeeping.failure_eviction import Warn, evict_failures
-from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS
+from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of
 from trilogue.durable.bookkeeping.trimming import trim_each
 from trilogue.durable.bookkeeping.withdrawn_failures import review_withdrawn
 
@@ -56,11 +60,27 @@ async def review_failures(access: PartitionAccess, names: GroupSessionNames) -> 
                 if first_seq <= last_seq:
                     page.append(name)
                 if len(page) == PAGE_SESSIONS:
-                    await _expire(access, page)
+                    await _expire(access, names, page)
                     page = []
-        await _expire(access, page)
+        await _expire(access, names, page)
 
 
-async def _expire(access: PartitionAccess, sessions: Sequence[str]) -> None:
+async def _expire(access: PartitionAccess, names: GroupSessionNames, sessions: Sequence[str]) -> None:
     young = await access.history.seek(sessions, timedelta(microseconds=KEPT_US + GRACE_US))
-    await trim_each(access, {name: one.seq for name, one in young.items() if one.seq > one.first_available})
+    due = {name: one.seq for name, one in young.items() if one.seq > one.first_available}
+    actors = {name: described_by(name) for name in due if name.startswith(all_kept(names))}
+    held = await _awaiting_continuations(access, names, {one for one in actors.values() if not one.startswith(RESERVED)})
+    await trim_each(access, {name: seq for name, seq in due.items() if actors.get(name) not in held})
+
+
+async def _awaiting_continuations(access: PartitionAccess, names: GroupSessionNames, sessions: set[str]) -> set[str]:
+    """Return the actors that have yet to reach a resumed call (rule 3)."""
+    heads, commits = await access.heads(sessions), await commits_of(access, names, [*sessions])
+    cursors = {session: commit.cursor for session, commit in commits.items() if commit.cursor < heads[session]}
+    actors = [*map(ActorFailures, cursors)]
+    await read_published(access, names, actors)
+    return {
+        one.session
+        for one in actors
+        if any(max(one.seqs_of(chain), default=0) > cursors[one.session] for chain in one.chains())
+    }

@@ -17,10 +17,10 @@ from typing import Any, Final
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import NoResult, VersionMismatch
 from trilogue.actors.protocol.format.wire_messages import CONTINUATIONS_SINCE, MessageType
-from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, partition_of
+from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, partition_of, sender_id_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.client.calls.call_messages import pack_call, unpack_call
-from trilogue.client.calls.continuations import continuing
+from trilogue.client.calls.continuations import Continuation, continuing
 from trilogue.client.calls.large_values import detach_arguments
 from trilogue.client.commits.commits import GroupSessionNames, pack
 from trilogue.client.commits.failures.erasing import erase, erase_withdrawn, is_withdrawn, removals_of
@@ -61,6 +61,16 @@ async def _check_workers(access: PartitionAccess, group: str) -> None:
         raise VersionMismatch(f"an earlier release cannot resume calls: upgrade all machines and {group}'s workers")
 
 
+def _outbox_id(names: GroupSessionNames, continuation: Continuation, cancelled: Collection[int] = ()) -> str:
+    request = pack((names.group, continuation.packed(), sorted(cancelled)))
+    return blake2b(request, digest_size=OUTBOX_ID_HEX_DIGITS // 2).hexdigest()
+
+
+async def was_resumed(access: PartitionAccess, names: GroupSessionNames, session: str, continuation: Continuation) -> bool:
+    """Return whether an operator has ever resumed this failure. Unlike its notes, a sender's number never expires."""
+    return await access.last_number(session, sender_id_of(RESUMING_SENDER, _outbox_id(names, continuation))) > 0
+
+
 async def _resume(
     access: PartitionAccess, names: GroupSessionNames, actor: ActorFailures, failure: FailureNote | None
 ) -> int | NoResult:
@@ -68,7 +78,9 @@ async def _resume(
     if failure is not None and (seq := actor.next_seq(failure)) is not None:
         return seq
     if failure is None or not failure.is_kept(await log_time_us(access, names)):
-        return NoResult(f"{session!r} keeps no such failed call: it has not ended with an error, or that was over 7 days ago")
+        return NoResult(
+            f"{session!r} keeps no such failed call: it has not failed, was cancelled, or failed over 7 days ago"
+        )
     work = await read_work(access, names, session, failure)
     is_gone = await is_withdrawn(access, names, actor, failure.continuation, await removals_of(access, session))
     if is_gone or work is None or (call := unpack_call(work.body)) is None:
@@ -79,8 +91,7 @@ async def _resume(
         arguments, value = detach_arguments(call.arguments)
         await access.parts.values.write_arguments(session, value)
         body = pack_call(*continuing(call._replace(arguments=arguments), packed))
-    request = pack((names.group, packed, sorted(actor.later_seqs(failure))))
-    outbox_id = blake2b(request, digest_size=OUTBOX_ID_HEX_DIGITS // 2).hexdigest()
+    outbox_id = _outbox_id(names, failure.continuation, actor.later_seqs(failure))
     ack = await access.writes.write(session, RESUMING_SENDER, 1, body, outbox_id, access.layout)
     await publish(access, names, session, note := failure.resumed_by(ack.seq))
     actor.add([note])

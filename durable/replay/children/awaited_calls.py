@@ -23,7 +23,7 @@ from trilogue.client.calls.outcomes import ERROR, LARGE, VALUE, failure_in
 from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.caught import OpenFailure
-from trilogue.durable.replay.children.continuing import note_interruption, voiding
+from trilogue.durable.replay.children.continuing import as_recorded, note_interruption, voiding
 from trilogue.durable.replay.children.host import AwaitingHost
 from trilogue.durable.replay.children.issuing import CallIssuer, check_chain
 from trilogue.durable.replay.children.stops import ChildStops
@@ -96,7 +96,7 @@ class AwaitedCalls:
                     attempt.recorder.add(entry)
                     attempt.commit_soon()
                 self.stops.call_started(index, request)
-                return StoredCall(call._replace(arguments={}, send=None), entry.value, index)
+                return StoredCall(as_recorded(self._journal, index, call._replace(arguments={}, send=None)), entry.value, index)
             except BaseException as error:
                 self._request_failed(call, request, error)
                 raise
@@ -137,6 +137,8 @@ class AwaitedCalls:
         except Exception as error:
             if is_new:
                 self._attempt.failed(OpenFailure(JournalEntry(Kind.CAUGHT, index), index, None, error), request.branch)
+            elif outcome.startswith(ERROR):
+                error.add_note(f"In an earlier attempt, {label_of(call)} failed, and the handler continued with other work.")
             raise
 
     def value_in(
@@ -181,7 +183,9 @@ class AwaitedCalls:
         outcome: bytes | None = None if entry is None else entry.value
         if outcome is None:
             seq = await self._seq_of(call, index)
-            outcome = await self._host.outcome_of(call, seq, self.turns.listenings.pop(index, None))
+            outcome = await self._host.outcome_of(
+                as_recorded(self._journal, index, call), seq, self.turns.listenings.pop(index, None)
+            )
             attempt.check()
         whole = await self.read_outcome(call, index, outcome) if outcome[:2] == LARGE else outcome
         if entry is None:

@@ -1,41 +1,53 @@
 """Lets a later attempt continue the calls whose failures the handler has not acted on (``continuations``). Rules:
 
 1. The record of such a call is *void*, and has the argument for its continuation. A new call to the same method of the same
-   actor takes that if it has the same name, or else the same arguments apart from times and UUIDs.
+   actor takes that if it has the same name, or else the same arguments. Other times or UUIDs give a warning.
 2. With other arguments, it takes the only such record if that is from its own branch. As for any last record, nothing shows
-   whether it is the same call, so this gives a warning.
+   whether it is the same call, so this gives a warning. If the failed call then comes after all, this code cannot continue.
 3. A failed attempt ends the journal with an *interruption*. The next attempt first voids the calls that have failed since.
    Otherwise each child of a `gather` could end one more attempt with an old error.
 4. If a continuation has failed without running, the next one continues the same failure.
+5. If a deploy has made the call one-way, it continues a record only with equal arguments.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Hashable, Iterator, Mapping, Sequence
-from typing import Any
+from typing import Any, Final
 
 from trilogue.actors.protocol.format.handler_sessions import STOPPED_OUTCOME, class_of
+from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.continuations import continuation_in, unpack_continuation
 from trilogue.client.commits.commits import listed_seqs
 from trilogue.durable.replay.journal import CallJournal, CallRecord, JournalEntry, Kind
 from trilogue.durable.replay.matching.call_records import label_of
 from trilogue.durable.replay.recorder import Recorder
 
+_ADVICE: Final = "give the call a name, with options(name=…)"
 FindContinuations = Callable[[Mapping[tuple[str, str], Collection[int]]], Awaitable[Mapping[tuple[str, int], bytes]]]
 
 
 class VoidCalls:
     """The void records that no call has continued yet."""
 
-    def __init__(self, journal: CallJournal, warn: Callable[[str, str], None]) -> None:
+    def __init__(self, journal: CallJournal, warn: Callable[[str, str], None], refuse: Callable[[str], Exception]) -> None:
+        self._refuse = refuse
         self._journal = journal
         self._warn = warn
-        taken = {one.value for one in journal.entries if one.kind == Kind.CONTINUES}
+        self._given_away: dict[Hashable, CallRecord] = {}  # The calls with other arguments, by what they have taken.
+        taken = {one.value: one.subject for one in journal.entries if one.kind == Kind.CONTINUES}
+        for index, taker in taken.items():
+            self._note_taker(index, journal.calls[int(taker)])
         self._open = {index for index in range(len(journal.calls)) if index not in taken and argument_of(journal, index)}
         self._by_trait: dict[Hashable, dict[int, None]] = {}
         for index in sorted(self._open):
             for trait in _all_traits(journal.calls[index]):
                 self._by_trait.setdefault(trait, {})[index] = None
+
+    def take_equal(self, call: CallRecord) -> bytes | None:
+        """Return the argument with which a one-way call continues a record, if one has its arguments (rule 5)."""
+        found = self._by_trait.get((call.session, call.method, call.digest))
+        return argument_of(self._journal, self._taken(next(iter(found)), call)) if found else None
 
     def has_alike(self, call: CallRecord) -> bool:
         """Return whether a record has the call's name or arguments (rule 1)."""
@@ -47,31 +59,41 @@ class VoidCalls:
         for traits in zip(*map(_traits, calls), strict=True):
             for at, trait in enumerate(traits):
                 if taken[at] is None and (found := self._by_trait.get(trait)):
-                    taken[at] = self._taken(next(iter(found)))
+                    taken[at] = self._taken(next(iter(found)), calls[at])
         for at, call in enumerate(calls):
+            if taken[at] is None and (taker := self._given_away.get((call.session, call.method, call.digest, call.name))):
+                text = f"{label_of(call)} may be the failed call whose steps {label_of(taker)} has continued"
+                raise self._refuse(f"{text}: check what each has done, and give this one a name if it must run as a new call")
             if taken[at] is None and (found := self._by_trait.get((call.session, call.method, call.name))):
                 taken[at] = self._take_by_place(call, found)
         return taken
 
     def _take_by_place(self, call: CallRecord, indexes: Collection[int]) -> int | None:
         failed = self._journal.calls[index := next(iter(indexes))]
-        advice = "give the call a name, with options(name=…)"
         if len(indexes) == 1 and failed.branch == call.branch:
-            text = f"{label_of(call)} continues the steps of {label_of(failed)}, which has failed in its place"
-            self._warn(f"continued {call.method}", f"{text}: if it is another call, {advice}")
-            return self._taken(index)
+            return self._taken(index, call)
         text = f"{label_of(call)} counts as new, although {label_of(failed)} has failed"
-        self._warn(f"not continued {call.method}", f"{text}: if it is the same call, its steps run again, so {advice}")
+        self._warn(f"not continued {call.method}", f"{text}: if it is the same call, its steps run again, so {_ADVICE}")
         return None
 
-    def _taken(self, index: int) -> int:
+    def _note_taker(self, index: int, call: CallRecord) -> bool:
+        """Return whether only a guess gives the record to this call."""
+        failed = self._journal.calls[index]
+        if is_guess := failed.digest != call.digest and not (call.name and call.name == failed.name):
+            self._given_away[failed.session, failed.method, failed.digest, failed.name] = call
+        return is_guess
+
+    def _taken(self, index: int, call: CallRecord) -> int:
+        if self._note_taker(index, call):
+            text = f"{label_of(call)} continues the steps of {label_of(self._journal.calls[index])}, which has failed"
+            self._warn(f"continued {call.method}", f"{text}: if it is another call, {_ADVICE}")
         self._open.remove(index)
         for trait in _all_traits(self._journal.calls[index]):
             del self._by_trait[trait][index]
         return index
 
     def __bool__(self) -> bool:
-        return bool(self._open)
+        return bool(self._open or self._given_away)
 
 
 def _traits(call: CallRecord) -> list[Hashable]:
@@ -89,6 +111,12 @@ def argument_of(journal: CallJournal, index: int) -> bytes | None:
     """Return the argument for the continuation of a void record, if it has one."""
     entry = journal.get(Kind.RETRIED, index)
     return None if entry is None else entry.value or None
+
+
+def as_recorded(journal: CallJournal, index: int, call: OutgoingCall) -> OutgoingCall:
+    """Return the call with what it continues, if its record says that."""
+    entry = journal.get(Kind.CONTINUES, index)
+    return call if entry is None else call._replace(continued=argument_of(journal, entry.value))
 
 
 def voiding(journal: CallJournal, index: int, outcome: bytes) -> JournalEntry:

@@ -85,8 +85,12 @@ class HandleSteps:
     async def cancel(self, stored: StoredCall, running: bool) -> bool:
         """See `HandleRequests`."""
 
-        def cancelled(caller: Caller) -> Awaitable[bool]:
-            return caller.stored.cancel(stored.call.group, stored.call.session, stored.seq, running)
+        async def cancelled(caller: Caller) -> bool:
+            seq = await caller.stored.leader(stored.call, stored.seq) or stored.seq
+            is_cancelled = await caller.stored.cancel(stored.call.group, stored.call.session, seq, running)
+            if is_cancelled and seq != stored.seq:
+                await caller.stored.cancel(stored.call.group, stored.call.session, stored.seq, running)
+            return is_cancelled
 
         name = await self._name_for("stop" if running else "cancel", stored)
         return await self._step(name, lambda: self._host.ask(cancelled))
@@ -100,8 +104,11 @@ class HandleSteps:
             has_failed = self._journal.get(Kind.RETRIED, step) is not None
             key = blake2b(repr((self._key, step, has_failed and value)).encode(errors="replace")).hexdigest()
 
-        def stores(caller: Caller) -> Awaitable[bool]:
-            return caller.stored.signal(stored.call.group, stored.call.session, stored.seq, name, value, key)
+        async def stores(caller: Caller) -> bool:
+            for seq in filter(None, (await caller.stored.leader(stored.call, stored.seq), stored.seq)):
+                if await caller.stored.signal(stored.call.group, stored.call.session, seq, name, value, key):
+                    return True
+            return False
 
         async def in_turn() -> bool:
             async with self._signalling[stored.call.session]:

@@ -14,7 +14,9 @@ from typing import Final
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.format.handler_sessions import class_of
-from trilogue.client.calls.call_messages import OutgoingCall
+from trilogue.actors.protocol.format.headers import HeadedBody
+from trilogue.client.calls.call_messages import OutgoingCall, pack_call, unpack_call
+from trilogue.client.calls.continuations import continuing
 from trilogue.client.calls.large_values import LARGE_ARGUMENTS
 from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.replay.attempt import Attempt
@@ -43,7 +45,9 @@ class CallIssuer:
         self._stops = stops
         self._unstarted = host.unstarted_calls()
         self._matchers = attempt.matchers
-        self._void = None if attempt.matchers is None else VoidCalls(attempt.journal, attempt.host.warn)
+        self._void = (
+            None if attempt.matchers is None else VoidCalls(attempt.journal, attempt.host.warn, attempt.cannot_continue)
+        )
         self._groups: dict[str, str] = {}  # By the called actors.
         # These two are indexed by the `id` of a send.
         self._waits: dict[int, PendingCall] = {}
@@ -158,6 +162,10 @@ class CallIssuer:
         if self._void:
             for wait, index in zip(waits.values(), self._void.take([one.record for one in waits.values()]), strict=True):
                 wait.continues = index
+            for record in (record_of(self._attempt, send) for send in due if id(send) not in waits):
+                if self._void.has_alike(record):
+                    text = f"a one-way call of {record.method} to {record.session!r} repeats the steps of one that has failed"
+                    self._attempt.host.warn(f"not continued {record.method}", f"{text}: await it, so that it continues them")
         self._host.sends = staying
         self._turns.add((Leaving(send, waits.get(id(send))) for send in due), len(waits))
 
@@ -174,6 +182,17 @@ class CallIssuer:
                 held.append((session, content))
         return held
 
+    def _continuing(self, send: Send) -> Send:
+        """Return a one-way send as the continuation of a void call, if it is one."""
+        assert self._void is not None
+        if (argument := self._void.take_equal(record_of(self._attempt, send))) is None:
+            return send
+        session, content = send
+        call = unpack_call(content.body if isinstance(content, HeadedBody) else content)
+        assert call is not None
+        body = pack_call(*continuing(call, argument))
+        return session, HeadedBody(body, content.headers) if isinstance(content, HeadedBody) else body
+
     def finish(self) -> None:
         """Remove those of the event's sends that have left in an earlier attempt (rule 2)."""
         self._dropped |= {key: wait.call.send for key, wait in self._waits.items() if not wait.is_new}
@@ -182,6 +201,8 @@ class CallIssuer:
             sends = [*filterfalse(self._has_left, sends)]
             for session in self._matchers.sessions:
                 self._matchers.conclude(session, Occasion.RETURN)
+        if self._void:
+            sends = [*map(self._continuing, sends)]
         self._host.sends = [*(send for send, wait in self._turns.leaving if wait is None or not wait.is_abandoned), *sends]
 
 

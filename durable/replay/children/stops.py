@@ -16,6 +16,7 @@ from typing import Final
 from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.replay.attempt import Attempt
+from trilogue.durable.replay.children.continuing import as_recorded
 from trilogue.durable.replay.children.host import AwaitingHost
 from trilogue.durable.replay.children.turns import CallTurns
 from trilogue.durable.replay.journal import Kind
@@ -71,7 +72,7 @@ class ChildStops:
             return
         self._started.pop(index, None)
         if self._journal.get(Kind.RETURNED, index) is None:
-            self._unwanted[index] = call
+            self._unwanted[index] = as_recorded(self._journal, index, call)
             self._begin_passing(stop)
 
     def stop_delivered(self, stop: Stop) -> None:

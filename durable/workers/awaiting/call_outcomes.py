@@ -9,6 +9,7 @@
    queued (``queued_calls``) in between. Looks are half a timeout apart, or more while the call itself is the queued one.
    An actor that is working, or awaits one that is, is not stuck (``sleeping_calls``, rule 6).
 6. A call that another event has made is never cancelled. So if two looks find its actor in a cycle, the worker warns.
+7. A continuation has begun once its leader has, and its stop reaches that leader too (``failures.leaders``).
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from trilogue.client.calls.early_results import Listening
 from trilogue.client.commits.amending import CommitConflict
 from trilogue.client.commits.cancelling import Verdict, await_room, cancel_calls
 from trilogue.client.commits.commits import GroupSessionNames
+from trilogue.client.commits.failures.leaders import ChainAhead, look_ahead
 from trilogue.client.commits.partition_io import PartitionAccess, retry_forever, with_partition_for
 from trilogue.client.commits.signalling import check_workers
 from trilogue.client.parts import ClientParts
@@ -197,12 +199,27 @@ class CallOutcomes:
         """Continue a wait whose timeout has ended, or whose first look is due."""
         outcome, again_s = await self._until_stuck(call, seq, began_us) if call.has_default_timeout else None, CANCEL_AGAIN_S
         while outcome is None:
+            if call.continued is not None and (outcome := await self._follow_leader(call, seq)) is not None:
+                break
             verdict = await self._overdue.answer(call, seq)
             if verdict is Verdict.CANCELLED:
                 return cancelled_outcome(Cancellation.TIMED_OUT)
             again_s = CANCEL_AGAIN_S if verdict is None else min(2 * again_s, CANCEL_AGAIN_S_MAX)
             outcome = await self._within(call, seq, None if verdict is Verdict.BEGUN else again_s)
         return outcome
+
+    async def _follow_leader(self, call: OutgoingCall, seq: int) -> bytes | None:
+        """Wait while the call's leader runs, and return its outcome if it has one (rule 7)."""
+        interval_s = CYCLE_LOOK_FIRST_S
+        while (ahead := await self._look_ahead(call, seq)).has_begun:
+            if (outcome := await self._within(call, seq, interval_s)) is not None:
+                return outcome
+            interval_s = min(2 * interval_s, CYCLE_LOOK_S_MAX)
+        return ahead.outcome
+
+    async def _look_ahead(self, call: OutgoingCall, seq: int) -> ChainAhead:
+        async with self._requests:
+            return await retry_forever(partial(look_ahead, self._parts, call, seq))
 
     async def _until_stuck(self, call: OutgoingCall, seq: int, looked_us: int) -> bytes | None:
         """Return the outcome, or None if the default timeout ends first (rule 5)."""
@@ -247,7 +264,10 @@ class CallOutcomes:
 
     async def stop(self, call: OutgoingCall, seq: int) -> None:
         """Apply rule 4 to the stored call `seq`."""
+        leader = None if call.continued is None else (await self._look_ahead(call, seq)).leader
         await self._unwanted.answer(call, seq)
+        if leader is not None:
+            await self._unwanted.answer(call, leader)
 
     async def _stop(self, group: str, session: str, seqs: Collection[int]) -> Mapping[int, None]:
         left = {*seqs}

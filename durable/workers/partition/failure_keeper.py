@@ -16,12 +16,13 @@ from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.commits.failures.erasing import check_published, check_written, is_withdrawn, removals_of
 from trilogue.client.commits.failures.kept import keep_work, publish, read_published, read_work
 from trilogue.client.commits.failures.notes import GRACE_US, ActorFailures, FailureNote, NoteKind, note_in
+from trilogue.client.commits.failures.resuming import was_resumed
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.direct.value_store import ValueNote, ValueUse
 from trilogue.durable.bookkeeping.failure_eviction import FloodGuard, Warn
 from trilogue.durable.replay.continued_journals import continued_journal
 from trilogue.durable.workers.rules.effects import FindChainEffect, KeepFailureEffect, PublishNoteEffect
-from trilogue.durable.workers.rules.endings import InheritedWork, lost_chain, without_chain
+from trilogue.durable.workers.rules.endings import InheritedWork, ResumedLongAgo, lost_chain, without_chain
 
 WRITERS_MAX: Final = 32  # Each has a sender id, which the sessions remember forever.
 CACHED_ACTORS_MAX: Final = 64
@@ -70,7 +71,11 @@ class FailureKeeper:
             return last
         if await is_withdrawn(access, names, actor, chain, removals):
             return lost_chain(session, chain)
-        work = await read_work(access, names, session, last) if last and last.is_kept(wall_us() - GRACE_US) else None
+        is_parents = is_handler_id(effect.event.sender_id)
+        has_expired = last is None or (is_parents and not last.is_kept(wall_us() - GRACE_US))
+        if is_parents and has_expired and await was_resumed(access, names, session, chain):
+            return ResumedLongAgo(session, chain)
+        work = None if last is None or has_expired else await read_work(access, names, session, last)
         if last is None or work is None or (chain.has_journal and not last.has_begun):
             return without_chain(session, effect.event.sender_id, chain, wall_us())
         if actor.next_seq(last) is None:

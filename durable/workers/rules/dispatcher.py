@@ -764,7 +764,7 @@ class Dispatcher:
             self._commit(handled, passed_with(handled, commit, found.outcome))
         elif isinstance(found, TerminalError):
             self.effects.append(WarnEffect(f"lost chain {handled.handler.pattern}", str(found)))
-            self._commit(handled, passed_with(handled, commit, outcome_of_lost(found)))
+            self._commit(handled, passed_with(handled, commit, outcome_of_lost(found, effect.continuation)))
         elif (changed := inheriting(commit, found)) is not commit:
             self._commit(handled, changed)
         else:

@@ -92,8 +92,18 @@ def lost_chain(session: str, continuation: Continuation) -> TerminalError:
     return TerminalError(f"{text}: a further attempt makes a new call, which repeats its steps under a new key")
 
 
-def outcome_of_lost(error: TerminalError) -> bytes:
-    """Return the outcome for an error of `lost_chain`."""
+class ResumedLongAgo(TerminalError):
+    """An operator has resumed the failure that a parent continues, and the outcome of that has expired."""
+
+    def __init__(self, session: str, continuation: Continuation) -> None:
+        text = f"an operator has resumed the failed call {continuation.failed_seq} to {session!r}, and its result has expired"
+        super().__init__(f"{text}: it may have taken effect, so let the method catch this error, or finish its work by hand")
+
+
+def outcome_of_lost(error: TerminalError, continuation: Continuation) -> bytes:
+    """Return the outcome of a continuation that must not run. After a resumption, no later attempt makes a new call."""
+    if isinstance(error, ResumedLongAgo):
+        return continuable(describe_error(TerminalError(str(error))).to_outcome(), continuation.packed())
     return continuable(describe_error(error).to_outcome(), START_ANEW)
 
 

@@ -47,6 +47,15 @@ class Payment(Paying):
         await ctx.once("note", charges.append, ctx.key)
         return await ctx.actor(Payment, "a").collect(cents)
 
+    async def ship(self, ctx: Context) -> str | None:
+        if ctx.id in broken:
+            raise KeyError(ctx.id)
+        try:
+            return await ctx.receive("go", str, timeout=7200)
+        except asyncio.CancelledError:
+            await ctx.once("release", charges.append, "release")
+            raise
+
     async def count_votes(self, ctx: Context) -> list[str]:
         votes = [await ctx.receive("vote", str)]
         if ctx.id in broken:
@@ -269,3 +278,89 @@ def test_a_failed_child_does_not_take_the_record_of_a_later_call_to_its_actor(sy
     broken.add("1 cent")
     assert finish(system, fail(system, scenario, method=method), method) == [1, 1, 2]
     assert charged_once(3)
+
+
+def resume_child_and_parent(system, handle):
+    app.resume(system.client, app.calls(system.client, Payment, status="failed"))
+    system.settle()
+    return handle.resume()
+
+
+def test_a_parent_does_not_time_out_behind_its_resumed_child(system):
+    async def scenario(ctx):
+        return await payment(ctx).ship() or "waited"
+
+    handle = resume_child_and_parent(system, fail(system, scenario, "a"))
+    system.advance(hours=3)
+    assert handle.result() == "waited"
+
+
+def test_a_parents_signal_reaches_its_resumed_child(system):
+    async def scenario(ctx):
+        child = await payment(ctx).ship.start()
+        await ctx.sleep("pause", 30)
+        await child.signal("go", "signalled")
+        return await child.result()
+
+    handle = resume_child_and_parent(system, fail(system, scenario, "a"))
+    system.advance(hours=3)
+    assert handle.result() == "signalled"
+
+
+@pytest.mark.parametrize("is_by_handle", [False, True])
+def test_a_parents_stop_reaches_its_resumed_child(system, is_by_handle):
+    async def scenario(ctx):
+        child = await payment(ctx).ship.start()
+        if is_by_handle and not broken:
+            return await child.cancel(running=True)
+        return await child.result()
+
+    handle = resume_child_and_parent(system, fail(system, scenario, "a"))
+    system.settle()
+    handle.cancel(running=True)
+    system.settle()
+    assert charges == ["release"]
+
+
+def test_a_child_that_an_operator_has_resumed_long_ago_is_never_made_again(system, recwarn):
+    async def scenario(ctx):
+        child = await payment(ctx).collect.start(5)
+        await ctx.sleep("rest", 10 * 86_400)
+        return await child.result()
+
+    handle = fail(system, scenario, "a")
+    app.resume(system.client, app.calls(system.client, status="failed"))
+    system.advance(days=11)
+    for _ in range(2):
+        handle = handle.resume()
+        with pytest.raises(TerminalError, match="may have taken effect"):
+            handle.result()
+    assert (charged_once(1), paid(system)) == (True, [5])
+
+
+def test_a_failed_call_that_comes_after_another_has_taken_its_place_parks_the_parent(system, recwarn):
+    amounts = [100]
+
+    async def scenario(ctx):
+        return [await payment(ctx).collect(cents) for cents in amounts]
+
+    handle = fail(system, scenario, "a")
+    amounts.insert(0, 5)
+    handle.resume()
+    system.settle()
+    [failure] = system.failures
+    assert "may be the failed call" in failure.error
+    assert charged_once(1)
+
+
+def test_a_failed_call_that_a_deploy_makes_one_way_continues(system):
+    async def scenario(ctx):
+        collect = payment(ctx).collect
+        if broken:
+            await collect(5)
+        else:
+            collect.send(5)
+
+    finish(system, fail(system, scenario, "a"))
+    assert (charged_once(1), paid(system)) == (True, [5])
+    assert app.calls(system.client, status="failed") == []

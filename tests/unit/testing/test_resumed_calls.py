@@ -323,6 +323,18 @@ def test_only_a_failure_of_the_last_seven_days_can_be_resumed(system):
     assert app.resume(system.client, listed) == [None]
 
 
+def test_a_continuation_that_was_stored_in_time_runs_however_long_it_waits(system):
+    system.start(app)
+    handle = fail(system)
+    system.advance(days=6)
+    blocker = system.client.actor(Order, "1").approve.start()
+    resumed = handle.resume()
+    system.advance(days=3)
+    world.is_broken = False
+    blocker.cancel(running=True)
+    assert (resumed.result(), len(world.charges)) == (30, 1)
+
+
 def test_a_flood_of_refusals_is_kept_in_part_and_hides_no_other_failure(system, monkeypatch):
     monkeypatch.setattr(endings, "REFUSALS_IN_BURST_MAX", 5)
     system.start(app)

@@ -3,7 +3,8 @@
 1. A directory that is in use belongs to the owner of its *marker*, a file that trilogue has written there. So root can always
    continue what it has begun.
 2. Any other path belongs to its owner, or to that of its nearest existing parent, if that user has an account. A container's
-   volume often belongs to a user of the host, for whom nothing runs in the container.
+   volume often belongs to a user of the host, whose id may happen to have an account in the image. So in a container, the user
+   must also have a process. Otherwise root only gets a warning.
 3. Root is refused in another user's directory, unless the file system gives its files away, as NFS does with `root_squash`.
    Changing the owner afterwards would not cover a killed command, or the processes that a command leaves running.
 4. A single file is given to its user before it appears.
@@ -19,10 +20,13 @@ from pathlib import Path
 from typing import Final
 
 from trilogue.actors.protocol.errors import DirectoryUnusable
+from trilogue.cluster.config.quantities import SettingsWarning, warn
 
 ROOT_UID: Final = 0
 RECORD_MARKER: Final = "cluster.json"
 """The marker of a data directory, and of a backup."""
+_FIRST_PID_NAMESPACE: Final = 0xEFFFFFFC  # Linux gives it this inode number.
+_warned: Final = set[tuple[Path, int]]()  # A command writes to a few directories at most.
 
 
 def other_owner(path: Path, marker: str = RECORD_MARKER) -> int | None:
@@ -32,7 +36,7 @@ def other_owner(path: Path, marker: str = RECORD_MARKER) -> int | None:
     with contextlib.suppress(OSError):  # The write itself reports an unusable path.
         nearest, marked = _nearest(path), min(path.glob(marker), default=None)
         uid = (marked or nearest).stat().st_uid
-        if uid != ROOT_UID and (marked or _account(uid)) and not _gives_files_away(nearest):
+        if uid != ROOT_UID and (marked or _is_present(uid)) and not _gives_files_away(nearest):
             return uid
     return None
 
@@ -53,6 +57,8 @@ def refuse_root(path: Path, marker: str = RECORD_MARKER, *, source: Path | None 
         raise DirectoryUnusable(
             f"the user {user} could not use what root writes to {path}: run the command with `sudo -u {user}`{other_way}"
         )
+    if is_new:
+        _warn_of_owner(path)
 
 
 def hand_over(descriptor: int, path: Path) -> None:
@@ -67,6 +73,32 @@ def hand_over(descriptor: int, path: Path) -> None:
 def user_word(uid: int) -> str:
     """Return the user as `sudo -u` takes it."""
     return _account(uid) or f"'#{uid}'"
+
+
+def _is_present(uid: int) -> bool:
+    return bool(_account(uid)) and (not _is_in_container() or _has_process(uid))
+
+
+def _warn_of_owner(path: Path) -> None:
+    """Give the warning of rule 2, once for each directory."""
+    with contextlib.suppress(OSError):
+        uid = (nearest := _nearest(path)).stat().st_uid
+        if uid != ROOT_UID and (user := _account(uid)) and not _is_present(uid) and (nearest, uid) not in _warned:
+            _warned.add((nearest, uid))
+            text = f"root writes to {path}, although {nearest} belongs to {user}"
+            warn(f"{text}: if that user must use the files, run the command with `sudo -u {user}`", SettingsWarning)
+
+
+def _is_in_container() -> bool:
+    with contextlib.suppress(OSError):
+        return os.stat("/proc/self/ns/pid").st_ino != _FIRST_PID_NAMESPACE
+    return False
+
+
+def _has_process(uid: int) -> bool:
+    import psutil  # Every command imports this module, and few get here.
+
+    return any(uid in (process.info["uids"] or ()) for process in psutil.process_iter(["uids"]))
 
 
 def _account(uid: int) -> str:

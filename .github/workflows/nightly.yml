@@ -36,7 +36,7 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - name: Continue the previous night's record
-        uses: actions/cache/restore@v4
+        uses: actions/cache/restore@v5
         with:
           path: .exploration
           key: exploration-${{ github.run_id }}-${{ github.run_attempt }}
@@ -46,7 +46,7 @@ jobs:
           command: make explore MINUTES=120
           results: exploration
       - if: ${{ !cancelled() }}
-        uses: actions/cache/save@v4
+        uses: actions/cache/save@v5
         with:
           path: .exploration
           key: exploration-${{ github.run_id }}-${{ github.run_attempt }}

@@ -1,4 +1,4 @@
-"""What a machine needs to run a trilogue system. Clients need less: they also run with an older SQLite."""
+"""What a machine needs to run a trilogue system. A client also runs with an older SQLite."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def platform_problem(*, on_ray: bool = True) -> str:
         advice = "use `trilogue dev` or launch(in_process=True), or a Linux VM or container"
         return f"a trilogue system on Ray needs Linux, and this is macOS: {advice}"
     if system not in ("linux", "darwin"):
-        return f"a trilogue system needs Linux, and this is {system}: run it in a Linux VM or container; clients work here"
+        return f"a trilogue system needs Linux, and this is {system}: run it and its clients in a Linux VM or container"
     if sqlite3.sqlite_version_info < OLDEST_SQLITE:
         return (
             f"a trilogue system needs SQLite {OLDEST_SQLITE[0]}.{OLDEST_SQLITE[1]} or newer, and this Python has "

@@ -1,5 +1,5 @@
 """Finds the system, trying in order: an argument, the environment, the system that this process belongs to, this process's Ray
-cluster, the default run file (``projects``), and the Ray cluster at RAY_ADDRESS.
+cluster, the system of its Ray job (``programs``), the default run file (``projects``), and the Ray cluster at RAY_ADDRESS.
 
 Explicit settings always take precedence over discovered ones. Ray is used in this process only if the program has imported it.
 """
@@ -21,6 +21,7 @@ from trilogue.actors.protocol.limits import RAY_ANSWER_S, RAY_HEDGE_S
 from trilogue.actors.text_files import read_text
 from trilogue.client import ownership
 from trilogue.client.addresses import split_addresses
+from trilogue.client.connection.programs import programs_run_file, ray_job
 from trilogue.client.connection.projects import all_run_files, default_run_file
 from trilogue.client.connection.projects import run_file as run_file
 from trilogue.client.connection.ray_calls import await_ray
@@ -30,6 +31,10 @@ RAY_NAMESPACE = "trilogue"
 SUPERVISORS = ("supervisor", "supervisor-2")
 RECHECK_S_MAX = 2 * RAY_HEDGE_S
 """How long a process that knows its system waits for newer addresses from Ray, whose head may be down."""
+_ON_RAY = (
+    ". This Ray has no system. A task finds one that runs in its program's process (in_process=True) only on that machine, "
+    "and only if the program has started Ray, or had joined it before the launch"
+)
 
 
 class DiscoveredSystem(NamedTuple):
@@ -110,9 +115,9 @@ async def find(address: str | None, token: str | os.PathLike[str] | None, tls: s
         if not token:
             raise NotAuthorized(f"{source} names the system, but there is no token: pass token= or set TRILOGUE_TOKEN_FILE")
         return DiscoveredSystem(addresses, token, source, tls)
-    path = default_run_file()
-    run = _read_run_file(path)
     found = own_systems[-1].discovered() if own_systems else await from_ray()
+    path = (programs_run_file() if found is None else None) or default_run_file()
+    run = _read_run_file(path)
     if found is None and run is None:
         found = await asyncio.to_thread(through_ray_address) if "RAY_ADDRESS" in os.environ else None
     if found is not None:
@@ -124,6 +129,7 @@ async def find(address: str | None, token: str | os.PathLike[str] | None, tls: s
     raise Unavailable(
         "no trilogue system was named or found: start one with `trilogue up` (or trilogue.cluster.launch), "
         'or give address="HOST:PORT" and token=, or set TRILOGUE_ADDRESS and TRILOGUE_TOKEN_FILE'
+        + (_ON_RAY if ray_job() else "")
     )
 
 

@@ -10,6 +10,7 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import json
 import os
 from collections.abc import Sequence
@@ -52,13 +53,12 @@ def all_projects() -> list[Project]:
             with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
                 fields = json.loads(read_text(path))
                 places = Path(fields["directory"]), Path(fields["data"])
-                found.append(Project(_is_locked(path), path.stat().st_mtime_ns, *places, path))
+                found.append(Project(is_locked(path), path.stat().st_mtime_ns, *places, path))
     return sorted(found, reverse=True)
 
 
-def _is_locked(path: Path) -> bool:
-    import fcntl  # Not on every platform on which a client runs.
-
+def is_locked(path: Path) -> bool:
+    """Return whether the process that has written this record still runs."""
     with path.open("rb") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)

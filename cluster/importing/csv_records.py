@@ -9,18 +9,20 @@
 from __future__ import annotations
 
 import csv
+import io
 import os
 import tempfile
 from collections.abc import Iterator
 from functools import partial
 from itertools import chain, islice
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from trilogue.cluster.importing.dialects import CSV, POSTGRES, SPARK, Cells, Choice, HeaderShape, choose, rows_of
 from trilogue.cluster.importing.findings import Unreadable
 from trilogue.cluster.importing.reading import EMPTY, Reading, Records
 
 DELIMITERS: Final = ",;\t|"
+READ_BYTES: Final = 64 << 10
 TITLE_LINES_MAX: Final = 20
 HEADER_CHARACTERS_MAX: Final = 65_536
 _FIXES: Final = {
@@ -52,20 +54,40 @@ def csv_records(lines: Iterator[str], reading: Reading, dialect: str | None) -> 
         reading.fraction = float
         copy.writelines(chain(top[header.number :], lines))
         copy.flush()
-        path = f"/proc/self/fd/{copy.fileno()}"  # The file has no name, so that a killed import leaves nothing behind.
-        read = partial(_lines_in, path)
+        read = partial(_lines_in, copy.fileno())  # The file has no name, so that a killed import leaves nothing behind.
         choice = Choice(dialect) if dialect else choose(read, header.shape, reading.name)
         if choice.doubt:
             reading.findings.warn(choice.doubt)
-        with open(path, encoding="utf-8", newline="") as file:
+        with _as_text(reader := _OwnPosition(copy.fileno())) as file:
             size_bytes = max(copy.tell(), 1)
-            reading.fraction = lambda: os.lseek(file.fileno(), 0, os.SEEK_CUR) / size_bytes
+            reading.fraction = lambda: reader.position / size_bytes
             yield from _records(rows_of(file, choice.dialect, header.shape), header, choice.dialect, reading)
             reading.fraction = lambda: 1
 
 
-def _lines_in(path: str) -> Iterator[str]:
-    with open(path, encoding="utf-8", newline="") as file:
+class _OwnPosition(io.RawIOBase):
+    """Reads an open file from its start, whatever other readers of that descriptor do."""
+
+    def __init__(self, descriptor: int) -> None:
+        self.position = 0
+        self._descriptor = descriptor
+
+    def readable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        data = os.pread(self._descriptor, len(buffer), self.position)
+        buffer[: len(data)] = data
+        self.position += len(data)
+        return len(data)
+
+
+def _as_text(reader: _OwnPosition) -> io.TextIOWrapper:
+    return io.TextIOWrapper(io.BufferedReader(reader, READ_BYTES), encoding="utf-8", newline="")
+
+
+def _lines_in(descriptor: int) -> Iterator[str]:
+    with _as_text(_OwnPosition(descriptor)) as file:
         yield from file
 
 

@@ -16,9 +16,9 @@ UNKNOWN_USER = ("unshare", "--user", "--map-user=54321", "--map-group=54321")
 
 
 def may_be_another_user() -> bool:
-    """Return true if this machine lets a test run under a uid that has no passwd entry."""
+    """Return true if a uid that has no passwd entry can run trilogue. It cannot enter a checkout in a private home."""
     try:
-        return subprocess.run([*UNKNOWN_USER, "true"], capture_output=True).returncode == 0
+        return subprocess.run([*UNKNOWN_USER, sys.executable, "-c", "import trilogue.cli"], capture_output=True).returncode == 0
     except OSError:
         return False
 

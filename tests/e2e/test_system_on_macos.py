@@ -44,7 +44,8 @@ def scripts(tmp_path):
 def test_a_launched_system_keeps_its_data_through_a_kill(scripts):
     scripts.start(BANK, MAIN).until("1 on darwin").kill()
     running = scripts.start(BANK, MAIN).until("2 on darwin")
-    for command in ("status", "verify", "backup --to copy"):
+    (scripts.folder / "chat.csv").write_text("session,sender,body\nroom,bob,Hello\n")
+    for command in ("status", "verify", "backup --to copy", "import chat.csv", "export --to rows"):
         scripts.command(*command.split(), "--data", "data").finish()
     assert "Traceback" not in running.finish()
 

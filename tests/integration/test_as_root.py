@@ -2,6 +2,8 @@
 
 import os
 import pwd
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -14,6 +16,13 @@ from trilogue.cluster.files import writable_user_run_file
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 trilogue = in_process.trilogue
 USER = pwd.getpwnam("nobody").pw_uid
+
+
+@pytest.fixture(autouse=True)
+def _user_is_present():
+    """In a container, only a user with a process counts as the owner of a new directory."""
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, user=USER, cwd="/"):
+        yield
 
 
 def give_away(folder):
@@ -67,3 +76,21 @@ def test_single_files_go_to_their_user_unless_anyone_could_have_made_them(trilog
     Path("home").chmod(0o1777)
     trilogue(*new_token)
     assert Path("home/web").stat().st_uid == 0
+
+
+@pytest.mark.parametrize("has_process", [False, True])
+def test_root_in_a_container_may_begin_in_the_volume_of_a_user_who_runs_nothing_there(tmp_path, has_process):
+    container = ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc"]
+    if subprocess.run([*container, "true"], capture_output=True).returncode:
+        pytest.skip("needs namespaces")
+    give_away(tmp_path)
+    program = f"""
+import subprocess, sys
+from trilogue.cli import main
+if {has_process}:
+    user = subprocess.Popen(["cat"], stdin=subprocess.PIPE, user={USER}, cwd="/")
+sys.exit(main.run(["certs", "tls"]))
+"""
+    done = subprocess.run([*container, sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True)
+    assert (done.returncode != 0, (tmp_path / "tls").exists()) == (has_process, not has_process), done.stderr
+    assert ("sudo -u nobody" if has_process else "root writes to") in done.stderr

@@ -6,10 +6,12 @@ import os
 import signal
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from local_system.scripts import Scripts
 from trilogue.actors.runtime.locks import holder_of
 
 from .conftest import eventually
@@ -77,3 +79,31 @@ def test_next_launch_has_all_messages_after_the_program_is_killed(tmp_path: Path
     assert not (data / "run.json").exists()
     assert (data / "logs" / "ray").is_dir()
     assert "Traceback" not in errors
+
+
+TASKS = """
+import os, sys
+os.environ["RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER"] = "0"
+import ray
+from trilogue import SyncClient, launch
+from trilogue.client import Unavailable
+
+ray.init(address="local", include_dashboard=False, num_cpus=1, object_store_memory=80_000_000, _node_ip_address="127.0.0.1")
+
+@ray.remote
+def note():
+    try:
+        with SyncClient(sender="task") as client:
+            return client.send("notes", b"from a task").seq
+    except Unavailable as error:
+        return str(error)
+
+with launch(in_process=True, data="data", allow_tmpfs=True), SyncClient(sender="program") as client:
+    assert (ray.get(note.remote()), client.history("notes")[0].sender) == (1, "task")
+print(ray.get(note.remote()))
+"""
+
+
+def test_a_ray_task_finds_the_system_in_its_programs_process_or_says_why_not(tmp_path: Path) -> None:
+    with closing(Scripts(tmp_path)) as scripts:
+        assert "only if the program has started Ray" in scripts.start(TASKS).finish()

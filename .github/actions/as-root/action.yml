@@ -29,7 +29,7 @@ runs:
         sudo git config --system --add safe.directory "$PWD"
         sudo env "PATH=$PATH" CI=true "CHROMIUM=$(command -v google-chrome)" bash -c "$COMMAND"
     - if: ${{ !cancelled() }}
-      uses: actions/upload-artifact@v4
+      uses: actions/upload-artifact@v6
       with:
         name: ${{ inputs.results }}
         include-hidden-files: true

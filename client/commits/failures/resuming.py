@@ -78,9 +78,7 @@ async def _resume(
     if failure is not None and (seq := actor.next_seq(failure)) is not None:
         return seq
     if failure is None or not failure.is_kept(await log_time_us(access, names)):
-        return NoResult(
-            f"{session!r} keeps no such failed call: it has not failed, was cancelled, or failed over 7 days ago"
-        )
+        return NoResult(f"{session!r} keeps no such failed call: it has not failed, was cancelled, or failed over 7 days ago")
     work = await read_work(access, names, session, failure)
     is_gone = await is_withdrawn(access, names, actor, failure.continuation, await removals_of(access, session))
     if is_gone or work is None or (call := unpack_call(work.body)) is None:

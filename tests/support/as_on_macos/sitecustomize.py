@@ -54,5 +54,6 @@ if sys.platform == "linux":
         for name in names.split():
             vars(module).pop(name, None)
     fcntl.fcntl, os.fsync, time.clock_gettime_ns, sys.platform = control, plain_sync, read_clock, "darwin"
+    __import__("tempfile")._O_TMPFILE_WORKS = False  # It notes this when it is imported.
     resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))
     sys.addaudithook(hide_proc)

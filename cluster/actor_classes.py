@@ -32,10 +32,13 @@ from trilogue.client.connection.ray_calls import await_ray
 from trilogue.cluster.config.ports import outward_address
 from trilogue.cluster.config.settings import ANY_HOST, LOOPBACK
 from trilogue.cluster.control.ray_deployment import RayDeployment
+from trilogue.cluster.control.state import NoResponseYet
 from trilogue.cluster.files import NO_NAME, Desired
 from trilogue.cluster.former_ray import BookWithFormerRay, refuse_if_moved
-from trilogue.cluster.machines import this_host
+from trilogue.cluster.machines import host_of_unstarted, this_host
 from trilogue.cluster.metrics.definitions import PARKED_COUNTED_MAX, MetricSample, RayExport, samples_of, samples_of_group
+from trilogue.cluster.node_tasks import setup_s
+from trilogue.cluster.runtime_envs import RUNTIME_ENV, setup_failure
 from trilogue.cluster.status_types import AnyActorStatus
 from trilogue.former_paths import forward
 
@@ -152,6 +155,7 @@ class Supervisor(_Remote):
         refuse_if_moved(desired.data, desired.record.cluster, desired.record.ray_moves)
         _start_logs_and_metrics(self, desired.data, desired.record.label, name)
         own, book = replace(desired, host=_host_here(desired.host)), RayAddressBook(desired.record.namespace)
+        book.names_slow_nodes = True
         self._actor = supervisor.Supervisor(own, book, deployment_of(desired, here), name=name)
 
     async def where(self) -> dict[str, Any]:
@@ -242,6 +246,7 @@ class RayAddressBook:
     """
 
     def __init__(self, namespace: str) -> None:
+        self.names_slow_nodes = False  # That costs further calls to Ray's head, so only a Supervisor does it.
         self._namespace = namespace
         self._handles: dict[str, Any] = {}
 
@@ -252,15 +257,17 @@ class RayAddressBook:
         """Return the actor's "host:port". Raises `Unavailable` while Ray cannot resolve it."""
         import ray
 
+        handle: Any = self._handles.get(name)
         try:
             async with asyncio.timeout(DEFAULT_LIMITS.ray_answer_ms / 1000):
-                handle: Any = self._handles.get(name)
                 if handle is None:
                     handle = self._handles[name] = await await_ray(partial(ray.get_actor, name, namespace=self._namespace))
                 address: str = await handle.ready.remote()
                 return address
         except TimeoutError:
-            raise Unavailable(f"{name} does not respond yet") from None
+            host = await self._slow_host(handle)
+            why = f"waits for {host}, which may still be installing {RUNTIME_ENV}" if host else "does not respond yet"
+            raise NoResponseYet(f"{name} {why}") from None
         except ValueError:
             raise Unavailable(f"{name} does not exist yet") from None
         except ray.exceptions.RayTaskError as error:
@@ -270,7 +277,14 @@ class RayAddressBook:
         except ray.exceptions.RayError as error:
             # A dead actor's handle stays dead, even after a new actor has taken its name.
             self._handles.pop(name, None)
+            if isinstance(error, ray.exceptions.RuntimeEnvSetupError):
+                host = await self._slow_host(handle)
+                raise Unavailable(f"{name} cannot start: {host or 'its node'} {setup_failure(error)}") from None
             raise Unavailable(f"{name} is restarting ({type(error).__name__})") from None
+
+    async def _slow_host(self, handle: Any) -> str:
+        may_install = self.names_slow_nodes and handle is not None and setup_s()
+        return await asyncio.to_thread(host_of_unstarted, handle) if may_install else ""
 
 
 def deployment_of(desired: Desired, here: str) -> RayDeployment:

@@ -18,6 +18,7 @@ from trilogue.cluster.config.descriptions import one_copy_in_words
 from trilogue.cluster.config.settings import REDUNDANCY, Settings, changes, leaves_one_copy
 from trilogue.cluster.files import session_names
 from trilogue.cluster.locate import LocatedSystem, check_system_responds, connection_to, wait_for
+from trilogue.cluster.runtime_envs import INSTALLING
 from trilogue.cluster.status import (
     StatusPoller,
     gather,
@@ -29,7 +30,7 @@ from trilogue.cluster.status import (
     stores_in,
 )
 from trilogue.cluster.status_types import SystemStatus
-from trilogue.cluster.terminal import Progress, run, shell_command_line
+from trilogue.cluster.terminal import Progress, run, shell_command_line, write_lines
 
 LOOK_S: Final = 0.25
 EFFECT_S_MAX: Final = 10.0
@@ -61,7 +62,13 @@ async def request_supervisor(
             raise Unavailable("no Supervisor responds, and only a Supervisor can make this change: try again shortly")
         async with connection_to(supervisor["address"], system.trust) as connection:
             attempts += 1
-            return await connection.request(message_type, *items, timeout_ms=wait_ms)
+            while True:
+                try:
+                    return await connection.request(message_type, *items, timeout_ms=wait_ms)
+                except Refused as refusal:
+                    if INSTALLING not in refusal.text:  # Ray ends an installation that takes too long.
+                        raise
+                    write_lines(f"trilogue: {refusal.text}", stderr=True)
 
     await check_system_responds(system)
     try:

@@ -36,6 +36,7 @@ from trilogue.actors.protocol.errors import (
     ProtocolError,
     TrilogueError,
     Unavailable,
+    WrongCluster,
 )
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.actors.protocol.layout import Layouts
@@ -48,6 +49,7 @@ from trilogue.client.connection.discovery import SUPERVISORS, namespace_of
 from trilogue.client.connection.projects import all_projects, default_run_file, enclosing
 from trilogue.client.connection.projects import run_file as user_run_file
 from trilogue.client.paths import absolute_data_path, users_directory
+from trilogue.cluster.directory_owners import other_system_in
 from trilogue.cluster.file_owners import hand_over, other_owner
 from trilogue.cluster.status_types import RayStatus, RunFacts
 
@@ -342,9 +344,33 @@ def fields_of(record: ClusterRecord) -> dict[str, Any]:
 
 
 def write_record(data: Path, record: ClusterRecord) -> None:
-    """Write the record to the data directory. Raises `DirectoryUnusable`."""
+    """Write the record to the data directory. Raises `DirectoryUnusable`, or `WrongCluster` if it is another system's."""
+    check_not_taken(data, record.cluster)
     _hide_from_uploads(data)
     write_whole(data / "cluster.json", record_text(record).encode())
+
+
+def check_not_taken(data: Path, cluster: str) -> None:
+    """Raise `WrongCluster` if the directory belongs to another system than `cluster`."""
+    if other := other_system_in(str(data), cluster):
+        raise taken_error(str(data), other)
+
+
+def taken_error(where: str, other: str) -> WrongCluster:
+    """Return the error for a data directory that belongs to the system `other`."""
+    return WrongCluster(f"{where} belongs to another system ({other}), and was left unchanged: move it away, or use another")
+
+
+def overwritten_error(where: str, recorded: str, stores: Mapping[str, str]) -> WrongCluster | None:
+    """Return the error for a data directory whose record names the system `recorded`, if one of its stores names another."""
+    for name, owner in stores.items():
+        if owner != recorded:
+            return WrongCluster(
+                f"{where} has {name} of the system {owner}, but the cluster.json of the system {recorded}. If that file has "
+                'replaced the original, the messages are intact: see "An overwritten record" in docs/operate/recovery.md. '
+                f"Otherwise move {name} away"
+            )
+    return None
 
 
 def record_text(record: ClusterRecord, *, in_backup: bool = False) -> str:

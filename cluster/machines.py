@@ -3,8 +3,10 @@
 1. A store runs where its directory is. Finding one store on two machines is an error, unless they share its disk.
 2. Each machine with stores also has a copy of the ClusterRecord, the token and the run file. Commands therefore work on any of
    these machines, and losing one machine loses none of these files.
-3. A machine that does not respond is treated as down.
-4. The names and arguments of the task functions must not change, because another machine may have another release installed
+3. Silence is not absence. What a start or a move decides from the machines' answers, it asks with `on_all`, which waits for
+   living nodes. `on_each` is for callers that repeat their question, or can do without an answer.
+4. Nothing is written into a directory that belongs to another system (``directory_owners``).
+5. The names and arguments of the task functions must not change, because another machine may have another release installed
    (``trilogue.cluster``).
 """
 
@@ -16,10 +18,10 @@ import json
 import os
 import tempfile
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from trilogue.actors.config import Credentials, by_name
 from trilogue.actors.net.tls import check_actors_files
@@ -30,6 +32,7 @@ from trilogue.actors.protocol.errors import (
     NotAuthorized,
     ProtocolError,
     SettingsDiffer,
+    Unavailable,
 )
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.text_files import read_text
@@ -38,20 +41,24 @@ from trilogue.cluster.backups import first_start
 from trilogue.cluster.backups.manifest import FOLDER
 from trilogue.cluster.backups.places import Directory
 from trilogue.cluster.backups.restoring import restore_in_place
-from trilogue.cluster.config.placement import RayNode, homes_for, machine_name, own_directory
+from trilogue.cluster.config.placement import RayNode, fitting, homes_for, machine_name, own_directory
 from trilogue.cluster.config.settings import Settings
+from trilogue.cluster.directory_owners import unless_taken, with_owners
 from trilogue.cluster.files import (
     ClusterRecord,
     RunFile,
+    check_not_taken,
     data_run_file,
     make_directory,
+    overwritten_error,
     read_record,
     store_names,
+    taken_error,
     write_record,
     write_whole,
 )
+from trilogue.cluster.node_tasks import NodeTasks
 from trilogue.cluster.ray_internals import private_name
-from trilogue.cluster.terminal import one_line
 
 RESTORE_WAIT_MS: Final = 24 * 3_600_000
 
@@ -70,6 +77,14 @@ class System:
     def rank(self) -> tuple[int, int]:
         """The sort key that picks the newest copy. Token changes are compared first, so a retired token is never restored."""
         return self.record.token_changes, self.record.changes
+
+
+class Holdings(NamedTuple):
+    """What a machine's data directory holds. `recorded` is the id in its record, and `stores` has the id in each store."""
+
+    system: System | None
+    recorded: str
+    stores: dict[str, str]
 
 
 def living_nodes() -> list[RayNode]:
@@ -112,6 +127,21 @@ def draining_machines(nodes: Iterable[RayNode]) -> frozenset[str]:
     return frozenset(node.host for node in nodes if node.node_id in draining)
 
 
+def node_of_unstarted(handle: Any) -> RayNode | None:
+    """Return the node on which Ray tries to start the actor, or None if the actor runs or Ray does not tell. Blocks."""
+    query = private_name("ray._private.state", "actors", "the node of a slow actor is not named")
+    with contextlib.suppress(Unavailable, AttributeError, KeyError):
+        if query is not None and (actor := call_ray(functools.partial(query, handle._actor_id.hex())))["State"] != "ALIVE":
+            return next((node for node in living_nodes() if node.node_id == actor["Address"]["NodeID"]), None)
+    return None
+
+
+def host_of_unstarted(handle: Any) -> str:
+    """Return the machine of `node_of_unstarted`, or "". Blocks."""
+    node = node_of_unstarted(handle)
+    return node.host if node is not None else ""
+
+
 def this_host() -> str:
     """Return this machine's address according to Ray."""
     import ray
@@ -132,52 +162,114 @@ def on_each(
     *arguments: object,
     timeout_ms: int = DEFAULT_LIMITS.machine_answer_ms,
 ) -> dict[str, Result]:
-    """Run `task(*arguments)` once on each machine of `nodes`, and return {host: result}. Blocks. Re-raises a task's
-    `DataError`, and raises `LaunchError` if a machine cannot run the task."""
-    import ray
-    from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
+    """Run `task(*arguments)` once on each machine of `nodes`, and return {host: result} for those that answer in time. Blocks.
 
-    node_of = {node.host: node.node_id for node in sorted(nodes)}
+    Re-raises a task's `DataError`, and raises `LaunchError` if a machine cannot run the task.
+    """
+    if _is_only_here(chosen := _one_per_machine(nodes)):
+        return {node.host: task(*arguments) for node in chosen}
+    tasks = NodeTasks(chosen, task, arguments)
+    tasks.collect(timeout_ms / 1000)
+    return _by_host(tasks.results)
+
+
+def on_all(
+    nodes: Iterable[RayNode],
+    task: Callable[..., Result],
+    *arguments: object,
+    needed: Callable[[Mapping[str, Result]], Collection[RayNode]] | None = None,
+) -> dict[str, Result]:
+    """Like `on_each`, but a machine is missing from the result only if it has died, or is not needed (``node_tasks``).
+
+    `needed` returns the nodes that must answer, given the answers so far. By default, all must.
+    """
+    if _is_only_here(chosen := _one_per_machine(nodes)):
+        return {node.host: task(*arguments) for node in chosen}
+    tasks = NodeTasks(chosen, task, arguments)
+    tasks.wait(lambda results: chosen if needed is None else needed(_by_host(results)))
+    return _by_host(tasks.results)
+
+
+def _one_per_machine(nodes: Iterable[RayNode]) -> list[RayNode]:
+    return [*{node.host: node for node in sorted(nodes)}.values()]
+
+
+def _is_only_here(nodes: Iterable[RayNode]) -> bool:
+    import ray
+
     here: Any = ray.get_runtime_context()
-    if list(node_of.values()) == [here.get_node_id()] or len(node_of) == 0:
-        return {host: task(*arguments) for host in node_of}
-    remote: Any = ray.remote(num_cpus=0, max_retries=0)(task)
-    calls = {
-        remote.options(scheduling_strategy=NodeAffinitySchedulingStrategy(node_id=node, soft=False)).remote(*arguments): host
-        for host, node in node_of.items()
-    }
-    done, _ = ray.wait(list(calls), num_returns=len(calls), timeout=timeout_ms / 1000)
-    results: dict[str, Result] = {}
-    for call in done:
-        try:
-            results[calls[call]] = ray.get(call)
-        except ray.exceptions.RayTaskError as error:
-            if isinstance(error.cause, DataError):
-                raise type(error.cause)(f"on {calls[call]}: {error.cause}") from None
-            raise LaunchError(f"{calls[call]} cannot run trilogue: {one_line(error)}; install it on every machine") from None
-        except ray.exceptions.RayError:
-            continue  # The machine has just been lost.
-    return results
+    return all(node.node_id == here.get_node_id() for node in nodes)
+
+
+def _by_host(results: Mapping[RayNode, Result]) -> dict[str, Result]:
+    return {node.host: result for node, result in results.items()}
+
+
+def possible_holders(record: ClusterRecord | None, nodes: Sequence[RayNode], found: Collection[str]) -> list[RayNode]:
+    """Return the nodes without whose answers a system must not start, once the stores in `found` have been found.
+
+    For a new system, these are all nodes. Otherwise they are those of its stores' machines. While a store is missing, they
+    include every node that may have stores, because its machine's address may have changed.
+    """
+    if record is None or record.places is None:
+        return [*nodes]
+    hosts = {name: host for name, host in record.places.hosts.items() if host not in record.drained}
+    is_missing = any(name not in found and host not in record.gone for name, host in hosts.items())
+    elsewhere = fitting(record, nodes) if is_missing else []
+    return [node for node in nodes if node.host in hosts.values() or node in elsewhere]
+
+
+def survey(data: Path, nodes: Sequence[RayNode]) -> dict[str, Holdings]:
+    """Return what `data` holds on each machine, once all that matter have answered. Raises `LaunchError` or a `DataError`."""
+    own = read_record(data)
+
+    def needed(results: Mapping[str, Any]) -> list[RayNode]:
+        systems = {host: system for host, result in results.items() if (system := Holdings(*result).system) is not None}
+        record = max(systems.values(), key=lambda system: system.rank).record if systems else own
+        hosts = record.places.hosts if record is not None and record.places is not None else {}
+        return possible_holders(record, nodes, [name for name, host in hosts.items() if host in systems])
+
+    return {host: Holdings(*result) for host, result in on_all(nodes, with_owners, system_in, str(data), needed=needed).items()}
 
 
 def adopt(data: Path, nodes: Sequence[RayNode]) -> None:
-    """Copy the newest ClusterRecord and token from the other machines if this machine's copies are older or missing. Raises
-    `SettingsDiffer` if two machines have different systems in `data`, or a backup and its original."""
-    known = {host: system for host, system in on_each(nodes, system_in, str(data)).items() if system is not None}
+    """Copy the newest ClusterRecord and token from the other machines if this machine's copies are older or missing.
+
+    Raises the errors of `survey`, and `SettingsDiffer` if two machines have different systems in `data`, or a backup and its
+    original.
+    """
+    holdings = survey(data, nodes)
+    _check_owners(data, holdings)
+    known = {host: held.system for host, held in holdings.items() if held.system is not None}
     if not known:
         return
-    host = max(known, key=lambda host: known[host].rank)
-    for other, system in known.items():
-        if system.record.cluster != known[host].record.cluster:
-            raise SettingsDiffer(
-                f"{data} on {other} and on {host} hold different systems: name another directory with --data, or move one away"
-            )
     candidates = _of_the_copy_with_stores(data, known, nodes)
     newest = max(candidates, key=lambda system: system.rank)
     own = system_in(str(data))
     if own is None or own.rank < newest.rank or _copy_of(own.record) != _copy_of(newest.record):
         restore_in_place(data)  # A backup's files must not change before they are checked.
         keep(str(data), newest)
+
+
+def _check_owners(data: Path, holdings: Mapping[str, Holdings]) -> None:
+    """Raise if the machines' directories must not be used together, or hold a system that cannot be copied from them."""
+    for host, held in holdings.items():
+        if held.recorded and (error := overwritten_error(f"{data} on {host}", held.recorded, held.stores)):
+            raise error
+    recorded = {held.recorded: host for host, held in holdings.items() if held.recorded}
+    if len(recorded) > 1:
+        first, second, *_ = sorted(recorded.values())
+        raise SettingsDiffer(
+            f"{data} on {first} and on {second} hold different systems: name another directory with --data, or move one away"
+        )
+    if read_record(data) is None and not any(held.system for held in holdings.values()):
+        for host, held in holdings.items():
+            if held.recorded:
+                raise DirectoryUnusable(f"{data} on {host} holds a system but no token: restore it, or start the system there")
+            if held.stores:
+                raise DirectoryUnusable(
+                    f"{data} on {host} holds stores ({min(held.stores)}) but no cluster.json: restore it, or use another --data"
+                )
 
 
 def _copy_of(record: ClusterRecord) -> str | None:
@@ -196,7 +288,7 @@ def _of_the_copy_with_stores(data: Path, known: Mapping[str, System], nodes: Seq
     holders = {
         _copy_of(system.record): host
         for host, system in known.items()
-        if stores_on(system.record, data, [node for node in nodes if node.host == host]).get(host)
+        if _stores_on_all(system.record, data, [node for node in nodes if node.host == host]).get(host)
     }
     if len(holders) > 1:
         # A backup comes first, and a system that was never restored last.
@@ -215,7 +307,11 @@ def system_in(data: str) -> System | None:
 
 
 def keep(data: str, system: System) -> None:
-    """Write the record and token to this machine's data directory, without undoing a newer token or a move."""
+    """Write the record and token to this machine's data directory, without undoing a newer token or a move.
+
+    Raises `WrongCluster` if the directory belongs to another system.
+    """
+    check_not_taken(Path(data), system.record.cluster)
     make_directory(Path(data))
     with contextlib.suppress(DataError):
         own = system_in(data)
@@ -227,6 +323,15 @@ def keep(data: str, system: System) -> None:
             system = System(record, own.token if own.record.token_changes > system.record.token_changes else system.token)
     write_whole(Path(data) / "token", system.token.encode() + b"\n", mode=0o600)
     write_record(Path(data), system.record)
+
+
+def keep_on_all(nodes: Sequence[RayNode], data: Path, system: System) -> None:
+    """Run `keep` on the machines, and wait for all that are not drained. Raises `WrongCluster` or `LaunchError`."""
+    needed = [node for node in nodes if node.host not in system.record.drained]
+    arguments = str(data), system.record.cluster, keep, str(data), system
+    for host, other in on_all(nodes, unless_taken, *arguments, needed=lambda _: needed).items():
+        if other:
+            raise taken_error(f"{data} on {host}", other)
 
 
 def renew(data: str, system: System) -> None:
@@ -262,7 +367,7 @@ def placing_restored_store(
         yield
         return
     data = str(settings.data)
-    has_store = on_each(nodes, first_start.check_directories, data, record)
+    has_store = on_all(nodes, first_start.check_directories, data, record)
     holder = sorted(
         (node for node in nodes if has_store.get(node.host)), key=lambda node: node.host != machine_name(this_host())
     )
@@ -274,7 +379,7 @@ def placing_restored_store(
     if not on_each(holder[:1], first_start.copy_restored_store, *arguments, timeout_ms=RESTORE_WAIT_MS):
         raise LaunchError(f"{holder[0].host}, which has the restored store, does not respond: start the system again")
     yield
-    on_each(holder[:1], first_start.remove_restored_store, data, record)
+    on_all(holder[:1], first_start.remove_restored_store, data, record)
 
 
 def find_stores(record: ClusterRecord, data: Path, nodes: Sequence[RayNode]) -> dict[str, str]:
@@ -282,7 +387,7 @@ def find_stores(record: ClusterRecord, data: Path, nodes: Sequence[RayNode]) -> 
 
     A store on a shared file system stays on its machine, or else goes to the one with the fewest stores.
     """
-    results = stores_on(record, data, nodes)
+    results = _stores_on_all(record, data, nodes)
     before = record.places.hosts if record.places is not None else {}
     shared_with = functools.cache(lambda directory: sharing(directory, nodes))
     usable = {node.host for node in homes_for(record, nodes)}
@@ -311,7 +416,18 @@ def sharing(directory: Path, nodes: Iterable[RayNode]) -> set[str]:
 
 def stores_on(record: ClusterRecord, data: Path, nodes: Iterable[RayNode]) -> dict[str, list[str]]:
     """Return {machine: stores whose directories it has} for each machine that responds. Blocks."""
-    return on_each(nodes, stores_in, {name: own_directory(record, name, data) for name in store_names(record)}, record.cluster)
+    return on_each(nodes, stores_in, _directories(record, data), record.cluster)
+
+
+def _stores_on_all(record: ClusterRecord, data: Path, nodes: Sequence[RayNode]) -> dict[str, list[str]]:
+    def needed(results: Mapping[str, list[str]]) -> list[RayNode]:
+        return possible_holders(record, nodes, {name for stores in results.values() for name in stores})
+
+    return on_all(nodes, stores_in, _directories(record, data), record.cluster, needed=needed)
+
+
+def _directories(record: ClusterRecord, data: Path) -> dict[str, str]:
+    return {name: own_directory(record, name, data) for name in store_names(record)}
 
 
 def restore_backup_in(data: str) -> None:

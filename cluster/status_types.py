@@ -5,7 +5,7 @@ SessionActors. A key is `NotRequired` if it can be absent, for example because a
 """
 
 from collections.abc import Sequence
-from typing import Any, Literal, NotRequired, TypedDict
+from typing import Any, Final, Literal, NotRequired, TypedDict
 
 from trilogue.actors.protocol.delivery.named_limits import LimitStatus
 from trilogue.actors.status import ActorStatus, ServerStatus
@@ -56,6 +56,10 @@ class VoterSetStatus(TypedDict):
     stores: list[str]
     answering: list[str]  # the voters that can vote
     may_lose: int | None  # negative if there is no majority, and None if no voter set exists yet
+
+
+STILL_STARTING: Final = "it is still starting"
+"""The one reason in the register's `gone` for which a voter is not lost."""
 
 
 class RegisterStatus(VoterSetStatus):

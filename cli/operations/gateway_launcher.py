@@ -88,6 +88,8 @@ def replace_gateway_actor(run: RunFile, options: GatewayOptions | None) -> str:
 
     If `options` is None, only stop the old gateway. Raises `LaunchError`.
     """
+    from trilogue.cluster.machines import living_nodes
+    from trilogue.cluster.node_tasks import wait_until_installed
     from trilogue.cluster.on_ray.head import head_environment, join
 
     if not run.ray.address:
@@ -98,6 +100,7 @@ def replace_gateway_actor(run: RunFile, options: GatewayOptions | None) -> str:
 
     record, node = read_record(Path(run.data)), ray.get_runtime_context().get_node_id()
     assert record is not None
+    wait_until_installed([one for one in living_nodes() if one.node_id == node])
     [machine] = (one["NodeManagerAddress"] for one in call_ray(ray.nodes) if one["NodeID"] == node)
     for name in (GATEWAYS + machine, GATEWAYS + node):
         with contextlib.suppress(ValueError):

@@ -23,7 +23,7 @@ from trilogue.cluster.config.quantities import SettingsWarning, warn
 from trilogue.cluster.config.settings import Settings
 from trilogue.cluster.files import make_directory, write_whole
 from trilogue.cluster.locate import LocatedSystem, ask, wait_for
-from trilogue.cluster.machines import adopt, living_nodes, on_each
+from trilogue.cluster.machines import adopt, living_nodes, on_all
 from trilogue.cluster.on_ray import former_processes
 from trilogue.cluster.on_ray.head import AUTO, join
 from trilogue.cluster.on_ray.moving import RayMove, leave_former_ray, responding_system
@@ -62,13 +62,13 @@ def move_actors_and_gateways(
 
 
 def _former_gateways(move: RayMove) -> list[tuple[str, former_processes.ActorProcess]]:
-    found = on_each(move.nodes, former_processes.former_gateway, move.run_file.data)
+    found = on_all(move.nodes, former_processes.former_gateway, move.run_file.data)
     return [(host, gateway) for host, gateway in sorted(found.items()) if gateway is not None]
 
 
 def _fetch_apps(path: Path) -> None:
     """This machine may be a new one, which does not know the remembered apps."""
-    if not path.exists() and (found := [*filter(None, on_each(living_nodes(), former_processes.content_of, path).values())]):
+    if not path.exists() and (found := [*filter(None, on_all(living_nodes(), former_processes.content_of, path).values())]):
         write_whole(path, found[0])
 
 
@@ -84,7 +84,7 @@ def _move_gateway(move: RayMove, host: str, gateway: former_processes.ActorProce
     except ray.exceptions.RayError as error:
         ray.kill(actor, no_restart=True)
         raise LaunchError(f"the new gateway on {host} does not start: {str(error).strip().splitlines()[-1]}") from None
-    on_each([node for node in move.nodes if node.host == host], former_processes.end, gateway)
+    on_all([node for node in move.nodes if node.host == host], former_processes.end, gateway)
     url_of(actor)
 
 
@@ -102,7 +102,7 @@ def finish(move: RayMove, timeout_s: float, progress: Progress) -> dict[str, tup
         for writer in writers:
             for group, workers in writer.get("workers", {}).items():
                 groups[group].update(workers)
-        found = on_each(move.nodes, former_processes.former_workers, [name for names in groups.values() for name in names])
+        found = on_all(move.nodes, former_processes.former_workers, [name for names in groups.values() for name in names])
         former = {name for names in found.values() for name in names}
         unreplaced.clear()
         unreplaced.update(group for group, names in groups.items() if names and names <= former)

@@ -43,6 +43,7 @@ class Coordinator:
         self.assignment.set_logs(state.layouts.logs)
         self.register = RegisterKeeper(state.stores, register_keys(state.layouts), state.limits, state.connection_to)
         self.register.client.births = births_of(state.layouts)
+        self.register.starting_stores = state.starting_stores
         self._published = state.layouts
         self.leaving_stores = self.retired_stores = frozenset[str]()
         self.voter_set = self.register.voter_set

@@ -5,8 +5,9 @@ Actors reserve no CPU unless the operator configures it, so they can run beside 
 """
 
 import contextlib
+import logging
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -14,6 +15,7 @@ from typing import Any, Final
 
 from trilogue.actors.config import AddressBook
 from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.process import end_process
 from trilogue.client.connection.ray_calls import call_ray
 from trilogue.cluster import files, machines
@@ -21,9 +23,13 @@ from trilogue.cluster.config import placement
 from trilogue.cluster.config.placement import RayNode, fitting
 from trilogue.cluster.config.ports import choose_ports
 from trilogue.cluster.control.actor_configs import session_config, store_config
+from trilogue.cluster.directory_owners import other_system_in, unless_taken
 from trilogue.cluster.files import STANDBY, SUPERVISOR, ClusterRecord, Desired, Places, session_names, store_names
 from trilogue.cluster.former_ray import HAS_MOVED
 from trilogue.cluster.machines import System, living_nodes, on_each
+from trilogue.cluster.node_tasks import NodeTasks
+
+logger = logging.getLogger(__name__)
 
 ACTOR_OPTIONS: Final[dict[str, Any]] = {
     "lifetime": "detached",
@@ -56,6 +62,7 @@ class RayDeployment:
         self._classes = classes
         self._book = book
         self._hosts = dict(desired.places.hosts)
+        self._refused: set[str] = set()  # new machines that could not get stores since the last call of `machines`
         self._searched: set[str] = set()  # newly joined machines that have reported their stores
         self._found: dict[str, str] = {}  # store -> the newly joined machine that holds it
         self._leaving: frozenset[str] = frozenset()  # machines to evacuate although no operator has drained them
@@ -73,7 +80,9 @@ class RayDeployment:
         self._leaving = machines.draining_machines(nodes) | hosts - fit
         absent = {host: zone for host, zone in self._zones.items() if host in self._hosts.values() and host not in hosts}
         self._zones = absent | placement.zones_of(nodes)
-        return {host: host in self._leaving for host in hosts}
+        # A refused machine counts as newly joined afterwards, so that it is not tried again at once.
+        refused, self._refused = self._refused, set()
+        return {host: host in self._leaving for host in hosts - refused}
 
     def zones(self) -> dict[str, str]:
         """Return the zone of each machine that has one, as of the last call of `machines`."""
@@ -153,21 +162,44 @@ class RayDeployment:
         places = Places(hosts, known | choose_ports(new, self._desired.host, 0, {}))
         record = record._replace(places=places, changes=record.changes + 1)
         homes = [node for node in nodes if node.host in hosts.values()]
-        on_each(homes, machines.keep, self._desired.data, System(record, token or self._desired.token))
+        self._check_new([node for node in homes if node.host not in self._hosts.values()])
+        self._write(homes, machines.keep, self._desired.data, System(record, token or self._desired.token))
         if token:
             self._use_tokens(System(record, token), self._others_with_data(nodes))
         if (run_file := files.find_run_file(Path(self._desired.data))) is not None:  # Commands on new machines need this file.
-            on_each(homes, machines.note, run_file)
+            self._write(homes, machines.note, run_file)
         return self.adopt(record)
+
+    def _check_new(self, nodes: list[RayNode]) -> None:
+        """Raise `Unavailable` or `WrongCluster`, unless each of these nodes says that no other system has its directory."""
+        if not nodes:
+            return
+        tasks = NodeTasks(nodes, other_system_in, (self._desired.data, self._desired.record.cluster))
+        tasks.collect(DEFAULT_LIMITS.machine_answer_ms / 1000)
+        if refused := [node for node in nodes if tasks.results.get(node) != ""]:
+            self._refused = {node.host for node in refused}
+            if other := tasks.results.get(first := refused[0]):
+                raise files.taken_error(f"{self._desired.data} on {first.host}", other)
+            raise Unavailable(f"{first.host} gets no stores yet, because it {tasks.why_silent(first)}")
+
+    def _write(self, nodes: list[RayNode], task: Callable[..., None], *arguments: object) -> None:
+        """Run a task that writes into the data directory, except on machines where that belongs to another system."""
+        data, cluster = self._desired.data, self._desired.record.cluster
+        for host, other in on_each(nodes, unless_taken, data, cluster, task, *arguments).items():
+            if other:
+                logger.warning("%s", files.taken_error(f"{data} on {host}", other))
 
     def newest(self) -> Desired:
         """Adopt the newest record found on the machines, with its tokens, and update machines that have older tokens."""
         nodes = living_nodes()
         # If none of the stores' known machines is alive, ask all nodes.
         homes = [node for node in nodes if node.host in self._hosts.values()] or nodes
-        own, results = self._desired.record, on_each(homes, machines.system_in, self._desired.data).values()
-        known = [system for system in results if system is not None and system.record.cluster == own.cluster]
+        own, results = self._desired.record, on_each(homes, machines.system_in, self._desired.data)
+        known = [system for system in results.values() if system is not None and system.record.cluster == own.cluster]
         newest = max(known, key=lambda system: system.rank, default=None)
+        if newest is None and (silent := {node.host for node in homes} - results.keys()):
+            # This Supervisor's own record may be as old as the system's start.
+            raise Unavailable(f"{min(silent)} has not answered, and no other machine has the record")
         if own.token_changes > (newest.record.token_changes if newest is not None else 0):
             raise Unavailable("no machine with the newest token responds")
         if newest is not None and newest.record.token_changes:

@@ -16,6 +16,8 @@ completed by the next writer that needs the register, or by the next Supervisor.
 7. Voters are on different machines if possible. So a new voter is preferably a store on a machine that has no voter yet. If two
    voters share a machine, one of them is replaced as soon as such a store has been up for `register_gone_ms`. The same holds
    for zones.
+8. A store that is still starting may be replaced as a voter, but it is not lost. For that, its silence counts from the end of
+   its own start.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ import contextlib
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from types import MappingProxyType
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
@@ -34,9 +36,11 @@ from trilogue.actors.protocol.register.voter_set import FOUNDERS, VoterSet, foun
 from trilogue.actors.protocol.timing.failure_detector import AwakeTime
 from trilogue.actors.replication.register_client import RegisterClient
 from trilogue.actors.runtime.process import aligned_delay_s, spawn
-from trilogue.cluster.status_types import RegisterKeeperStatus
+from trilogue.cluster.status_types import STILL_STARTING, RegisterKeeperStatus
 
 logger = logging.getLogger(__name__)
+
+SILENT: Final = "it does not answer"
 
 
 class VoterSetHealth(NamedTuple):
@@ -54,7 +58,8 @@ class VoterSetHealth(NamedTuple):
     @property
     def lost(self) -> bool:
         """Whether so many voters are gone that the majority will not recover without an operator."""
-        return len(self.voter_set.acceptors) - len(self.gone) < self.voter_set.majority
+        lost = sum(why != STILL_STARTING for why in self.gone.values())
+        return len(self.voter_set.acceptors) - lost < self.voter_set.majority
 
 
 class VoterSetWatch:
@@ -65,6 +70,7 @@ class VoterSetWatch:
         self._awake = AwakeTime(now_ms, limits.register_look_ms)
         self._responded_ms = dict.fromkeys(stores, now_ms)
         self._up_since_ms: dict[str, int] = {}  # responding store -> when it started responding
+        self._starting_ms: dict[str, int] = {}  # store -> when it was last seen starting, unless it has responded since
         self._leaving: frozenset[str] = frozenset()
         self.zones: Mapping[str, str] = {}  # by store, where known
         self.health: VoterSetHealth | None = None
@@ -72,6 +78,16 @@ class VoterSetWatch:
     def change(self, stores: Sequence[str], leaving: frozenset[str]) -> None:
         """Set the current stores. `leaving` names the stores that are being evacuated."""
         self._stores, self._leaving = tuple(stores), leaving
+
+    def note_starting(self, stores: Iterable[str], now_ms: int) -> None:
+        """Record that these stores are still starting (rule 8)."""
+        self._awake.pass_to(now_ms)
+        self._starting_ms |= dict.fromkeys(stores, self._awake.ms)
+
+    def note_responses(self, stores: Iterable[str], now_ms: int) -> None:
+        """Record that these stores have just responded."""
+        self._awake.pass_to(now_ms)
+        self._responded_ms |= dict.fromkeys(stores, self._awake.ms)
 
     def update(
         self, voter_set: VoterSet, acceptors: Mapping[str, str], now_ms: int, machines: Mapping[str, str] = MappingProxyType({})
@@ -81,9 +97,11 @@ class VoterSetWatch:
         `acceptors` holds the acceptor id of each store that has just responded. `machines` holds each store's machine, if it is
         known.
         """
-        self._awake.pass_to(now_ms)
-        self._responded_ms |= dict.fromkeys(acceptors, self._awake.ms)
+        self.note_responses(acceptors, now_ms)
         self._up_since_ms = {name: self._up_since_ms.get(name, self._awake.ms) for name in acceptors}
+        self._starting_ms = {
+            name: ms for name, ms in self._starting_ms.items() if name not in acceptors and self._awake.ms - ms < self._gone_ms
+        }
         self.health = health = self._health(voter_set, acceptors)
         if health.may_lose < 0:
             return None
@@ -130,7 +148,7 @@ class VoterSetWatch:
             if acceptors.get(name, acceptor) != acceptor:
                 gone[name] = "its directory was emptied"
             elif self._awake.ms - self._responded_ms.setdefault(name, self._awake.ms) >= self._gone_ms:
-                gone[name] = "it does not answer"
+                gone[name] = STILL_STARTING if name in self._starting_ms else SILENT
         answering = tuple(name for name, acceptor in voter_set.acceptors.items() if acceptors.get(name) == acceptor)
         return VoterSetHealth(voter_set, answering, gone)
 
@@ -153,6 +171,7 @@ class RegisterKeeper:
         self._moves = 0
         self._problem = ""
         self.leads = True  # Only the leading Supervisor polls the stores.
+        self.starting_stores: Callable[[], Iterable[str]] = tuple
         self.has_polled = False
         self.settled = 0  # the number of the latest voter set to which all register keys were copied
         spawn(self._run(), "the register's keeper")
@@ -211,9 +230,11 @@ class RegisterKeeper:
                     await self._wake_up.wait()
 
     async def _poll(self) -> None:
+        self._watch.note_starting(self.starting_stores(), self._now_ms())
         voter_set, acceptors, behind = await self.client.survey()
         self.has_polled = True
         if voter_set is None:
+            self._watch.note_responses(acceptors, self._now_ms())
             return  # The first writer has not created the register yet.
         await self.client.tell(voter_set, behind)
         machines = {name: link.machine for name in acceptors if (link := self._connection_to(name)) is not None}

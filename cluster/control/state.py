@@ -10,9 +10,14 @@ from typing import Any, Protocol
 from trilogue.actors.net.addresses import split_address
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.tokens import Trust
+from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.limits import Limits
 from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.files import ClusterRecord, Desired, session_name, session_names, store_names, supervisor_names
+
+
+class NoResponseYet(Unavailable):
+    """Ray knows the actor, which has not told its address in time: it is starting, hangs, or has just lost its machine."""
 
 
 class Deployment(Protocol):
@@ -33,13 +38,17 @@ class Deployment(Protocol):
 
 @dataclass(slots=True)
 class WatchedActor:
-    """An actor's connection and last address. `state` and `losses` appear in status reports."""
+    """An actor's connection and last address. `state` and `losses` appear in status reports.
+
+    The actor `is_starting` from when Ray is seen to create it until the first attempt to connect to it has ended.
+    """
 
     address: str = ""
     state: str = "not looked at yet"
     connection: Connection | None = None
     connected_at_ms: int = 0
     losses: int = 0
+    is_starting: bool = False
 
 
 class SupervisorState:
@@ -85,6 +94,9 @@ class SupervisorState:
 
     def machines_of(self, names: Iterable[str]) -> dict[str, str]:
         return {name: connection.machine for name, connection in self.connections(names).items()}
+
+    def starting_stores(self) -> list[str]:
+        return [name for name in self.stores if name in self.watched and self.watched[name].is_starting]
 
     @property
     def store_zones(self) -> dict[str, str]:

@@ -16,7 +16,8 @@ from trilogue.cluster.control.assignment import ActorDisconnectedEvent
 from trilogue.cluster.control.coordinator import Coordinator
 from trilogue.cluster.control.leadership import Leadership
 from trilogue.cluster.control.run_files import RunFileUpdater
-from trilogue.cluster.control.state import SupervisorState, WatchedActor
+from trilogue.cluster.control.state import NoResponseYet, SupervisorState, WatchedActor
+from trilogue.cluster.runtime_envs import RUNTIME_ENV
 from trilogue.cluster.terminal import one_line
 
 logger = logging.getLogger(__name__)
@@ -57,7 +58,7 @@ class ActorWatcher:
             address, connection, lost = found
             actor.address = address
             self.run_files.record(name, address, connection.peer_info.get("pid"))
-            actor.connection, actor.state = connection, "connected"
+            actor.connection, actor.state, actor.is_starting = connection, "connected", False
             actor.connected_at_ms = state.now_ms()
             self._on_connected(name, connection)
             actor.state = f"lost: {await lost}"
@@ -89,7 +90,7 @@ class ActorWatcher:
                 except (TrilogueError, Refused) as error:
                     state.tokens_may_be_stale |= isinstance(error, NotAuthorized)
                     if not search.is_unknown_to_ray:  # Otherwise keep Ray's error, which names the cause.
-                        actor.state = str(error)
+                        actor.state, actor.is_starting = str(error), False
                 is_retired = search.is_unknown_to_ray and name in state.retired_stores
                 wait_ms = limits.supervisor_ask_ray_ms if is_retired else limits.supervisor_find_ms
                 with contextlib.suppress(TimeoutError):
@@ -103,7 +104,7 @@ class ActorWatcher:
         """Keep asking Ray for the actor's address, and create the actor if Ray does not know it."""
         state = self.state
         limits = self.state.limits
-        created_s = -math.inf
+        created_s, is_new, logged = -math.inf, not actor.address, ""
         wait_ms = limits.supervisor_ask_ray_ms if search.address else 0
         while True:
             await asyncio.sleep(wait_ms / 1000)
@@ -112,6 +113,10 @@ class ActorWatcher:
                 search.has_news.set()
             except TrilogueError as error:
                 actor.state, search.is_unknown_to_ray = str(error), True
+                is_new |= not isinstance(error, NoResponseYet)
+                actor.is_starting = is_new and isinstance(error, NoResponseYet)
+                if RUNTIME_ENV in actor.state and actor.state != logged and self.leadership.leads:
+                    logger.warning("%s", logged := actor.state)
                 if name in state.actors and state.clock() - created_s > limits.supervisor_create_ms / 1000:
                     created_s = state.clock()
                     await self._create(name, actor)

@@ -15,7 +15,15 @@ from trilogue.cluster.config.descriptions import grace_in_words
 from trilogue.cluster.config.placement import machine_of
 from trilogue.cluster.locate import restart_command
 from trilogue.cluster.status import backfilling_replicas, former_actors, leading, record_in, session_actors_in
-from trilogue.cluster.status_types import AnyActorStatus, Margin, Margins, RegisterStatus, RunFacts, SystemStatus
+from trilogue.cluster.status_types import (
+    STILL_STARTING,
+    AnyActorStatus,
+    Margin,
+    Margins,
+    RegisterStatus,
+    RunFacts,
+    SystemStatus,
+)
 from trilogue.cluster.terminal import shell_command_line
 
 CLOCK_SHOWN_S: Final = 5
@@ -198,6 +206,8 @@ def register_in_words(register: RegisterStatus, missing: Sequence[str] = (), nam
     text = f"formed by {', '.join(register['stores'])}" + (f"; missing: {', '.join(absent)}" if absent else "")
     if (register["may_lose"] or 0) < 0:
         unresponsive = {*register["stores"], *(name for name in missing if name.startswith("store-"))} - {*voting}
+        if STILL_STARTING in gone.values():
+            return f"{text}: UNAVAILABLE until a majority has started"
         rescue = shell_command_line("rescue", *named, *(word for name in sorted(unresponsive) for word in ("--lost", name)))
         text += f": UNAVAILABLE until a majority returns with its data; if the stores are permanently lost: `{rescue}`"
     return text

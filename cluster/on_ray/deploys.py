@@ -22,7 +22,8 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from trilogue.actors.protocol.errors import LaunchError, UsageError, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.locate import wait_for
-from trilogue.cluster.machines import draining_nodes, free_resources
+from trilogue.cluster.machines import draining_nodes, free_resources, living_nodes
+from trilogue.cluster.node_tasks import QUIET_S, setup_s, wait_until_installed
 from trilogue.cluster.on_ray.autoscaling import may_add_nodes
 from trilogue.cluster.on_ray.room import Resources, count_fitting, in_words, wanted_by, with_released
 from trilogue.cluster.on_ray.shipping import pack
@@ -34,7 +35,7 @@ logger = logging.getLogger("trilogue.cluster.on_ray.workers")  # Programs config
 
 FIXED_OPTIONS: Final = {"name", "namespace", "max_concurrency", "max_task_retries", "get_if_exists"}
 PLACEMENT_S_MAX: Final = 900.0
-"""How long a worker may wait for a new node and for its runtime environment."""
+"""How long a worker may wait for a new node. The installation of its runtime environment does not count."""
 BUSY_S_MAX: Final = 60.0
 """How long a worker may wait for resources that other work uses, if no autoscaler can add any."""
 RELEASE_MS: Final = 3_000
@@ -131,6 +132,7 @@ class _Deploy:
 
         blueprint = self._blueprint
         node = next(node for node, has in self._totals.items() if count_fitting(self._wanted, [has]))
+        wait_until_installed([one for one in living_nodes() if one.node_id == node], blueprint.options.get("runtime_env"))
         task: Any = ray.remote(num_cpus=0, max_retries=0, max_calls=1)(load)
         task = task.options(
             runtime_env=blueprint.options.get("runtime_env"),
@@ -145,10 +147,23 @@ class _Deploy:
         limit_s = PLACEMENT_S_MAX if has_room or self._may_grow else BUSY_S_MAX
         why = "`ray status` shows what it waits for" if has_room else f"{self._demand()}, and Ray has too few of them free"
         deadline = time.monotonic() + limit_s
-        while not worker.is_placed_within(min(DEFAULT_LIMITS.machine_answer_ms / 1000, max(0.0, deadline - time.monotonic()))):
+        runtime_env, installed = self._blueprint.options.get("runtime_env"), set[str]()
+        look_s = QUIET_S if setup_s(runtime_env) else DEFAULT_LIMITS.machine_answer_ms / 1000
+        while not worker.is_placed_within(min(look_s, max(0.0, deadline - time.monotonic()))):
+            node = worker.intended_node() if setup_s(runtime_env) else None
+            if node is not None and node.node_id not in installed and self._may_hold(node.node_id):
+                installed.add(node.node_id)
+                began_s = time.monotonic()
+                wait_until_installed([node], runtime_env)
+                deadline = time.monotonic() + max(deadline - began_s, BUSY_S_MAX)
+                continue
             if time.monotonic() >= deadline:
                 raise LaunchError(f"{worker.name} has not started within {limit_s:g} s: {why}")
             logger.warning("%s has not started yet: %s", worker.name, why)
+
+    def _may_hold(self, node: str) -> bool:
+        """While no node has room, Ray may name any node. A node that has joined during the deploy may be meant for it."""
+        return node not in self._totals or count_fitting(self._wanted, [self._totals[node]]) > 0
 
     def _restore(self, error: BaseException) -> None:
         """Start the workers again that were stopped in vain (rule 2), and add the outcome to `error`."""

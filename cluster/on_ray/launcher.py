@@ -51,7 +51,8 @@ from trilogue.cluster.config.settings import (
 from trilogue.cluster.config.spread import spread_advice
 from trilogue.cluster.files import LAUNCHER, PROGRAM, Desired, RayRun, RunFile
 from trilogue.cluster.locate import LocatedSystem, wait_for
-from trilogue.cluster.machines import adopt, living_nodes
+from trilogue.cluster.machines import adopt, living_nodes, survey
+from trilogue.cluster.node_tasks import setup_s
 from trilogue.cluster.on_ray.head import AUTO, boot_mark, is_connected, join, keep_logs, start_private
 from trilogue.cluster.on_ray.startup import (
     call_actor,
@@ -248,7 +249,8 @@ def launch(
         memory: The memory that Ray reserves for each store and SessionActor, in bytes or as a string. Default: 1 MiB.
         tls: A directory of certificates on each machine (see `trilogue certs`), or "off".
         mutual: Whether clients must present a certificate too.
-        timeout_s: Seconds to wait for startup, and for any progress while copies or partitions are added.
+        timeout_s: Seconds to wait for startup, and for any progress while copies or partitions are added. The time in which
+            nodes install the job's `runtime_env` does not count.
         keep: Retention rules by session name, such as `{"tokens-*": "1h", "order-*": "forever", "log-*": "last:100"}`. The
             first matching rule overrides `keep_for` and `keep_bytes`. The rules replace all earlier ones; `{}` clears them.
             If messages depend on an omitted rule, `launch` warns, and that rule lasts another day.
@@ -261,7 +263,7 @@ def launch(
         SettingsDiffer: The existing data or the running system has different settings.
         DataError: A directory or Redis server is unusable.
         UsageError: gevent has patched this process.
-        LaunchError: The platform is unsupported, or Ray or a partition does not start within `timeout_s`.
+        LaunchError: The platform is unsupported, a node cannot run tasks, or Ray or a partition does not start in time.
     """
     settings = settings_of(
         partitions=partitions,
@@ -313,6 +315,9 @@ def _find_or_start(settings: Settings, ray_address: str | None, timeout_s: float
     if connected and (found := find_running(settings, data_is_given=data_is_given)) is not None:
         return found
     files.make_directory(settings.data)
+    if connected and setup_s():
+        # Wait for slow nodes without the lock, for which another launch on this machine would not wait as long.
+        survey(settings.data, living_nodes())
     with start_lock(settings.data):
         if connected:
             if (found := find_running(settings, data_is_given=data_is_given)) is not None:

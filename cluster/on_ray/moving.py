@@ -24,7 +24,8 @@ from trilogue.cluster.config.placement import RayNode, fitting, machine_of
 from trilogue.cluster.config.settings import ANY_HOST, Settings, settings_of
 from trilogue.cluster.files import SUPERVISOR, ClusterRecord, Desired, RayRun, RunFile
 from trilogue.cluster.locate import LocatedSystem
-from trilogue.cluster.machines import System, living_nodes, on_each
+from trilogue.cluster.machines import System, living_nodes, on_all, on_each
+from trilogue.cluster.node_tasks import wait_until_installed
 from trilogue.cluster.on_ray import former_processes
 from trilogue.cluster.on_ray.former_processes import ActorProcess
 from trilogue.cluster.on_ray.launcher import find_desired
@@ -142,10 +143,11 @@ class RayMove:
         if unfit := sorted(homes - {node.host for node in fitting(self.record, self.nodes)}):
             labels = " and ".join(self.record.on)
             raise LaunchError(f"the new nodes on {', '.join(unfit)} lack {labels}: give them the options of the old nodes")
-        on_each(self._nodes_on(*hosts), machines.check_tls, self.record)
+        wait_until_installed(self._nodes_on(*hosts))
+        on_all(self._nodes_on(*hosts), machines.check_tls, self.record)
         for host in sorted(hosts):
             own = {name: _process_of(one) for name, one in actors.items() if self._host_of(one) == host}
-            unseen = on_each(self._nodes_on(host), former_processes.unseen, own).get(host, [*own])
+            unseen = on_all(self._nodes_on(host), former_processes.unseen, own).get(host, [*own])
             if len(unseen) == len(own):  # A single actor may just have restarted.
                 raise LaunchError(
                     f"the new node on {host} cannot see the process of {unseen[0]}: run both nodes as the same user, and not "

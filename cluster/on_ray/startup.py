@@ -44,6 +44,8 @@ from trilogue.cluster.config.placement import RayNode, check_on, homes_for, own_
 from trilogue.cluster.config.ports import check_host, choose_ports, listening
 from trilogue.cluster.config.quantities import SettingsWarning, warn
 from trilogue.cluster.config.settings import Settings, applied, open_data, redis_credentials, split_listen
+from trilogue.cluster.control.register_keeper import SILENT
+from trilogue.cluster.directory_owners import owners_in
 from trilogue.cluster.file_owners import RECORD_MARKER, refuse_root
 from trilogue.cluster.files import STANDBY, SUPERVISOR, ClusterRecord, Desired, RayRun, RunFile, store_names
 from trilogue.cluster.locate import LocatedSystem, first_responding_address, stop_workers, wait_for
@@ -51,16 +53,18 @@ from trilogue.cluster.machines import (
     System,
     check_tls,
     find_stores,
-    keep,
+    keep_on_all,
     living_nodes,
     note,
+    on_all,
     on_each,
     others,
     placing_restored_store,
     sharing,
 )
+from trilogue.cluster.node_tasks import wait_until_installed
 from trilogue.cluster.on_ray.head import AUTO, alive, boot_mark, end_head, keep_logs, members, name_of, wait_for_actors
-from trilogue.cluster.status_types import RegisterStatus, SupervisorStatus
+from trilogue.cluster.status_types import STILL_STARTING, RegisterStatus, SupervisorStatus
 from trilogue.cluster.terminal import Progress, one_line, run, shell_command_line, write_lines
 
 
@@ -200,6 +204,9 @@ def check_free(settings: Settings) -> None:
     if (known := find_alive(settings.data)) is not None:
         raise DirectoryInUse(f"{settings.data} is in use by the running system at {known.addresses[0]}: {_advice_for(known)}")
     restore_in_place(settings.data, lambda record: _check_start(settings, applied(settings, record)))
+    recorded, stores = owners_in(str(settings.data))
+    if recorded and (error := files.overwritten_error(str(settings.data), recorded, stores)):
+        raise error
     record, _ = open_data(settings)
     if record.unmigrated:
         from trilogue.cluster.on_ray.migration import migrate_data
@@ -313,11 +320,13 @@ def start_system(
     from trilogue.cluster.actor_classes import deployment_of
     from trilogue.cluster.on_ray.holds import forget_unfinished_stops
 
-    deadline = time.monotonic() + timeout_s
     paths = [path for path in (files.data_run_file(settings.data), users) if path is not None]
     desired = _desired(settings, tuple(map(str, paths)), started_by)
     context = ray.get_runtime_context()
     here = context.get_node_id()
+    homes = {*desired.places.hosts.values()} - {*desired.record.drained}
+    wait_until_installed([node for node in living_nodes() if node.host in homes or node.node_id == here])
+    deadline = time.monotonic() + timeout_s  # Waits for slow nodes do not count.
     ray_run = ray_run if ray_run.address not in ("", AUTO) else replace(ray_run, address=str(context.gcs_address))
     forget_unfinished_stops(desired.record.namespace)
     known = note_start(settings, ray_run, started_by)
@@ -386,9 +395,9 @@ def _desired(settings: Settings, run_files: tuple[str, ...], started_by: str) ->
         record = record.started_at(files.Places(hosts, before))
         record = record._replace(places=files.Places(hosts, choose_ports(files.actor_names(record), host, first, before)))
         if record.tls:
-            on_each(others(record, nodes), check_tls, record)
+            on_all(others(record, nodes), check_tls, record)
         files.write_record(settings.data, record)
-        on_each(others(record, nodes), keep, str(settings.data), System(record, token))
+        keep_on_all(others(record, nodes), settings.data, System(record, token))
     return Desired(record, str(settings.data), token, host, run_files, started_by, settings.allow_tmpfs, credentials)
 
 
@@ -450,6 +459,7 @@ def _wait_for_partitions(desired: Desired, supervisor: Any, deadline: float, pro
     On timeout, raise a `LaunchError` that describes one waiting partition, and the first store waiting for Redis (`unopened`).
     """
     waiting = {0: "the Supervisor does not respond; see the logs"}
+    silence_counts_s = time.monotonic() + DEFAULT_LIMITS.register_gone_ms / 1000
 
     def poll() -> bool:
         nonlocal waiting
@@ -460,7 +470,9 @@ def _wait_for_partitions(desired: Desired, supervisor: Any, deadline: float, pro
         partitions, register = status["partitions"], status["register"]
         waiting = {int(number): str(one["state"]) for number, one in partitions.items() if one["state"] != "open"}
         progress(f"{len(partitions) - len(waiting)} of {len(partitions)} partitions are open")
-        if waiting and register["lost"]:
+        # The stores have just started, and the Supervisor may have counted their silence from its own start.
+        is_certain = SILENT not in register["gone"].values() or time.monotonic() >= silence_counts_s
+        if waiting and register["lost"] and is_certain:
             raise _needs_rescue(desired.data, register)
         return not waiting
 
@@ -470,7 +482,7 @@ def _wait_for_partitions(desired: Desired, supervisor: Any, deadline: float, pro
 
 
 def _needs_rescue(data: str, register: RegisterStatus) -> NeedsRescue:
-    gone = register["gone"]
+    gone = {name: why for name, why in register["gone"].items() if why != STILL_STARTING}
     what = ", ".join(f"{name} ({why})" for name, why in gone.items())
     lost = (word for name in gone for word in ("--lost", name))
     return NeedsRescue(

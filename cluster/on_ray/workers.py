@@ -24,9 +24,12 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.connection import discovery
 from trilogue.client.connection.discovery import OwnSystem
 from trilogue.cluster import actor_classes
+from trilogue.cluster.config.placement import RayNode
 from trilogue.cluster.control.ray_deployment import ACTOR_OPTIONS
 from trilogue.cluster.files import GATEWAYS, WORKERS
+from trilogue.cluster.machines import host_of_unstarted, node_of_unstarted
 from trilogue.cluster.on_ray.holds import Hold
+from trilogue.cluster.runtime_envs import setup_failure
 
 logger = logging.getLogger(__name__)
 
@@ -87,8 +90,10 @@ class WorkerOrigin(NamedTuple):
     node: str
 
 
-def start_error(name: str, error: Exception) -> LaunchError:
-    """Return the error for a worker whose code has raised `error`."""
+def start_error(name: str, error: Exception, host: str = "") -> LaunchError:
+    """Return the error for a worker whose code has raised `error`, or whose machine `host` cannot install its packages."""
+    if isinstance(error, ray.exceptions.RuntimeEnvSetupError):
+        return LaunchError(f"{name} cannot start: {host or 'its node'} {setup_failure(error)}")
     why = str(error).strip().splitlines()[-1]
     advice = "; each node needs its modules, or a runtime_env with them" if "ModuleNotFoundError" in why else ""
     return LaunchError(f"{name} cannot start: {why}{advice}")
@@ -107,6 +112,10 @@ class WorkerActor:
         """Return whether Ray has run the actor's constructor by then, successfully or not."""
         return bool(ray.wait([self._handle.__ray_ready__.remote()], timeout=timeout_s)[0])
 
+    def intended_node(self) -> RayNode | None:
+        """Return the node on which Ray tries to start the worker, if that is known."""
+        return node_of_unstarted(self._handle)
+
     def until_ready(self) -> None:
         """Wait until the worker is running, however long its resources take to set up. Raises `LaunchError`."""
         ready = self._handle.ready.remote()
@@ -115,7 +124,7 @@ class WorkerActor:
         try:
             ray.get(ready)
         except ray.exceptions.RayError as error:
-            raise start_error(self.name, error) from error
+            raise start_error(self.name, error, host_of_unstarted(self._handle)) from error
 
     def origin(self) -> WorkerOrigin | None:
         """Return how the worker was made, or None if it does not respond or an earlier release made it."""

@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 from datetime import UTC, datetime
@@ -13,6 +14,7 @@ import pytest
 from backed_up.in_process import started
 from local_system.system import UP_TIMEOUT_S, LocalSystem
 from ray_home import quiet_home
+from trilogue.client import WrongCluster
 
 PAGE = (Path(__file__).parents[2] / "docs/operate/recovery.md").read_text()
 SECTIONS = dict(re.findall(r"^##+ (.*?)\n(.*?)(?=^##|\Z)", PAGE, re.MULTILINE | re.DOTALL))
@@ -123,3 +125,26 @@ def test_a_wholly_trimmed_session_is_joined_unless_an_earlier_attempt_has_left_i
         done = attempt(title, tmp_path)
         assert "Erase again" in done.stdout, done.stderr
         assert [(one.seq, one.body, one.headers) for one in live.history("orders", last=9)] == [(3, b"\xff", {"kind": "old"})]
+
+
+@pytest.mark.parametrize("has_copy", [True, False])
+def test_an_overwritten_record_is_reported_and_brought_back(tmp_path, monkeypatch, has_copy):
+    data, rooms = tmp_path / "data", [f"room-{number}" for number in range(9)]
+    with started(data, partitions=3, copies=3) as original, started(tmp_path / "new", copies=3, keep_for="1s"):
+        for room in rooms:
+            original.send(room, b"kept")
+    shutil.copytree(data, tmp_path / "copy", ignore=shutil.ignore_patterns("store-*"))
+    shutil.rmtree(data / "store-4")
+    for name in ("cluster.json", "token", "store-4"):
+        (tmp_path / "new" / name).rename(data / name)
+    with pytest.raises(WrongCluster, match="An overwritten record") as caught, started(data):
+        pass
+    monkeypatch.setenv("ID", re.search(r"store-1 of the system (\w+)", str(caught.value))[1])
+    assert attempt("An overwritten record", tmp_path).stderr == ""
+    if has_copy:
+        shutil.copytree(tmp_path / "copy", data, dirs_exist_ok=True)
+    else:
+        assert attempt("Without a copy of the record", tmp_path).stderr == ""
+    with started(data) as client:
+        assert [[one.body for one in client.history(room, last=2)] for room in rooms] == [[b"kept"]] * len(rooms)
+        assert {client.send(room, b"next").seq for room in rooms} == {2}

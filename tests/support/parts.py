@@ -56,7 +56,8 @@ PARTS = {
         *files("e2e", "console gateway messenger_example page page_with_many_rooms web_server"),
         *files("fault", "gateway_under_kills"),
     ),
-    "clusters": files("fault", "any_machine cluster_page division_under_kills lost_node machines ray_client_datasets upgrades"),
+    "clusters": files("fault", "any_machine cluster_page division_under_kills lost_node machines ray_client_datasets upgrades")
+    + files("fault", "slow_nodes"),
 }
 
 _PART_OF_ENTRY = {entry: part for part, entries in PARTS.items() for entry in entries}

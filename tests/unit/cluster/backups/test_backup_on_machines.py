@@ -18,7 +18,7 @@ RESTORED = BACKUP._replace(changes=6, restore_id="new", places=Places({"store-1"
 
 @pytest.mark.parametrize("restored", [BACKUP, RESTORED], ids=["before its first start", "when a machine returns"])
 def test_a_restored_system_takes_neither_its_former_stores_nor_their_record(tmp_path, monkeypatch, restored):
-    def on_each(nodes, task, *arguments):
+    def on_all(nodes, task, *arguments, needed):
         results = {}
         for node in nodes:
             with contextlib.chdir(tmp_path / node.host):
@@ -31,7 +31,7 @@ def test_a_restored_system_takes_neither_its_former_stores_nor_their_record(tmp_
         (data / store / "register.db").touch()
         (data / "token").write_text("token")
         write_record(data, record)
-    monkeypatch.setattr(machines, "on_each", on_each)
+    monkeypatch.setattr(machines, "on_all", on_all)
     monkeypatch.chdir(tmp_path / "two")
     nodes = [SimpleNamespace(host="one"), SimpleNamespace(host="two")]
     with pytest.raises(SettingsDiffer, match="on two still has the system's former stores"):

@@ -147,3 +147,20 @@ def test_lost_voter_is_replaced_on_a_machine_without_a_voter() -> None:
     for now_ms in range(0, GONE_MS, STEP_MS):
         assert one.update(VOTER_SET, left, now_ms, at) is None
     assert one.update(VOTER_SET, left, GONE_MS, at) == ("store-1", "store-2", "store-5")
+
+
+def test_silence_of_a_store_counts_toward_a_loss_only_from_the_end_of_its_start() -> None:
+    one, slow, lost_at_ms = watch(), ("store-2", "store-3"), []
+    for now_ms in range(STEP_MS, 5 * GONE_MS, STEP_MS):
+        one.note_starting(slow if now_ms <= 3 * GONE_MS else (), now_ms)
+        one.update(VOTER_SET, without(*slow), now_ms)
+        assert one.health is not None
+        lost_at_ms += [now_ms] * one.health.lost
+    assert lost_at_ms[0] == 4 * GONE_MS
+
+
+def test_a_voter_that_is_still_starting_is_replaced_as_soon_as_any_other() -> None:
+    one = watch()
+    assert after(one, without("store-2"), GONE_MS - STEP_MS) is None
+    one.note_starting(["store-2"], GONE_MS)
+    assert one.update(VOTER_SET, without("store-2"), GONE_MS) == ("store-1", "store-4", "store-3")

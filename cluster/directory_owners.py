@@ -1,0 +1,46 @@
+"""Tells which system a data directory belongs to, so that no other system writes there.
+
+Ray sends these functions by value, because a machine with an earlier release must run them too. So this module imports only the
+standard library, and its functions take and return no classes of their own.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+
+def _named_in(path: Path) -> str:
+    """Return the id of the system that a record or a store's identity names, in any format, or "" if it is unreadable."""
+    with contextlib.suppress(OSError, ValueError, KeyError, TypeError, RecursionError):
+        return str(json.loads(path.read_bytes())["cluster"]) if path.is_file() else ""
+    return ""
+
+
+def owners_in(data: str) -> tuple[str, dict[str, str]]:
+    """Return the system that the directory's record names, or "", and {store: its system} for the stores in the directory."""
+    stores = {path.parent.name: _named_in(path) for path in sorted(Path(data).glob("store-*/store.json"))}
+    numbered = {name: owner for name, owner in stores.items() if owner and name.removeprefix("store-").isdigit()}
+    return _named_in(Path(data, "cluster.json")), numbered
+
+
+def other_system_in(data: str, cluster: str) -> str:
+    """Return the id of the system that the directory belongs to, unless that is `cluster` or none. Without a record, the stores
+    decide."""
+    recorded, stores = owners_in(data)
+    return next((owner for owner in ([recorded] if recorded else stores.values()) if owner != cluster), "")
+
+
+def unless_taken(data: str, cluster: str, write: Callable[..., None], *arguments: Any) -> str:
+    """Call `write`, unless the directory belongs to another system than `cluster`. Return that system's id, or ""."""
+    if not (other := other_system_in(data, cluster)):
+        write(*arguments)
+    return other
+
+
+def with_owners(read: Callable[[str], Any], data: str) -> tuple[Any, str, dict[str, str]]:
+    """Return the result of `read`, followed by that of `owners_in`."""
+    return read(data), *owners_in(data)

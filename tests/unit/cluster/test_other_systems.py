@@ -1,0 +1,88 @@
+"""No system writes into another's directory, or takes a machine's silence for absence. No Ray starts here."""
+
+import json
+import math
+from pathlib import Path
+
+import pytest
+
+from trilogue.client import DirectoryUnusable, SettingsDiffer, WrongCluster
+from trilogue.cluster import machines
+from trilogue.cluster.config.placement import RayNode
+from trilogue.cluster.files import ClusterRecord, Places, write_record
+from trilogue.cluster.machines import System, keep, possible_holders
+from trilogue.cluster.runtime_envs import setup_s_of
+
+RECORD = ClusterRecord("own", 1, 1, 1, 2, "", 2, 1, 0, places=Places({"store-1": "a", "store-2": "b"}, {}), on=("disk",))
+NODES = [RayNode(host, host, frozenset({"disk"} if host != "d" else ())) for host in "abcd"]
+
+
+def fill(data, files):
+    for name, fields in files.items():
+        (data / name).parent.mkdir(parents=True, exist_ok=True)
+        (data / name).write_text(json.dumps(fields))
+
+
+@pytest.mark.parametrize(
+    "write", [lambda data: keep(str(data), System(RECORD, "new")), lambda data: write_record(data, RECORD)]
+)
+@pytest.mark.parametrize(
+    "files",
+    [
+        {"cluster.json": {"cluster": "other", "format": 99}, "token": "old"},
+        {"cluster.json": {"cluster": "other"}},
+        {"cluster.json": "damaged", "store-1/store.json": {"cluster": "other"}},
+        {"store-1/store.json": {"cluster": "other"}, "token": "old"},
+    ],
+)
+def test_another_systems_directory_is_left_unchanged(tmp_path, write, files):
+    fill(tmp_path, files)
+    with pytest.raises(WrongCluster, match=r"another system \(other\)"):
+        write(tmp_path)
+    assert {
+        str(path.relative_to(tmp_path)): json.loads(path.read_text()) for path in tmp_path.rglob("*") if path.is_file()
+    } == files
+
+
+@pytest.mark.parametrize(
+    ("held", "error", "text"),
+    [
+        ({"a": (None, "own", {})}, DirectoryUnusable, "on a holds a system but no token"),
+        ({"a": (None, "", {"store-1": "own"})}, DirectoryUnusable, "on a holds stores"),
+        ({"a": (None, "own", {}), "b": (None, "other", {})}, SettingsDiffer, "on a and on b hold different systems"),
+        ({"a": (System(RECORD, "token"), "own", {"store-1": "other"})}, WrongCluster, "on a has store-1 of the system other"),
+    ],
+)
+def test_the_remains_of_a_system_on_another_machine_stop_a_start(tmp_path: Path, monkeypatch, held, error, text):
+    monkeypatch.setattr(machines, "on_all", lambda *_, needed: held)
+    with pytest.raises(error, match=text):
+        machines.adopt(tmp_path, NODES)
+    assert not any(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize(
+    ("record", "found", "hosts"),
+    [
+        (None, [], "abcd"),
+        (RECORD._replace(places=None), [], "abcd"),
+        (RECORD, ["store-1", "store-2"], "ab"),
+        (RECORD, ["store-1"], "abc"),
+        (RECORD._replace(gone=("b",)), ["store-1"], "ab"),
+        (RECORD._replace(drained=("b",)), ["store-1"], "a"),
+    ],
+)
+def test_a_start_waits_for_the_machines_that_may_have_its_data(record, found, hosts):
+    assert "".join(node.host for node in possible_holders(record, NODES, found)) == hosts
+
+
+@pytest.mark.parametrize(
+    ("runtime_env", "seconds"),
+    [
+        ({"env_vars": {"A": "1"}, "config": {"setup_timeout_seconds": -1}}, 0),
+        ({"pip": ["torch"]}, 1800),
+        ({"pip": ["torch"], "config": {"setup_timeout_seconds": 5}}, 15),
+        ({"pip": ["torch"], "config": {"setup_timeout_seconds": -1}}, math.inf),
+    ],
+)
+def test_an_installation_has_as_long_as_ray_gives_its_three_attempts(runtime_env, seconds):
+    assert setup_s_of(runtime_env) == seconds

@@ -129,7 +129,7 @@ def _add_order(what: operator_commands.Order) -> None:
 
 
 def _point_to_failed_calls(group: str, done: dict[str, bool], address: Address, data: Data) -> None:
-    """Whoever has retried or resumed an actor in vain may have meant its failed calls."""
+    """An operator who has retried or resumed an actor in vain may have meant its failed calls."""
     if unchanged := [session for session, is_changed in done.items() if not is_changed]:
         with reporting_interruption("looking for failed calls"):
             failed = run(resuming.having_failures(locate(address, data), group, unchanged[:PROBLEMS_SHOWN]))

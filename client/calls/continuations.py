@@ -1,7 +1,7 @@
 """The forms in which a call continues a failed one, and in which an error says how. Pure. Rules:
 
 1. A *continuation* is a call with the extra argument `CONTINUED`. No parameter can have this name, so a worker of an earlier
-   release fails the call instead of running it anew.
+   release fails the call instead of running it from its start.
 2. That argument describes the *origin*, which is the first call of its chain. The method sees the origin's key, time and
    sender, and has its restrictions.
 3. In the call of a restricted caller, the argument means nothing, and is refused like any unknown one.
@@ -28,7 +28,7 @@ from trilogue.client.calls.parties import OWN, Party, StoredEvent, party_of_time
 
 CONTINUED: Final = "<continued call: upgrade trilogue>"
 CONTINUED_MARK: Final = CONTINUED.encode()  # A body without these bytes is no continuation.
-START_ANEW: Final = b""
+NOT_CONTINUABLE: Final = b""
 """What an error has under rule 4 if its call can never be continued."""
 
 

@@ -36,7 +36,7 @@ _NONE: Final = FailingSteps(())
 
 
 def failing_steps_in(commit: HandlerCommit, workers: Collection[str] | None) -> FailingSteps:
-    """Return the failing steps of the commit's call, unless its worker is known to be gone. The next one begins anew."""
+    """Return the failing steps of the commit's call, unless its worker is known to be gone. The next one starts over."""
     claim = commit.claim
     if claim is None or not claim.failing or (workers is not None and claim.worker not in workers):
         return _NONE

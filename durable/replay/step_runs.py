@@ -125,7 +125,7 @@ class RetryListener(Protocol):
         """Note that a step waits for its next run."""
 
     def step_ended(self, name: str) -> None:
-        """Note that a step with a failed run has returned, has failed for good, or was cancelled."""
+        """Note that a step with a failed run has returned, has failed permanently, or was cancelled."""
 
 
 current_run: Final = ContextVar[StepRun | None]("current_run", default=None)

@@ -4,8 +4,8 @@
    The actor's session alone shows this, so a withdrawn chain is never continued, even while its copies still exist.
 2. Its work and its `FAILED` notes are erased. The other notes have no arguments, and keep a settled chain from running again.
    After an edit, the messages of its continuations are erased too, because they repeat the arguments.
-3. Whoever writes a copy checks *afterwards* whether its chain is withdrawn or its actor forgotten. Whoever removes a message
-   looks for copies afterwards. So one of the two sees the other's write.
+3. The writer of a copy checks *afterwards* whether its chain is withdrawn or its actor forgotten. A client that removes a
+   message looks for copies afterwards. So one of the two sees the other's write.
 4. The notes are erased last, so an interrupted erasure can be repeated. Erasing works on a full disk.
 """
 

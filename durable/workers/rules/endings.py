@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import TerminalError
 from trilogue.actors.protocol.ids import is_imported_id
-from trilogue.client.calls.continuations import START_ANEW, Continuation, continuable, continuation_of
+from trilogue.client.calls.continuations import NOT_CONTINUABLE, Continuation, continuable, continuation_of
 from trilogue.client.calls.outcomes import describe_error
 from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.commits.commits import NO_LOGS, HandlerCommit, pack
@@ -104,7 +104,7 @@ def outcome_of_lost(error: TerminalError, continuation: Continuation) -> bytes:
     """Return the outcome of a continuation that must not run. After a resumption, no later attempt makes a new call."""
     if isinstance(error, ResumedLongAgo):
         return continuable(describe_error(TerminalError(str(error))).to_outcome(), continuation.packed())
-    return continuable(describe_error(error).to_outcome(), START_ANEW)
+    return continuable(describe_error(error).to_outcome(), NOT_CONTINUABLE)
 
 
 def cancelling(commit: HandlerCommit, event: StoredEvent) -> HandlerCommit:

@@ -1,4 +1,4 @@
-"""A step that is retried under its own policy says so, and an operator can end its delay. Real workers on a virtual clock."""
+"""A step that its own policy retries is reported, and an operator can end its delay. Real workers on a virtual clock."""
 
 import asyncio
 import math

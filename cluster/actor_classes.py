@@ -16,7 +16,7 @@ import asyncio
 import logging
 import math
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -172,6 +172,7 @@ class Worker:
     """A handler worker as a Ray actor. After a failure Ray restarts its process; after `stop` it exits permanently."""
 
     _may_run_anywhere = False  # A restart would not move a worker that the user has tied to a node.
+    _preferred: Sequence[dict[str, list[str]]] = ()  # The selectors of the lasting nodes, if Ray has an autoscaler.
 
     def __init__(self, group: Any, namespace: str, place: int, places: int) -> None:
         import ray
@@ -187,7 +188,7 @@ class Worker:
         settle_process()
         self._thread = WorkerThread(group, Client(connect_timeout_s=math.inf), place, places, own_ray_work)
         self._moves_because, self._is_stopped = "", False
-        spreads = self._may_run_anywhere and 0 < place == places - 1
+        spreads = bool(self._may_run_anywhere or self._preferred) and 0 < place == places - 1
         spawn(_move_when_due(self, namespace, group.name if spreads else None), "watch of the node")
         spawn(self._live(ray.get_runtime_context().current_actor), f"worker of {group.name}")
         if place == 0:
@@ -222,7 +223,7 @@ async def _move_when_due(worker: Worker, namespace: str, group_to_spread: str | 
     """When the worker must leave its node, let it finish its running calls and then restart."""
     from trilogue.cluster.worker_moves import until_move_is_due
 
-    reason = await until_move_is_due(namespace, group_to_spread)
+    reason = await until_move_is_due(namespace, group_to_spread, worker._preferred)
     worker._moves_because = "" if worker._is_stopped else reason
     worker._thread.stop()
 

@@ -98,6 +98,7 @@ def living_nodes() -> list[RayNode]:
             machine_name(node["NodeManagerAddress"]),
             frozenset([*(f"{key}={value}" for key, value in node["Labels"].items()), *node["Resources"]]),
             node["Resources"].get("CPU", 0),
+            node["NodeManagerHostname"],
         )
         for node in listed
         if node["Alive"]

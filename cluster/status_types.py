@@ -146,6 +146,7 @@ class SupervisorStatus(ServerStatus):
     machines: dict[str, str]  # {actor: the machine to which it is assigned}
     drained: list[str]
     gone: list[str]  # the lost machines
+    releasable: NotRequired[dict[str, str] | None]  # {machine that Ray's autoscaler may release: its host name}
     register: RegisterKeeperStatus
     partitions: dict[int, AssignmentStatus]
     spare_sessions: list[str]

@@ -1,7 +1,8 @@
 """Decides when a worker on Ray should restart on another node: if Ray drains its node, or to spread its group.
 
 Ray spreads actors only when it starts them, so restarts can leave a whole group on one machine. The group's last worker then
-exits, and Ray restarts it on the next node in turn, until that is on another machine.
+exits, and Ray restarts it on the next node in turn, until that is on another machine. No worker moves for that reason to a
+node that the autoscaler may release (``lasting_nodes``).
 """
 
 from __future__ import annotations
@@ -9,20 +10,22 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Any, Final
 
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.process import aligned_delay_s
 from trilogue.client.connection.ray_calls import call_ray
+from trilogue.cluster.autoscaling import scaling_of
+from trilogue.cluster.config.lasting_nodes import Selector, marked, matches_any
 from trilogue.cluster.files import WORKERS
 from trilogue.cluster.machines import draining_nodes, free_resources, living_nodes
 
 SPREAD_LOOK_S: Final = 10.0
 
 
-async def until_move_is_due(namespace: str, group_to_spread: str | None) -> str:
+async def until_move_is_due(namespace: str, group_to_spread: str | None, preferred: Sequence[Selector] = ()) -> str:
     """Wait until this worker should finish its running calls and restart, and return the reason."""
     import ray
 
@@ -36,7 +39,7 @@ async def until_move_is_due(namespace: str, group_to_spread: str | None) -> str:
                 return "Ray is draining this node, and restarts the worker on another one"
             if group_to_spread is not None and time.monotonic() - looked_s >= SPREAD_LOOK_S:
                 looked_s = time.monotonic()
-                if await asyncio.to_thread(_is_crowded, node, reserved, namespace, group_to_spread):
+                if await asyncio.to_thread(_is_crowded, node, reserved, namespace, group_to_spread, preferred):
                     return "all workers of the group are on this machine, and Ray restarts this one elsewhere"
 
 
@@ -57,12 +60,17 @@ def _with_room(free: Mapping[str, Mapping[str, float]], reserved: Mapping[str, f
     return (node for node, has in free.items() if all(has.get(name, 0) >= amount for name, amount in reserved.items()))
 
 
-def _is_crowded(node: str, reserved: Mapping[str, float], namespace: str, group: str) -> bool:
+def _is_crowded(node: str, reserved: Mapping[str, float], namespace: str, group: str, preferred: Sequence[Selector]) -> bool:
     """Return whether the group's workers all run on this node's machine, although another machine has room for this one."""
     import ray
 
-    hosts = {one.node_id: one.host for one in living_nodes()}
-    elsewhere = {other for other, host in hosts.items() if host != hosts[node]}
+    living = living_nodes()
+    hosts = {one.node_id: one.host for one in living}
+    if preferred:  # Ray tries the later selectors only if the first has no room, and this worker's own node will have some.
+        usable = [one for one in living if matches_any(preferred[:1], one)]
+    else:
+        usable = [one for one in marked(living, scaling_of(living)) if not one.is_releasable]
+    elsewhere = {one.node_id for one in usable if one.host != hosts[node]}
     if not elsewhere or not (elsewhere - draining_nodes().keys()).intersection(_with_room(free_resources() or {}, reserved)):
         return False
     listed: Any = call_ray(partial(ray.util.list_named_actors, all_namespaces=True))

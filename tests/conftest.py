@@ -86,7 +86,8 @@ def group_of(item: pytest.Item) -> str:
 
 def starts_several_nodes(item: pytest.Item) -> bool:
     """Such a test takes all of a small host's processor time, so the tests beside it would miss their heartbeats."""
-    return any(hasattr(getattr(item, "module", None), name) for name in ("Machines", "EmptyMachines", "SystemOnNodes"))
+    kinds = ("Machines", "AutoscaledMachines", "EmptyMachines", "SystemOnNodes")
+    return any(hasattr(getattr(item, "module", None), name) for name in kinds)
 
 
 def guarantees_of(item: pytest.Item) -> set[str]:

@@ -23,13 +23,23 @@ class RayNode(NamedTuple):
     """A live Ray node.
 
     `host` is the address of the node's machine. In a simulated cluster, several nodes share that address. `has` holds the
-    node's labels (KEY=VALUE) and resource names. `cpus` is the CPU count that the node declares to Ray.
+    node's labels (KEY=VALUE) and resource names. `cpus` is the CPU count that the node declares to Ray. `is_releasable`
+    says that Ray's autoscaler may remove the node, and is set only by ``lasting_nodes``.
     """
 
     node_id: str
     host: str
     has: frozenset[str] = frozenset()
     cpus: float = 0
+    hostname: str = ""
+    is_releasable: bool = False
+
+    def is_left_alone(self, record: ClusterRecord) -> bool:
+        """Return whether the autoscaler may release this node, and neither `record.on` nor a store makes it a lasting one."""
+        if not self.is_releasable or (record.on and self.has.issuperset(record.on)):
+            return False
+        is_home = record.places is not None and self.host in record.places.hosts.values()
+        return not is_home or bool(record.on) or self.host in record.drained
 
     def is_avoided(self, record: ClusterRecord) -> bool:
         """Return whether this is a spot node, which its cloud may reclaim, and `record.on` does not ask for such nodes."""
@@ -67,8 +77,9 @@ def fitting(record: ClusterRecord, nodes: Iterable[RayNode]) -> list[RayNode]:
 def homes_for(record: ClusterRecord, nodes: Iterable[RayNode]) -> list[RayNode]:
     """Return the nodes that may get new stores. Spot nodes are among them only if the others cannot separate the copies."""
     fit = [node for node in fitting(record, nodes) if node.host not in record.drained]
-    lasting = [node for node in fit if not node.is_avoided(record)]
-    return lasting if len({node.host for node in lasting}) >= record.copies else fit
+    fit = [node for node in fit if not node.is_left_alone(record)] or fit
+    steady = [node for node in fit if not node.is_avoided(record)]
+    return steady if len({node.host for node in steady}) >= record.copies else fit
 
 
 def spot_warning(record: ClusterRecord, hosts: Mapping[str, str], nodes: Iterable[RayNode]) -> str:

@@ -4,7 +4,8 @@
 
 1. A machine that has been up for `machine_joined_ms` gets as many stores as it would get in a new system. Stores are no longer
    added once `copies + 1` machines have some, because the system can then lose any one machine. Further machines get stores
-   only when an operator requests more (`--stores`). Machines in the least used zones come first.
+   only when an operator requests more (`--stores`). Machines in the least used zones come first. A machine that Ray's
+   autoscaler may release counts only if the operator has chosen it (``lasting_nodes``).
 2. A machine is *gone* once it has been down for `machine_gone_ms`, or as soon as a new machine has joined in its place. Other
    machines then get replacement stores. The old stores stay in the record, but are not reported as missing. If the machine
    returns, its stores become spares. Messages that are only on those stores can then be read again.

@@ -19,7 +19,8 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.process import end_process
 from trilogue.client.connection.ray_calls import call_ray
 from trilogue.cluster import files, machines
-from trilogue.cluster.config import placement
+from trilogue.cluster.autoscaling import scaling_of
+from trilogue.cluster.config import lasting_nodes, placement
 from trilogue.cluster.config.placement import RayNode, fitting
 from trilogue.cluster.config.ports import choose_ports
 from trilogue.cluster.control.actor_configs import session_config, store_config
@@ -52,6 +53,10 @@ def create_actor(cls: type, arguments: Sequence[Any], node: str, *, soft: bool =
     return remote.options(**ACTOR_OPTIONS | options, scheduling_strategy=affinity).remote(*arguments)
 
 
+def _marked(nodes: list[RayNode]) -> list[RayNode]:
+    return lasting_nodes.marked(nodes, scaling_of(nodes))
+
+
 class RayDeployment:
     """Implements the Supervisor's `Deployment` protocol on Ray. `here` is the id of the node where the system was started.
     `classes` are the actor classes of a store, a SessionActor and a Supervisor."""
@@ -67,16 +72,21 @@ class RayDeployment:
         self._found: dict[str, str] = {}  # store -> the newly joined machine that holds it
         self._leaving: frozenset[str] = frozenset()  # machines to evacuate although no operator has drained them
         self._zones: dict[str, str] = {}
+        self._releasable: dict[str, str] | None = None
 
     def machines(self) -> dict[str, bool]:
         """Map each live machine to whether it must be evacuated: Ray is draining it, or it does not match `--on`.
 
-        Spot machines without stores are left out, so that the system does not grow onto them.
+        Spot machines without stores are left out, so that the system does not grow onto them. So are the machines that the
+        autoscaler may release, unless they match `--on`.
         """
-        nodes = [
-            node for node in living_nodes() if node.host in self._hosts.values() or not node.is_avoided(self._desired.record)
-        ]
-        hosts, fit = {node.host for node in nodes}, {node.host for node in fitting(self._desired.record, nodes)}
+        record, living = self._desired.record, living_nodes()
+        scaling = scaling_of(living)
+        living = lasting_nodes.marked(living, scaling)
+        self._releasable = lasting_nodes.releasable_machines(living) if scaling.releases else None
+        homes = {*self._hosts.values()}
+        nodes = [node for node in living if node.host in homes or not (node.is_avoided(record) or node.is_left_alone(record))]
+        hosts, fit = {node.host for node in nodes}, {node.host for node in fitting(record, nodes)}
         self._leaving = machines.draining_machines(nodes) | hosts - fit
         absent = {host: zone for host, zone in self._zones.items() if host in self._hosts.values() and host not in hosts}
         self._zones = absent | placement.zones_of(nodes)
@@ -88,20 +98,26 @@ class RayDeployment:
         """Return the zone of each machine that has one, as of the last call of `machines`."""
         return self._zones
 
+    def releasable(self) -> dict[str, str] | None:
+        """Return the `releasable_machines` as of the last call of `machines`, or None if no autoscaler releases nodes."""
+        return self._releasable
+
     def create(self, name: str, others: Sequence[str] = (), *, is_needed: bool = False) -> Any:
         """Create the actor if it is missing. Return its handle, or None while its machine is down or being evacuated.
 
         `others` are the machines of the running actors of the same kind. A store that `is_needed` is created even on a machine
         that is being evacuated.
         """
-        node = self._node_for(name, living_nodes(), others, is_needed=is_needed)
+        nodes = living_nodes()
+        node = self._node_for(name, nodes, others, is_needed=is_needed)
         if node is None:
             return None
         record, (store, session, supervisor) = self._desired.record, self._classes
         options: dict[str, Any] = {"name": name, "namespace": record.namespace}
         if name in (SUPERVISOR, STANDBY):
             # There may be no other Supervisor to recreate this one. So use soft affinity, which lets Ray restart it on any
-            # node.
+            # node, if possible on a lasting one.
+            options |= lasting_nodes.supervisor_options(self.moved(record), nodes, scaling_of(nodes))
             return create_actor(supervisor, (self._desired, self._here, name), node, soft=True, **options)
         # Use hard affinity, because Ray may ignore soft affinity and put several actors on one node. If the actor's node is
         # lost, Ray reports the actor as dead, and the Supervisor recreates it on a live node.
@@ -122,13 +138,18 @@ class RayDeployment:
         usable = [node for node in fitting(record, nodes) if node.host not in (*record.drained, *self._leaving)]
         homes = [node for node in usable if node.host in self._hosts.values()]
         if name in (SUPERVISOR, STANDBY):
-            homes = [*(node for node in usable if node.node_id == self._here), *homes]
+            homes = [*(node for node in self._lasting(usable, nodes) if node.node_id == self._here), *homes]
             taken = others or [node.host for node in homes[:1] if name == STANDBY]
             return placement.first_node_outside(taken, homes) or self._here
         if name in self._hosts:
             self._find_moved_store(name, nodes)
             return placement.node_of(name, self._hosts, nodes if is_needed else usable)
-        return placement.spread_over(session_names(record).index(name), homes or usable, others)
+        return placement.spread_over(session_names(record).index(name), homes or self._lasting(usable, nodes) or usable, others)
+
+    def _lasting(self, some: list[RayNode], nodes: list[RayNode]) -> list[RayNode]:
+        """Return `some` of the living `nodes` without those that are left to the autoscaler."""
+        unused = {node.node_id for node in _marked(nodes) if node.is_left_alone(self.moved(self._desired.record))}
+        return [node for node in some if node.node_id not in unused]
 
     def end(self, name: str) -> None:
         """Kill the actor, unless Ray's head is silent. Ray does not restart it, but `create` may create it again."""
@@ -154,7 +175,7 @@ class RayDeployment:
         nodes = living_nodes()
         here = next((node for node in nodes if node.node_id == self._here), nodes[0])
         requested = record.places.hosts if record.places is not None else {}
-        hosts = placement.plan(record, nodes, here, {**requested, **self._hosts})
+        hosts = placement.plan(record, _marked(nodes), here, {**requested, **self._hosts})
         if record.on != self._desired.record.on:
             placement.check_on(record, hosts, nodes)
         known = self._desired.places.ports

@@ -239,7 +239,9 @@ class Reconfigurer:
             return []
         at, homes = {state.name: state.machine, **state.machines_of(state.others)}, state.machines_of(state.stores).values()
         is_last = not state.drained_sessions and not state.connections(state.drained_stores)
-        return [name for name in misplaced_supervisor(at, homes, state.drained, state.zones) if name != state.name or is_last]
+        # Ray restarts a Supervisor on a node of the autoscaler if no lasting node is alive.
+        to_leave = state.drained.union({*(state.deployment.releasable() or ())} - self._usable if self._usable else ())
+        return [name for name in misplaced_supervisor(at, homes, to_leave, state.zones) if name != state.name or is_last]
 
 
 async def _call_ray(function: Callable[..., Result], *arguments: Any) -> Result:

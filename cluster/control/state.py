@@ -23,7 +23,7 @@ class NoResponseYet(Unavailable):
 class Deployment(Protocol):
     """The Ray operations that the Supervisor needs, as documented in `RayDeployment`.
 
-    Every method except `adopt`, `moved` and `zones` may block.
+    Every method except `adopt`, `moved`, `zones` and `releasable` may block.
     """
 
     def create(self, name: str, others: Sequence[str], *, is_needed: bool) -> Any: ...
@@ -34,6 +34,7 @@ class Deployment(Protocol):
     def moved(self, record: ClusterRecord) -> ClusterRecord: ...
     def machines(self) -> dict[str, bool]: ...
     def zones(self) -> dict[str, str]: ...
+    def releasable(self) -> dict[str, str] | None: ...
 
 
 @dataclass(slots=True)

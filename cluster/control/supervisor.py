@@ -157,6 +157,7 @@ class Supervisor:
             "machines": state.desired.places.hosts,
             "drained": sorted(state.drained),
             "gone": list(record.gone),
+            "releasable": state.deployment.releasable(),
             "register": self._coordinator.register.status(),
             "partitions": {
                 number: {

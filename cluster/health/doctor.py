@@ -31,6 +31,7 @@ from trilogue.cluster.config.ray_settings import (
 )
 from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.health.groups import failed_calls_in_words, group_problems_in_words, with_group_problems
+from trilogue.cluster.health.kept_nodes import kept_nodes_in_words
 from trilogue.cluster.health.problems import crowded_groups_in_words, niceness_in_words, problems_in_words, saturation_in_words
 from trilogue.cluster.locate import LocatedSystem, ask, connection_to
 from trilogue.cluster.status import gather, leading, record_in
@@ -65,6 +66,7 @@ async def examine_system(system: LocatedSystem) -> list[Finding]:
         findings.append(Finding("copies", "", copies))
     findings += (Finding("workers", "", *text.split(": ", 1)) for text in crowded_groups_in_words(status))
     findings += (Finding(one.topic, "", one.found, one.advice) for one in group_problems_in_words(status))
+    findings += (Finding("autoscaler", *words) for words in kept_nodes_in_words(status))
     findings += [Finding("calls", "", text) for text in await failed_calls_in_words(system, status)]
     if division := division_in_words(status):
         findings.append(Finding("partitions", "", division))

@@ -109,6 +109,9 @@ class ThreadDeployment:
     def zones(self) -> dict[str, str]:
         return {}
 
+    def releasable(self) -> dict[str, str] | None:
+        return None
+
 
 def hosts_of(record: ClusterRecord) -> dict[str, str]:
     """Return the machine of each store, which is always this one."""

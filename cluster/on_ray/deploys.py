@@ -5,14 +5,16 @@
    code is loaded once without those resources. If a new worker still fails, the stopped workers are started again.
 3. Workers that the cluster's nodes cannot hold are refused at once, unless an autoscaler may add nodes. No wait for resources
    is unlimited.
+4. With an autoscaler, workers prefer the lasting nodes (``lasting_nodes``). If they all fit there, rule 2 disregards the room
+   on other nodes.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import time
 from collections.abc import Mapping
-from functools import cached_property
 from typing import Any, Final
 
 import ray
@@ -21,12 +23,16 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from trilogue.actors.protocol.errors import LaunchError, UsageError, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.client.connection.discovery import SUPERVISORS
+from trilogue.cluster.autoscaling import scaling_of
+from trilogue.cluster.config.lasting_nodes import matches_any, preferences
+from trilogue.cluster.files import ClusterRecord
 from trilogue.cluster.locate import wait_for
 from trilogue.cluster.machines import draining_nodes, free_resources, living_nodes
 from trilogue.cluster.node_tasks import QUIET_S, setup_s, wait_until_installed
-from trilogue.cluster.on_ray.autoscaling import may_add_nodes
 from trilogue.cluster.on_ray.room import Resources, count_fitting, in_words, wanted_by, with_released
 from trilogue.cluster.on_ray.shipping import pack
+from trilogue.cluster.on_ray.startup import call_actor
 from trilogue.cluster.on_ray.worker_homes import WorkerHome
 from trilogue.cluster.on_ray.workers import Blueprint, WorkerActor, WorkerOrigin, actors_of, start_error, stop_all
 from trilogue.durable.handlers.group import Group
@@ -51,6 +57,21 @@ def deploy(group: Group, count: int, options: dict[str, Any], home: WorkerHome) 
     return _Deploy(Blueprint(group.name, home.namespace, pack(group), options, home.system), count).run()
 
 
+def _is_placed_by_user(options: Mapping[str, Any]) -> bool:
+    strategy = options.get("scheduling_strategy") or ""
+    return not isinstance(strategy, str) or any(map(options.get, ("label_selector", "fallback_strategy", "placement_group")))
+
+
+def _record_of(namespace: str) -> ClusterRecord | None:
+    """Return the record of the system on this Ray, or None if no Supervisor responds here."""
+    for name in SUPERVISORS:
+        with contextlib.suppress(ValueError, ray.exceptions.RayError):
+            if found := call_actor(ray.get_actor(name, namespace), "desired"):
+                record: ClusterRecord = found[0].record
+                return record
+    return None
+
+
 class _Deploy:
     def __init__(self, blueprint: Blueprint, count: int) -> None:
         self._blueprint, self._count = blueprint, count
@@ -59,14 +80,26 @@ class _Deploy:
         self._displaced: list[WorkerOrigin | None] = []  # The old workers that were stopped for the worker that is starting.
         self._is_tried = False
         listed: Any = ray.nodes
-        self._nodes = [node for node in listed() if node["Alive"]]
-        self._totals: dict[str, Resources] = {node["NodeID"]: node["Resources"] for node in self._nodes}
+        self._totals: dict[str, Resources] = {node["NodeID"]: node["Resources"] for node in listed() if node["Alive"]}
+        self._nodes = living_nodes()
+        self._scaling = scaling_of(self._nodes)
+        self._may_grow = self._scaling.adds
+        self._only_on: set[str] | None = None  # The nodes whose room counts, if not all do.
 
-    @cached_property
-    def _may_grow(self) -> bool:
-        return may_add_nodes(self._nodes)
+    def _prefer_lasting_nodes(self) -> None:
+        """Apply rule 4."""
+        preferred = preferences(_record_of(self._blueprint.namespace), self._nodes, self._scaling)
+        self._blueprint = self._blueprint._replace(preferred=preferred)
+        self._only_on = {node.node_id for node in self._nodes if matches_any(preferred, node)}
+        if count_fitting(self._wanted, self._free_without([one.origin() for one in self._old])) < self._count:
+            self._only_on = None
+
+    def _counted(self, nodes: Mapping[str, Resources]) -> dict[str, Resources]:
+        return {node: has for node, has in nodes.items() if self._only_on is None or node in self._only_on}
 
     def run(self) -> list[WorkerActor]:
+        if self._scaling.releases and not _is_placed_by_user(self._blueprint.options):
+            self._prefer_lasting_nodes()
         if (most := count_fitting(self._wanted, self._totals.values())) < self._count and not self._may_grow:
             raise LaunchError(f"{self._demand()}, and the nodes of this Ray can hold {most}: ask for less, or add nodes")
         started: list[WorkerActor] = []
@@ -74,7 +107,9 @@ class _Deploy:
         try:
             for place in range(self._count):
                 has_room = self._make_room(self._count - place)
-                started.append(self._blueprint.create(place, self._count))
+                # A worker that needs a new node asks for any: not every autoscaler looks beyond the first selector.
+                blueprint = self._blueprint if has_room else self._blueprint._replace(preferred=())
+                started.append(blueprint.create(place, self._count))
                 self._wait_until_placed(started[-1], has_room)
                 started[-1].until_ready()
                 if self._displaced or self._old:
@@ -97,7 +132,7 @@ class _Deploy:
             total: Any = ray.available_resources
             return {"": total()}
         draining = draining_nodes()
-        return {node: has for node, has in free.items() if node not in draining}
+        return {node: has for node, has in self._counted(free).items() if node not in draining}
 
     def _has_room(self) -> bool:
         return count_fitting(self._wanted, self._free().values()) > 0
@@ -118,7 +153,7 @@ class _Deploy:
         """Return the free resources of each node once these workers have stopped. An unknown worker may hold anything."""
         known = [one for one in origins if one is not None]
         if len(known) < len(origins) or "" in (free := self._free()):
-            return [*self._totals.values()]
+            return [*self._counted(self._totals).values()]
         return with_released(free, [(one.node, wanted_by(one.blueprint.options)) for one in known])
 
     def _try_code(self) -> None:
@@ -131,7 +166,7 @@ class _Deploy:
             cloudpickle.loads(code).prepare()
 
         blueprint = self._blueprint
-        node = next(node for node, has in self._totals.items() if count_fitting(self._wanted, [has]))
+        node = next(node for node, has in self._counted(self._totals).items() if count_fitting(self._wanted, [has]))
         wait_until_installed([one for one in living_nodes() if one.node_id == node], blueprint.options.get("runtime_env"))
         task: Any = ray.remote(num_cpus=0, max_retries=0, max_calls=1)(load)
         task = task.options(

@@ -4,8 +4,8 @@
 2. A job that leaves first records what it wants stopped, then ends its hold, and then looks for the holds of other jobs. If
    there is none, it stops everything that is recorded. Of two jobs that leave at once, at least one therefore does.
 
-Holds and records are named placement groups that reserve one byte. Unlike actors they need no process, and Ray removes a hold
-when its job dies.
+Holds and records are named placement groups on Ray's head, because on another node they would keep the autoscaler from
+releasing it. Unlike actors they need no process, and Ray removes a hold when its job dies.
 """
 
 from __future__ import annotations
@@ -17,6 +17,8 @@ from typing import Any, Final
 
 import ray
 from ray.util.placement_group import PlacementGroup
+
+from trilogue.cluster.config.lasting_nodes import HEAD_RESOURCE
 
 SYSTEM: Final = "system"
 _HELD, _TO_STOP = "held", "to-stop"
@@ -63,7 +65,7 @@ def _prefix(namespace: str, kind: str, what: str) -> str:
 
 
 def _create(name: str, lifetime: str | None) -> PlacementGroup:
-    group: PlacementGroup = ray.util.placement_group([{"memory": 1}], name=name, lifetime=lifetime)
+    group: PlacementGroup = ray.util.placement_group([{HEAD_RESOURCE: 0.0001}], name=name, lifetime=lifetime)
     return group
 
 

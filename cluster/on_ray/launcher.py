@@ -244,7 +244,7 @@ def launch(
         allow_tmpfs: Accept a data directory on a file system in memory, where a reboot loses all messages.
         name: A name that lets several systems share one Ray. Other programs select the system with `TRILOGUE_NAME`.
         on: Use only Ray nodes with this label ("KEY=VALUE") or resource ("NAME"). If you pass several, a node must have all of
-            them. "any" removes the restriction.
+            them. "any" removes the restriction. Nodes that an autoscaler may release get stores only if they match.
         cpus: The CPUs that Ray reserves for each store and SessionActor. Default: 0.
         memory: The memory that Ray reserves for each store and SessionActor, in bytes or as a string. Default: 1 MiB.
         tls: A directory of certificates on each machine (see `trilogue certs`), or "off".

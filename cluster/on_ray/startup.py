@@ -35,10 +35,12 @@ from trilogue.actors.runtime.locks import DirectoryLock
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.actors.status import StoreStatus
 from trilogue.cluster import files
+from trilogue.cluster.autoscaling import marked_for_start, scaling_of, warn_of_autoscaler
 from trilogue.cluster.backups import first_start
 from trilogue.cluster.backups.manifest import FOLDER
 from trilogue.cluster.backups.restoring import restore_in_place
 from trilogue.cluster.config.hosts import check_node_addresses
+from trilogue.cluster.config.lasting_nodes import marked
 from trilogue.cluster.config.partitions import partitions_for
 from trilogue.cluster.config.placement import RayNode, check_on, homes_for, own_directory, plan, spot_warning
 from trilogue.cluster.config.ports import check_host, choose_ports, listening
@@ -181,7 +183,9 @@ def sized_for_cluster(settings: Settings) -> Settings:
     """For new data, return the settings with the default partition count for the joined Ray cluster."""
     if settings.partitions is not None or settings.spread is False or files.read_record(settings.data) is not None:
         return settings
-    nodes = [node for node in living_nodes() if node.has.issuperset(settings.on or ())]
+    nodes = living_nodes()
+    nodes = nodes if settings.on or settings.spread else marked(nodes, scaling_of(nodes))
+    nodes = [node for node in nodes if node.has.issuperset(settings.on or ()) and not node.is_releasable]
     machines, cores = len({node.host for node in nodes}), int(sum(node.cpus for node in nodes))
     return replace(settings, partitions=partitions_for(machines, cores or machines))  # Nodes may offer Ray no CPU.
 
@@ -378,7 +382,7 @@ def _desired(settings: Settings, run_files: tuple[str, ...], started_by: str) ->
     """Place the system's actors on this Ray, and write the ClusterRecord to each machine that has stores."""
     import ray
 
-    nodes = living_nodes()
+    nodes = marked_for_start(settings, living_nodes())
     here_id = ray.get_runtime_context().get_node_id()
     here = next((node for node in nodes if node.node_id == here_id), nodes[0])
     record, _ = open_data(settings)
@@ -390,6 +394,7 @@ def _desired(settings: Settings, run_files: tuple[str, ...], started_by: str) ->
         hosts = plan(record, nodes, here, find_stores(record, settings.data, nodes))
         check_on(record, hosts, nodes)
         _warn_of_shared_fates(record, settings.data, hosts, nodes)
+        warn_of_autoscaler(settings, record, hosts, nodes)
         host, first = listening(settings.listen, len({here.host, *hosts.values()}), here.host)
         before = record.places.ports if record.places is not None else {}
         record = record.started_at(files.Places(hosts, before))

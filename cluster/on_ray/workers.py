@@ -14,7 +14,7 @@ import math
 import pickle  # noqa: TID251  # Ray pickles the workers' code in any case.
 import secrets
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 import ray
@@ -24,11 +24,13 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.connection import discovery
 from trilogue.client.connection.discovery import OwnSystem
 from trilogue.cluster import actor_classes
+from trilogue.cluster.config.lasting_nodes import Selector, ray_options
 from trilogue.cluster.config.placement import RayNode
 from trilogue.cluster.control.ray_deployment import ACTOR_OPTIONS
 from trilogue.cluster.files import GATEWAYS, WORKERS
 from trilogue.cluster.machines import host_of_unstarted, node_of_unstarted
 from trilogue.cluster.on_ray.holds import Hold
+from trilogue.cluster.on_ray.room import wanted_by
 from trilogue.cluster.runtime_envs import setup_failure
 
 logger = logging.getLogger(__name__)
@@ -38,18 +40,25 @@ PLACING_OPTIONS: Final = frozenset({"scheduling_strategy", "label_selector", "pl
 
 
 class Blueprint(NamedTuple):
-    """What a group's workers are made from: the packed `code`, Ray's `options`, and the `system` if it is not on this Ray."""
+    """What a group's workers are made from: the packed `code`, Ray's `options`, and the `system` if it is not on this Ray.
+
+    `preferred` selects the lasting nodes of a cluster with an autoscaler.
+    """
 
     group: str
     namespace: str
     code: bytes
     options: dict[str, Any]
     system: OwnSystem | None
+    preferred: Sequence[Selector] = ()
 
     def create(self, place: int, places: int) -> WorkerActor:
         """Create a worker, without waiting for it."""
         name = f"{WORKERS}{self.group}/{place}/{secrets.token_hex(4)}"
-        options = WORKER_OPTIONS | self.options | {"name": name, "namespace": self.namespace}
+        options = WORKER_OPTIONS | ray_options(self.preferred) | self.options | {"name": name, "namespace": self.namespace}
+        if "memory" not in self.options and wanted_by(self.options):
+            # Any reservation keeps the node. The autoscaler adds none for memory if the node's group declares no amount.
+            del options["memory"]
         return WorkerActor(_remote_class(self).options(**options).remote(self.namespace, place, places), name, self.namespace)
 
 
@@ -60,11 +69,13 @@ def _remote_class(blueprint: Blueprint) -> Any:
     with the deploying program, so that the actor could not restart. A node of an earlier release can run this class too.
     """
     code, options, system = blueprint.code, blueprint.options, blueprint.system
-    may_run_anywhere = PLACING_OPTIONS.isdisjoint(options)
+    may_run_anywhere, preferred = PLACING_OPTIONS.isdisjoint(options), blueprint.preferred
 
     class Worker(actor_classes.Worker):
         def __init__(self, namespace: str, place: int, places: int) -> None:
-            self._slot, self._may_run_anywhere = (place, places), may_run_anywhere
+            # An earlier release knows no preferences, and would restart the worker for a node that it never gets.
+            self._slot, self._may_run_anywhere = (place, places), may_run_anywhere and not preferred
+            self._preferred = preferred if may_run_anywhere else ()
             if system is not None:
                 discovery.own_systems.append(system)
             unpickler = pickle.Unpickler(io.BytesIO(code))  # noqa: S301
@@ -77,7 +88,8 @@ def _remote_class(blueprint: Blueprint) -> Any:
         async def origin(self) -> dict[str, Any]:
             context = ray.get_runtime_context()
             own = {**options, "runtime_env": dict(context.runtime_env)}
-            return {"code": code, "options": own, "system": system, "slot": self._slot, "node": context.get_node_id()}
+            made_from = {"code": code, "options": own, "system": system, "preferred": preferred}
+            return made_from | {"slot": self._slot, "node": context.get_node_id()}
 
     return ray.remote(num_cpus=0)(Worker)
 
@@ -133,9 +145,10 @@ class WorkerActor:
         except (AttributeError, ray.exceptions.RayError):
             return None
         group = self.name.removeprefix(WORKERS).rsplit("/", 2)[0]
-        return WorkerOrigin(
-            Blueprint(group, self._namespace, found["code"], found["options"], found["system"]), found["slot"], found["node"]
+        blueprint = Blueprint(
+            group, self._namespace, found["code"], found["options"], found["system"], found.get("preferred", ())
         )
+        return WorkerOrigin(blueprint, found["slot"], found["node"])
 
     def stop(self) -> None:
         """Ask the worker to finish its pending commits and then exit."""

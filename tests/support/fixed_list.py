@@ -155,6 +155,13 @@ EMBEDDING = (
 RESUMING = in_file("fault/test_resuming_after_a_deploy", "test_one_command_finishes_all_failed_orders_and_none_pays_twice")
 """The recovery from a deployed bug, in which the command that resumes calls is killed."""
 
+AUTOSCALER = in_file(
+    "fault/test_autoscaler",
+    "test_a_node_that_is_added_for_a_task_while_an_app_runs_is_released_afterwards",
+    "test_a_worker_gets_the_added_node_that_it_needs_and_doctor_names_that_node",
+)
+"""A system on a cluster with Ray's own autoscaler."""
+
 REGRESSIONS = (
     *in_file("fault/test_ray_client_datasets", "test_datasets_work_in_tasks_and_are_refused_with_advice_in_the_program"),
     *in_file(
@@ -164,7 +171,7 @@ REGRESSIONS = (
 )
 """The long tests that have failed in exploration."""
 
-FIXED = frozenset(UPGRADES).union(FIRST_STEPS, EMBEDDING, RESUMING, REGRESSIONS, *FAULTS.values())
+FIXED = frozenset(UPGRADES).union(FIRST_STEPS, EMBEDDING, RESUMING, AUTOSCALER, REGRESSIONS, *FAULTS.values())
 
 
 def is_fixed(test_id: str) -> bool:

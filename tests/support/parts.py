@@ -56,8 +56,10 @@ PARTS = {
         *files("e2e", "console gateway messenger_example page page_with_many_rooms web_server"),
         *files("fault", "gateway_under_kills"),
     ),
-    "clusters": files("fault", "any_machine cluster_page division_under_kills lost_node machines ray_client_datasets upgrades")
-    + files("fault", "slow_nodes"),
+    "clusters": (
+        *files("fault", "any_machine autoscaler cluster_page division_under_kills lost_node machines"),
+        *files("fault", "ray_client_datasets slow_nodes upgrades"),
+    ),
 }
 
 _PART_OF_ENTRY = {entry: part for part, entries in PARTS.items() for entry in entries}

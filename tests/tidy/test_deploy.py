@@ -24,6 +24,7 @@ from packaging.specifiers import SpecifierSet
 from trilogue import App
 from trilogue.actors.release import RELEASE
 from trilogue.cli.main import app
+from trilogue.cluster.config.lasting_nodes import scaling_in
 
 ROOT = Path(__file__).resolve().parents[2]
 DEPLOY = ROOT / "deploy"
@@ -73,6 +74,10 @@ def test_the_ray_up_cluster_file_matches_the_ray_schema() -> None:
     assert ray.origin is not None
     schema = json.loads((Path(ray.origin).parent / "autoscaler" / "ray-schema.json").read_text())
     jsonschema.validate(yaml.safe_load((DEPLOY / "ray-up.yaml").read_text()), schema)
+
+
+def test_the_autoscaler_of_the_ray_up_cluster_releases_no_machine_so_all_of_them_get_stores() -> None:
+    assert not scaling_in(yaml.safe_load((DEPLOY / "ray-up.yaml").read_text())).releases
 
 
 def test_trilogue_commands_in_the_deployment_files_use_only_existing_options() -> None:

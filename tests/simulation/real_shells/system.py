@@ -115,6 +115,9 @@ class Deployment:
     def zones(self) -> dict[str, str]:
         return {}
 
+    def releasable(self) -> dict[str, str] | None:
+        return None
+
 
 class System:
     """All processes of one system. They start immediately."""

@@ -27,6 +27,7 @@ from trilogue.actors.protocol.errors import (
     UsageError,
 )
 from trilogue.cluster.config.descriptions import describe_retention, protection
+from trilogue.cluster.config.lasting_nodes import Scaling
 from trilogue.cluster.config.partitions import partitions_for
 from trilogue.cluster.config.placement import RayNode, own_directory, plan
 from trilogue.cluster.config.quantities import KEEP_BYTES_MAX, KEEP_S_MAX, bytes_of, bytes_text, seconds_of, time_text
@@ -143,6 +144,7 @@ def test_default_partition_count_grows_with_the_cluster_up_to_a_limit(machines: 
 def test_cluster_size_sets_the_partition_count_only_for_a_new_system(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     nodes = [RayNode(f"n{k}", f"10.0.0.{k // 2}", frozenset(["disk=ssd"] * (k < 8)), cpus=4) for k in range(20)]
     monkeypatch.setattr(starting, "living_nodes", lambda: nodes)
+    monkeypatch.setattr(starting, "scaling_of", lambda _: Scaling())
 
     def partitions(directory: str, **values: Any) -> int:
         return open_data(sized_for_cluster(settings_of(data=tmp_path / directory, **values)))[0].partitions

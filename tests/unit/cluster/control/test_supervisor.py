@@ -132,6 +132,9 @@ class World:
     def zones(self) -> dict[str, str]:
         return {}
 
+    def releasable(self) -> dict[str, str] | None:
+        return None
+
     def machines(self) -> dict[str, bool]:
         return {machine: machine in self.ending for machine in {*self.free, *self.written.places.hosts.values()}}
 

@@ -31,6 +31,7 @@ from trilogue.durable.replay.children.turns import CallTurns
 from trilogue.durable.replay.journal import JOURNAL_BYTES_MAX, JournalEntry, Kind, Subject
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.stopping import Stop
+from trilogue.durable.retries import CannotContinue
 
 ORPHANED_CALLS_MAX: Final = 32  # A failure that leaves more calls running gives a warning.
 INLINE_OUTCOMES_BYTES_MAX: Final = 64 * 1024  # While the journal must stay in the commit, it omits outcomes beyond this size.
@@ -137,7 +138,7 @@ class AwaitedCalls:
         except Exception as error:
             if is_new:
                 self._attempt.failed(OpenFailure(JournalEntry(Kind.CAUGHT, index), index, None, error), request.branch)
-            elif outcome.startswith(ERROR):
+            elif outcome.startswith(ERROR) and not isinstance(error, CannotContinue):
                 error.add_note(f"In an earlier attempt, {label_of(call)} failed, and the handler continued with other work.")
             raise
 

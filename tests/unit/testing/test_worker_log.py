@@ -38,8 +38,8 @@ def test_a_failed_call_is_logged_with_its_traceback_and_its_callers_text_stays_t
     assert r"  | ValueError: \x1b[2J\x9b1A\r\u202e" in others
 
 
-@pytest.mark.parametrize("method", ["refuse", "peek"])
-def test_a_flood_of_one_failure_is_cut_short_and_hides_no_other_failure(system, caplog, method):
+@pytest.mark.parametrize(("method", "short_lines"), [("refuse", 10), ("peek", 0)])  # Only a kept failure can be resumed.
+def test_a_flood_of_one_failure_is_cut_short_and_hides_no_other_failure(system, caplog, method, short_lines):
     system.start(app)
 
     def fail(number):
@@ -50,6 +50,9 @@ def test_a_flood_of_one_failure_is_cut_short_and_hides_no_other_failure(system, 
         fail(number)
     with pytest.raises(ZeroDivisionError):
         system.client.actor(Till, "other").divide()
-    assert len(caplog.messages) == 21
+    assert len(caplog.messages) == 21 + short_lines
     assert caplog.messages[19].endswith("(similar events are suppressed for a minute)")
-    assert "ZeroDivisionError" in caplog.messages[20]
+    assert caplog.messages[20:-1] == [
+        f"@logged/Till/{20 + offset} has failed at message 1 with ValueError" for offset in range(short_lines)
+    ]
+    assert "ZeroDivisionError" in caplog.messages[-1]

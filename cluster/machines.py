@@ -186,9 +186,22 @@ def on_all(
     """
     if _is_only_here(chosen := _one_per_machine(nodes)):
         return {node.host: task(*arguments) for node in chosen}
-    tasks = NodeTasks(chosen, task, arguments)
-    tasks.wait(lambda results: chosen if needed is None else needed(_by_host(results)))
-    return _by_host(tasks.results)
+    answers: dict[str, Result] = {}
+    hosts, asked = {node.host for node in chosen}, set[str]()
+
+    def needed_hosts(results: Mapping[RayNode, Result]) -> set[str]:
+        return hosts if needed is None else {node.host for node in needed(answers | _by_host(results))}
+
+    while chosen:
+        tasks = NodeTasks(chosen, task, arguments)
+        tasks.wait(needed_hosts)
+        answers |= _by_host(tasks.results)
+        asked |= {node.node_id for node in chosen}
+        # A machine whose node has died may have a new one by now.
+        lost = needed_hosts({}) & hosts - answers.keys()
+        living = living_nodes() if lost else []
+        chosen = _one_per_machine(node for node in living if node.host in lost and node.node_id not in asked)
+    return answers
 
 
 def _one_per_machine(nodes: Iterable[RayNode]) -> list[RayNode]:
@@ -243,6 +256,9 @@ def adopt(data: Path, nodes: Sequence[RayNode]) -> None:
     _check_owners(data, holdings)
     known = {host: held.system for host, held in holdings.items() if held.system is not None}
     if not known:
+        # Before a new system is created, the machines that have joined during the wait must answer too.
+        if {node.host for node in living_nodes()} - {node.host for node in nodes}:
+            adopt(data, living_nodes())
         return
     candidates = _of_the_copy_with_stores(data, known, nodes)
     newest = max(candidates, key=lambda system: system.rank)

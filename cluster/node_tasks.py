@@ -97,8 +97,8 @@ class NodeTasks(Generic[Result]):
             return f"cannot run a task ({one_line(error)})"
         return INSTALLING if self.is_installing else "is alive according to Ray, but has not answered"
 
-    def wait(self, needed: Callable[[Mapping[RayNode, Result]], Collection[RayNode]]) -> None:
-        """Apply rule 2. `needed` returns the nodes that must answer, given the answers so far.
+    def wait(self, needed: Callable[[Mapping[RayNode, Result]], Collection[str]]) -> None:
+        """Apply rule 2. `needed` returns the machines that must answer, given the answers so far.
 
         Raises the errors of `collect`, and `LaunchError` if a needed node lives but cannot answer.
         """
@@ -109,7 +109,8 @@ class NodeTasks(Generic[Result]):
                 return
             self._forget_dead_nodes()
             waited_s = time.monotonic() - self._began_s
-            silent = sorted({*self._calls.values(), *self._errors}.intersection(needed(self.results)))
+            hosts = needed(self.results)
+            silent = sorted(node for node in (*self._calls.values(), *self._errors) if node.host in hosts)
             if not silent and (not self._calls or waited_s >= DEFAULT_LIMITS.machine_answer_ms / 1000):
                 return
             for node in silent:
@@ -144,15 +145,10 @@ class NodeTasks(Generic[Result]):
             self._submit(node)
 
 
-def probe(nodes: Iterable[RayNode], runtime_env: Mapping[str, Any] | None = None) -> NodeTasks[None]:
-    """Submit an empty task, which a node answers once it has installed the job's environment together with `runtime_env`."""
-    return NodeTasks(nodes, lambda: None, runtime_env=runtime_env)
-
-
 def wait_until_installed(nodes: Collection[RayNode], runtime_env: Mapping[str, Any] | None = None) -> None:
-    """Wait until the nodes can start actors, or are dead. It takes no time if there is nothing to install.
+    """Wait until the nodes have installed the job's environment together with `runtime_env`, or are dead.
 
-    Raises `LaunchError`.
+    It takes no time if there is nothing to install. Raises `LaunchError`.
     """
     if setup_s(runtime_env):
-        probe(nodes, runtime_env).wait(lambda _: nodes)
+        NodeTasks(nodes, lambda: None, runtime_env=runtime_env).wait(lambda _: {node.host for node in nodes})

@@ -340,7 +340,7 @@ def down(address: str | None, data: Path | None, progress: Progress) -> RunFile 
 def _stop(run_file: RunFile, progress: Progress) -> RunFile | None:
     refuse_root(Path(run_file.data), "run.json")
     if run_file.started_by == "launch":
-        if find_alive(Path(run_file.data)) is None:
+        if not _is_only_silent(run_file) and find_alive(Path(run_file.data)) is None:
             return None
         if _has_program(run_file):
             raise LaunchError(
@@ -358,6 +358,23 @@ def _stop(run_file: RunFile, progress: Progress) -> RunFile | None:
     return run_file if ended else None
 
 
+def _is_only_silent(run_file: RunFile) -> bool:
+    """Return whether a shared Ray still has the system although no actor responds, as when its nodes install packages.
+
+    Raises `LaunchError` if its Supervisor stays silent.
+    """
+    if run_file.ray.temp_dir or not run_file.ray.address or is_responding(run_file):
+        return False
+    try:
+        if not is_connected():
+            join(run_file.ray.address)
+    except LaunchError:
+        return False
+    with contextlib.suppress(SettingsDiffer):  # That Ray now runs another system.
+        return find_running(settings_of(data=run_file.data), data_is_given=True) is not None
+    return False
+
+
 def _has_program(run_file: RunFile) -> bool:
     """Return whether the program that launched this system still runs, or any job is inside its `with launch()` block."""
     ray_run, record = run_file.ray, read_record(Path(run_file.data))
@@ -365,7 +382,8 @@ def _has_program(run_file: RunFile) -> bool:
         return True  # Such a system would have ended with its program.
     if LAUNCHER in ray_run.pids and ray_run.boot == boot_mark() and alive(ray_run.pids[LAUNCHER]):
         return True
-    join(ray_run.address)
+    if not is_connected():
+        join(ray_run.address)
     from trilogue.cluster.on_ray.holds import is_held
 
     return not wait_for(lambda: not is_held(record.namespace), DEFAULT_LIMITS.ray_restart_ms)

@@ -28,7 +28,8 @@ from trilogue.cluster.directory_owners import other_system_in, unless_taken
 from trilogue.cluster.files import STANDBY, SUPERVISOR, ClusterRecord, Desired, Places, session_names, store_names
 from trilogue.cluster.former_ray import HAS_MOVED
 from trilogue.cluster.machines import System, living_nodes, on_each
-from trilogue.cluster.node_tasks import NodeTasks
+from trilogue.cluster.node_tasks import NodeTasks, setup_s
+from trilogue.cluster.runtime_envs import RUNTIME_ENV
 
 logger = logging.getLogger(__name__)
 
@@ -220,7 +221,9 @@ class RayDeployment:
         newest = max(known, key=lambda system: system.rank, default=None)
         if newest is None and (silent := {node.host for node in homes} - results.keys()):
             # This Supervisor's own record may be as old as the system's start.
-            raise Unavailable(f"{min(silent)} has not answered, and no other machine has the record")
+            why = f"may still be installing {RUNTIME_ENV}" if setup_s() else "has not answered"
+            logger.warning("waits for the record on %s, which %s", min(silent), why)
+            raise Unavailable(f"{min(silent)} {why}, and no other machine has the record")
         if own.token_changes > (newest.record.token_changes if newest is not None else 0):
             raise Unavailable("no machine with the newest token responds")
         if newest is not None and newest.record.token_changes:

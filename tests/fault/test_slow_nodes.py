@@ -17,8 +17,8 @@ WAITING = "waiting for 10.99.0.2, which is still installing the runtime_env"
 PROGRAM = """
 import json, sys, ray, trilogue
 ray.init(address="10.99.0.1:6379", runtime_env=json.loads(sys.argv[2]), log_to_driver=False)
-def launch(**options):
-    return trilogue.launch(data=sys.argv[1], partitions=1, copies=1, stores=1, spare_sessions=0, timeout_s=90, **options)
+def launch(stores=1, **options):
+    return trilogue.launch(data=sys.argv[1], partitions=1, copies=1, stores=stores, spare_sessions=0, timeout_s=90, **options)
 """
 
 
@@ -91,8 +91,50 @@ print("started")
     assert job.last_line() == "started"
 
 
+SLOW_IMPORT = """
+import os, sys, time
+def wait(event, arguments):
+    while event == "import" and arguments[0] == "trilogue.actors.store.actor" and os.path.exists("{}/compiling"):
+        time.sleep(0.1)
+sys.addaudithook(wait)
+"""
+
+
+def test_stores_that_are_still_starting_are_not_lost(machines):
+    """Two of the three voters are on machine 1, where a store's code loads slowly, as without cached bytecode."""
+    machines.code(1).mkdir()
+    (machines.code(1) / "sitecustomize.py").write_text(SLOW_IMPORT.format(machines.root))
+    code = f"""
+import concurrent.futures, contextlib, pathlib, time
+options, gate = dict(data=sys.argv[1], partitions=1, timeout_s=120), pathlib.Path("{machines.root}/compiling")
+trilogue.launch(**options).shutdown()
+gate.touch()
+start, register = concurrent.futures.ThreadPoolExecutor().submit(trilogue.launch, **options), dict(gone=())
+while len(register["gone"]) < 2 and not start.done():
+    time.sleep(0.5)
+    with contextlib.suppress(ValueError):
+        register = ray.get(ray.get_actor("supervisor", "trilogue").status.remote())["register"]
+gate.unlink()
+start.result().shutdown()
+print(register["lost"], *register["gone"].values())
+"""
+    assert Job(machines, "starting", code).last_line() == "False it is still starting it is still starting"
+
+
+def test_a_running_system_gives_no_stores_to_a_machine_that_holds_another(machines):
+    job = Job(machines, "taken", "launch(on='node:10.99.0.1')\nprint('launched')")
+    assert job.last_line() == "launched"
+    machines.data, record = machines.root / "disk/taken", machines.root / "disks/2/taken/cluster.json"
+    record.parent.mkdir()
+    record.write_text('{"cluster": "other"}')
+    done = machines.run(1, "-m", "trilogue.cluster", "up", "--data", str(machines.data), "--on", "any", "--stores", "2")
+    assert "on 10.99.0.2 belongs to another system (other)" in done.stderr
+    assert [path.read_text() for path in record.parent.iterdir()] == ['{"cluster": "other"}']
+    machines.trilogue(1, "down")
+
+
 def test_a_replacement_names_its_slow_node_and_starts(machines):
-    job = Job(machines, "replaced", "launch(on='disk')\nprint('launched')", packages="third")
+    job = Job(machines, "replaced", "launch(stores=2)\nprint('launched')", packages="third")
     job.release()
     assert job.last_line() == "launched"
     machines.data = machines.root / "disk/replaced"
@@ -100,7 +142,7 @@ def test_a_replacement_names_its_slow_node_and_starts(machines):
     gate.touch()
     end_node(machines)
     machines.start_ray(2, "--resources", '{"disk": 1}')
-    line = "store-1 waits for 10.99.0.2, which may still be installing the runtime_env"
+    line = "store-2 waits for 10.99.0.2, which may still be installing the runtime_env"
     eventually(lambda: line in json.dumps(machines.status(1)), UP_TIMEOUT_S, lambda: str(machines.status(1)))
     gate.unlink()
     eventually(lambda: machines.status(1)["missing"] == [], UP_TIMEOUT_S, "the store is back")

@@ -3,6 +3,7 @@
 import json
 import math
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,6 +12,7 @@ from trilogue.cluster import machines
 from trilogue.cluster.config.placement import RayNode
 from trilogue.cluster.files import ClusterRecord, Places, write_record
 from trilogue.cluster.machines import System, keep, possible_holders
+from trilogue.cluster.on_ray import startup
 from trilogue.cluster.runtime_envs import setup_s_of
 
 RECORD = ClusterRecord("own", 1, 1, 1, 2, "", 2, 1, 0, places=Places({"store-1": "a", "store-2": "b"}, {}), on=("disk",))
@@ -86,3 +88,25 @@ def test_a_start_waits_for_the_machines_that_may_have_its_data(record, found, ho
 )
 def test_an_installation_has_as_long_as_ray_gives_its_three_attempts(runtime_env, seconds):
     assert setup_s_of(runtime_env) == seconds
+
+
+@pytest.mark.parametrize("later", [RayNode("restarted", "a"), RayNode("joined", "b")], ids=lambda node: node.node_id)
+def test_a_node_that_appears_during_the_wait_is_asked_too(tmp_path, monkeypatch, later):
+    def tasks(nodes, *_):
+        results = {node: (System(RECORD, "token"), "own", {}) for node in nodes if node == later}
+        return SimpleNamespace(wait=lambda _: None, results=results)
+
+    monkeypatch.setattr(machines, "NodeTasks", tasks)
+    monkeypatch.setattr(machines, "_is_only_here", lambda _: False)
+    monkeypatch.setattr(machines, "living_nodes", lambda: [later])
+    machines.adopt(tmp_path, [RayNode("dies", "a")])
+    assert machines.system_in(str(tmp_path)) == System(RECORD, "token")
+
+
+def test_a_start_does_not_believe_a_silence_that_was_counted_before_the_stores_were_up(monkeypatch):
+    register = {"lost": True, "stores": ["store-1"], "gone": {"store-1": "it does not answer"}}
+    answers = [[{"partitions": {0: {"state": state}}, "register": register}] for state in ("waiting", "open")]
+    monkeypatch.setattr(startup, "call_actor", lambda *_: answers.pop(0))
+    monkeypatch.setattr(startup, "wait_for", lambda poll, _: poll() or poll())
+    startup._wait_for_partitions(SimpleNamespace(data="data"), None, 0, lambda _: None, [])
+    assert not answers

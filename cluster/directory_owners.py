@@ -11,18 +11,24 @@ import json
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from zlib import crc32
 
 
-def _named_in(path: Path) -> str:
-    """Return the id of the system that a record or a store's identity names, in any format, or "" if it is unreadable."""
-    with contextlib.suppress(OSError, ValueError, KeyError, TypeError, RecursionError):
-        return str(json.loads(path.read_bytes())["cluster"]) if path.is_file() else ""
+def _named_in(path: Path, *, has_crc: bool = False) -> str:
+    """Return the id of the system that a record or a store's identity names, in any format, or "" if it is unreadable.
+
+    A store rebuilds an identity that fails its check (``journal.identity``), so such a file names no system.
+    """
+    with contextlib.suppress(OSError, ValueError, KeyError, TypeError, AttributeError, RecursionError):
+        fields = json.loads(path.read_bytes()) if path.is_file() else {}
+        if not has_crc or fields.pop("crc32") == crc32(json.dumps(fields, sort_keys=True).encode()):
+            return str(fields["cluster"])
     return ""
 
 
 def owners_in(data: str) -> tuple[str, dict[str, str]]:
     """Return the system that the directory's record names, or "", and {store: its system} for the stores in the directory."""
-    stores = {path.parent.name: _named_in(path) for path in sorted(Path(data).glob("store-*/store.json"))}
+    stores = {path.parent.name: _named_in(path, has_crc=True) for path in sorted(Path(data).glob("store-*/store.json"))}
     numbered = {name: owner for name, owner in stores.items() if owner and name.removeprefix("store-").isdigit()}
     return _named_in(Path(data, "cluster.json")), numbered
 

@@ -325,11 +325,13 @@ def start_system(
     from trilogue.cluster.on_ray.holds import forget_unfinished_stops
 
     paths = [path for path in (files.data_run_file(settings.data), users) if path is not None]
-    desired = _desired(settings, tuple(map(str, paths)), started_by)
     context = ray.get_runtime_context()
     here = context.get_node_id()
+    # This node may be the only one, which nothing has waited for yet, and the placement asks it about the autoscaler.
+    wait_until_installed([node for node in living_nodes() if node.node_id == here])
+    desired = _desired(settings, tuple(map(str, paths)), started_by)
     homes = {*desired.places.hosts.values()} - {*desired.record.drained}
-    wait_until_installed([node for node in living_nodes() if node.host in homes or node.node_id == here])
+    wait_until_installed([node for node in living_nodes() if node.host in homes])
     deadline = time.monotonic() + timeout_s  # Waits for slow nodes do not count.
     ray_run = ray_run if ray_run.address not in ("", AUTO) else replace(ray_run, address=str(context.gcs_address))
     forget_unfinished_stops(desired.record.namespace)

@@ -7,6 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from trilogue.actors.journal.identity import encode_identity
+from trilogue.actors.journal.medium import Identity
 from trilogue.client import DirectoryUnusable, SettingsDiffer, WrongCluster
 from trilogue.cluster import machines
 from trilogue.cluster.config.placement import RayNode
@@ -16,6 +18,7 @@ from trilogue.cluster.on_ray import startup
 from trilogue.cluster.runtime_envs import setup_s_of
 
 RECORD = ClusterRecord("own", 1, 1, 1, 2, "", 2, 1, 0, places=Places({"store-1": "a", "store-2": "b"}, {}), on=("disk",))
+OTHERS_STORE = json.loads(encode_identity(Identity("store", 1, "other", 1)))
 NODES = [RayNode(host, host, frozenset({"disk"} if host != "d" else ())) for host in "abcd"]
 
 
@@ -33,8 +36,8 @@ def fill(data, files):
     [
         {"cluster.json": {"cluster": "other", "format": 99}, "token": "old"},
         {"cluster.json": {"cluster": "other"}},
-        {"cluster.json": "damaged", "store-1/store.json": {"cluster": "other"}},
-        {"store-1/store.json": {"cluster": "other"}, "token": "old"},
+        {"cluster.json": "damaged", "store-1/store.json": OTHERS_STORE},
+        {"store-1/store.json": OTHERS_STORE, "token": "old"},
     ],
 )
 def test_another_systems_directory_is_left_unchanged(tmp_path, write, files):
@@ -44,6 +47,12 @@ def test_another_systems_directory_is_left_unchanged(tmp_path, write, files):
     assert {
         str(path.relative_to(tmp_path)): json.loads(path.read_text()) for path in tmp_path.rglob("*") if path.is_file()
     } == files
+
+
+def test_a_damaged_identity_names_no_other_system(tmp_path):
+    fill(tmp_path, {"store-1/store.json": OTHERS_STORE | {"cluster": "flipped"}})
+    keep(str(tmp_path), System(RECORD, "token"))
+    assert machines.system_in(str(tmp_path)) == System(RECORD, "token")
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@
 4. Any other object is kept for its `==` if it is small. A large one counts by its hash, or by its state if reading
    that copies nothing, or else by its identity.
 5. For rules 3 and 4, the object's public attributes count too, as far as they are numbers or text.
+6. Ray creates a new object for each `actor.method`, `task.options(…)` or `handle.method`. Those count by their contents.
 
 A collision of hashes can only hide a program's mistake.
 """
@@ -39,6 +40,11 @@ _ARRAY_SLICE_ITEMS: Final = 65_536
 _STATE_METHODS: Final = ("__reduce_ex__", "__reduce__", "__getstate__")
 _MODULES_WITHOUT_COPIES: Final = ("types", "pyarrow.lib")  # The `__reduce_ex__` of their classes only refers to the data.
 _SIGNS_OF_NATIVE_DATA: Final = ("shape", "nbytes", "__array_interface__", "__await__")  # `getsizeof` may not count such data.
+_RAY_STUBS: Final = {  # For each module, the endings of the classes' names.
+    "ray.actor": ("ActorMethod", "Wrapper"),
+    "ray.remote_function": ("Wrapper",),
+    "ray.util.scheduling_strategies": ("Strategy",),
+}
 
 
 class Fingerprint(NamedTuple):
@@ -176,6 +182,10 @@ class _Reading:
             return FunctionType, self._each(parts_of(value))
         if isinstance(value, dict | list | tuple | deque | set | frozenset):
             return self._items(value)
+        if cls.__name__.endswith(_RAY_STUBS.get(cls.__module__, ())):  # Ray even creates some of these classes anew.
+            return cls.__qualname__, self._each(vars(value).values())
+        if (cls.__module__, cls.__name__) == ("ray.serve.handle", "DeploymentHandle"):
+            return cls.__qualname__, self._each(map(vars(value).get, ("deployment_id", "handle_options")))
         if hasattr(cls, "__pydantic_fields_set__") or dataclasses.is_dataclass(cls):
             names = [one.name for one in dataclasses.fields(value)] if dataclasses.is_dataclass(cls) else sorted(dict(value))
             return cast(Any, cls), tuple(names), self._each(getattr(value, name, None) for name in names)

@@ -42,6 +42,7 @@ from trilogue.cluster.locate import wait_for
 from trilogue.cluster.on_ray.ray_start import with_chosen_agent_ports, with_own_switches, without_unused_processes
 from trilogue.cluster.on_ray.start_failures import VERSION_MISMATCH, mismatch_in_words
 from trilogue.cluster.ray_auth import check_ray_version, check_token, enable_token, read_settings_again
+from trilogue.cluster.ray_steps import let_ray_outlive_threads
 from trilogue.cluster.terminal import one_line
 
 HEAD_PORTS: Final = range(6400, 8200)
@@ -210,8 +211,9 @@ def start_head(
 
 
 def start_private() -> RayRun:
-    """Start and connect to a Ray that stops with this process. Raises `LaunchError`."""
+    """Start and connect to a Ray that stops with this process, whichever thread calls this. Raises `LaunchError`."""
     check_ray_version()
+    let_ray_outlive_threads()
     temp_dir = short_temp_dir()
     needs_token = enable_token()
     if not _has_place_for_token():

@@ -3,6 +3,8 @@
 import asyncio
 import contextlib
 import gc
+import os
+import sys
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -12,7 +14,7 @@ import ray
 
 from local_system.waiting import eventually
 from trilogue import App, CallFailed, Context, RetryPolicy, SyncClient, launch, retried
-from trilogue.cluster import ray_steps
+from trilogue.cluster import actor_subtasks, ray_steps
 from trilogue.durable.workers.calls import handler_call
 
 DEADLINE_S = 120
@@ -59,10 +61,56 @@ def remote_code():
     def count():
         yield 1
 
-    return note, Refused, *map(ray.remote, (note, work, refuse, count, Service, Blocking))
+    def give_up():
+        raise asyncio.CancelledError
+
+    return note, Refused, *map(ray.remote, (note, work, refuse, count, give_up, Service, Blocking))
 
 
-note, Refused, note_task, task, refuse, count, Service, Blocking = remote_code()
+note, Refused, note_task, task, refuse, count, give_up, Service, Blocking = remote_code()
+
+
+def nested_code():
+    @ray.remote(num_cpus=0)
+    def nested(path, depth, lingers_s):
+        """After its cancellation, the innermost task goes on until it sees the compensation, or for `lingers_s`."""
+        if depth:
+            return ray.get(nested.remote(path, depth - 1, lingers_s))
+        try:
+            note(path, "begin")
+            while True:
+                time.sleep(0.02)
+        except KeyboardInterrupt:
+            end_s = time.monotonic() + lingers_s
+            while "undo" not in Path(path).read_text() and time.monotonic() < end_s:
+                time.sleep(0.02)
+            note(path, "end")
+
+    @ray.remote
+    def call(actor, path):
+        return ray.get(actor.work.remote(path))
+
+    @ray.remote
+    def clean_up(path):
+        try:
+            ray.get(task.remote(path))
+        finally:
+            note_task.options(num_cpus=2).remote(path, "unlocked")
+
+    @ray.remote(runtime_env={"env_vars": {"NEEDS_A_NEW_PROCESS": "1"}}, max_calls=1)
+    def inspect_process(depth):
+        below = ray.get(inspect_process.remote(depth - 1)) if depth else []
+        return [("trilogue" in sys.modules, os.environ["NEEDS_A_NEW_PROCESS"]), *below]
+
+    @ray.remote
+    class Delegating:
+        async def work(self, path):
+            return await nested.remote(path, 0, 2)
+
+    return nested, call, clean_up, inspect_process, Delegating
+
+
+nested, call, clean_up, inspect_process, Delegating = nested_code()
 
 
 async def awaited(path):
@@ -93,9 +141,29 @@ STEPS = {
     "persistent": persistent,
     "clean-up": with_clean_up,
     "given": lambda path: note(path, "waits") or given["reference"],
+    "subtask": lambda path: nested.remote(path, 1, 2),
+    "deep subtask": lambda path: nested.remote(path, 3, 2),
+    "stubborn subtask": lambda path: nested.remote(path, 2, 3600),
+    "task's actor call": lambda path: call.remote(given["actor"], path),
+    "task's clean-up": clean_up.remote,
+    "gives up": lambda _: give_up.remote(),
+    "gives up in a thread": lambda _: ray.get(give_up.remote()),
+    "gives up in a list": lambda _: [give_up.remote()],
+    "inspect": lambda _: inspect_process.remote(1),
+    "queued call": lambda path: [given["actor"].work.remote(path), note(path, "queued")][0],
     "pair": lambda _: ray.remote(num_returns=2)(lambda: (1, "two")).remote(),
     "generator": lambda _: count.remote(),
     "one fails": lambda path: [task.remote(path), wait_for(Path(path), "begin") or refuse.remote()],
+}
+REPEATED = {
+    "method": lambda: given["actor"].work.remote,
+    "method's options": lambda: given["actor"].work.options(name="a").remote,
+    "task's options": lambda: task.options(num_cpus=1).remote,
+}
+OTHERS = {
+    "method": lambda: given["other"].work.remote,
+    "method's options": lambda: given["actor"].work.options(name="b").remote,
+    "task's options": lambda: task.options(num_cpus=2).remote,
 }
 
 
@@ -119,6 +187,13 @@ class Job:
             raise ConnectionError
 
         await asyncio.gather(ctx.once("work", STEPS[step], path), ctx.once("fail", fail, ctx.attempt))
+
+    async def repeat(self, ctx: Context, path: str, other: str) -> None:
+        for name, function in REPEATED.items():
+            for _ in range(2):
+                await ctx.once(name, function(), path)
+        if other:
+            await ctx.once(other, OTHERS[other](), path)
 
     async def parse(self, ctx: Context) -> None:
         try:
@@ -188,9 +263,73 @@ def test_no_queued_task_begins_after_the_compensation(job, trace):
     assert (words[-1], trace.read_text().split()) == ("undo", words)
 
 
-def test_a_task_that_ignores_its_cancellation_is_killed(job, trace, monkeypatch):
+@pytest.mark.parametrize("step", ["subtask", "deep subtask"])
+def test_a_compensation_waits_for_subtasks(job, step, trace):
+    assert stopped(job, step, trace) == ["begin", "end", "undo"]
+
+
+def test_a_compensation_waits_for_the_subtask_of_an_actor_s_method(job, trace):
+    given["actor"] = Delegating.remote()
+    assert stopped(job, "actor", trace) == ["begin", "end", "undo"]
+
+
+def test_an_actor_that_is_busy_with_other_calls_does_not_hold_up_the_compensation(job, trace, monkeypatch, caplog):
+    monkeypatch.setattr(actor_subtasks, "ANSWER_S_MAX", 0.5)
+    given["actor"] = Blocking.remote()
+    given["other call"] = given["actor"].work.remote(str(trace))
+    wait_for(trace, "begin")
+    assert stopped(job, "queued call", trace, after="queued") == ["begin", "queued", "undo"]
+    assert "too busy to tell" in caplog.text
+
+
+def test_a_subtask_that_ignores_its_cancellation_is_killed_before_the_tasks_above_it(job, trace, caplog):
+    assert stopped(job, "stubborn subtask", trace) == ["begin", "undo"]
+    time.sleep(1)  # A subtask that had survived would write now.
+    assert trace.read_text().split() == ["begin", "undo"]
+    assert "is killed" not in caplog.text
+
+
+def test_tasks_and_subtasks_keep_their_options_and_need_no_trilogue(job):
+    [processes] = job.run("inspect", "")
+    assert [*map(tuple, processes)] == [(False, "1")] * 2
+
+
+def test_a_compensation_waits_for_a_task_s_actor_call(job, trace):
+    given["actor"] = Blocking.remote()
+    handle = job.run.start("task's actor call", str(trace))
+    wait_for(trace, "begin")
+    assert handle.cancel(running=True)
+    time.sleep(2)  # A compensation that did not wait would run now.
+    Path(f"{trace}.go").touch()
+    wait_for(trace, "undo")
+    assert trace.read_text().split() == ["begin", "end", "undo"]
+
+
+def test_a_compensation_waits_for_a_task_s_clean_up(job, trace):
+    assert stopped(job, "task's clean-up", trace) == ["begin", "end", "unlocked", "undo"]
+
+
+@pytest.mark.parametrize("step", ["gives up", "gives up in a thread", "gives up in a list"])
+def test_a_task_s_own_cancelled_error_is_no_stop(job, step, trace):
+    with pytest.raises(ray.exceptions.RayError, match="although the step was not cancelled"):
+        job.run(step, str(trace))
+    assert trace.read_text() == ""
+
+
+def test_a_step_s_name_can_be_repeated_only_with_the_same_actor_method_and_options(job, trace):
+    given.update(actor=Blocking.remote(), other=Blocking.remote())
+    Path(f"{trace}.go").touch()
+    job.repeat(str(trace), "")
+    assert trace.read_text().count("begin") == len(REPEATED)
+    for other in OTHERS:
+        with pytest.raises(CallFailed, match="already used"):
+            job.repeat(str(trace), other)
+
+
+def test_a_task_that_ignores_its_cancellation_is_killed(job, trace, monkeypatch, caplog):
     monkeypatch.setattr(ray_steps, "GRACE_S", 0.5)
     assert stopped(job, "blocked", trace) == ["begin", "undo"]
+    assert "a Ray task of step 'work 0' is killed" in caplog.text
     assert_all_cpus_are_free(trace)
 
 

@@ -24,14 +24,21 @@ def passing_on(module, function):
     return FunctionType(wrapper.__code__, {"__name__": module}, closure=wrapper.__closure__)
 
 
-def install_ray(monkeypatch, *, method="_remote", tasks_module="remote_function", frames=("ray.remote_function",)):
+def install_ray(
+    monkeypatch,
+    *,
+    method="_remote",
+    tasks_module="remote_function",
+    frames=("ray.remote_function",),
+    attributes=("_function", "_is_cross_language"),
+):
     """Make `import ray` give a stand-in. A task's submission passes through `frames`, from the innermost on."""
 
     def submitter(name, frames):
         remote = name
         for module in frames:
             remote = passing_on(module, remote)
-        return type("Submitter", (), {name: lambda _: Reference(), "remote": remote})
+        return type("Submitter", (), {name: lambda _: Reference(), "remote": remote, **dict.fromkeys(attributes, True)})
 
     ray = ModuleType("ray")
     ray.task, ray.method = submitter(method, frames)(), submitter("_remote", ["ray.actor"])()
@@ -43,7 +50,7 @@ def install_ray(monkeypatch, *, method="_remote", tasks_module="remote_function"
     ray.is_initialized = lambda: True
     ray.wait = lambda references, **_: ([one for one in references if one in ray.cancelled], [])
     monkeypatch.setitem(sys.modules, "ray", ray)
-    for name in "_hooked_ray", "_warn_of_unowned":  # Each process does these only once.
+    for name in "_hooked_ray", "_warn_once":  # Each process does these only once.
         monkeypatch.setattr(ray_steps, name, functools.cache(getattr(ray_steps, name).__wrapped__))
     return ray
 
@@ -78,6 +85,19 @@ def cancelled_by_a_step(ray):
 def test_a_step_owns_its_work_however_many_frames_the_submitting_module_has(monkeypatch, caplog, frames):
     ray = install_ray(monkeypatch, frames=["ray.remote_function"] * frames)
     assert (cancelled_by_a_step(ray), caplog.messages) == ({"task", "actor call"}, [])
+
+
+def test_tasks_that_cannot_be_wrapped_cost_only_the_wait_for_subtasks_and_one_warning(monkeypatch, caplog):
+    assert cancelled_by_a_step(install_ray(monkeypatch, attributes=())) == {"task", "actor call"}
+    [warning] = caplog.messages
+    assert "may leave its subtasks running" in warning
+
+
+def test_ray_client_gets_one_warning(monkeypatch, caplog):
+    monkeypatch.setitem(sys.modules, "ray.util.client", SimpleNamespace(ray=SimpleNamespace(is_connected=lambda: True)))
+    cancelled_by_a_step(install_ray(monkeypatch))
+    [warning] = caplog.messages
+    assert "through Ray Client" in warning
 
 
 def test_the_work_of_a_library_is_not_owned_and_needs_no_warning(monkeypatch, caplog):

@@ -282,7 +282,8 @@ def _subtasks_of(actor: Any, call: Any, step: str) -> ActorSubtasks:
         def count(_instance: object) -> int:  # It is sent by value.
             import ray
 
-            return len(ray._private.worker.global_worker.core_worker.get_pending_children_task_ids(task_id))
+            worker: Any = ray._private.worker.global_worker
+            return len(worker.core_worker.get_pending_children_task_ids(task_id))
 
         return actor.__ray_call__.remote(count)
 

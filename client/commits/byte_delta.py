@@ -1,17 +1,21 @@
 """The difference between two serialized states. It suits a few insertions, deletions and replacements in a long string. Pure.
 
-A *delta* is a list of parts. Each is either literal bytes, or [start, length] of a range of the old string.
+A *delta* is a list of parts. Each is either literal bytes, or [start, length] of a range of the old string, or
+[start, length, *shift] of a *shifted* range (``shifts``).
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import accumulate
-from typing import Final
+from typing import Final, NamedTuple
+
+from trilogue.client.commits.shifts import shifted
 
 ANCHOR_BYTES: Final = 24  # After a difference, this many equal bytes count as a match.
 SEARCHES_MAX: Final = 48  # Of the whole old string, per delta. After that, only nearby bytes are searched.
+OVERLAPS_MAX: Final = 4
 NEAR_BYTES: Final = 1024
 PART_BYTES: Final = 12  # The approximate size of a stored range.
 BACKWARD_BYTES_MAX: Final = 1 << 20  # A backward search is slow in repetitive data.
@@ -21,20 +25,61 @@ Delta = Sequence[DeltaPart]
 LITERAL: Final = bytes, memoryview
 
 
-def delta_of(old: bytes, new: bytes) -> Delta:
-    """Return a delta that turns `old` into `new`. The work is linear in their lengths."""
-    return delta_within(old, range(len(old)), new, SEARCHES_MAX, len(new))
+class Match(NamedTuple):
+    """The `length` bytes of the new string from `at` are those of the old one from `start`, after the `shift` if any."""
+
+    at: int
+    start: int
+    length: int
+    shift: tuple[int, ...] = ()
 
 
-def delta_within(old: bytes, source: range, new: bytes | memoryview, searches: int, parts_max: int) -> Delta:
-    """Like `delta_of`, if `new` resembles the span `source` of `old`. All of that span is searched at most `searches` times."""
-    tail = _equal_before(old, source.stop, new, len(new), min(len(source), len(new)))
-    end = len(new) - tail
-    parts_max = min(parts_max, end // (8 * PART_BYTES))
+def delta_from(old: bytes, new: bytes, matches: Iterable[Match]) -> Delta:
+    """Return the delta with these matches, which are in order. Its literal parts are views of `new`."""
     parts: list[DeltaPart] = []
-    done, expected = 0, source.start  # `new` is covered up to `done`, which corresponds to `expected` in `old`.
-    skip = 0
-    while (at := done + skip) + ANCHOR_BYTES <= end and len(parts) <= parts_max:
+    view, done = memoryview(new), 0
+    last: Match | None = None
+    for match in matches:
+        gap = view[done : match.at]
+        done = match.at + match.length
+        is_in_line = last and last.start - last.at == match.start - match.at and not (last.shift or match.shift)
+        if last and is_in_line and old.startswith(gap, last.start + last.length):
+            last = Match(last.at, last.start, done - last.at)
+            parts[-1] = last.start, last.length
+        else:
+            parts += gap, (match.start, match.length, *match.shift)
+            last = match
+    return [*filter(None, parts), *filter(None, [view[done:]])]
+
+
+def matches_within(old: bytes, source: range, new: bytes, span: range, searches: int, parts_max: int) -> list[Match]:
+    """Return the matches in a `span` of `new` that resembles the span `source` of `old`, in order.
+
+    All of `source` is searched at most `searches` times for short anchors, and `OVERLAPS_MAX` times for long matches.
+    """
+    tail = _equal_before(old, source.stop, new, span.stop, min(len(source), len(span)))
+    changed = range(span.start, span.stop - tail)
+    matches: list[Match] = []
+    view, done, expected = memoryview(new), span.start, source.start
+    last = Match(changed.stop, source.stop - tail, tail)
+    for overlap in [*(_overlaps(old, source, view, changed) if searches else ()), last]:
+        if (gap_bytes := overlap.at - done) >= ANCHOR_BYTES:
+            share = min(parts_max * gap_bytes // len(changed) + 1, len(changed) // (8 * PART_BYTES))
+            found, searches = _anchored(old, source, expected, view, range(done, overlap.at), searches, share)
+            matches += found
+        if overlap.length:
+            matches.append(overlap)
+        done, expected = overlap.at + overlap.length, overlap.start + overlap.length
+    return matches
+
+
+def _anchored(
+    old: bytes, source: range, expected: int, new: memoryview, span: range, searches: int, parts_max: int
+) -> tuple[list[Match], int]:
+    """Return the matches that short anchors find, and the searches that are left. `span` probably begins as at `expected`."""
+    matches: list[Match] = []
+    done, skip = span.start, 0  # `new` is covered up to `done`, which corresponds to `expected` in `old`.
+    while (at := done + skip) + ANCHOR_BYTES <= span.stop and 2 * len(matches) <= parts_max:
         anchor = new[at : at + ANCHOR_BYTES]
         found = old.find(anchor, expected, expected + skip + NEAR_BYTES)
         if found < 0 and skip >= 2 * ANCHOR_BYTES and searches:
@@ -45,22 +90,73 @@ def delta_within(old: bytes, source: range, new: bytes | memoryview, searches: i
             skip = 2 * skip or ANCHOR_BYTES // 2
             continue
         back = _equal_before(old, found, new, at, min(found, skip))
-        length = _equal_after(old, found, new, at, min(len(old) - found, end - at))
-        parts += [new[done : at - back], (found - back, back + length)]
+        length = _equal_after(old, found, new, at, min(len(old) - found, span.stop - at))
+        matches.append(Match(at - back, found - back, back + length))
         done, expected, skip = at + length, found + length, 0
-    parts += [new[done:end], (source.stop - tail, tail) if tail else b""]
-    return [*filter(None, parts)]
+    return matches, searches
+
+
+def _overlaps(old: bytes, source: range, new: memoryview, span: range) -> list[Match]:
+    """Return the few matches that each cover much of `span`, in order. A window that has moved has one."""
+    matches: list[Match] = []
+    gaps = [span]
+    for _ in range(OVERLAPS_MAX):
+        gap = max(gaps, key=len, default=range(0))
+        if len(gap) < max(4 * ANCHOR_BYTES, len(span) // 8):
+            break
+        gaps.remove(gap)
+        if (match := _overlap(old, source, new, gap, source.start - span.start)) is not None:
+            matches.append(match)
+            gaps += range(gap.start, match.at), range(match.at + match.length, gap.stop)
+    return sorted(matches)
+
+
+def _overlap(old: bytes, source: range, new: memoryview, span: range, likely_distance: int) -> Match | None:
+    """Return a match that includes the middle of `span`, and a quarter of it or more.
+
+    In repetitive data, a short anchor occurs at many wrong places. So the anchor grows beyond each short match, and the
+    search continues from there.
+    """
+    middle, radius = (span.start + span.stop) // 2, ANCHOR_BYTES // 2
+    best = Match(middle, source.start, 0)
+    found, searched = min(middle + likely_distance, source.stop), source.start
+    while True:
+        back = _equal_before(old, found, new, middle, min(found - source.start, middle - span.start))
+        forward = _equal_after(old, found, new, middle, min(source.stop - found, span.stop - middle))
+        if back + forward > best.length:
+            best = Match(middle - back, found - back, back + forward)
+        radius = max(2 * radius, min(back, forward) + 1)
+        if 2 * best.length >= len(span) or 4 * radius > len(span):
+            break
+        if (searched := old.find(new[middle - radius : middle + radius], searched, source.stop)) < 0:
+            break
+        found = searched + radius
+    return best if 4 * best.length >= len(span) else None
 
 
 def delta_bytes(delta: Delta) -> int:
     """Return the approximate stored size of a delta."""
-    return sum(len(part) if isinstance(part, LITERAL) else PART_BYTES for part in delta)
+    return sum(len(part) if isinstance(part, LITERAL) else range_bytes(part[2:]) for part in delta)
+
+
+def range_bytes(shift: Sequence[int]) -> int:
+    """Return the approximate stored size of a range with this shift."""
+    return PART_BYTES + 3 * len(shift)
+
+
+def shifted_bytes(delta: Delta) -> int:
+    """Return how many bytes the delta's shifted ranges have."""
+    return sum(part[1] for part in delta if not isinstance(part, LITERAL) and part[2:])
 
 
 def patched(old: bytes, delta: Delta) -> bytes:
     """Return the string that a delta describes."""
     view = memoryview(old)
-    return b"".join([part if isinstance(part, LITERAL) else view[part[0] : sum(part)] for part in delta])
+    return b"".join([part if isinstance(part, LITERAL) else _range_of(view, *part) for part in delta])
+
+
+def _range_of(old: memoryview, start: int, length: int, *shift: int) -> bytes | memoryview:
+    return shifted(old[start : start + length + 1], length, *shift) if shift else old[start : start + length]
 
 
 class PatchedString:
@@ -81,11 +177,13 @@ class PatchedString:
             if isinstance(part, LITERAL):
                 self._pieces.append(part)
                 continue
-            first, after = bisect_right(starts, part[0]) - 1, bisect_left(starts, sum(part))
+            start, length, *shift = part
+            stop = min(start + length + bool(shift), starts[-1])
+            first, after = bisect_right(starts, start) - 1, bisect_left(starts, stop)
             if taken := old[first:after]:
-                taken[-1] = memoryview(taken[-1])[: sum(part) - starts[after - 1]]
-                taken[0] = memoryview(taken[0])[part[0] - starts[first] :]
-                self._pieces += taken
+                taken[-1] = memoryview(taken[-1])[: stop - starts[after - 1]]
+                taken[0] = memoryview(taken[0])[start - starts[first] :]
+                self._pieces += [shifted(b"".join(taken), length, *shift)] if shift else taken
 
     def joined(self) -> bytes:
         """Return the string."""

@@ -10,7 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from trilogue.client.commits.byte_delta import ANCHOR_BYTES, Delta, DeltaPart, delta_within
+from trilogue.client.commits.byte_delta import ANCHOR_BYTES, Delta, Match, delta_from
+from trilogue.client.commits.table_delta import matches_with_tables
 from trilogue.client.values.large_fields import large_fields_of
 
 TWINS_COMPARED_MAX: Final = 4
@@ -19,21 +20,17 @@ NEW_FIELDS_SEARCHED_MAX: Final = 2
 PARTS_MAX: Final = 32_768
 
 
-def large_delta_of(old: bytes, new: bytes) -> Delta:
+def large_delta_of(old: bytes, new: bytes, may_shift: bool = False) -> Delta:
     """Return a delta that turns `old` into `new`. Its literal parts are views of `new`."""
-    parts: list[DeltaPart] = []
+    matches: list[Match] = []
     view, searches = memoryview(new), 2 + SEARCHED_BYTES_MAX // max(len(old), 1 << 20)
     for source, span in _pairs(old, new):
-        piece = view[span.start : span.stop]
-        found: Delta = [(source.start, len(piece))]
-        if not old.startswith(piece, source.start):
-            found = delta_within(old, source, piece, searches, 16 + PARTS_MAX * len(piece) // len(new))
-        for part in found if piece else ():
-            if isinstance(part, tuple) and parts and isinstance(last := parts[-1], tuple) and sum(last) == part[0]:
-                parts[-1] = last[0], last[1] + part[1]
-            else:
-                parts.append(part)
-    return parts
+        if not old.startswith(view[span.start : span.stop], source.start):
+            parts_max = 16 + PARTS_MAX * len(span) // len(new)
+            matches += matches_with_tables(old, source, new, span, searches, parts_max, may_shift)
+        elif span:
+            matches.append(Match(span.start, source.start, len(span)))
+    return delta_from(old, new, matches)
 
 
 def _pairs(old: bytes, new: bytes) -> Iterator[tuple[range, range]]:

@@ -7,6 +7,8 @@
    which would take over half of the commit, never does.
 4. A manifest begins with bytes that are no valid value, so an earlier release reports an error instead of misreading it. It is
    the commit's `state` field, which such a release preserves when it pauses a session or cancels a call.
+5. Release 0.6.0 would misread a shifted range. So in a log that has one, each delta stands between two records that replace the
+   root by `REFUSED_ROOT`, which no release can load as a state. Later releases skip those records.
 """
 
 from __future__ import annotations
@@ -19,7 +21,7 @@ import msgpack
 
 from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.actors.protocol.limits import Limits
-from trilogue.client.commits.byte_delta import LITERAL, Delta, PatchedString, delta_bytes, delta_of
+from trilogue.client.commits.byte_delta import LITERAL, PIECE_BYTES_MIN, Delta, PatchedString, delta_bytes, shifted_bytes
 from trilogue.client.commits.chunked_log import (
     CHUNK_BYTES_MAX,
     NO_LOG,
@@ -33,6 +35,7 @@ from trilogue.client.commits.chunked_log import (
 )
 from trilogue.client.commits.commits import pack
 from trilogue.client.commits.large_delta import large_delta_of
+from trilogue.client.commits.table_delta import delta_with_tables
 from trilogue.client.values.collections.references import (
     DROP,
     NEW_DICT,
@@ -44,7 +47,7 @@ from trilogue.client.values.collections.references import (
     root_of,
 )
 from trilogue.client.values.collections.stored import DictBuilder, ListBuilder, in_parts, item_sizes
-from trilogue.client.values.value_format import pack_mark, with_mark_packed
+from trilogue.client.values.value_format import SEALED, pack_mark, with_mark_packed
 
 ROOT: Final = -1
 INLINE_BYTES_MAX: Final = 4_096
@@ -53,6 +56,9 @@ TAIL_SNAPSHOT_BYTES_MAX: Final = 2_048  # A state up to this size needs no chunk
 COPIED_ROOT_BYTES_MAX: Final = 1 << 20  # A longer root is not copied or searched as a whole.
 CHUNK_OVERHEAD_BYTES: Final = 256
 CHANGE_OVERHEAD_BYTES: Final = 16
+COPIES_PER_LOAD_MAX: Final = 512  # A log begins again before a loader would copy its root about this often.
+REFUSED_ROOT: Final = SEALED + pack([None, ["<newer change log, upgrade trilogue>", None, None]])
+_REFUSAL: Final = ROOT, [REFUSED_ROOT]
 _UNPACKED_ROOT_BYTES_MAX: Final = 8 << 20  # A loader leaves the type annotation of a longer root as it is.
 _FIELDS_BYTES_MAX: Final = 32 + 20 * RANGES_MAX
 
@@ -85,6 +91,7 @@ class StoredState(NamedTuple):
     state: State
     manifest: ChunkManifest = NO_LOG
     logged_root: bytes = b""
+    has_shifts: bool = False  # Rule 5.
 
     @property
     def size_bytes(self) -> int:
@@ -109,6 +116,7 @@ class StateWrite(NamedTuple):
     logged_root: bytes
     log: ChunkManifest
     append: Append | None = None
+    has_shifts: bool = False
 
     @property
     def appends(self) -> Mapping[LogKind, Append]:
@@ -122,11 +130,14 @@ class StateWrite(NamedTuple):
             # Only a snapshot frees the chunks that no commit lists.
             unlisted = seqs[-1] - (log.last_seq or seqs[0] - 1) - len(seqs) if seqs else 0
             log = self.append.manifest(seqs, log.cost_bytes + len(seqs) * CHUNK_OVERHEAD_BYTES + unlisted * CHUNK_BYTES_MAX)
-        return StoredState(log.packed(), self.state, log, self.logged_root)
+        return StoredState(log.packed(), self.state, log, self.logged_root, self.has_shifts)
 
 
-def next_write(former: StoredState, state: State, limits: Limits) -> StateWrite | None:
-    """Return how to store `state` in the commit after that of `former`. None means that it goes into the commit (rule 3)."""
+def next_write(former: StoredState, state: State, limits: Limits, may_shift: bool = False) -> StateWrite | None:
+    """Return how to store `state` in the commit after that of `former`. None means that it goes into the commit (rule 3).
+
+    `may_shift` says whether all workers can read shifted ranges.
+    """
     root = root_of(state)
     if isinstance(state, bytes) and len(state) <= INLINE_BYTES_MAX:
         return None
@@ -136,8 +147,8 @@ def next_write(former: StoredState, state: State, limits: Limits) -> StateWrite 
     if is_unchanged and isinstance(state, bytes):
         state = root_of(former.state)  # The equal copy can be freed.
     logged_root = old_root if is_unchanged else _as_logged(root)
-    compare = large_delta_of if max(len(old_root), len(logged_root)) > COPIED_ROOT_BYTES_MAX else delta_of
-    delta = () if logged_root == old_root else compare(old_root, logged_root)
+    compare = large_delta_of if max(len(old_root), len(logged_root)) > COPIED_ROOT_BYTES_MAX else delta_with_tables
+    delta = () if logged_root == old_root else compare(old_root, logged_root, may_shift)
     if isinstance(state, bytes) and 2 * delta_bytes(delta) > len(state):
         if not is_large(state, limits):
             return None
@@ -147,17 +158,24 @@ def next_write(former: StoredState, state: State, limits: Limits) -> StateWrite 
     if changes is None:
         return snapshot(state, limits)
     added_bytes = sum([CHANGE_OVERHEAD_BYTES + _size_of(change) for change in changes])
+    has_shifts = former.has_shifts or shifted_bytes(delta) > 0
     if delta:
-        changes.append((ROOT, delta))
-        added_bytes += delta_bytes(delta) + min(len(logged_root), COPIED_ROOT_BYTES_MAX) // 1024  # For a loader's copying.
+        changes += [_REFUSAL, (ROOT, delta), _REFUSAL] if has_shifts else [(ROOT, delta)]
+        added_bytes += delta_bytes(delta) + _copying_cost_bytes(delta, len(logged_root)) + 2 * has_shifts * len(REFUSED_ROOT)
     if not changes:
-        return StateWrite(state, logged_root, log)
+        return StateWrite(state, logged_root, log, None, has_shifts)
     size_bytes = len(logged_root) + (0 if isinstance(state, bytes) else state.size_bytes - len(root))
     log = log._replace(cost_bytes=log.cost_bytes + added_bytes)
     if log.is_worn_out(size_bytes) or (log.has_old_tail and size_bytes <= TAIL_SNAPSHOT_BYTES_MAX):
         return snapshot(state, limits)
     room_bytes = min(_tail_bytes_max(limits), len(state) // 2 if isinstance(state, bytes) else TAIL_BYTES_MAX)
-    return StateWrite(state, logged_root, log, Append(log, _records_of(changes), room_bytes, limits))
+    return StateWrite(state, logged_root, log, Append(log, _records_of(changes), room_bytes, limits), has_shifts)
+
+
+def _copying_cost_bytes(delta: Delta, root_bytes: int) -> int:
+    """Return what a log is charged for the bytes that a loader copies to apply this delta."""
+    joined_bytes = min(root_bytes, len(delta) * PIECE_BYTES_MIN) if root_bytes > COPIED_ROOT_BYTES_MAX else 0
+    return max(min(root_bytes, COPIED_ROOT_BYTES_MAX) // 1024, (joined_bytes + shifted_bytes(delta)) // COPIES_PER_LOAD_MAX)
 
 
 def snapshot(state: State, limits: Limits) -> StateWrite:
@@ -222,6 +240,7 @@ class StateReader(ChunkReader):
         super().__init__(packed, use_list=True)
         self._packed = packed
         self._root = PatchedString()
+        self._has_shifts = False
         self._builders: dict[int, Any] = {}
 
     def stored(self) -> StoredState:
@@ -229,11 +248,14 @@ class StateReader(ChunkReader):
         logged = self._root.joined()
         root = logged if len(logged) > _UNPACKED_ROOT_BYTES_MAX else with_mark_packed(logged, pack_mark)
         collections = {number: builder.finish() for number, builder in self._builders.items()}
-        return StoredState(self._packed, SplitState(root, collections) if collections else root, self.manifest, logged)
+        state = SplitState(root, collections) if collections else root
+        return StoredState(self._packed, state, self.manifest, logged, self._has_shifts)
 
     def _apply(self, record: Any) -> None:
         number, edit = record
-        if number == ROOT:
+        if (number, edit) == _REFUSAL:
+            self._has_shifts = True
+        elif number == ROOT:
             self._root.apply(edit)
         elif len(edit) > 1:
             self._builders[number].apply(edit)

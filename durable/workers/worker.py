@@ -58,6 +58,7 @@ from trilogue.client.commits.failures.notes import NAME_CHARACTERS_MAX
 from trilogue.client.commits.forgetting import delete_past, running_session
 from trilogue.client.commits.partition_io import Partition, PartitionAccess, access_to, retry_forever
 from trilogue.client.commits.record_io import trim_spent
+from trilogue.client.commits.shifts import SHIFTS_SINCE
 from trilogue.client.commits.state_io import write_chunks
 from trilogue.client.connection.routes import Divided
 from trilogue.client.parts import ClientParts
@@ -409,6 +410,7 @@ class _PartitionWorker:
             contested=worker.contested.numbers,
             may_be_large=worker.version.takes_large_values,
             may_continue=worker.version.takes_continuations,
+            may_shift=lambda: worker.version.lowest >= SHIFTS_SINCE,
         )
         self.resources = worker.resources
         self._loop = self.loop = asyncio.get_running_loop()

@@ -190,12 +190,13 @@ class Dispatcher:
         contested: Mapping[str, int] = {},
         may_be_large: Callable[[], bool] = lambda: False,
         may_continue: Callable[[], bool] = lambda: False,
+        may_shift: Callable[[], bool] = lambda: False,
     ) -> None:
         """`handler_of` returns None for a session that has no handler. `worker` and `token` identify this worker's claims.
 
         A worker's dispatchers share one `cache`. `may_log` returns whether states may have change logs (rule 29), and
         `may_log_records` whether record logs may begin (rule 33). `may_be_large` is as in `CallHandlerEffect`.
-        `may_continue` returns whether all of the group's workers know continuations.
+        `may_continue` returns whether all of the group's workers know continuations, and `may_shift` shifted ranges.
         """
         self._is_careful = False
         self._may_log_records = may_log_records
@@ -214,7 +215,7 @@ class Dispatcher:
         self._unseen_after = NEVER  # No worker has seen the frames after this one (rule 7).
         self.scheduler = CallScheduler(limits)
         self.backlog = self.scheduler.backlog
-        self.states = StateKeeper(names, limits, cache or StateCache(), may_log, may_be_large)
+        self.states = StateKeeper(names, limits, cache or StateCache(), may_log, may_be_large, may_shift)
         self._failures = Failures(names.group, limits, may_continue)
         self.progress = PartitionProgress(self, names, patterns, limits)
 

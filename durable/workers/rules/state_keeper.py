@@ -5,6 +5,7 @@
 28. A result's chunks are stored before its commit is written. If that fails, the commit is outdated (rule 2).
 29. A change log is begun or continued only while `may_log` is true, because an earlier release cannot load it. Otherwise the
     state returns to the commit, unless it does not fit there. A large root is logged while `may_be_large` is true.
+    A delta has shifted ranges only while `may_shift` is true.
 """
 
 from __future__ import annotations
@@ -30,10 +31,12 @@ class StateKeeper:
         cache: StateCache,
         may_log: Callable[[], bool],
         may_be_large: Callable[[], bool],
+        may_shift: Callable[[], bool],
     ) -> None:
         self.cache = cache
         self.may_log = may_log
         self.may_be_large = may_be_large
+        self._may_shift = may_shift
         self._names = names
         self._limits = limits
 
@@ -59,7 +62,7 @@ class StateKeeper:
             and not self.may_log()
             and commit_bytes_of(state, self._limits, self.may_be_large) == len(state)
         )
-        write = None if stays else next_write(former, state, self._limits)
+        write = None if stays else next_write(former, state, self._limits, self._may_shift())
         if write is None and must_log and state:
             write = snapshot(state, self._limits)
         if write is None:

@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 from sizes import examples
 from trilogue.client import DEFAULT_LIMITS, CallFailed, DurableDict, DurableList
 from trilogue.client.commits import chunked_log, state_log
-from trilogue.client.commits.byte_delta import delta_bytes, delta_of, patched
+from trilogue.client.commits.byte_delta import delta_bytes, patched
+from trilogue.client.commits.table_delta import delta_with_tables
 from trilogue.client.values.collections import paged, stored
 from trilogue.cluster import App, Context, read_only
 from trilogue.durable.states import StateCodec
@@ -172,6 +173,6 @@ def test_a_delta_restores_the_new_bytes_and_is_about_as_large_as_the_edits(rando
     for _ in range(edits):
         at = random.randint(0, len(new))
         new[at : at + random.choice([0, 1, 2_000])] = some(random.choice([0, 1, 100]))
-    delta = delta_of(old, bytes(new))
+    delta = delta_with_tables(old, bytes(new))
     assert patched(old, delta) == new
     assert delta_bytes(delta) <= 12 + 300 * edits

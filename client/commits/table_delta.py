@@ -1,0 +1,181 @@
+"""The ``byte_delta`` of a state that has tables. Pure.
+
+Each buffer of a column is compared with the same buffer of the former table. So each is searched a few times at most, and the
+work is linear in the table's size. Every match is verified, so the delta is correct for any bytes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from trilogue.client.commits.byte_delta import (
+    ANCHOR_BYTES,
+    PART_BYTES,
+    SEARCHES_MAX,
+    Delta,
+    Match,
+    delta_from,
+    matches_within,
+    range_bytes,
+)
+from trilogue.client.commits.shifts import BITS, WIDTHS, codes_between, invariant_of
+from trilogue.client.commits.table_streams import Buffer, buffers_in, streams_in
+
+BUFFER_SEARCHES_MAX: Final = 2
+SHIFTED_BYTES_MIN: Final = 128
+SHIFTED_PARTS_MAX: Final = 64  # Of one buffer.
+BITMAP_BYTES_MAX: Final = 2 << 20  # The search takes a byte for each bit.
+UNSEARCHED_BYTES_MAX: Final = 256  # What the match of the previous column may leave of a buffer.
+
+
+def delta_with_tables(old: bytes, new: bytes, may_shift: bool = False) -> Delta:
+    """Return a delta that turns `old` into `new`. It has shifted ranges only if `may_shift` is true."""
+    source, span = range(len(old)), range(len(new))
+    return delta_from(old, new, matches_with_tables(old, source, new, span, SEARCHES_MAX, len(new), may_shift))
+
+
+def matches_with_tables(
+    old: bytes, source: range, new: bytes, span: range, searches: int, parts_max: int, may_shift: bool
+) -> list[Match]:
+    """Like `matches_within`, for spans that may hold tables."""
+    if not (streams := streams_in(new, span)) or not (former := streams_in(old, source)):
+        return matches_within(old, source, new, span, searches, parts_max)
+    matches = _TableMatcher(old, new, parts_max / len(span), may_shift).matches(source, span, former, streams)
+    if 8 * (cost_bytes := _cost_bytes(matches, span)) <= len(span):
+        return matches
+    plain = matches_within(old, source, new, span, searches, parts_max)  # The columns or the tables may be in another order.
+    return plain if _cost_bytes(plain, span) <= cost_bytes else matches
+
+
+def _cost_bytes(matches: Sequence[Match], span: range) -> int:
+    return len(span) - sum([one.length - range_bytes(one.shift) for one in matches])
+
+
+class _TableMatcher:
+    """Compares the tables of two spans."""
+
+    def __init__(self, old: bytes, new: bytes, parts_per_byte: float, may_shift: bool) -> None:
+        self._old = old
+        self._new = new
+        self._view = memoryview(new)
+        self._parts_per_byte = parts_per_byte
+        self._may_shift = may_shift
+        self._overlaps: dict[int, Match] = {}  # Relative to the starts of the last buffers, by the size of the new one.
+
+    def matches(self, source: range, span: range, former: Sequence[range], streams: Sequence[range]) -> list[Match]:
+        """Return the matches of `span`, which has these `streams`. The `former` ones are those of `source`."""
+        matches: list[Match] = []
+        old_done, done = source.start, span.start
+        for index, stream in self._paired(former, streams):
+            gap_start = former[index - 1].stop if index else source.start
+            matches += self._plain(range(gap_start, former[index].start), range(done, stream.start))
+            matches += self._stream(former[index], stream)
+            old_done, done = former[index].stop, stream.stop
+        return matches + self._plain(range(old_done, source.stop), range(done, span.stop))
+
+    def _paired(self, former: Sequence[range], streams: Sequence[range]) -> Iterator[tuple[int, range]]:
+        """Yield each stream after the index of an equal former one, or else of the one that follows the last pair."""
+        by_sample = {_sample_of(self._old, one): index for index, one in enumerate(former)}
+        index = -1
+        for stream in streams:
+            index = min(index + 1, len(former) - 1)
+            twin = by_sample.get(_sample_of(self._new, stream), index)
+            if twin != index and not self._is_equal(former[index], stream) and self._is_equal(former[twin], stream):
+                index = twin
+            yield index, stream
+
+    def _is_equal(self, source: range, span: range) -> bool:
+        return self._old.startswith(self._view[span.start : span.stop], source.start)
+
+    def _plain(self, source: range, span: range) -> list[Match]:
+        if self._is_equal(source, span):
+            return [Match(span.start, source.start, len(span))] if len(span) > PART_BYTES else []
+        parts_max = 8 + int(self._parts_per_byte * len(span))
+        return matches_within(self._old, source, self._new, span, BUFFER_SEARCHES_MAX, parts_max)
+
+    def _stream(self, source: range, span: range) -> list[Match]:
+        if self._is_equal(source, span):
+            return self._plain(source, span)
+        former, buffers = buffers_in(self._old, source), buffers_in(self._new, span)
+        if len(former) != len(buffers):
+            return self._plain(source, span)
+        matches: list[Match] = []
+        old_done, done = source.start, span.start
+        for before, buffer in zip(former, buffers, strict=True):
+            if buffer.span.start - done > ANCHOR_BYTES:  # This is a header, and not padding.
+                matches += self._plain(range(old_done, before.span.start), range(done, buffer.span.start))
+            if len(buffer.span) > PART_BYTES:
+                matches += self._buffer(before.span, buffer)
+            old_done, done = before.span.stop, buffer.span.stop
+        return matches + self._plain(range(old_done, source.stop), range(done, span.stop))
+
+    def _buffer(self, source: range, buffer: Buffer) -> list[Match]:
+        span = buffer.span
+        if self._is_equal(source, span):
+            return [Match(span.start, source.start, len(span))]
+        if (known := self._overlaps.get(len(span))) is not None:  # All columns of a window move alike.
+            at, start = span.start + known.at, source.start + known.start
+            if self._old.startswith(self._view[at : at + known.length], start):
+                return [Match(at, start, known.length)]
+        matches = self._plain(source, span)
+        if len(matches) == 1 and len(span) - (only := matches[0]).length <= min(UNSEARCHED_BYTES_MAX, len(span) // 4):
+            self._overlaps[len(span)] = Match(only.at - span.start, only.start - source.start, only.length)
+        for width in _widths_of(buffer) if self._may_shift else ():
+            if (cost_bytes := _cost_bytes(matches, span)) < max(SHIFTED_BYTES_MIN, len(span) // 16):
+                break
+            if _cost_bytes(shifted := [*self._shifted(source, span, width)], span) + SHIFTED_BYTES_MIN <= cost_bytes:
+                matches = shifted
+        return matches
+
+    def _shifted(self, source: range, span: range, width: int) -> Iterator[Match]:
+        before, after = memoryview(self._old)[source.start : source.stop], self._view[span.start : span.stop]
+        old, new = invariant_of(before, width), invariant_of(after, width)
+        for found in matches_within(old, range(len(old)), new, range(len(new)), BUFFER_SEARCHES_MAX, SHIFTED_PARTS_MAX):
+            match = (
+                _of_bits(found)
+                if width == BITS
+                else (_of_codes if width < 0 else _of_integers)(found, before, after, abs(width))
+            )
+            if match.length >= 2 * range_bytes(match.shift):
+                yield Match(span.start + match.at, source.start + match.start, match.length, match.shift)
+
+
+def _sample_of(packed: bytes, span: range) -> tuple[int, bytes]:
+    return len(span), packed[span.start : span.stop : len(span) // 256 | 1]
+
+
+def _widths_of(buffer: Buffer) -> list[int]:
+    """Return the widths of the shifts that suit a buffer of this size. There is one more offset than there are items."""
+    size_bytes, lengths = len(buffer.span), buffer.lengths
+    widths = [
+        one for one in WIDTHS if not size_bytes % one and not lengths.isdisjoint({size_bytes // one, size_bytes // one - 1})
+    ]
+    is_bitmap = size_bytes <= BITMAP_BYTES_MAX and not lengths.isdisjoint(range(8 * size_bytes - 63, 8 * size_bytes + 1))
+    return [BITS] * is_bitmap + widths + [-one for one in widths]
+
+
+def _of_bits(found: Match) -> Match:
+    """Return the whole bytes of a match of bits."""
+    skipped = -found.at % 8
+    start, amount = divmod(found.start + skipped, 8)
+    return Match((found.at + skipped) // 8, start, (found.length - skipped) // 8, (BITS, amount) if amount else ())
+
+
+def _of_integers(found: Match, old: memoryview, new: memoryview, width: int) -> Match:
+    """Return the integers whose differences a match covers. It is empty unless it pairs whole integers."""
+    if (found.at - found.start) % width:
+        return Match(0, 0, 0)
+    skipped = -found.at % width
+    at, start = found.at + skipped, found.start + skipped
+    amount = (
+        int.from_bytes(new[at : at + width], "little") - int.from_bytes(old[start : start + width], "little")
+    ) % 256**width
+    return Match(at, start, (found.length - skipped) // width * width, (width, amount) if amount else ())
+
+
+def _of_codes(found: Match, old: memoryview, new: memoryview, width: int) -> Match:
+    """Return the integers that a match of equal neighbours covers. It is empty unless they are only renumbered."""
+    at, start, length = found.at * width, found.start * width, found.length * width
+    codes = codes_between(old[start : start + length], new[at : at + length], width) if length >= SHIFTED_BYTES_MIN else []
+    return Match(at, start, length if codes else 0, (-width, *codes))

@@ -145,7 +145,7 @@ part-pythons: $(READY)
 	tests/support/check_versions.sh 3.12 3.13 3.14 newest
 
 part-dependencies: $(READY)
-	tests/support/check_versions.sh lowest lowest-extras
+	tests/support/check_versions.sh lowest lowest-extras lowest-tables
 
 ran:             ## list the tests that the last runs have run, sorted, to compare two runs of CI
 	@grep -ho '<testcase classname="[^"]*" name="[^"]*"' build/junit/*.xml | cut -d '"' -f 2,4 | tr '"' ' ' | LC_ALL=C sort

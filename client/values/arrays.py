@@ -1,7 +1,10 @@
 """numpy's arrays and scalars. numpy is slow to load, so it is imported only when a stored value needs it.
 
 An array's data is its items' bytes in C order. Its detail is ``[dtype, shape]``, with the dtype as in an `.npy` file. A scalar
-that fits no built-in type is stored in the same way, with nil as its shape. Arrays of objects are refused.
+that fits no built-in type is stored in the same way, with nil as its shape.
+
+The data of an array of objects is the list of its items in C order, which have marks of their own. The same holds for numpy's
+`StringDType`. Its detail has `coerce` as a third item, and its `na_object`, if it has one, follows the items.
 """
 
 from __future__ import annotations
@@ -9,7 +12,7 @@ from __future__ import annotations
 import math
 import sys
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import date, timedelta
 from typing import Any, Final
 
@@ -17,6 +20,8 @@ from trilogue.client.values.value_format import LARGE_BYTES_MIN, VALUE_BYTES_MAX
 
 EMPTY_ARRAY_ROWS_MAX: Final = 1 << 16
 """An empty array has no bytes, whatever its other dimensions, but each of its rows becomes a list in JSON."""
+OBJECTS: Final = "|O"
+_STRINGS: Final = "T"
 _DIMENSIONS_MAX: Final = 32
 _BUILT_IN_CODES: Final = "?bBhHiIlLqQefdUS"
 
@@ -64,6 +69,48 @@ def load_array(data: Any, detail: Any) -> Any:
     return array[()] if shape is None else array
 
 
+def has_objects(value: Any) -> bool:
+    """Whether the items of an array are stored as values, and not as bytes."""
+    return value.dtype.kind in "OT"
+
+
+def dump_objects(value: Any) -> tuple[list[Any], list[Any]]:
+    """Return the values to encode and the detail of an array that `has_objects`. Raises `BadValue`."""
+    _check_shape(value.shape)
+    if value.size > VALUE_BYTES_MAX:  # Each item takes at least a byte.
+        raise BadValue(over_limit_text("the array", value.size))
+    items, dtype = value.ravel().tolist(), value.dtype
+    if dtype.kind == "O":
+        return items, [OBJECTS, [*value.shape]]
+    return items + ([dtype.na_object] if hasattr(dtype, "na_object") else []), [_STRINGS, [*value.shape], dtype.coerce]
+
+
+def is_of_objects(detail: Any) -> bool:
+    """Whether this is the detail of an array that `has_objects`."""
+    return type(detail) is list and detail[:1] in ([OBJECTS], [_STRINGS])
+
+
+def load_objects(items: list[Any], detail: Any) -> Any:
+    """Reverse `dump_objects`, given the decoded values. The input may be untrusted. Raises `BadValue`."""
+    numpy = load_numpy()
+    try:
+        array = numpy.fromiter(items, object, len(items))
+        if detail == [OBJECTS, [len(items)]]:
+            return array
+        stored_dtype, shape = detail[:2]
+        _check_shape(shape)
+        if stored_dtype == OBJECTS:
+            return array.reshape(shape).copy()
+        if not hasattr(numpy.dtypes, "StringDType"):
+            raise BadValue(f"the stored array of text needs numpy 2, but this process has numpy {numpy.__version__}")
+        count = math.prod(shape)
+        missing = {"na_object": items[count]} if len(items) == count + 1 else {}
+        dtype = numpy.dtypes.StringDType(coerce=detail[2], **missing)
+        return array[: len(items) - len(missing)].reshape(shape).astype(dtype)
+    except (TypeError, ValueError, OverflowError, IndexError) as error:
+        raise BadValue(f"the stored array is not valid: {error}") from None
+
+
 def dtype_text(dtype: Any) -> Any:
     """Return the stored form of a dtype: text, or nested lists for a structured one."""
     return _nested(dtype.descr) if dtype.names else dtype.str
@@ -86,13 +133,16 @@ def _description(stored: Any) -> Any:
 
 def _check(dtype: Any, shape: Sequence[int]) -> None:
     if not is_storable(dtype):
-        advice = "convert it with `tolist()`, with `astype`, or with `numpy.stack` if its items are arrays"
-        raise BadValue(f"an array with the dtype {dtype} cannot be stored: {advice}")
-    if len(shape) > _DIMENSIONS_MAX or any(type(one) is not int or one < 0 for one in shape):
-        raise BadValue(f"an array's shape must have at most {_DIMENSIONS_MAX} sizes")
+        raise BadValue(f"an array with the dtype {dtype} cannot be stored: convert it with `tolist()` or `astype`")
+    _check_shape(shape)
     if (size_bytes := math.prod(shape) * dtype.itemsize) > VALUE_BYTES_MAX:
         raise BadValue(over_limit_text("the array", size_bytes))
-    if not size_bytes and math.prod(one or 1 for one in shape) > EMPTY_ARRAY_ROWS_MAX:
+
+
+def _check_shape(shape: Sequence[int]) -> None:
+    if len(shape) > _DIMENSIONS_MAX or any(type(one) is not int or one < 0 for one in shape):
+        raise BadValue(f"an array's shape must have at most {_DIMENSIONS_MAX} sizes")
+    if 0 in shape and math.prod(one or 1 for one in shape) > EMPTY_ARRAY_ROWS_MAX:
         raise BadValue(f"the other sizes of an empty array may multiply to at most {EMPTY_ARRAY_ROWS_MAX:,}")
 
 
@@ -116,13 +166,17 @@ def as_array(value: Any, kinds: Sequence[type], *, may_round: bool = False) -> A
     found = type(value).__qualname__
     try:
         with warnings.catch_warnings(action="ignore"):
-            array = numpy.asarray(value)
+            array = numpy.asarray(value, object if [*kinds] == [numpy.object_] and type(value) is list else None)
             found = f"{found} of {array.dtype}"
-            if is_storable(array.dtype) and (not kinds or issubclass(array.dtype.type, tuple(kinds))):
+            # numpy makes an array of objects from anything, so one must be given or declared.
+            is_meant = has_objects(array) and (array is value or (numpy.object_ in kinds and array.ndim))
+            if (is_meant or is_storable(array.dtype)) and (not kinds or issubclass(array.dtype.type, tuple(kinds))):
                 return array
             for kind in kinds:
                 converted = array.astype(_concrete(kind))
-                if is_storable(converted.dtype) and _is_faithful(array, converted, may_round):
+                if (is_storable(converted.dtype) or (kind is numpy.object_ and array.ndim)) and _is_faithful(
+                    array, converted, may_round
+                ):
                     return converted
     except (TypeError, ValueError, OverflowError):
         pass
@@ -145,7 +199,7 @@ def _is_faithful(array: Any, converted: Any, may_round: bool) -> bool:
     if may_round and source == "i" and target == "m":
         return True
     is_equal = are_equal_arrays(array, converted) and are_equal_arrays(array, converted.astype(array.dtype))
-    return source != "O" and is_equal
+    return (source != "O" or target == "U") and is_equal
 
 
 def are_equal_arrays(one: Any, other: Any) -> bool:
@@ -156,10 +210,15 @@ def are_equal_arrays(one: Any, other: Any) -> bool:
         return False
 
 
+def are_equal_objects(one: Any, other: Any, are_equal: Callable[[Any, Any], bool]) -> bool:
+    """Whether two arrays have the same shape, and items that `are_equal`. The `==` of objects may give no truth value."""
+    return one.shape == other.shape and all(map(are_equal, one.ravel().tolist(), other.ravel().tolist()))
+
+
 def as_lists(value: Any) -> Any:
     """Return an array or a scalar as nested lists of JSON's types and bytes. Times and complex numbers become text.
 
-    Raises `TypeError` for any other value.
+    Objects stay as they are. Raises `TypeError` for any other value.
     """
     if not is_numpy(type(value)):
         raise TypeError(f"a {type(value).__qualname__} has no JSON form")

@@ -18,7 +18,16 @@ from typing import Any, Final
 
 import pydantic
 
-from trilogue.client.values.arrays import is_array, is_numpy, is_numpy_scalar, load_array, load_numpy
+from trilogue.client.values.arrays import (
+    is_array,
+    is_numpy,
+    is_numpy_scalar,
+    is_of_objects,
+    load_array,
+    load_numpy,
+    load_objects,
+)
+from trilogue.client.values.cells import load_cells
 from trilogue.client.values.classes import class_named, set_attributes
 from trilogue.client.values.collections.references import DURABLE, DURABLE_CLASSES
 from trilogue.client.values.conversion import as_numpy, converted, validated
@@ -180,14 +189,14 @@ class Decoder:
 
     def _unwrapped(self, data: Any, mark: Mark, hint: Hint) -> Any:
         """Decode a value whose tag names no class. A mismatch is final, because pydantic must not see its raw data."""
-        tag, detail, _ = mark
+        tag, detail, marks = mark
         if tag == VALIDATED:
             with self._already_validated():
                 return self.decode(data, detail, hint)
         if tag in (TABLE, PANDAS):
             return self._library_value(data, mark, hint)
         if tag == ARRAY:
-            value = load_array(data, detail)
+            value = load_objects(self._cells(data, marks), detail) if is_of_objects(detail) else load_array(data, detail)
         elif tag == INPUT:
             value = self.decode(data, detail, ANY)
         elif (cls := self._class(detail[0], hint)) is not None and has_own_schema(cls):
@@ -196,7 +205,7 @@ class Decoder:
             raise BadValue(f"a {detail[0]} cannot be loaded")
         try:
             if (option := hint.option_for(type(value))) is None:
-                if tag == ARRAY and value.dtype.kind in "mM":  # `tolist` would turn nanoseconds into integers.
+                if tag == ARRAY and value.dtype.kind in "mMO":  # `tolist` would turn nanoseconds into integers, and keep NaN.
                     return self.decode(*Encoder(self._memory).encode(value, hint), hint)
                 return converted(value.tolist() if tag == ARRAY else value, hint)
             return as_numpy(value, option) if is_array(option.cls) and not hint.is_ambiguous else value
@@ -222,13 +231,20 @@ class Decoder:
         parts: list[Any] = []
 
         def decode(part: Any) -> Any:
-            parts.append(self.decode(part[0], part[1], ANY))
+            data, mark = part[:2]
+            is_list = type(data) is list and mark is not None and mark[:2] == [None, None]
+            parts.append(self._cells(data, mark[2]) if is_list else self.decode(data, mark, ANY))
             return parts[-1]
 
         table = load_table(data, kind, decode)
         if marks:
             check_held(parts, marks)
         return table
+
+    def _cells(self, data: Any, marks: Any) -> list[Any]:
+        if type(data) is not list:
+            raise BadValue("the stored cells are not a list")
+        return load_cells(data, marks) or self._each(data, marks, repeat(ANY))
 
     @contextlib.contextmanager
     def _already_validated(self) -> Iterator[None]:

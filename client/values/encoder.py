@@ -15,7 +15,16 @@ import msgpack
 import pydantic
 
 from trilogue.client.values.advice import advice_for, mismatch_text
-from trilogue.client.values.arrays import are_equal_arrays, dump_array, is_array, is_numpy, is_numpy_scalar
+from trilogue.client.values.arrays import (
+    are_equal_arrays,
+    dump_array,
+    dump_objects,
+    has_objects,
+    is_array,
+    is_numpy,
+    is_numpy_scalar,
+)
+from trilogue.client.values.cells import dump_cells
 from trilogue.client.values.classes import attributes_of, name_of
 from trilogue.client.values.collections.references import DURABLE, DURABLE_CLASSES
 from trilogue.client.values.conversion import as_numpy, converted, validated
@@ -261,8 +270,16 @@ class Encoder:
             return self.encode(value.tolist() if (items := plain_form(value, hint)) is value else items, hint)
         if option.parts and not hint.is_ambiguous:
             value = as_numpy(value, option)
-        buffer, detail = dump_array(value)
-        return self._bytes_of(buffer), [ARRAY, detail, None]
+        if not has_objects(value):
+            buffer, detail = dump_array(value)
+            return self._bytes_of(buffer), [ARRAY, detail, None]
+        items, detail = dump_objects(value)
+        outer, self._tuples_as_lists = self._tuples_as_lists, False
+        try:
+            data, marks = (None if self._is_careful else dump_cells(items)) or self._each(items, repeat(ANY))
+        finally:
+            self._tuples_as_lists = outer
+        return data, [ARRAY, detail, marks]
 
     def _table(self, value: Any, hint: Hint) -> Encoded:
         from trilogue.client.values.tables.table_codec import dump_table
@@ -273,6 +290,8 @@ class Encoder:
         named: list[Any] = []
 
         def encode(part: Any) -> list[Any]:
+            if type(part) is list and not self._is_careful and (cells := dump_cells(part)) is not None:
+                return [cells[0], cells[1] and [None, None, cells[1]]]
             data, mark = self.encode(part, ANY)
             if may_have_names(mark):  # This mark is part of the table's data, by whose digest a replay recognizes a call.
                 named.append(part)
@@ -295,10 +314,10 @@ class Encoder:
         self.is_msgpack = False
         return text, [PANDAS, scalar_detail(value), None]
 
-    def _bytes_of(self, buffer: memoryview) -> bytes:
-        if self.placeholders is None or len(buffer) < LARGE_BYTES_MIN:
-            return bytes(buffer)
-        return placeholder_for(buffer, self.placeholders)
+    def _bytes_of(self, *buffers: memoryview) -> bytes:
+        if self.placeholders is None or sum(map(len, buffers)) < LARGE_BYTES_MIN:
+            return b"".join(buffers)
+        return placeholder_for(buffers, self.placeholders)
 
     def _as_declared(self, value: Any) -> Encoded | None:
         """Encode an undeclared instance with the hints and serializers of its class. Return None if that fails too."""

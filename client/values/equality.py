@@ -9,7 +9,7 @@ from typing import Any
 
 import pydantic
 
-from trilogue.client.values.arrays import are_equal_arrays, is_array
+from trilogue.client.values.arrays import are_equal_arrays, are_equal_objects, has_objects, is_array
 from trilogue.client.values.collections.references import DURABLE_CLASSES
 from trilogue.client.values.tables.kinds import kind_of
 
@@ -21,7 +21,11 @@ def are_equal(one: Any, other: Any) -> bool:
 
         return are_equal_tables(one, other, are_equal)
     if is_array(type(one)) or is_array(type(other)):
-        return type(one) is type(other) and are_equal_arrays(one, other)
+        if type(one) is not type(other):
+            return False
+        return (
+            are_equal_objects(one, other, are_equal) if has_objects(one) or has_objects(other) else are_equal_arrays(one, other)
+        )
     with contextlib.suppress(Exception):  # An array raises when it is used as a truth value.
         if (
             one is other

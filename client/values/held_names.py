@@ -12,6 +12,7 @@ from enum import Enum
 from functools import lru_cache
 from typing import Any
 
+from trilogue.client.values.arrays import has_objects, is_array
 from trilogue.client.values.hints import CLASSES_CACHED_MAX, COLLECTIONS, Hint, is_record
 from trilogue.client.values.models import hints_within, record_of
 from trilogue.client.values.names import (
@@ -114,6 +115,8 @@ def _named_in(value: Any, path: str, fields: Iterable[str] | None = None) -> Ite
         values = record.fields_of(value)
         for name in record.hints if fields is None else fields:
             yield from _named_in(_as_members(values.get(name), _enum_of_values(cls, name)), field_path(path, name))
+    elif is_array(cls) and has_objects(value):
+        yield from _named_in(value.ravel().tolist(), path)
     elif isinstance(value, COLLECTIONS):
         if is_named_tuple(cls):
             yield [path, None, {FIELDS: [*cls._fields]}], value

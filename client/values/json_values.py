@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from pydantic.json_schema import GenerateJsonSchema
 
-from trilogue.client.values.arrays import as_lists, is_array, is_numpy, load_numpy
+from trilogue.client.values.arrays import as_lists, has_objects, is_array, is_numpy, load_numpy
 from trilogue.client.values.classes import set_attributes
 from trilogue.client.values.collections.references import DURABLE_CLASSES
 from trilogue.client.values.conversion import as_numpy
@@ -32,7 +32,7 @@ from trilogue.client.values.hints import (
 from trilogue.client.values.models import RecordSchema, hints_within
 from trilogue.client.values.pandas_scalars import is_pandas_scalar, scalar_from_text, scalar_json
 from trilogue.client.values.plain_data import BASE_TYPES, is_foreign, probable_option
-from trilogue.client.values.tables.kinds import FRAME_KINDS, kind_of
+from trilogue.client.values.tables.kinds import FRAME_KINDS, PANDAS_ARRAY, kind_of
 from trilogue.client.values.value_format import PRIMITIVES, BadValue, Mark, Memory
 
 _SCALAR_TYPES: Final = {
@@ -71,13 +71,14 @@ def json_form(value: Any) -> Any:
     cls: Any = type(value)
     if cls in DURABLE_CLASSES:
         return with_exact_times(value._plain_copy())
-    if kind_of(cls):
+    if kind_of(cls) not in ("", PANDAS_ARRAY):
         from trilogue.client.values.tables.rows import rows_of
 
         return with_exact_times(rows_of(value))
     if is_pandas_scalar(cls):
         return scalar_json(value)
-    return with_exact_times(value.tolist()) if cls.__module__[:6] == "pandas" and hasattr(cls, "tolist") else as_lists(value)
+    may_have_times = has_objects(value) if is_array(cls) else cls.__module__[:6] == "pandas" and hasattr(cls, "tolist")
+    return with_exact_times(value.tolist()) if may_have_times else as_lists(value)
 
 
 def with_exact_times(value: Any) -> Any:

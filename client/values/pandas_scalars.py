@@ -99,7 +99,10 @@ def _ticks(value: Any) -> int:
 
 
 def dump_zone(zone: Any) -> list[Any]:
-    """Return ``[whether it is of pytz, its name or offset]``. pandas can tell equal zones of different libraries apart."""
+    """Return ``[whether it is of pytz, its name or offset]``. pandas can tell equal zones of different libraries apart.
+
+    It can also tell a `timezone` with a custom name from one without. The name is then a third item.
+    """
     is_pytz = type(zone).__module__.partition(".")[0] == "pytz"
     name = getattr(zone, "key", None) or getattr(zone, "zone", None)
     with suppress(AttributeError, LookupError, ValueError):
@@ -107,12 +110,20 @@ def dump_zone(zone: Any) -> list[Any]:
         dtype = library("pandas").DatetimeTZDtype
         if (restored := load_zone(stored)) is zone or dtype(tz=restored) == dtype(tz=zone):
             return stored
+    if (offset := _fixed_offset(zone)) is not None:
+        return [False, offset.total_seconds(), *([zone.tzname(None)] if type(zone) is timezone else [])]
     raise BadValue(f"the time zone {zone!r} would change: use `tz_convert` with a name, such as 'UTC' or 'Europe/Paris'")
+
+
+def _fixed_offset(zone: Any) -> timedelta | None:
+    """Only a zone with a fixed offset should give one without a date, but some others give their standard offset."""
+    offset: timedelta | None = zone.utcoffset(None)
+    return offset if all(datetime(2020, month, 1, tzinfo=zone).utcoffset() == offset for month in (1, 7)) else None
 
 
 def load_zone(stored: Any) -> Any:
     """Reverse `dump_zone`. Without pytz, its zones become those of the standard library."""
-    is_pytz, name = stored
+    is_pytz, name, *custom_name = stored
     if is_pytz and find_spec("pytz") is not None:
         return library("pytz").timezone(name) if type(name) is str else library("pytz").FixedOffset(int(name) // 60)
-    return ZoneInfo(name) if type(name) is str else timezone(timedelta(seconds=name))
+    return ZoneInfo(name) if type(name) is str else timezone(timedelta(seconds=name), *custom_name)

@@ -5,16 +5,17 @@ The encoder puts a random *placeholder* into the data. After packing, the real b
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from uuid import uuid4
 
 from trilogue.client.values.value_format import BIN32, pack_small
 
-Placeholders = dict[bytes, memoryview]
+Placeholders = dict[bytes, Sequence[memoryview]]
 
 
-def placeholder_for(buffer: memoryview, placeholders: Placeholders) -> bytes:
-    """Return a new placeholder for a buffer of at least `LARGE_BYTES_MIN`."""
-    placeholders[placeholder := uuid4().bytes] = buffer
+def placeholder_for(buffers: Sequence[memoryview], placeholders: Placeholders) -> bytes:
+    """Return a new placeholder for buffers that together have at least `LARGE_BYTES_MIN`."""
+    placeholders[placeholder := uuid4().bytes] = buffers
     return placeholder
 
 
@@ -24,7 +25,7 @@ def filled_in(packed: bytes, placeholders: Placeholders) -> bytes:
     parts: list[bytes | memoryview] = []
     start = 0
     for at, placeholder in positions:
-        buffer = placeholders[placeholder]
-        parts += memoryview(packed)[start:at], BIN32, len(buffer).to_bytes(4), buffer
+        buffers = placeholders[placeholder]
+        parts += memoryview(packed)[start:at], BIN32, sum(map(len, buffers)).to_bytes(4), *buffers
         start = at + len(pack_small(placeholder))
     return b"".join((*parts, memoryview(packed)[start:]))

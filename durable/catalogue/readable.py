@@ -21,7 +21,7 @@ from trilogue.client.calls.large_values import ref_of_call
 from trilogue.client.calls.outcomes import JSON
 from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.calls.schedules import NAME_CHARACTERS_MAX, UNSET, schedule_of
-from trilogue.client.values.arrays import as_lists, load_array
+from trilogue.client.values.arrays import OBJECTS, as_lists, is_of_objects, load_array, load_objects
 from trilogue.client.values.collections.references import DURABLE_CLASSES, State, unpack_state
 from trilogue.client.values.names import is_root_model
 from trilogue.client.values.shortening import shortened
@@ -112,6 +112,10 @@ def _readable(data: Any, mark: Mark, shortens: bool) -> Any:
     if kind in DURABLE_CLASSES:
         items, detail, marks = data._inlined()
         return _readable(items, (None, detail, marks), shortens)
+    if tag == ARRAY and is_of_objects(detail):
+        shape = detail[1]
+        lists = load_objects(_items(data[: math.prod(shape)], marks, shortens), [OBJECTS, shape]).tolist()
+        return shortened(lists) if shortens and len(pack_exact(lists)) > WHOLE_ARRAY_BYTES_MAX else lists
     if tag == ARRAY:
         convert = shortened if shortens and len(data) > WHOLE_ARRAY_BYTES_MAX else as_lists
         return _readable(convert(load_array(data, detail)), None, shortens)

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping
 from itertools import repeat
 from typing import Any
 
+from trilogue.client.values.arrays import are_equal_objects, has_objects, is_array
 from trilogue.client.values.collections.durable_list import DurableList
 from trilogue.client.values.tables.kinds import kind_of
 
@@ -26,6 +27,8 @@ def are_equal(old: Any, new: Any, stored: Any = None) -> bool:
         from trilogue.client.values.tables.table_codec import are_equal_tables
 
         return are_equal_tables(old, new, are_equal)
+    if is_array(type(old)) and is_array(type(new)) and has_objects(old):
+        return are_equal_objects(old, new, are_equal)
     if _is_record(old) or _is_record(new):
         return type(old) is type(new) and not different_fields(old, new, stored)
     if isinstance(old, Mapping) and isinstance(new, Mapping):

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Runs tests in fresh environments with other versions than .venv has. `make versions` runs all but `replay`, the gate's.
-# Usage: check_versions.sh [3.12] [3.13] [3.14] [lowest] [lowest-extras] [newest] [replay]
+# Usage: check_versions.sh [3.12] [3.13] [3.14] [lowest] [lowest-extras] [lowest-tables] [newest] [replay]
 set -eu
 cd "$(dirname "$0")/../.."
 uv=.venv/bin/uv
@@ -68,7 +68,17 @@ check_dependencies() { # PYTHON_VERSION RESOLUTION EXTRAS TESTS...
     run_tests "$name" tests/e2e/test_readme.py tests/unit/cluster/test_typed_input.py "$@"
 }
 
-test $# -gt 0 || set -- 3.12 3.13 3.14 lowest lowest-extras newest
+# pandas and Polars are no dependencies. Their lowest versions are those in the extra `dev`.
+check_tables() {
+    create 3.11
+    $uv pip install --quiet --python "$environment" --resolution lowest-direct --editable . \
+        $(grep -oE '(pandas|polars)>=[0-9.]+' pyproject.toml)
+    $uv pip freeze --quiet --python "$environment" --exclude-editable > "$environment/versions.txt"
+    $uv pip install --quiet --python "$environment" --constraint "$environment/versions.txt" pytest pytest-timeout pytest-xdist hypothesis
+    run_tests "$name" tests/unit/client/values/test_table_values.py tests/unit/client/values/test_object_arrays.py
+}
+
+test $# -gt 0 || set -- 3.12 3.13 3.14 lowest lowest-extras lowest-tables newest
 for name; do
     case $name in
         3.12 | 3.13 | 3.14) check_python ;;
@@ -80,8 +90,9 @@ for name; do
             tests/integration/test_ray_internals.py::test_the_installed_ray_has_the_names_that_need_no_connection ;;
         lowest-extras) check_dependencies 3.11 lowest-direct "[http,agents,data]" \
             tests/unit/gateway/test_gateway.py tests/integration/test_agents.py ;;
+        lowest-tables) check_tables ;;
         newest) check_dependencies 3.14 highest "[http,agents,data]" \
             tests/unit/gateway/test_gateway.py tests/integration/test_agents.py ;;
-        *) echo "unknown environment $name: give 3.12, 3.13, 3.14, lowest, lowest-extras, newest or replay" >&2; exit 2 ;;
+        *) echo "unknown environment $name: give 3.12, 3.13, 3.14, lowest, lowest-extras, lowest-tables, newest or replay" >&2; exit 2 ;;
     esac
 done

@@ -3,11 +3,11 @@
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import numpy as np
 import pandas as pd
 import polars as pl
-import polars.testing
 import pyarrow as pa
 
 TEXTS = ["", "a", "王", "nan", "a\0b", "a text that is too long for a view"]
@@ -17,6 +17,8 @@ LABELS = [None, "a", "b", "", "index", 0, 1.5, ("a", 1), date(2030, 1, 2), pd.Ti
 OBJECTS = [
     *(None, np.nan, pd.NA, pd.NaT, "a", "\udc80", b"\xff", True, 1, 1 << 70, 0.5, Decimal("1.50"), UUID(int=1), np.float32(1)),
     *(date(1, 1, 1), datetime(2030, 1, 2), time(1), [1, None], (1, "a"), {"a": (1,)}, np.ones(2), pd.Timestamp(1, tz="UTC")),
+    *(np.ones((2, 1), "f4"), np.ones(0, "i1"), datetime(2030, 10, 27, 2, 30, fold=1, tzinfo=ZoneInfo("Europe/Berlin"))),
+    *(np.array(["a", None], object), np.array([[Decimal(1)], [{"a": (1,)}]]), pd.array(["a", None]), pd.Categorical([1])),
 ]
 COMMON_TYPES = [
     (pa.null(), [None]),
@@ -80,7 +82,9 @@ def polars_value(random, rows):
         return pl.Series(name, random.choices([*cells, None], k=rows), kind)
 
     frame = pl.DataFrame({name: column(name) for name in random.sample(["", "a", "王", "^a$"], random.randint(1, 3))})
-    frame = pl.concat([frame.slice(rows // 2), frame], rechunk=False)
+    frame = random.choice(
+        [pl.concat([frame.slice(rows // 2), frame], rechunk=False), frame.slice(rows // 3), frame[: rows // 2]]
+    )
     return random.choice([frame, frame, frame.to_series()])
 
 
@@ -122,8 +126,16 @@ def pandas_index(random, rows):
         lambda: pd.Index(pandas_column(random, rows, True), name=name),
         lambda: pd.Index(pandas_column(random, rows, True)),
         lambda: pd.MultiIndex.from_arrays([random.choices([*TEXTS, None], k=rows), range(rows)], names=["level", name]),
+        lambda: grouped_index(random, rows),
     ]
     return random.choice(makers)()
+
+
+def grouped_index(random, rows):
+    """Return an index that has missing keys among its levels, and not the code -1 for them."""
+    keys = random.choice([[*TEXTS, None], [0.5, np.nan], [pd.Timestamp(1), pd.NaT]])
+    frame = pd.DataFrame({"key": random.choices(keys, k=rows), "n": range(rows)})
+    return frame.groupby(["key", "n"], dropna=False).size().index
 
 
 def pandas_value(random, rows):
@@ -132,6 +144,7 @@ def pandas_value(random, rows):
         value.name = random.choice(LABELS)
     else:
         value = pd.DataFrame({at: pandas_column(random, rows) for at in range(random.randrange(5))}, pd.RangeIndex(rows))
+        value = value.iloc[:, random.choices(range(value.shape[1]), k=random.choice([1, 3]) * value.shape[1])].copy()
         value.columns = pandas_index(random, value.shape[1])
     value.index = pandas_index(random, rows)
     value.attrs = random.choice([{}, {"unit": ("m", 2)}])
@@ -141,22 +154,56 @@ def pandas_value(random, rows):
 def assert_same(restored, value):
     assert type(restored) is type(value)
     if isinstance(value, pd.DataFrame | pd.Series):
-        if value.ndim == 2:
+        for ours, theirs in zip(restored.axes, value.axes, strict=True):
+            assert_same_index(ours, theirs)
+        assert _objects(restored) == _objects(value)
+        restored, value = _with_comparable_cells(restored), _with_comparable_cells(value)
+        assert restored.equals(value)
+        if value.ndim == 2:  # pandas 2.2 cannot compare all labels as the names of columns.
+            pd.testing.assert_index_equal(restored.columns, value.columns, exact=True)
+            assert restored.flags == value.flags
+            restored, value = (one.set_axis(range(one.shape[1]), axis=1) for one in (restored, value))
             pd.testing.assert_frame_equal(restored, value, check_exact=True, check_index_type=True, check_column_type=True)
         else:
             pd.testing.assert_series_equal(restored, value, check_exact=True, check_index_type=True)
         assert restored.attrs == value.attrs
-        assert _objects(restored) == _objects(value)
     elif isinstance(value, pl.DataFrame):
-        assert restored.schema == value.schema
-        assert restored.equals(value)
+        assert (restored.schema, restored.height) == (value.schema, value.height)
+        for ours, theirs in zip(restored.get_columns(), value.get_columns(), strict=True):
+            assert_same(ours, theirs)
     elif isinstance(value, pl.Series):
-        polars.testing.assert_series_equal(restored, value, check_exact=True)
+        assert (restored.name, restored.dtype, repr(restored.to_list())) == (value.name, value.dtype, repr(value.to_list()))
+        # Polars 1 cannot compare the categories of two columns, and compares what lies under a missing struct.
+        if not pl.__version__.startswith("1.") or not any(name in str(value.dtype) for name in ("Categorical", "Struct")):
+            assert restored.equals(value)
     else:
         assert len(restored) == len(value)
         assert restored.equals(value, check_metadata=True) if hasattr(value, "schema") else restored.equals(value)
 
 
+def assert_same_index(restored, index):
+    assert restored.equals(index)
+    if isinstance(index, pd.MultiIndex):
+        assert [one.tolist() for one in restored.codes] == [one.tolist() for one in index.codes]
+        if index.is_unique and all(level.dtype != object for level in index.levels):  # Objects may have no order.
+            ones = pd.Series(1, index)
+            assert ones.add(pd.Series(1, restored)[::-1]).equals(ones.add(ones[::-1]))
+
+
+def _with_comparable_cells(value):
+    """pandas cannot compare cells that are arrays of objects or have missing values. `_objects` has compared those."""
+
+    def comparable(column):
+        return pd.Series([*map(repr, column)], column.index, object, column.name) if column.dtype == object else column
+
+    if value.ndim == 1:
+        return comparable(value).__finalize__(value)
+    value = value.copy()
+    for at in np.flatnonzero(value.dtypes.to_numpy() == np.dtype(object)):
+        value.isetitem(at, comparable(value.iloc[:, at].reset_index(drop=True)).to_numpy())
+    return value
+
+
 def _objects(value):
-    columns = [value] if value.ndim == 1 else [one for _, one in value.items()]
+    columns = [value] if value.ndim == 1 else [value.iloc[:, at] for at in range(value.shape[1])]
     return [repr(one.tolist()) for one in columns if one.dtype == object]

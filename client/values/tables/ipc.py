@@ -10,13 +10,14 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
-from typing import Any, Final
+from collections.abc import Iterator, Sequence
+from typing import Any, Final, NamedTuple
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from trilogue.client.values.tables.caching import SizedCache
 from trilogue.client.values.tables.kinds import refused_column
 from trilogue.client.values.value_format import VALUE_BYTES_MAX, BadValue, over_limit_text
 
@@ -29,42 +30,56 @@ _EXTENSIONS: Final = (None, b"arrow.bool8", b"arrow.fixed_shape_tensor", b"arrow
 _OPTIONS: Final = pa.ipc.IpcWriteOptions(metadata_version=pa.ipc.MetadataVersion.V5, use_threads=False)
 # The positions of fields in the tables of Arrow's Message.fbs.
 _MESSAGE_HEADER: Final = 2
+_MESSAGE_BODY_LENGTH: Final = 3
 _DICTIONARY_DATA: Final = 1
 _BATCH_LENGTH: Final = 0
 _BATCH_NODES: Final = 1
+_BATCH_BUFFERS: Final = 2
 _BATCH_COMPRESSION: Final = 3
+_TEXT_IDS: Final = frozenset(one.id for one in (pa.string(), pa.large_string(), pa.binary(), pa.large_binary()))
+
+
+class BatchHeader(NamedTuple):
+    """Views of the numbers in the header of a batch. `rows` and `body_bytes` have one item, or none in place of a zero."""
+
+    rows: Any
+    body_bytes: Any
+    nodes: Any
+    """The length and the null count of each array."""
+    buffers: Any
+    """The offset and the length of each buffer, in bytes."""
 
 
 def write_ipc(table: pa.Table) -> memoryview:
     """Return the stream of a table. Raises `BadValue`."""
     _checked_schema(table.schema.serialize().to_pybytes())
     if table.get_total_buffer_size() > 2 * VALUE_BYTES_MAX:  # Do not copy a huge table only to refuse it.
-        size_bytes = sum(one.nbytes for one in table.columns if _is_flat(one.type))
+        size_bytes = sum(one.nbytes for one in table.columns if is_flat(one.type))
         if size_bytes > 2 * VALUE_BYTES_MAX:
             raise BadValue(over_limit_text("the table", size_bytes))
-    for name, column in zip(table.column_names, table.columns, strict=True):
+    for at, column in enumerate(columns := table.columns):
         try:
             column.validate(full=True)  # A reader would refuse it.
         except pa.ArrowException as error:
-            raise refused_column(name, f"it fails `validate(full=True)` ({error!s:.300})") from None
-    batches = _batches(table)
+            raise refused_column(table.field(at).name, f"it fails `validate(full=True)` ({error!s:.300})") from None
+    batches = _batches(table, columns)
     _write(batches, counter := pa.MockOutputStream())
-    if counter.size() > VALUE_BYTES_MAX:
-        raise BadValue(over_limit_text("the table", counter.size()))
+    check_stream_size(counter.size(), 0)
     stream = memoryview(bytearray(counter.size()))
     _write(batches, pa.FixedSizeBufferWriter(pa.py_buffer(stream)))
-    _check_sizes(stream)
+    if not (columns and all(is_flat(one.type) for one in columns)):  # Each cell of a flat column takes at least a bit.
+        _check_sizes(stream)
     return stream
 
 
-def read_ipc(stream: bytes | memoryview) -> pa.Table:
-    """Return the table of a stream, whose memory it shares. Raises `BadValue`, or any error of Arrow."""
+def read_ipc(stream: bytes | memoryview, positions: Sequence[int] | None = None) -> pa.Table:
+    """Return the table of a stream, whose memory it shares, or only these columns. Raises `BadValue`, or any error of Arrow."""
     _check_sizes(stream)
     pa.ipc.read_message(source := pa.BufferReader(stream))
     schema = bytes(stream[: source.tell()])
     if (checked := _checked_schema(schema)) != schema:
         stream = checked + memoryview(stream)[len(schema) :]
-    table = pa.ipc.open_stream(stream, options=pa.ipc.IpcReadOptions(use_threads=False)).read_all()
+    table = pa.ipc.open_stream(stream, options=pa.ipc.IpcReadOptions(use_threads=False, included_fields=positions)).read_all()
     table.validate(full=True)
     return table
 
@@ -97,15 +112,15 @@ def _write(batches: list[pa.RecordBatch], sink: Any) -> None:
 # ---------------------------------------------------------------------- rule 1
 
 
-def _batches(table: pa.Table) -> list[pa.RecordBatch]:
-    if len(table) and not all(map(_may_combine, table.columns)):
+def _batches(table: pa.Table, columns: list[pa.ChunkedArray]) -> list[pa.RecordBatch]:
+    if len(table) and not all(map(_may_combine, columns)):
         return [batch_of(table, [*map(_compacted, one.columns)]) for one in table.to_batches()]
-    return [batch_of(table, [_compacted(single(one)) for one in table.columns])]
+    return [batch_of(table, [_compacted(single(one)) for one in columns])]
 
 
 def _may_combine(column: pa.ChunkedArray) -> bool:
     """Combining chunks unifies their dictionaries, which Arrow's comparison counts as a change."""
-    if column.num_chunks < 2 or _is_flat(column.type):
+    if column.num_chunks < 2 or is_flat(column.type):
         return True
     try:
         return "dictionary<" not in str(column.type) or bool(column.equals(pa.chunked_array([single(column)])))
@@ -113,14 +128,15 @@ def _may_combine(column: pa.ChunkedArray) -> bool:
         return False
 
 
-def _is_flat(kind: pa.DataType) -> bool:
-    return pa.types.is_primitive(kind) or kind in (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
+def is_flat(kind: pa.DataType) -> bool:
+    """Whether the type is that of numbers, times, text or bytes, in a single array."""
+    return kind.id in _TEXT_IDS or bool(pa.types.is_primitive(kind))
 
 
 def _compacted(array: pa.Array) -> pa.Array:
     """Return an equal array with nothing beside its items: the writer would include what pads a slice or lies under a null."""
     kind, rows = array.type, len(array)
-    if rows and not array.null_count and _is_flat(kind) and kind != pa.bool_():
+    if rows and not array.null_count and is_flat(kind) and not pa.types.is_boolean(kind):
         return pa.Array.from_buffers(kind, rows, [None, *_own_buffers(array)])
     if pa.types.is_dictionary(kind):
         return pa.DictionaryArray.from_arrays(_compacted(array.indices), _compacted(array.dictionary), ordered=kind.ordered)
@@ -132,18 +148,23 @@ def _compacted(array: pa.Array) -> pa.Array:
         starts = range(0, rows or 1, _TAKEN_ROWS_MAX)
         return single(pa.chunked_array([_taken(array.slice(start, _TAKEN_ROWS_MAX)) for start in starts]))
     except pa.ArrowNotImplementedError:
+        if kind in (pa.string_view(), pa.binary_view()):  # pyarrow 17 cannot cast them.
+            return pa.array(array.to_pylist(), kind)
         return pa.concat_arrays([array])
 
 
 def _own_buffers(array: pa.Array) -> list[pa.Buffer]:
     """Return the parts of a flat array's buffers that hold its items, without copying those."""
-    data = array.buffers()[-1]
+    *_, offset_buffer, data = array.buffers()
     if pa.types.is_primitive(array.type):
         item_bytes = array.type.bit_width // 8
         return [data.slice(array.offset * item_bytes, len(array) * item_bytes)]
-    dtype = np.int32 if array.type in (pa.string(), pa.binary()) else np.int64
-    offsets = np.frombuffer(array.buffers()[1], dtype, array.offset + len(array) + 1)[array.offset :]
-    return [pa.py_buffer(offsets - offsets[0]), (data or pa.py_buffer(b""))[int(offsets[0]) : int(offsets[-1])]]
+    dtype = np.int32 if pa.types.is_string(array.type) or pa.types.is_binary(array.type) else np.int64
+    offsets = np.frombuffer(offset_buffer, dtype, array.offset + len(array) + 1)[array.offset :]
+    return [
+        pa.py_buffer(offsets - offsets[0] if offsets[0] else offsets),
+        (data or pa.py_buffer(b""))[int(offsets[0]) : int(offsets[-1])],
+    ]
 
 
 def _taken(array: pa.Array) -> pa.Array:
@@ -165,6 +186,11 @@ def _without_views(kind: pa.DataType) -> pa.DataType:
 
 
 # ---------------------------------------------------------------------- rule 3
+
+
+def schema_of(message: bytes) -> pa.Schema:
+    """Return the schema in the first message of a stream. Raises `BadValue`, or any error of Arrow."""
+    return pa.ipc.read_schema(pa.py_buffer(_checked_schema(message)))
 
 
 def _checked_schema(message: bytes) -> bytes:
@@ -192,24 +218,50 @@ def _fields_within(field: pa.Field) -> Iterator[pa.Field]:
 # ---------------------------------------------------------------------- rule 4
 
 
+def check_stream_size(size_bytes: int, cells: int) -> None:
+    """Raise `BadValue` if a stream is too large, or has too many cells for its size."""
+    if size_bytes > VALUE_BYTES_MAX:
+        raise BadValue(over_limit_text("the table", size_bytes))
+    if cells > 8 * size_bytes + EMPTY_CELLS_MAX:
+        raise BadValue(f"a table may have at most {EMPTY_CELLS_MAX:,} cells in null columns and in runs: split it")
+
+
 def _check_sizes(stream: bytes | memoryview) -> None:
-    """Read the headers of the batches, which pyarrow verifies but does not expose."""
     cells = 0
     for message in pa.ipc.MessageReader.open_stream(stream):
         if message.type == "schema":
             continue
+        if message.metadata_version != pa.ipc.MetadataVersion.V5:
+            raise BadValue("the stored table has an old version of Arrow's format")
         header = message.metadata.to_pybytes()
-        batch = _target(header, _field(header, _target(header, 0), _MESSAGE_HEADER))
-        if message.type == "dictionary":
-            batch = _target(header, _field(header, batch, _DICTIONARY_DATA))
-        if message.metadata_version != pa.ipc.MetadataVersion.V5 or _field(header, batch, _BATCH_COMPRESSION):
-            raise BadValue("the stored table is compressed, or has an old version of Arrow's format")
-        rows = _number("<Q", header, at) if (at := _field(header, batch, _BATCH_LENGTH)) else 0
-        nodes = _target(header, _field(header, batch, _BATCH_NODES))
-        lengths = np.frombuffer(header, "<u8", 2 * _number("<I", header, nodes), nodes + 4)[::2]
-        cells += max(rows, sum(lengths.tolist()))
-    if cells > 8 * len(stream) + EMPTY_CELLS_MAX:
-        raise BadValue(f"a table may have at most {EMPTY_CELLS_MAX:,} cells in null columns and in runs: split it")
+        cells += _cells_in(len(header), header, message.type == "dictionary")
+    check_stream_size(len(stream), cells)
+
+
+@SizedCache
+def _cells_in(flatbuffer: bytes, is_dictionary: bool) -> int:
+    header = header_of(flatbuffer, is_dictionary=is_dictionary)
+    return int(max([*header.rows.view("<u8").tolist(), sum(header.nodes.view("<u8")[:, 0].tolist())]))
+
+
+def header_of(flatbuffer: Any, *, is_dictionary: bool = False) -> BatchHeader:
+    """Read the header of a batch, which pyarrow verifies but does not expose. Raises `BadValue` if the batch is compressed."""
+    message = _target(flatbuffer, 0)
+    batch = _target(flatbuffer, _field(flatbuffer, message, _MESSAGE_HEADER))
+    if is_dictionary:
+        batch = _target(flatbuffer, _field(flatbuffer, batch, _DICTIONARY_DATA))
+    if _field(flatbuffer, batch, _BATCH_COMPRESSION):
+        raise BadValue("the stored table is compressed")
+
+    def number(at: int) -> Any:
+        return np.ndarray(1 if at else 0, "<i8", flatbuffer, at)
+
+    def pairs(index: int) -> Any:
+        vector = _target(flatbuffer, _field(flatbuffer, batch, index))
+        return np.ndarray((_number("<I", flatbuffer, vector), 2), "<i8", flatbuffer, vector + 4)
+
+    rows, body_bytes = _field(flatbuffer, batch, _BATCH_LENGTH), _field(flatbuffer, message, _MESSAGE_BODY_LENGTH)
+    return BatchHeader(number(rows), number(body_bytes), pairs(_BATCH_NODES), pairs(_BATCH_BUFFERS))
 
 
 def _field(flatbuffer: bytes, table: int, index: int) -> int:

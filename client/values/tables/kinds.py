@@ -9,7 +9,8 @@ from typing import Any, Final
 from trilogue.client.values.value_format import BadValue
 
 FRAME_KINDS: Final = ("pandas.DataFrame", "polars.DataFrame", "pyarrow.Table", "pyarrow.RecordBatch")
-COLUMN_KINDS: Final = ("pandas.Series", "polars.Series", "pyarrow.ChunkedArray", "pyarrow.Array")
+PANDAS_ARRAY: Final = "pandas.api.extensions.ExtensionArray"
+COLUMN_KINDS: Final = ("pandas.Series", PANDAS_ARRAY, "polars.Series", "pyarrow.ChunkedArray", "pyarrow.Array")
 KINDS: Final = (*FRAME_KINDS, *COLUMN_KINDS)
 LIBRARY_PREFIXES: Final = frozenset(kind[:6] for kind in KINDS)
 """`cls.__module__[:6] in LIBRARY_PREFIXES` rules out most classes without a function call."""
@@ -22,6 +23,8 @@ def kind_of(cls: type) -> str:
     package = cls.__module__.partition(".")[0]
     if package == "pyarrow" and issubclass(cls, sys.modules[package].Array):
         return "pyarrow.Array"
+    if package == "pandas" and issubclass(cls, sys.modules[package].api.extensions.ExtensionArray):
+        return PANDAS_ARRAY
     return kind if (kind := f"{package}.{cls.__name__}") in KINDS else ""
 
 

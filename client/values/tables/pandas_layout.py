@@ -1,4 +1,4 @@
-"""Converts pandas' frames to Arrow and back, column by column. pyarrow's own conversion changes many dtypes, labels and cells.
+"""Converts pandas' frames to Arrow and back. pyarrow's own conversion changes many dtypes, labels and cells.
 
 A frame's *layout* has what Arrow lacks: the index, the labels, `attrs`, the flags, and each column's *form*:
 
@@ -14,16 +14,20 @@ An index is a range, levels with their codes, or a column in a stream of its own
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections import defaultdict
+from collections.abc import Callable, Iterator
 from datetime import date
+from functools import lru_cache, partial
 from typing import Any, Final
 
 import numpy as np
 import pyarrow as pa
 
 from trilogue.client.values.pandas_scalars import dump_zone, load_zone
+from trilogue.client.values.tables.blocks import Block, Columns, fits_block, read_columns
+from trilogue.client.values.tables.caching import SizedCache
 from trilogue.client.values.tables.ipc import EMPTY_CELLS_MAX, read_ipc, single, table_of, write_ipc
-from trilogue.client.values.tables.kinds import library, refused_column
+from trilogue.client.values.tables.kinds import PANDAS_ARRAY, library, refused_column
 from trilogue.client.values.value_format import BadValue
 
 pd = library("pandas")
@@ -33,6 +37,10 @@ _SIMPLE_TYPES: Final = {str: pa.string(), bytes: pa.binary(), date: pa.date32(),
 _MISSING: Final = {"None": None, "nan": np.nan, "NA": pd.NA, "NaT": pd.NaT}
 _MISSING_BY_TYPE: Final = {type(one): name for name, one in _MISSING.items()}
 _MASKED: Final = {"b": pd.arrays.BooleanArray, "f": pd.arrays.FloatingArray} | dict.fromkeys("iu", pd.arrays.IntegerArray)
+_LABEL_BYTES: Final = 64  # The memory that a string takes beside its characters.
+_NUMPY: Final = ["numpy"]
+_VERSION: Final = tuple(int(part) for part in pd.__version__.split(".")[:2])
+_DAYS: Final = np.array([date.min, date.max], "M8[D]")
 
 
 class PandasWriter:
@@ -42,24 +50,41 @@ class PandasWriter:
         self._encode = encode
         self._bytes_of = bytes_of
 
-    def write(self, value: Any) -> tuple[pa.Table, Layout]:
-        """Return the columns and the layout of a DataFrame or a Series. Raises `BadValue`."""
-        arrays, names, forms = [], [], []
-        for label, column in value.items() if value.ndim == 2 else [(value.name, value)]:
+    def write(self, value: Any) -> tuple[Columns, Layout]:
+        """Return the columns and the layout of a DataFrame, a Series or an array. Raises `BadValue`."""
+        value = value if isinstance(value, pd.DataFrame | pd.Series) else _as_series(value)
+        labels = _labels_of(value)
+        columns = Columns(["" if label is None else str(label) for label in labels], len(value), [], {})
+        forms = [_NUMPY] * len(labels)
+        others: dict[int, Any] = {}
+        for block in _blocks_of(value):
+            if block.values.ndim == 2 and fits_block(block.values):
+                columns.blocks.append(block)
+            else:
+                others.update(
+                    zip(block.positions.tolist(), block.values if block.values.ndim == 2 else [block.values], strict=True)
+                )
+        for at in sorted(others):
             try:
-                array, form = self._column(column)
+                columns.arrays[at], forms[at] = self._column(others[at])
             except (BadValue, pa.ArrowException, UnicodeError) as error:
-                raise refused_column(label, str(error)) from None
-            arrays.append(array)
-            names.append("" if label is None else str(label).encode(errors="replace").decode())
-            forms.append(form)
+                raise refused_column(labels[at], str(error)) from None
         layout: Layout = {"forms": forms, "allows_duplicates": value.flags.allows_duplicate_labels}
-        for name in ("index", "attrs", "columns" if value.ndim == 2 else "name"):
+        last = {"columns": partial(self._labels, labels)} if value.ndim == 2 else {"name": self._encode}
+        for name, convert in {"index": self._index, "attrs": self._encode, **last}.items():
             try:
-                layout[name] = (self._index if name in ("index", "columns") else self._encode)(getattr(value, name))
+                layout[name] = convert(getattr(value, name))
             except BadValue as error:
                 raise error.within(f".{name}") from None
-        return table_of(arrays, names, len(value)), layout
+        return columns, layout
+
+    def _labels(self, labels: list[Any], index: Any) -> Layout:
+        """Like `_index`, for the index that has these labels. Frames tend to have the same labels, and mostly text."""
+        if type(index) is pd.Index and {*map(type, labels)} == {str}:
+            size_bytes = _LABEL_BYTES * len(labels) + len("".join(labels))
+            if (stored := _stored_labels(size_bytes, tuple(labels), _text_form(index.dtype))) is not None:
+                return {"names": self._encode([index.name]), "form": stored[0], "stream": stored[1]}
+        return self._index(index)
 
     def _index(self, index: Any) -> Layout:
         layout = {"names": self._encode([*index.names])}
@@ -67,21 +92,21 @@ class PandasWriter:
             return layout | {"range": [index.start, index.stop, index.step]}
         if type(index) is pd.MultiIndex:
             arrays = [*map(pa.array, index.codes)]
+            _check_levels(index.levels, index.codes)
             layout["levels"] = [*map(self._index, index.levels)]
         elif type(index).__module__.partition(".")[0] != "pandas":
             raise BadValue(f"a {type(index).__name__} cannot be stored: use `reset_index()`")
         else:
-            array, layout["form"] = self._column(index)
+            array, layout["form"] = self._column(_values_of(index))
             arrays = [array]
             if isinstance(index, pd.DatetimeIndex | pd.TimedeltaIndex) and index.freq is not None:
                 layout["freq"] = _frequency_text(index)
         return layout | {"stream": self._bytes_of(write_ipc(table_of(arrays, [""] * len(arrays), len(index))))}
 
-    def _column(self, column: Any) -> tuple[Any, Form]:
-        """Convert a Series or an Index."""
-        dtype, values = column.dtype, column.array
-        if isinstance(dtype, np.dtype):
-            return self._objects(column.tolist()) if dtype.kind == "O" else (_from_numpy(column.to_numpy()), ["numpy"])
+    def _column(self, values: Any) -> tuple[Any, Form]:
+        """Convert an array of numpy or of pandas."""
+        if isinstance(dtype := values.dtype, np.dtype):
+            return self._objects(values.tolist()) if dtype.kind == "O" else (_from_numpy(np.asarray(values)), _NUMPY)
         if type(values) in _MASKED.values():
             return pa.array(values), ["masked"]
         if type(dtype) is pd.StringDtype:
@@ -96,7 +121,7 @@ class PandasWriter:
         if type(dtype) is pd.CategoricalDtype:
             return pa.array(values.codes), ["category", self._index(dtype.categories), bool(dtype.ordered)]
         if type(dtype) is pd.IntervalDtype:
-            (left, form), (right, _) = self._column(values.left), self._column(values.right)
+            (left, form), (right, _) = self._column(_values_of(values.left)), self._column(_values_of(values.right))
             return pa.StructArray.from_arrays([left, right], ["left", "right"]), ["interval", form, values.closed]
         raise BadValue(f"Arrow lacks the dtype {dtype}; convert it with `to_numpy()` or `astype`")
 
@@ -118,21 +143,46 @@ class PandasReader:
         self._decode = decode
         self._range_items_left = EMPTY_CELLS_MAX  # pandas may expand a range of labels or categories.
 
-    def read(self, table: pa.Table, layout: Layout, is_series: bool) -> Any:
-        """Return a DataFrame or a Series."""
-        self._range_items_left += len(table)
-        arrays = [self._column(one, form) for one, form in zip(table.columns, layout["forms"], strict=True)]
-        rows = pd.RangeIndex(len(table))
-        if is_series:
-            value = pd.Series(arrays[0], rows, arrays[0].dtype, self._decode(layout["name"]), copy=False)
-        else:  # pandas would infer another dtype for a bare array of objects.
-            columns = (pd.Series(one, rows, object, copy=False) if one.dtype == object else one for one in arrays)
-            value = pd.DataFrame(dict(enumerate(columns)), rows, copy=True)  # The copy joins the columns into blocks.
-            value.columns = self._index(layout["columns"])
-        value.index = self._index(layout["index"])
+    def read(self, stream: bytes | memoryview, layout: Layout, kind: str) -> Any:
+        """Return a DataFrame, a Series or an array."""
+        forms = layout["forms"]
+        columns = read_columns(stream, [form == _NUMPY for form in forms])
+        if len(forms) != len(columns.names):
+            raise ValueError("the columns do not fit their forms")
+        self._range_items_left += columns.rows
+        blocks = self._blocks(columns, forms)
+        if kind == "pandas.DataFrame":
+            labels = self._labels(layout["columns"])
+            value = _frame_of(blocks, self._index(layout["index"]), labels)
+        else:
+            ((values, _),) = blocks
+            (values,) = values if values.ndim == 2 else [values]
+            name = self._decode(layout["name"])
+            value = pd.Series(values, self._index(layout["index"]), values.dtype, name, copy=False)
         value.attrs = self._decode(layout["attrs"])
-        value.flags.allows_duplicate_labels = layout["allows_duplicates"]
-        return value.copy() if is_series else value
+        if not layout["allows_duplicates"]:
+            value.flags.allows_duplicate_labels = False
+        return value.array.copy() if kind == PANDAS_ARRAY else value
+
+    def _blocks(self, columns: Columns, forms: list[Form]) -> list[Block]:
+        """Return all columns as copies, with one block for each dtype of numpy."""
+        blocks, by_dtype = [], defaultdict[Any, dict[int, Any]](dict)
+        for at, column in columns.arrays.items():
+            values = self._column(column, forms[at])
+            if isinstance(values.dtype, np.dtype):
+                by_dtype[values.dtype][at] = values
+            else:
+                blocks.append(Block(values.copy(), np.array([at])))
+        return columns.blocks + blocks + [Block(np.stack([*one.values()]), np.array([*one])) for one in by_dtype.values()]
+
+    def _labels(self, layout: Layout) -> Any:
+        if layout.keys() != {"names", "form", "stream"} or layout["form"][0] not in ("string", "object"):
+            return self._index(layout)
+        index = _loaded_labels(len(stream := bytes(memoryview(layout["stream"]))), stream, tuple(layout["form"])).copy(
+            deep=True
+        )
+        index.name = self._decode(layout["names"])[0]
+        return index
 
     def _index(self, layout: Layout) -> Any:
         names = self._decode(layout["names"])
@@ -144,10 +194,12 @@ class PandasReader:
         table = read_ipc(layout["stream"])
         if "levels" in layout:
             codes = [_to_numpy(single(one)) for one in table.columns]
-            return pd.MultiIndex([*map(self._index, layout["levels"])], codes, names=names, copy=True)
+            _check_levels(levels := [*map(self._index, layout["levels"])], codes)
+            # pandas' own check would replace the code of a level that is NaN by -1, which aligns and sorts differently.
+            return pd.MultiIndex(levels, [one.copy() for one in codes], names=names, verify_integrity=False)
         values = self._column(table.column(0), layout["form"])
         index = pd.Index(values, values.dtype, copy=True, name=names[0], tupleize_cols=False)
-        return type(index)(index, freq=layout["freq"]) if "freq" in layout else index
+        return _with_frequency(index, layout["freq"]) if "freq" in layout else index
 
     def _column(self, column: pa.ChunkedArray, form: Form) -> Any:
         """Return an array of numpy or of pandas, which may share the column's memory."""
@@ -158,7 +210,8 @@ class PandasReader:
                 values = _to_numpy(single(column).fill_null(pa.scalar(False).cast(column.type)))
                 return _MASKED[values.dtype.kind](values, _to_numpy(single(column).is_null()))
             case ["string", storage, has_na] if column.type in (pa.string(), pa.large_string()):
-                return (pd.StringDtype(storage) if has_na else pd.StringDtype(storage, np.nan)).__from_arrow__(column)
+                dtype = _string_dtype(storage, bool(has_na))
+                return _to_objects(single(column), np.nan) if dtype is None else dtype.__from_arrow__(column)
             case ["arrow"]:
                 return pd.arrays.ArrowExtensionArray(column)
             case ["zoned", zone]:
@@ -171,10 +224,124 @@ class PandasReader:
                 left, right = (self._column(one, ends) for one in column.flatten())
                 return pd.arrays.IntervalArray.from_arrays(left, right, closed)
             case ["object", missing] if column.type in _SIMPLE_TYPES.values():
-                return np.fromiter((_MISSING[missing] if one is None else one for one in column.to_pylist()), object)
+                return _to_objects(single(column), _MISSING[missing])
             case ["cells", cells]:
                 return np.fromiter(self._decode(cells), object)
         raise ValueError("a column has an unknown form")
+
+
+def _values_of(column: Any) -> Any:
+    """Return the array of a Series or an Index, as numpy's if it has a dtype of numpy."""
+    return np.asarray(column) if isinstance(column.dtype, np.dtype) else column.array
+
+
+def _blocks_of(value: Any) -> Iterator[Block]:
+    """Yield all columns. The values of a block with a dtype of pandas are a single column."""
+    blocks = getattr(getattr(value, "_mgr", None), "blocks", None)  # pandas has no public way to read its blocks.
+    if value.ndim == 2 and blocks is not None:
+        parts = [(one.values, one.mgr_locs.as_array) for one in blocks]
+    else:
+        columns = [one for _, one in value.items()] if value.ndim == 2 else [value]
+        parts = [(_values_of(one), np.array([at])) for at, one in enumerate(columns)]
+    for values, positions in parts:
+        if isinstance(values.dtype, np.dtype):
+            yield Block(np.atleast_2d(np.asarray(values)), positions)
+        elif values.ndim == 2:
+            yield from (Block(values[at], positions[at : at + 1]) for at in range(len(positions)))
+        else:
+            yield Block(values, positions)
+
+
+def _labels_of(value: Any) -> list[Any]:
+    if value.ndim == 1:
+        return [value.name]
+    labels = value.columns
+    if type(labels.dtype) is pd.StringDtype and not (texts := pa.array(labels.array)).null_count:
+        return [*texts.to_numpy(zero_copy_only=False)]  # pandas would convert them one by one.
+    return [*labels]
+
+
+def _text_form(dtype: Any) -> tuple[Any, ...] | None:
+    if type(dtype) is pd.StringDtype:
+        return "string", dtype.storage, dtype.na_value is pd.NA
+    return ("object", "None") if dtype == np.dtype(object) else None
+
+
+@SizedCache
+def _stored_labels(labels: tuple[str, ...], form: tuple[Any, ...] | None) -> tuple[Form, bytes] | None:
+    """Return the form and the stream of an index of text, or None if it is unusual."""
+    if form is None:
+        return None
+    with contextlib.suppress(UnicodeError):
+        array = pa.array(pd.array(labels, _string_dtype(*form[1:]))) if form[0] == "string" else pa.array(labels, pa.string())
+        return [*form], bytes(write_ipc(table_of([array], [""], len(labels))))
+    return None
+
+
+@SizedCache
+def _loaded_labels(stream: bytes, form: tuple[Any, ...]) -> Any:
+    return PandasReader(lambda names: names)._index({"names": [None], "form": [*form], "stream": stream})
+
+
+def _as_series(array: Any) -> Any:
+    values = array.to_numpy() if type(array) is pd.arrays.NumpyExtensionArray else array
+    series = pd.Series(values, dtype=values.dtype, copy=False)
+    if type(series.array) is not type(array):
+        raise BadValue(f"a {type(array).__name__} of {array.dtype} cannot be stored: convert it with `to_numpy()`")
+    return series
+
+
+def _frame_of(blocks: list[Block], index: Any, labels: Any) -> Any:
+    """Return a frame that owns these blocks. pandas would trust their sizes."""
+    if any(one.values.shape[-1] != len(index) for one in blocks) or sum(len(one.positions) for one in blocks) != len(labels):
+        raise ValueError("the columns do not fit their index or their labels")
+    if _VERSION >= (3, 0):
+        return library("pandas.api.internals").create_dataframe_from_blocks(blocks, index, labels)
+    parts = [
+        pd.DataFrame(values.T if values.ndim == 2 else {0: values}, dtype=values.dtype, copy=False) for values, _ in blocks
+    ]
+    if len(parts) > 1:
+        frame = pd.concat(parts, axis=1).take(np.concatenate([one.positions for one in blocks]).argsort(), axis=1).copy()
+    else:
+        frame = parts[0] if parts else pd.DataFrame(index=index)
+    frame.index, frame.columns = index, labels
+    return frame
+
+
+def _check_levels(levels: Any, codes: Any) -> None:
+    if not all(level.is_unique for level in levels):
+        raise BadValue("the levels of a MultiIndex must be unique: rebuild it with `MultiIndex.from_tuples`")
+    for level, own in zip(levels, codes, strict=True):
+        if own.dtype.kind != "i" or len(own) != len(codes[0]) or ((own < -1) | (own >= np.int64(len(level)))).any():
+            raise BadValue("the codes of a MultiIndex do not fit its levels")
+
+
+@lru_cache(8)
+def _string_dtype(storage: str, has_na: bool) -> Any:
+    """Return None for the `str` of later versions in pandas 2.2, which uses objects for text."""
+    if has_na or (storage == "pyarrow_numpy" and _VERSION < (2, 3)):
+        return pd.StringDtype(storage)
+    return pd.StringDtype(storage.removesuffix("_numpy"), np.nan) if _VERSION >= (2, 3) else None
+
+
+def _with_frequency(index: Any, frequency: str) -> Any:
+    try:
+        return type(index)(index, freq=frequency)
+    except ValueError:
+        if _VERSION >= (3, 0):
+            raise
+        why = f"the index has the frequency {frequency!r:.100} of pandas 3 or later"
+        raise BadValue(f"{why}, but this process has pandas {pd.__version__}: upgrade it") from None
+
+
+def _to_objects(array: pa.Array, missing: Any) -> Any:
+    values = array.to_numpy(zero_copy_only=False)
+    if values.dtype.kind == "M" and ((values < _DAYS[0]) | (values > _DAYS[1])).any():
+        raise ValueError("a date is out of range")
+    cells = values.astype(object)
+    if array.null_count:
+        cells[_to_numpy(array.is_null())] = missing
+    return cells
 
 
 def _from_numpy(values: Any) -> pa.Array:

@@ -18,7 +18,7 @@ import pyarrow as pa
 from trilogue.client.values.pandas_scalars import duration_json
 from trilogue.client.values.shortening import ITEMS_SHOWN_MAX, more, shortened
 from trilogue.client.values.tables.ipc import read_ipc, table_of
-from trilogue.client.values.tables.kinds import COLUMN_KINDS, kind_of, library
+from trilogue.client.values.tables.kinds import COLUMN_KINDS, PANDAS_ARRAY, kind_of, library
 from trilogue.client.values.tables.table_codec import Convert, as_arrow, from_arrow, unchanged
 from trilogue.client.values.value_format import BadValue, Mismatch
 
@@ -160,6 +160,8 @@ def from_rows(data: list[Any], cls: type) -> Any:
     if not kind.startswith("pandas"):
         return from_arrow(table, kind)
     pd = library("pandas")
+    if kind == PANDAS_ARRAY:
+        return pd.Categorical(data) if cls is pd.Categorical else pd.array(data)
     series = {
         name: pd.Series(cells, dtype="Int64" if array.null_count and array.type == pa.int64() else None)  # Floats would round.
         for (name, cells), array in zip(columns.items(), arrays, strict=True)

@@ -6,14 +6,17 @@ array or a Series. The layout is nil, except for pandas (``pandas_layout``).
 
 from __future__ import annotations
 
+import re
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 import pyarrow as pa
 
 from trilogue.client.values.arrays import are_equal_arrays
+from trilogue.client.values.tables.blocks import as_table, write_columns
 from trilogue.client.values.tables.ipc import batch_of, read_ipc, single, table_of, write_ipc
 from trilogue.client.values.tables.kinds import KINDS, kind_of, library, refused_column
 from trilogue.client.values.value_format import BadValue
@@ -26,13 +29,12 @@ def unchanged(value: Any) -> Any:
     return value
 
 
-def as_arrow(value: Any, encode: Convert = unchanged, bytes_of: Convert = bytes) -> tuple[pa.Table, Any]:
+def as_arrow(value: Any) -> tuple[pa.Table, Any]:
     """Return the columns and the layout of any table. Raises `BadValue`."""
     match kind_of(type(value)):
-        case "pandas.DataFrame" | "pandas.Series":
-            from trilogue.client.values.tables.pandas_layout import PandasWriter
-
-            return PandasWriter(encode, bytes_of).write(value)
+        case kind if kind.startswith("pandas"):
+            columns, layout = _pandas_layout().PandasWriter(unchanged, bytes).write(value)
+            return as_table(columns), layout
         case "polars.DataFrame":
             return _from_polars(value), None
         case "polars.Series":
@@ -44,24 +46,29 @@ def as_arrow(value: Any, encode: Convert = unchanged, bytes_of: Convert = bytes)
     return pa.Table.from_arrays([value], [""]), None
 
 
-def dump_table(value: Any, encode: Convert, bytes_of: Convert) -> list[Any]:
-    """Return a table's data. `encode` returns the stored form of any value, and `bytes_of` that of a stream."""
-    table, layout = as_arrow(value, encode, bytes_of)
-    return [bytes_of(write_ipc(table)), layout]
+def dump_table(value: Any, encode: Convert, bytes_of: Callable[..., Any]) -> list[Any]:
+    """Return a table's data. `encode` returns the stored form of any value, and `bytes_of` that of a stream's parts."""
+    if not kind_of(type(value)).startswith("pandas"):
+        return [bytes_of(write_ipc(as_arrow(value)[0])), None]
+    columns, layout = _pandas_layout().PandasWriter(encode, bytes_of).write(value)
+    return [bytes_of(*write_columns(columns)), layout]
 
 
 def load_table(data: Any, kind: Any, decode: Convert) -> Any:
     """Reverse `dump_table`. The input may be untrusted. Raises `BadValue`."""
     if kind not in KINDS:
         raise BadValue(f"this release cannot load a {kind!s:.100}")
-    with _failing_as(lambda why: BadValue(f"the stored table is not valid: {why}")):
+    with _failing_as(partial(_not_loaded, kind)):
         stream, layout = data[:2]
-        table = read_ipc(stream)
-        if not kind.startswith("pandas"):
-            return from_arrow(table, kind)
-        from trilogue.client.values.tables.pandas_layout import PandasReader
+        if kind.startswith("pandas"):
+            return _pandas_layout().PandasReader(decode).read(stream, layout, kind)
+        return from_arrow(read_ipc(stream), kind)
 
-        return PandasReader(decode).read(table, layout, kind == "pandas.Series")
+
+def _not_loaded(kind: str, why: str) -> BadValue:
+    names = dict.fromkeys((kind.partition(".")[0], "pyarrow"))
+    versions = " and ".join(f"{name} {sys.modules[name].__version__}" for name in names if sys.modules.get(name))
+    return BadValue(f"the stored table is not valid, or needs a later version than this process has ({versions}): {why}")
 
 
 def from_arrow(table: pa.Table, kind: str) -> Any:
@@ -100,6 +107,14 @@ def _are_equal_columns(one: pa.ChunkedArray, other: pa.ChunkedArray) -> bool:
     return write_ipc(pa.table([one], [""])).obj == write_ipc(pa.table([other], [""])).obj
 
 
+@cache
+def _pandas_layout() -> Any:
+    """Importing this module imports pandas."""
+    from trilogue.client.values.tables import pandas_layout
+
+    return pandas_layout
+
+
 def _from_polars(frame: Any) -> pa.Table:
     tables = [*map(_from_polars_column, frame.get_columns())]
     if not tables:
@@ -114,10 +129,24 @@ def _from_polars_column(column: Any) -> pa.Table:
     if column.dtype == library("polars").Object:  # Polars would export the addresses of the objects.
         raise refusal()
     with _failing_as(lambda _: refusal()):
-        table = (column if column.dtype.is_numeric() else column.rechunk()).to_frame().to_arrow()
-        if not column.dtype.is_numeric() and _to_polars(table.slice(0, 1)).dtypes != [column.dtype]:
+        if not column.dtype.is_nested():
+            table = (column if column.dtype.is_numeric() else column.rechunk()).to_frame().to_arrow()
+            sample = table.slice(0, 1)
+        else:
+            table = _from_nested(column)
+            sample = read_ipc(write_ipc(table.slice(0, 1)))  # Polars 1 also imports slices wrongly.
+        if not column.dtype.is_numeric() and _to_polars(sample).dtypes != [column.dtype]:
             raise refusal()
     return table
+
+
+def _from_nested(column: Any) -> pa.Table:
+    """Polars 1 exports a slice of a nested column with wrong offsets, and panics on empty lists of categories."""
+    polars = library("polars")
+    cells = column.alias("cells").rechunk()  # Polars takes some names for patterns.
+    if not len(column) and _has_local_categories(polars) and re.search("Categorical|Enum", str(column.dtype)):
+        return cells.clear(1).alias(column.name).to_frame().to_arrow().slice(0, 0)
+    return cells.gather(polars.int_range(len(column), eager=True)).alias(column.name).to_frame().to_arrow()
 
 
 def _to_polars(table: pa.Table) -> Any:
@@ -125,8 +154,33 @@ def _to_polars(table: pa.Table) -> Any:
     if not table.num_columns:
         return polars.DataFrame(height=len(table)) if len(table) else polars.DataFrame()
     frame = polars.from_arrow(table)
+    if _has_local_categories(polars):
+        frame = polars.DataFrame([_with_comparable_enums(one.alias(str(at))) for at, one in enumerate(frame.get_columns())])
     frame.columns = table.column_names  # Polars invents a name in place of an empty one.
     return frame
+
+
+def _has_local_categories(polars: Any) -> bool:
+    """Polars 1.32 has replaced its implementation of categories."""
+    return not hasattr(polars, "Categories")
+
+
+def _with_comparable_enums(column: Any) -> Any:
+    """Earlier versions tell enums apart by the memory layout of their categories, which an import changes."""
+    polars = library("polars")
+
+    def replaced(dtype: Any, replace: Convert) -> Any:
+        if isinstance(dtype, polars.List):
+            return polars.List(replaced(dtype.inner, replace))
+        if isinstance(dtype, polars.Array):
+            return polars.Array(replaced(dtype.inner, replace), dtype.size)
+        if isinstance(dtype, polars.Struct):
+            return polars.Struct({one.name: replaced(one.dtype, replace) for one in dtype.fields})
+        return replace(dtype) if isinstance(dtype, polars.Enum) else dtype
+
+    if (as_text := replaced(column.dtype, lambda _: polars.String)) == column.dtype:
+        return column
+    return column.cast(as_text).cast(replaced(column.dtype, lambda enum: polars.Enum(enum.categories.to_list())))
 
 
 @contextmanager

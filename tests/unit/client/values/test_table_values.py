@@ -5,6 +5,7 @@ import json
 import subprocess
 import sys
 from dataclasses import dataclass, field
+from datetime import datetime, timedelta, timezone, tzinfo
 from random import Random
 from typing import Any
 
@@ -14,6 +15,7 @@ import polars as pl
 import pyarrow as pa
 import pydantic
 import pytest
+from dateutil import tz
 
 from generated_tables import arrow_value, assert_same, pandas_value, polars_value
 from in_process_system import in_system
@@ -21,7 +23,7 @@ from trilogue import DurableList
 from trilogue.client import ConflictingKey, InvalidArguments, UsageError
 from trilogue.client.values.codec import ValueCodec
 from trilogue.client.values.equality import are_equal
-from trilogue.client.values.value_format import join
+from trilogue.client.values.value_format import join, split
 from trilogue.cluster import App, Context, read_only
 from trilogue.durable.catalogue.readable import readable
 from trilogue.durable.management import equality as rebuilds
@@ -30,7 +32,8 @@ from value_routes import ROUTES, as_argument, from_http, in_state, method_of
 
 ROWS = [{"n": (1 << 60) + 1, "ok": True, "text": "a"}, {"n": None, "ok": False, "text": None}]
 ARROW = pa.Table.from_pylist(ROWS)
-PANDAS = pd.DataFrame(ROWS, dtype=object).astype({"n": "Int64", "text": "str", "ok": bool})
+PANDAS = pd.DataFrame(ROWS).assign(n=pd.array([row["n"] for row in ROWS], "Int64"))
+KEEPS_UNUSED_CATEGORIES = not hasattr(pl, "Categories")  # Before Polars 1.32, each column has categories of its own.
 FRAMES = [ARROW, ARROW.to_batches()[0], PANDAS, pl.DataFrame(ROWS)]
 COLUMNS = [pa.array([1, 2]), pa.chunked_array([[1], [2]]), pd.Series([1, 2]), pl.Series([1, 2])]
 dump, load = ValueCodec().dump, ValueCodec().load
@@ -46,7 +49,7 @@ def test_no_generated_table_comes_back_different(generate, count):
         restored = random.choice(ROUTES)(random.choice([Any, type(value)]), value)
         assert_same(restored, value)
         assert are_equal(restored, value)
-        assert dump(restored) == dump(value)
+        assert dump(restored) == dump(value) or (KEEPS_UNUSED_CATEGORIES and generate is polars_value and value.is_empty())
         json.dumps(readable(dump(value), shortens=seed % 2), allow_nan=False)
 
 
@@ -82,6 +85,121 @@ def test_an_unusual_table_is_restored(value):
     json.dumps(readable(packed, shortens=True))
 
 
+def test_a_running_total_with_missing_keys_adds_up():
+    orders = pd.DataFrame({"region": ["north", np.nan], "product": ["tea", "tea"], "amount": [1.0, 10.0]})
+    total = batch = orders.groupby(["region", "product"], dropna=False)["amount"].sum()
+    for _ in range(2):
+        total = in_state(pd.Series, total).add(batch, fill_value=0)
+    assert total.tolist() == [3.0, 30.0]
+
+
+@pytest.mark.parametrize("rows", [slice(2, None), slice(3, 4), slice(0, 5), slice(0)])
+def test_a_slice_of_a_nested_polars_column_keeps_its_cells(rows):
+    pairs = [[k, k] if k % 3 else None for k in range(20)]
+    columns = [
+        pl.Series("array", pairs, pl.Array(pl.Int64, 2)),
+        pl.Series("list", [[one] for one in pairs], pl.List(pl.Array(pl.Int64, 2))),
+        pl.Series("struct", [{"x": one} for one in pairs], pl.Struct({"x": pl.Array(pl.Int64, 2)})),
+        pl.Series("enums", [["a"]] * 20, pl.List(pl.Enum(["a", "a name that is too long for a view"]))),
+    ]
+    assert_same(load(dump(frame := pl.DataFrame(columns)[rows])), frame)
+
+
+def test_the_text_of_pandas_3_is_loaded_by_any_version():
+    def texts(*cells):
+        return stream_of(pa.table({"": pa.array(cells, pa.large_string())}))
+
+    form, unnamed = ["string", "pyarrow", False], {"names": [[None], None]}
+    layout = {"forms": [form], "allows_duplicates": True, "attrs": [{}, None], "index": unnamed | {"range": [0, 2, 1]}}
+    layout["columns"] = unnamed | {"form": form, "stream": texts("name")}
+    restored = load(join([texts("a", None), layout], ["table", "pandas.DataFrame", None]))
+    assert_same(restored, pd.DataFrame({"name": ["a", np.nan]}))
+    layout["forms"] = [["of a later release"]]
+    with pytest.raises(UsageError, match=f"needs a later version than this process has .pandas {pd.__version__} and pyarrow"):
+        load(join([texts("a", None), layout], ["table", "pandas.DataFrame", None]))
+
+
+class Offset(tzinfo):
+    def __init__(self, winter_hours, summer_hours):
+        self.hours = winter_hours, summer_hours
+
+    def utcoffset(self, at):
+        return timedelta(hours=self.hours[at is not None and 4 <= at.month <= 10])
+
+    def dst(self, at):
+        return timedelta()
+
+
+def parsed_zone(text):
+    return pydantic.TypeAdapter(datetime).validate_python(f"2030-01-02T03:04:05{text}").tzinfo
+
+
+@pytest.mark.parametrize(
+    "zone",
+    [parsed_zone("Z"), parsed_zone("-03:30"), timezone(timedelta(), "UTC"), tz.tzutc(), tz.tzoffset("X", 60), Offset(0, 0)],
+)
+def test_times_with_a_fixed_offset_keep_it(zone):
+    times = pd.DatetimeIndex([datetime(2030, 1, 2, tzinfo=zone)])
+    frame, single = load(dump([pd.DataFrame({"at": times}, times), times[0]]))
+    assert [one.isoformat() for one in (frame.index[0], frame["at"].iloc[0], single)] == [times[0].isoformat()] * 3
+    assert type(zone) is not timezone or frame.index.dtype == times.dtype
+
+
+def test_a_zone_that_only_seems_fixed_is_refused():
+    with pytest.raises(UsageError, match="tz_convert"):
+        dump(pd.Timestamp(datetime(2030, 1, 2, tzinfo=Offset(1, 2))))
+
+
+def numeric_columns(rows):
+    codes = [*"?bBhHiIqQefd", "M8[s]", "m8[ns]"]
+    return {f"{code} {copy}": (np.arange(rows) % (3 + copy)).astype(code) for copy in range(2) for code in codes}
+
+
+@pytest.mark.parametrize("rows", [1, 7, 64, 1_025, 40_001])
+@pytest.mark.parametrize("has_others", [False, True])
+def test_blocks_are_written_as_arrow_writes_their_columns(rows, has_others):
+    """A replay knows a call by its arguments' bytes, which must not depend on pandas' blocks or on the release."""
+    columns = numeric_columns(rows)
+    if has_others:
+        columns = {"text": np.array(["a"] * rows, object), **columns, "never": np.full(rows, "NaT", "M8[s]")}
+    frame = pd.DataFrame({name: pd.Series(one, dtype=one.dtype) for name, one in columns.items()}, copy=False)
+    (stream, _), _ = split(packed := dump(frame))
+    assert stream == stream_of(pa.table(columns).take(np.arange(rows)))  # That clears what lies under a null.
+    assert dump(frame.copy()) == dump(frame[::-1].copy()[::-1].reset_index(drop=True)) == packed
+    assert_same(load(packed), frame)
+
+
+def test_a_damaged_header_of_blocks_is_refused_or_read_within_bounds():
+    (stream, layout), mark = split(dump(pd.DataFrame({"a": np.arange(9.0), "b": True, "c": "text", "d": 1.0})))
+    refusals = 0
+    for at in range(0, len(stream), 4):
+        for number in (-8, 0, 4, 1 << 30):
+            try:
+                frame = load(join([stream[:at] + np.int32(number).tobytes() + stream[at + 4 :], layout], mark))
+            except UsageError:
+                refusals += 1
+            else:
+                assert frame.to_numpy().shape == (9, 4)
+    assert refusals > 100
+
+
+@pytest.mark.parametrize("codes", [[0, 2], [0, -2], [0, 256], [0.0, 1.0]])
+def test_forged_codes_of_an_index_are_refused(codes):
+    (stream, layout), mark = split(dump(pd.Series(1, pd.MultiIndex.from_arrays([["a", "b"]]))))
+    layout["index"]["stream"] = stream_of(pa.table({"": codes}))
+    with pytest.raises(UsageError, match="codes of a MultiIndex"):
+        load(join([stream, layout], mark))
+
+
+def test_restored_frames_share_nothing():
+    packed = dump(frame := pd.DataFrame({"a": [1.0], "b": [np.ones(2)]}, columns=pd.Index(["a", "b"], object)))
+    first = load(packed)
+    first.iloc[0, 0] = first["b"][0][0] = 2.0
+    first.columns.name = "changed"
+    first.insert(0, "c", 1)
+    assert_same(load(packed), frame)
+
+
 def test_a_frame_is_restored_writable():
     days = pd.date_range("2030", periods=2, tz="UTC")
     frame = PANDAS.assign(x=0.5, kind=pd.Categorical(["a", "b"]), at=days, month=days.tz_convert(None).to_period("M"))
@@ -98,7 +216,7 @@ def test_the_bytes_do_not_depend_on_chunks_or_slices():
         return pa.table([*columns, pa.array(texts, pa.string_view())], [*"abcde"])
 
     def polars(table):
-        return pl.from_arrow(table, rechunk=False).cast({"d": pl.Categorical})
+        return pl.from_arrow(table, rechunk=False).cast({} if KEEPS_UNUSED_CATEGORIES else {"d": pl.Categorical})
 
     for convert in (lambda table: table, polars):
         chunked = pa.concat_tables([arrow([1, 2]), arrow([3, 4])])
@@ -145,7 +263,10 @@ def foreign_table():
     [
         lambda: pd.DataFrame({"odd": [object()]}),
         lambda: pd.DataFrame({"odd": pd.arrays.SparseArray([1])}),
-        lambda: pd.Series(pd.date_range("2030", periods=1, tz="dateutil/Europe/Paris"), name="odd"),
+        pytest.param(
+            lambda: pd.Series(pd.date_range("2030", periods=1, tz="dateutil/Europe/Paris"), name="odd"),
+            marks=pytest.mark.skipif(pd.__version__ < "3", reason="pandas 2 cannot use the zones of the newest dateutil"),
+        ),
         lambda: pl.DataFrame({"odd": [object()]}),
         lambda: pl.Series("odd", [1], pl.Int128),
         lambda: pa.table({"odd": pa.array([b"\xff"]).view(pa.string())}),

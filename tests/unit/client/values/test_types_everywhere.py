@@ -117,7 +117,9 @@ def test_an_array_with_a_serializer_is_stored_as_its_output_and_keeps_its_dtype(
 
 
 @pytest.mark.parametrize(
-    "value", [np.array([None]), np.ma.masked_array([1]), np.broadcast_to(0.0, (1 << 40,)), np.zeros((1 << 40, 0))], ids=type
+    "value",
+    [np.broadcast_to(None, (1 << 40,)), np.ma.masked_array([1]), np.broadcast_to(0.0, (1 << 40,)), np.zeros((1 << 40, 0))],
+    ids=type,
 )
 def test_an_array_that_needs_pickle_or_is_too_large_is_refused(value):
     with pytest.raises(UsageError, match=r"state\.value: "):

@@ -88,6 +88,7 @@ nav:
       - Actors in your program:
           - Embedding: guides/actors/embedding.md
           - Databases: guides/actors/databases.md
+          - Models and large data: guides/actors/large-values.md
           - Ray tasks: guides/actors/ray-tasks.md
           - From Ray actors: guides/actors/from-ray.md
           - Running workers: guides/actors/workers.md

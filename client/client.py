@@ -29,6 +29,7 @@ from trilogue.actors.protocol.ids import check_key, check_sender, check_session,
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Ack, Edit, Message, SessionInfo
 from trilogue.actors.protocol.name_filter import NameFilter
+from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, policy_in
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client import ownership, tracing
@@ -101,6 +102,7 @@ class Client:
         close_timeout_s: float = 10.0,
         connect_timeout_s: float = 10.0,
     ) -> None:
+        close_timeout_s, connect_timeout_s = plain_number(close_timeout_s), plain_number(connect_timeout_s)
         for name, seconds in (("close_timeout_s", close_timeout_s), ("connect_timeout_s", connect_timeout_s)):
             if isinstance(seconds, str | timedelta | None) or not seconds >= 0:
                 raise UsageError(f"{name}={seconds!r}: pass 0 or more seconds, as a number")
@@ -164,7 +166,7 @@ class Client:
         if not owner.is_open or owner.pid != ownership.pid or owner.thread != get_ident() or not self._loop.is_running():
             owner.check_open()
         if deadline_s is not None:
-            check_deadline(deadline_s)
+            deadline_s = check_deadline(deadline_s)
         if key is not None:
             check_key(key)
         future: asyncio.Future[Ack] = self._loop.create_future()
@@ -195,7 +197,7 @@ class Client:
         if not owner.is_open or owner.pid != ownership.pid or owner.thread != get_ident() or not self._loop.is_running():
             owner.check_open()
         if deadline_s is not None:
-            check_deadline(deadline_s)
+            deadline_s = check_deadline(deadline_s)
         if key is not None:
             check_key(key)
         future: asyncio.Future[Ack] = self._loop.create_future()
@@ -585,7 +587,7 @@ class Client:
         A `seq` of 0 only adds the session to those that `unread` reports for the member, and None removes it from them. Raises
         `InvalidRange` if `seq` is beyond the session's last message. After `Unavailable` the position may still be recorded.
         """
-        await parts_of(self).positions.read(self._outbox.name(member), {check_session(session): seq})
+        await parts_of(self).positions.read(self._outbox.name(member), {check_session(session): plain_number(seq)})
 
     async def unread(self, member: str | None = None) -> dict[str, int]:
         """Return the unread count of each of the member's sessions. The member's own messages and trimmed messages count too.

@@ -131,7 +131,7 @@ class SyncClient:
         """Enqueue a message and return a future for its `Ack` immediately. See `Client.post`."""
         loop = self._running()
         if deadline_s is not None:
-            check_deadline(deadline_s)
+            deadline_s = check_deadline(deadline_s)
         if key is not None:
             check_key(key)
         body = self._client._outbox.check(session, body, sender)

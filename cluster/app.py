@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 from trilogue.actors.protocol.errors import InvalidRange, UsageError
 from trilogue.actors.protocol.limits import WORKERS_MAX
 from trilogue.actors.protocol.messages import Ack
+from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.runtime.process import rare_collections
 from trilogue.client import Client, SyncClient
 from trilogue.client.calls.schedules import Duration
@@ -209,7 +210,8 @@ class App:
             raise InvalidRange(f"after= is an ack of session {after.session!r}: give an ack of {session!r}")
         seq = after.seq if isinstance(after, Ack) else check_count("after", after, 0, SEQ_MAX)
         return _call_with(
-            client, partial(operator_commands.state, group=self.group, session=session, after=seq, timeout_s=timeout_s)
+            client,
+            partial(operator_commands.state, group=self.group, session=session, after=seq, timeout_s=plain_number(timeout_s)),
         )
 
     @overload
@@ -282,6 +284,7 @@ class App:
             since: Only calls that have failed at this time or later. A `timedelta` is an age.
             until: Only calls that have failed before this time, which may be an age too.
         """
+        since, until = plain_number(since), plain_number(until)
         query = CallQuery(
             classes_of(self.group, of), status, waits_for, method=method, error_type=error_type, since=since, until=until
         )
@@ -421,7 +424,7 @@ def start_workers(
     if not group.handlers:
         raise UsageError(f'{group.name} has no handler: add one with @app.actor or @app.on("PATTERN")')
     group.prepare()
-    if check_count("workers", workers, 0, WORKERS_MAX):
+    if workers := check_count("workers", workers, 0, WORKERS_MAX):
         from trilogue.cluster.on_ray.worker_homes import find_home  # Slow to import, and only needed for Ray actors.
 
         home = find_home(known)

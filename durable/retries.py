@@ -12,6 +12,7 @@ from typing import Final
 from trilogue.actors.protocol.errors import InvalidArguments, InvalidRange, TerminalError, UsageError
 from trilogue.actors.protocol.format.grants import GRANTS
 from trilogue.actors.protocol.ids import check_writable
+from trilogue.actors.protocol.plain_numbers import make_fields_plain
 from trilogue.client.commits.commit_codec import GUARD_TARGET
 from trilogue.former_paths import keeps_former_path
 
@@ -58,6 +59,7 @@ class RetryPolicy:
     dead_letter: str | None = None
 
     def __post_init__(self) -> None:
+        make_fields_plain(self)
         if self.attempts is not None and (type(self.attempts) is not int or self.attempts < 1):
             raise InvalidRange(f"attempts={self.attempts!r}: pass an integer of at least 1, or None for no limit")
         _check_number("first_delay_s", self.first_delay_s, 0, SECONDS_MAX)

@@ -49,6 +49,7 @@ from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE
 from trilogue.actors.protocol.format.records import messages_of
 from trilogue.actors.protocol.ids import POSITIONS
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
+from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.protocol.replication.disk_space import full_disk_in
 from trilogue.actors.protocol.retention_policy import policy_as_json
 from trilogue.actors.protocol.sequencing.mutations import APPEND, CREATE, Mutation, MutationOutcome, MutationResult
@@ -150,7 +151,7 @@ class Gateway:
         self._make_client = client
         self._limits = limits
         self._origins = {origin.rstrip("/").encode() for origin in origins}
-        self._policy = TokenPolicy(_listed(audiences), _listed(issuers), leeway_s)
+        self._policy = TokenPolicy(_listed(audiences), _listed(issuers), plain_number(leeway_s))
         self._open_in: asyncio.AbstractEventLoop | None = None
         self._opening: asyncio.Task[None] | None = None
         self._renewing: asyncio.Task[None] | None = None

@@ -8,6 +8,7 @@ from fnmatch import fnmatchcase
 from typing import Final, Literal, NamedTuple, get_args
 
 from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.plain_numbers import make_fields_plain
 
 Moment = Literal["before_commit", "after_commit", "before_step", "after_step", "before_send", "after_send"]
 POINTS_RECORDED_MAX: Final = 100_000
@@ -56,6 +57,7 @@ class Order:
     nth: int
 
     def __post_init__(self) -> None:
+        make_fields_plain(self)
         if self.at not in get_args(Moment):
             raise UsageError(f"at={self.at!r}: pass one of {', '.join(get_args(Moment))}")
         if not isinstance(self.session, str) or not isinstance(self.name, str):

@@ -36,7 +36,7 @@ def at_every_crash_point(test: Test | None = None, *, orders: int = 0) -> Test |
             most 10,000. The order changes at the crash. Each order is seeded by its number, which a failure's note names. These
             runs may bypass their planned crash.
     """
-    check_count("orders", orders, 0, ORDERS_MAX)
+    orders = check_count("orders", orders, 0, ORDERS_MAX)
     if test is None:
         return functools.partial(at_every_crash_point, orders=orders)
     if not callable(test):

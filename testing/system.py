@@ -17,6 +17,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from trilogue.actors.protocol.errors import InvalidRange, UsageError
+from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.runtime.clocks import use_clock
 from trilogue.actors.runtime.green_threads import require_real_threads
 from trilogue.actors.runtime.loop_thread import LoopThread
@@ -77,7 +78,7 @@ class TestSystem:
         rates: bool = False,
     ) -> None:
         require_real_threads("TestSystem")
-        check_count("partitions", partitions, 1, PARTITIONS_MAX)
+        partitions, timeout_s = check_count("partitions", partitions, 1, PARTITIONS_MAX), plain_number(timeout_s)
         if timeout_s is not None and not (isinstance(timeout_s, int | float) and timeout_s > 0):
             raise InvalidRange(f"timeout_s={timeout_s!r}: pass a positive number of seconds, or None")
         if now is not None and (not isinstance(now, datetime) or now.utcoffset() is None or not EPOCH < now < LAST_START):
@@ -247,6 +248,7 @@ class TestSystem:
     def _step(self, seconds: float, minutes: float, hours: float, days: float, to: datetime | None) -> tuple[int, int]:
         """Validate the arguments of `advance`, and return (duration, time) in µs."""
         self._check_open()
+        seconds, minutes, hours, days = map(plain_number, (seconds, minutes, hours, days))
         if not all(isinstance(part, int | float) for part in (seconds, minutes, hours, days)):
             raise InvalidRange("pass the duration as numbers, such as advance(days=30), or a time as advance(to=…)")
         total_s = seconds + 60 * (minutes + 60 * (hours + 24 * days))

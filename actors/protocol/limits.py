@@ -13,6 +13,7 @@ from typing import Final
 
 from trilogue.actors.protocol.deprecation import warn_deprecated
 from trilogue.actors.protocol.invariants import require
+from trilogue.actors.protocol.plain_numbers import make_fields_plain
 
 KIB = 1024
 MIB = 1024 * KIB
@@ -367,6 +368,7 @@ class Limits:
     register_backoff_longest_ms: int = _DeprecatedDefault(300)  # Longest delay between rounds.
 
     def __post_init__(self) -> None:
+        make_fields_plain(self)
         for name, advice in _DEPRECATED.items():
             if not isinstance(getattr(self, name), _DeprecatedDefault):
                 warn_deprecated(f"Limits.{name}", advice)

@@ -43,6 +43,7 @@ from trilogue.actors.protocol.ids import (
 )
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB, TIME_END_US, Limits
 from trilogue.actors.protocol.name_filter import matcher
+from trilogue.actors.protocol.plain_numbers import make_fields_plain
 from trilogue.actors.protocol.sequencing.mutations import DELETE, LOOK, REPLACE, Mutation, mutation_of
 from trilogue.actors.protocol.sequencing.sequencer_events import SUBMITTED_TIMES
 
@@ -72,6 +73,9 @@ class Rights:
     requests_per_s: int = 5_000
     bytes_per_s: int = 16 * MIB
     expires_s: int = field(default=0, compare=False)
+
+    def __post_init__(self) -> None:
+        make_fields_plain(self)
 
     def refusal(self, message: list[Any]) -> str:
         """Return why a wire message is forbidden, or "" if it is allowed.

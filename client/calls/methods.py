@@ -10,6 +10,7 @@ from trilogue.actors.protocol.errors import InvalidRange
 from trilogue.actors.protocol.ids import check_key
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Ack
+from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage, check_name, pack_call
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.events import CallEvents, SyncCallEvents
@@ -30,6 +31,7 @@ _UNCHANGED: Final[Any] = ...
 
 def check_timeout(timeout_s: float | None) -> float | None:
     """Return a call's timeout, or raise `InvalidRange`."""
+    timeout_s = plain_number(timeout_s)
     if timeout_s is not None and (not isinstance(timeout_s, int | float) or not timeout_s > 0):
         raise InvalidRange(f"timeout_s={timeout_s!r}: pass a positive number of seconds, or None for no limit")
     return timeout_s
@@ -122,10 +124,10 @@ class ActorMethod(Generic[P, R]):
         Raises `NoResult` if that call was to another method, or if none is unfinished.
         """
         self._use()
-        if seq_or_none(seq) is None:
+        if (wanted := seq_or_none(seq)) is None:
             return CallHandle(self, await self._caller().stored.unfinished(self._group, self._session, self._method.name))
-        await self._caller().check_method(self._session, seq, self._method.name, self._timeout_s)
-        return CallHandle(self, seq)
+        await self._caller().check_method(self._session, wanted, self._method.name, self._timeout_s)
+        return CallHandle(self, wanted)
 
     def send(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, Ack]:
         """Store a one-way call, which has no result. If the method raises, its retry policy or its class's policy applies."""

@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple
 from zoneinfo import ZoneInfo
 
 from trilogue.actors.protocol.errors import InvalidRange, UsageError
+from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.client.calls.cron_times import mistake_in, next_time_s
 
 DELAY_S_MAX: Final = 100 * 365 * 86_400
@@ -116,6 +117,7 @@ def check_schedule_name(name: object) -> str:
 
 def microseconds_in(name: str, duration: object, least_s: float) -> int:
     """Convert the `Duration` that the argument `name` has. A negative one counts as 0. Raises `InvalidRange`."""
+    duration = plain_number(duration)
     seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
     if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not least_s <= seconds <= DELAY_S_MAX:
         least = f"at least {least_s:g} s and " if least_s > 0 else ""

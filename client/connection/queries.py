@@ -31,6 +31,7 @@ from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
 from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Message
+from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.client.connection.bulk_work import BULK_MESSAGES
 from trilogue.client.connection.links import Links, runs_of
 
@@ -66,7 +67,9 @@ def check_after(after: object) -> int:
 
 
 def check_count(name: str, value: object, low: int, high: int) -> int:
-    """Return `value` if it is an int within the bounds; raise `InvalidRange` otherwise."""
+    """Return `value` as an int if it is one of Python or numpy within the bounds; raise `InvalidRange` otherwise."""
+    if type(value) is not int:
+        value = plain_number(value)
     if type(value) is not int:
         raise InvalidRange(f"{name} must be an int, not {type(value).__name__}: pass {name}={low} or more")
     if not low <= value <= high:
@@ -76,6 +79,7 @@ def check_count(name: str, value: object, low: int, high: int) -> int:
 
 def check_since(since: object) -> tuple[int, bool]:
     """Convert an aware `datetime` to (Unix time in µs, False), or a `timedelta` to (age in µs, True). Raises `InvalidRange`."""
+    since = plain_number(since)
     if isinstance(since, timedelta):
         if since < timedelta(0):
             raise InvalidRange("since= must not be negative: timedelta(minutes=10) means ten minutes ago")
@@ -133,13 +137,13 @@ class History:
     ) -> list[Message]:
         """Implement `Client.history`."""
         check_session(session)
-        check_after(after)
-        check_count("limit", limit, 1, LIMIT_MAX)
+        after = check_after(after)
+        limit = check_count("limit", limit, 1, LIMIT_MAX)
         if last is None and since is not None:
             return await self._since(session, int(after), limit, since)
         if last is None:
             return await (self._first(session, limit) if isinstance(after, Start) else self._pages(session, after, limit))
-        check_count("last", last, 1, LIMIT_MAX)
+        last = check_count("last", last, 1, LIMIT_MAX)
         if after:
             raise InvalidRange("last= and after= must not be combined: leave after= out")
         if since is not None:
@@ -230,7 +234,7 @@ class History:
     async def trim(self, session: str, before: int) -> int:
         """Implement `Client.trim`."""
         check_session(session)
-        check_count("before", before, 1, SEQ_MAX)
+        before = check_count("before", before, 1, SEQ_MAX)
 
         def read(response: Any) -> int:
             if type(response) is not int or response < before:

@@ -14,16 +14,19 @@ from itertools import count
 from math import isfinite
 
 from trilogue.actors.protocol.errors import GivenUp, InvalidRange, TrilogueError
+from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.client.outbox.outbox import Outbox
 from trilogue.client.outbox.sender_queue import SenderQueue, Waiter
 
 DEADLINES_PRUNED_FROM = 1024
 
 
-def check_deadline(deadline_s: float) -> None:
-    """Raise `InvalidRange` unless the deadline is a positive, finite number of seconds."""
+def check_deadline(deadline_s: float) -> float:
+    """Return the deadline, or raise `InvalidRange` unless it is a positive, finite number of seconds."""
+    deadline_s = plain_number(deadline_s)
     if not isinstance(deadline_s, int | float) or not isfinite(deadline_s) or deadline_s <= 0:
         raise InvalidRange(f"deadline_s={deadline_s!r}: pass a positive number of seconds, or None to wait forever")
+    return deadline_s
 
 
 class GiveUpRequest:

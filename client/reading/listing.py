@@ -37,7 +37,7 @@ async def list_sessions(
 ) -> list[SessionInfo]:
     """Implement `Client.sessions`. `on_long_scan` is called whenever a store cuts a response short at its work limit."""
     check_listing(wanted.pattern, wanted.prefix, after)
-    check_count("limit", limit, 1, LIMIT_MAX)
+    limit = check_count("limit", limit, 1, LIMIT_MAX)
     return await links.across(partial(_listed, links, wanted, after, limit, on_long_scan))
 
 

@@ -53,6 +53,7 @@ from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import EARLY_MESSAGES, SHARE_BYTES_MIN, SHARE_MESSAGES_MIN, WINDOW_BYTES, WINDOW_MESSAGES
 from trilogue.actors.protocol.messages import Message
+from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import ownership
@@ -550,7 +551,7 @@ class Subscription:
 
         Use this for high throughput: a batch costs about as much as a single message.
         """
-        return (await self._filled()).take(messages_max)
+        return (await self._filled()).take(plain_number(messages_max))
 
     def confirm(self, message: Message | HistoryTrimmed) -> asyncio.Future[None]:
         """Mark this message and all earlier messages of its session as handled, so that the cursor resumes after it.
@@ -729,7 +730,7 @@ class SubscriptionManager:
         self, sessions: Sessions, after: int | None, cursor: str | None, on_change: OnChange, since: Since | None = None
     ) -> Subscription:
         """Implement `Client.subscribe`."""
-        wanted = _checked(sessions, after)
+        wanted, since = _checked(sessions, after), plain_number(since)
         if since is not None:
             check_since(since)
             if None in wanted.values():
@@ -805,12 +806,12 @@ def _checked(sessions: Sessions, after: int | None) -> dict[str, int | None]:
     if isinstance(sessions, Mapping):
         if after != 0:
             raise InvalidRange("a mapping of starting seqs must not be combined with after=: leave after= out")
-        wanted = {session: START if type(at) is int and at == 0 else at for session, at in sessions.items()}
+        wanted = {session: START if type(plain_number(at)) is int and at == 0 else at for session, at in sessions.items()}
     else:
         check_session(sessions)
         wanted = {sessions: after}
     for session, begin in wanted.items():
         check_session(session)
         if begin is not None:
-            check_after(begin)
+            wanted[session] = check_after(begin)
     return wanted

@@ -27,9 +27,9 @@ class Tables(BulkReader):
     async def table(self, session: str, after: int, limit: int | None) -> pa.Table:
         """Implement `Client.table`."""
         check_session(session)
-        check_after(after)
+        after = check_after(after)
         if limit is not None:
-            check_count("limit", limit, 1, SEQ_MAX)
+            limit = check_count("limit", limit, 1, SEQ_MAX)
         head, deleted_upto = await self._history.extent(session)
         if isinstance(after, Start):
             after = deleted_upto

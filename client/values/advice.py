@@ -9,6 +9,7 @@ from typing import Final
 from trilogue.client.values.arrays import is_array, is_numpy
 from trilogue.client.values.tables.kinds import FRAME_KINDS, kind_of
 
+_MODEL: Final = "keep a model as bytes, from `pickle.dumps(model)`, and restore it with `pickle.loads`"
 _BY_BASE: Final = {
     "torch.Tensor": "convert it with `detach().cpu().numpy()`, after `float()` for bfloat16, and back with `torch.from_numpy`",
     "torch.Module": "store `{name: tensor.cpu().numpy() for name, tensor in model.state_dict().items()}`",
@@ -31,6 +32,10 @@ _BY_BASE: Final = {
     "pyarrow.RecordBatchReader": "read it with `read_all()`",
     "pyarrow.Dataset": "read it with `to_table()`",
     "pyarrow.Tensor": "convert it with `to_numpy()`",
+    "sklearn.BaseEstimator": _MODEL,
+    "xgboost.Booster": _MODEL,
+    "lightgbm.Booster": _MODEL,
+    "statsmodels.ResultsWrapper": _MODEL,
     "scipy._spbase": "convert it with `toarray()`",
     "django.Promise": "convert it with `str(value)`",
     "django.QuerySet": "convert it with `list(value.values())`",
@@ -45,6 +50,8 @@ def advice_for(cls: type) -> str:
     for base in cls.__mro__:
         if advice := _BY_BASE.get(f"{base.__module__.partition('.')[0]}.{base.__name__}"):
             return advice
+    if hasattr(cls, "fit") or hasattr(cls, "predict"):
+        return _MODEL
     if hasattr(cls, "__array__") or hasattr(cls, "__array_interface__"):
         return "convert it with `numpy.asarray(value)`"
     if issubclass(cls, abc.Awaitable):

@@ -1,4 +1,4 @@
-"""Maps classes to stored names and back. A name is looked up among the already loaded classes; nothing is imported.
+"""Maps classes to stored names and back. A name is looked up among the loaded classes; only `imported_class` imports.
 
 A class has *moved* if its stored module is gone or no longer defines it. It is then the only loaded class with its qualified
 name. Names such as `Status` are common in libraries, so a class in another package counts only if that package defines a
@@ -7,28 +7,60 @@ handler, or if such a package has imported the class by its name.
 
 from __future__ import annotations
 
+import importlib
+import logging
 import sys
 from collections.abc import Callable, Iterator
 from importlib.machinery import PathFinder
 from types import MemberDescriptorType
-from typing import Any, Final, cast
+from typing import Any, Final
 from weakref import WeakSet, WeakValueDictionary
 
 from trilogue.client.values.annotations import is_importable
 from trilogue.client.values.value_format import BadValue
 
+logger = logging.getLogger("trilogue.client.client")
+
 NAMES_CACHED_MAX: Final = 65_536  # A caller can invent any number of former modules for a class.
 _handler_packages: set[str] = set()
 _known: WeakValueDictionary[str, type] = WeakValueDictionary()
 _once_importable: WeakSet[type] = WeakSet()
+_unlisted: WeakSet[type] = WeakSet()
+_accounted_for: WeakSet[type] = WeakSet()
 
 
 def name_of(cls: type) -> str:
     """Return the name under which `class_named` finds the class."""
     name = f"{cls.__module__}:{cls.__qualname__}"
-    if _known.get(name) is not cls:
+    if _known.get(name) is not cls and cls not in _unlisted:
         _remember(name, cls)
     return name
+
+
+def unlisted(cls: type) -> type:
+    """Return the class, which no name will lead to."""
+    _unlisted.add(cls)
+    return cls
+
+
+def note_declared(cls: type) -> None:
+    """Note a class that a hint declares. Each process that has the hint has the class too."""
+    _accounted_for.add(cls)
+
+
+def warn_if_transient(cls: type) -> None:
+    """Warn once if the class of a stored instance may be missing in another process. Only running its function can tell."""
+    if cls in _accounted_for:
+        return
+    _accounted_for.add(cls)
+    is_at_home = cls.__module__ != "__main__" and cls.__module__ in sys.modules  # Otherwise it may have arrived by value.
+    is_generic = bool(getattr(cls, "__pydantic_generic_metadata__", {}).get("origin"))
+    if is_importable(cls) or is_generic or not (is_at_home or "<locals>" in cls.__qualname__):
+        return
+    if not any(one is cls for module in [*sys.modules] for one in [*_names_in(module).values()]):
+        text = "a stored value has the class %s.%s, which a function has made. After a restart, the value cannot be loaded"
+        advice = "define the class at the top level of a module, or convert the value"
+        logger.warning(f"{text} until that function has run again: {advice}", cls.__module__, cls.__qualname__)
 
 
 def note_handler_in(module: str) -> None:
@@ -46,10 +78,7 @@ def is_own_package(package: str | None) -> bool:
 def class_named(name: str, fits: Callable[[type], bool] = lambda _: True) -> type:
     """Return the loaded class with this name, or raise `BadValue`. Only a class that `fits` can be the one that has moved."""
     module, _, qualname = name.partition(":")
-    found: Any = sys.modules.get(module)
-    for part in qualname.split("."):
-        found = getattr(found, "__dict__", {}).get(part)  # getattr(found, part) could trigger a lazy import
-    if not isinstance(found, type):
+    if (found := _attribute(name)) is None:
         found = _known.get(name)
         if found is None or _is_replaced(found):
             is_removed = found is not None and module != "__main__" and module in sys.modules  # By a later release.
@@ -59,7 +88,39 @@ def class_named(name: str, fits: Callable[[type], bool] = lambda _: True) -> typ
             _remember(name, found)
     if hasattr(found, "__del__"):
         raise BadValue(f"{qualname} has a finalizer, so it cannot be stored")
-    return cast(type, found)
+    return found
+
+
+def known_class(name: str) -> type | None:
+    """Like `class_named`, but return None where that would search."""
+    found = _attribute(name) or _known.get(name)
+    return None if found is None or _is_replaced(found) or hasattr(found, "__del__") else found
+
+
+def imported_class(name: str, fits: Callable[[type], bool]) -> type:
+    """Like `class_named`, but import the class's module if necessary. Only a worker may have written this name.
+
+    A step may have imported the module within its function, and a replay does not run that step.
+    """
+    try:
+        return class_named(name, fits)
+    except BadValue:
+        module, _, qualname = name.partition(":")
+        if "__main__" in module.split(".") or not _is_only_unimported(module):
+            raise
+    try:
+        importlib.import_module(module)
+    except (Exception, SystemExit) as error:
+        raise BadValue(f"the class {module}.{qualname} is not loaded, and importing {module} raises {error!r}") from error
+    return class_named(name, fits)
+
+
+def _attribute(name: str) -> type | None:
+    module, _, qualname = name.partition(":")
+    found: Any = sys.modules.get(module)
+    for part in qualname.split("."):
+        found = getattr(found, "__dict__", {}).get(part)  # getattr(found, part) could trigger a lazy import
+    return found if isinstance(found, type) else None
 
 
 def why_lost(name: str) -> str | None:
@@ -94,6 +155,7 @@ def _search(module: str, qualname: str, fits: Callable[[type], bool], is_removed
     The class may be defined in a function, pickled by value by Ray, or defined in a script that is also imported.
     """
     namesakes = [cls for cls in _all_classes() if type.__getattribute__(cls, "__qualname__") == qualname]
+    namesakes = [cls for cls in namesakes if cls not in _unlisted]
     exact = [cls for cls in namesakes if cls.__module__ == module and not is_removed]
     if exact and not _is_replaced(exact[0]):
         return exact[0]

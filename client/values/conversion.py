@@ -27,6 +27,7 @@ from trilogue.client.values.hints import (
     WRAPPERS,
     Hint,
     Option,
+    has_table_schema,
     is_custom_metadata,
     is_record,
     lenient_adapter,
@@ -34,6 +35,7 @@ from trilogue.client.values.hints import (
     metadata_in,
 )
 from trilogue.client.values.pandas_scalars import is_pandas_scalar, scalar_from_text
+from trilogue.client.values.tables.kinds import annotated_table
 from trilogue.client.values.value_format import UNEXPECTED_FIELD, Mismatch
 
 
@@ -131,7 +133,11 @@ def _rewritten(source: Any, variables: Variables, has_validators: bool, depth: i
         return Annotated[source, _Class(source, has_validators)]
     if cls in (abc.Iterable, abc.Collection):  # pydantic validates the first lazily, and has no schema for the second.
         return types.GenericAlias(list, again(arguments[0]) if arguments else Any)
-    return origin[tuple(map(again, arguments))] if origin and arguments and not is_numpy(cls) else source
+    if (table := annotated_table(cls)) is not None:
+        return source if has_validators and has_table_schema(source) else table
+    if not (origin and arguments) or is_numpy(cls):
+        return source
+    return origin[tuple(map(again, arguments)) if len(arguments) > 1 else again(arguments[0])]
 
 
 class _Class:

@@ -28,7 +28,7 @@ from trilogue.client.values.arrays import (
     load_objects,
 )
 from trilogue.client.values.cells import load_cells
-from trilogue.client.values.classes import class_named, set_attributes
+from trilogue.client.values.classes import class_named, imported_class, set_attributes
 from trilogue.client.values.collections.references import DURABLE, DURABLE_CLASSES
 from trilogue.client.values.conversion import as_numpy, converted, validated
 from trilogue.client.values.encoder import (
@@ -64,6 +64,7 @@ from trilogue.client.values.overlay import with_overlay
 from trilogue.client.values.pandas_scalars import load_scalar
 from trilogue.client.values.plain_data import migrated_plain
 from trilogue.client.values.scalars import SCALARS
+from trilogue.client.values.stand_ins import ROW_MODULES, class_for, shape_of
 from trilogue.client.values.upgrades import former_upgrades, unseen_upgrades
 from trilogue.client.values.value_format import (
     ARRAY,
@@ -89,9 +90,13 @@ _NO_MARK: Final = (None, None, None)
 _WRAPPING_TAGS: Final = frozenset({ARRAY, TABLE, PANDAS, DECLARED, INPUT, VALIDATED})
 
 
+def _is_own(module: str, package: str) -> bool:
+    return module.partition(".")[0] in (package, "__main__")
+
+
 def _is_expected(cls: type, hint: Hint, package: str) -> bool:
     """Whether the decoder may instantiate `cls` from untrusted data. The risk is that this runs the class's code."""
-    if cls.__module__.partition(".")[0] in (package, "__main__") or cls in SCALARS or is_numpy(cls):
+    if _is_own(cls.__module__, package) or cls in SCALARS or is_numpy(cls):
         return True
     return any(
         issubclass(cls, one) for one in hint.by_class if one.__module__.partition(".")[0] not in ("builtins", "collections")
@@ -148,7 +153,11 @@ class Decoder:
         if (hint.durable or detail) and (found := _durable_option(data, tag, detail, hint)) is not None:
             return self._collection(data, detail, marks, found)
         try:
-            cls = (hint.implied.get(type(data)) or _enum_for(detail, hint)) if tag is None else self._class(tag, hint)
+            cls = (
+                (hint.implied.get(type(data)) or _enum_for(detail, hint))
+                if tag is None
+                else self._class(tag, hint, data, detail)
+            )
         except BadValue:
             if not _declares_only_base(hint, type(data)):
                 raise
@@ -254,16 +263,23 @@ class Decoder:
         finally:
             self._is_validated = outer
 
-    def _class(self, tag: str, hint: Hint) -> type | None:
+    def _class(self, tag: str, hint: Hint, data: Any = None, detail: Any = None) -> type | None:
         if tag in _BY_TAG:
             return _BY_TAG[tag]
         module, _, qualname = tag.partition(":")
         declared = [cls for cls in hint.by_class if cls.__qualname__ == qualname]
-        if known := self._memory.classes.get(tag) or (declared[0] if len(declared) == 1 else None):
+        memory, package = self._memory, self._memory.package
+        if len(declared) != 1 and (shape := shape_of(tag, data, detail)) is not None:
+            # A caller must not choose any name for a stand-in, because a state may be stored with that name.
+            if package is None or module in ROW_MODULES:
+                return class_for(shape, memory.classes.get(tag))
+            if _is_own(module, package) and _is_own((cls := class_for(shape, None)).__module__, package):
+                return cls
+        if known := memory.classes.get(tag) or (declared[0] if len(declared) == 1 else None):
             return known
         if module == "numpy":
             load_numpy()
-        cls, package = class_named(tag, _is_storable), self._memory.package
+        cls = (imported_class if memory.may_import else class_named)(tag, _is_storable)
         if package is not None and not _is_expected(cls, hint, package):
             advice = "declare it in the type hint, or convert the value to a built-in type"
             raise BadValue(f"the class {cls.__module__}.{qualname} is not accepted here: {advice}")

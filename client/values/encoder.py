@@ -25,7 +25,7 @@ from trilogue.client.values.arrays import (
     is_numpy_scalar,
 )
 from trilogue.client.values.cells import dump_cells
-from trilogue.client.values.classes import attributes_of, name_of
+from trilogue.client.values.classes import attributes_of, name_of, warn_if_transient
 from trilogue.client.values.collections.references import DURABLE, DURABLE_CLASSES
 from trilogue.client.values.conversion import as_numpy, converted, validated
 from trilogue.client.values.equality import are_equal
@@ -43,14 +43,15 @@ from trilogue.client.values.hints import (
     is_record,
     members_of,
 )
-from trilogue.client.values.library_values import as_declared, plain_form
+from trilogue.client.values.library_values import as_declared, plain_form, plain_table
 from trilogue.client.values.models import RecordSchema, hints_within, record_of
-from trilogue.client.values.names import FIELDS, bare_mark, is_named_tuple, may_have_names, names_of
+from trilogue.client.values.names import FIELDS, bare_mark, is_named_tuple, may_have_names, names_of, needs_stand_in
 from trilogue.client.values.overlay import overlay_of
 from trilogue.client.values.pandas_scalars import is_pandas_scalar, scalar_detail, scalar_json
 from trilogue.client.values.placeholders import Placeholders, placeholder_for
 from trilogue.client.values.scalars import SCALARS
-from trilogue.client.values.tables.kinds import LIBRARY_PREFIXES, kind_of
+from trilogue.client.values.stand_ins import stand_in_detail
+from trilogue.client.values.tables.kinds import LIBRARY_PREFIXES, annotated_table, kind_of
 from trilogue.client.values.value_format import (
     ARRAY,
     DECLARED,
@@ -202,6 +203,8 @@ class Encoder:
         option = hint.by_class.get(cls) or hint.option_for(cls)
         if option is None:
             return self.encode(_converted(value, hint), hint)
+        if option.cls is not cls and kind_of(option.cls) and annotated_table(cls) is option.cls:
+            return self._table(plain_table(value, option.cls), hint)
         if hint.checks or hint.literals:
             check(value, hint, option)
         if cls in SCALARS:
@@ -229,6 +232,11 @@ class Encoder:
         tag = TAGS.get(cls)
         if tag is None:
             self._memory.classes[tag := name_of(cls)] = cls
+            if option.cls is not cls:
+                if added := stand_in_detail(cls):
+                    detail = {**(detail or {}), **added}
+                else:
+                    warn_if_transient(cls)
         return data, [tag, detail, marks]
 
     def _tagged(self, value: Any, hint: Hint) -> Encoded:
@@ -294,6 +302,8 @@ class Encoder:
                 return [cells[0], cells[1] and [None, None, cells[1]]]
             data, mark = self.encode(part, ANY)
             if may_have_names(mark):  # This mark is part of the table's data, by whose digest a replay recognizes a call.
+                if needs_stand_in(mark):
+                    return [data, mark]
                 named.append(part)
             return [data, bare_mark(data, mark)]
 

@@ -1,8 +1,9 @@
 """Reduces a value to a small *fingerprint*, which tells whether a later value is equal, and keeps nothing large alive. Rules:
 
 1. Containers, records and functions count by their contents. Contents that exceed `KEPT_BYTES_MAX` are replaced by their hash.
-2. An array or a buffer counts by its checksum, which is computed in place.
-3. An object whose `==` does not compare values, such as a client or a data frame, counts by its identity.
+2. An array or a buffer counts by its checksum, which is computed in place. So does a table, whose outline is a sample of its
+   rows. Once `TABLE_CELLS_READ_MAX` are read, only the outlines of further tables are.
+3. An object whose `==` does not compare values, such as a client, counts by its identity.
 4. Any other object is kept for its `==` if it is small. A large one counts by its hash, or by its state if reading
    that copies nothing, or else by its identity.
 5. For rules 3 and 4, the object's public attributes count too, as far as they are numbers or text.
@@ -20,23 +21,31 @@ from array import array
 from collections import deque
 from collections.abc import Hashable, Iterable
 from contextlib import suppress
+from datetime import date, time, timedelta
 from functools import lru_cache, partial
 from itertools import count, islice
 from numbers import Number
 from types import BuiltinMethodType, CellType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any, Final, NamedTuple, cast
+from uuid import UUID
 from weakref import WeakValueDictionary
 
 from zlib_ng.zlib_ng import crc32
 
+from trilogue.client.values.tables.checksums import cells_in, checksum_of, is_mutable_table, sample_of
 from trilogue.client.values.value_format import PRIMITIVES
 
 KEPT_BYTES_MAX: Final = 4_096
 END_ITEMS: Final = 16
 CACHED_CODE_OBJECTS_MAX: Final = 1_024
+TABLE_CELLS_READ_MAX: Final = 500_000_000
+TABLE_READINGS_MIN: Final = 8  # However large a table is, this covers the first rounds of a loop.
+_OBJECT_CELLS: Final = 20  # Reading an object takes about as long as reading this many numbers.
+_CONTAINER_CELLS: Final = 2_000
 _DEPTH_MAX: Final = 32
 _ITEM_BYTES: Final = 32
 _ARRAY_SLICE_ITEMS: Final = 65_536
+_HASHED_CELLS: Final = (*PRIMITIVES, Number, date, time, timedelta, UUID)
 _STATE_METHODS: Final = ("__reduce_ex__", "__reduce__", "__getstate__")
 _MODULES_WITHOUT_COPIES: Final = ("types", "pyarrow.lib")  # The `__reduce_ex__` of their classes only refers to the data.
 _SIGNS_OF_NATIVE_DATA: Final = ("shape", "nbytes", "__array_interface__", "__await__")  # `getsizeof` may not count such data.
@@ -52,10 +61,12 @@ class Fingerprint(NamedTuple):
 
     outline: Hashable
     whole: Hashable = None
+    is_sampled: bool = False
+    """Whether even `whole` has only a sample of a table's rows."""
 
     def matches(self, other: Fingerprint) -> bool:
         """Whether the two values were equal, as far as both were read."""
-        if self.whole is not None and other.whole is not None:
+        if self.whole is not None and other.whole is not None and self.is_sampled == other.is_sampled:
             return self.whole == other.whole
         return self.outline is other.outline or self.outline == other.outline
 
@@ -67,6 +78,7 @@ class Fingerprints:
         self._alive: WeakValueDictionary[int, Any] | None = None
         self._serials: dict[int, int] = {}
         self._counter = count()
+        self._table_cells = self._table_readings = 0
 
     def of(self, value: Any, *, is_whole: bool) -> Fingerprint:
         """Return the value's fingerprint. Unless `is_whole`, long containers cost no more time than short ones."""
@@ -76,7 +88,14 @@ class Fingerprints:
             return Fingerprint(value)
         reading = _Reading(self, is_whole=False)
         outline = reading.summary(value)
-        return Fingerprint(outline, _Reading(self, is_whole=True).summary(value) if is_whole and reading.has_skipped else None)
+        has_time = self._table_cells < TABLE_CELLS_READ_MAX or self._table_readings < TABLE_READINGS_MIN
+        if not (is_whole if reading.has_skipped else reading.has_sampled and has_time):
+            return Fingerprint(outline)
+        reading = _Reading(self, is_whole=True, samples=not has_time)
+        whole = reading.summary(value)
+        self._table_cells += reading.table_cells
+        self._table_readings += bool(reading.table_cells)
+        return Fingerprint(outline, whole, reading.has_sampled)
 
     def identity_of(self, value: Any) -> Hashable:
         """Return what only this object has. Its address does not suffice, because a later object can get the same one."""
@@ -136,13 +155,16 @@ class _Kept:
 class _Reading:
     """One pass over a value."""
 
-    def __init__(self, fingerprints: Fingerprints, *, is_whole: bool) -> None:
-        self.has_skipped = False
+    def __init__(self, fingerprints: Fingerprints, *, is_whole: bool, samples: bool = True) -> None:
+        self.has_skipped = self.has_sampled = False
+        self.table_cells = 0
+        self._fingerprints = fingerprints
+        self._samples = samples
         self._identity_of = fingerprints.identity_of
         self._is_whole = is_whole
         self._seen: dict[int, tuple[Any, Hashable, int]] = {}  # Each object, its summary, and the size of that.
         self._bytes = 0  # The size of the summary that is being built.
-        self._depth = 0
+        self._depth = self._enclosing_tables = 0
 
     def summary(self, value: Any) -> Hashable:
         """Return the value's contents, or their hash if they are large (rule 1)."""
@@ -194,10 +216,32 @@ class _Reading:
         if isinstance(value, bytearray | memoryview | array) or (cls.__module__, cls.__name__) == ("pyarrow.lib", "Buffer"):
             with suppress(BufferError, ValueError):
                 return bytearray, crc32(value)
+        if hasattr(cls, "shape") and is_mutable_table(value):
+            with suppress(Exception):  # A third party's dtype may raise anything.
+                return self._table(value)
         attributes = getattr(value, "__dict__", None)
         named = [*attributes.items()] if isinstance(attributes, dict) else []
         public = ((name, one) for name, one in named if type(one) in PRIMITIVES and not str(name).startswith("_"))
         return self._other(value), frozenset((name, self.summary(one)) for name, one in public)
+
+    def _table(self, table: Any) -> Hashable:
+        rows = sample_of(table) if self._samples else table
+        self.has_sampled |= rows is not table
+        self.table_cells += cells_in(rows)
+        return cast(Any, type(table)), table.shape, checksum_of(rows, self._cells), self.summary(getattr(table, "attrs", None))
+
+    def _cells(self, cells: list[Any]) -> int:
+        """Hash the objects in a part of a column. Their own reading forgets them afterwards."""
+        self.table_cells += _OBJECT_CELLS * len(cells)
+        if all(issubclass(cls, _HASHED_CELLS) and issubclass(cls, Hashable) for cls in {*map(type, cells)}):
+            return hash(tuple(cells))
+        reading = _Reading(self._fingerprints, is_whole=self._is_whole, samples=self._samples)
+        reading._depth = _DEPTH_MAX if self._enclosing_tables > 1 else self._depth  # A table may contain itself.
+        reading._enclosing_tables = self._enclosing_tables + 1
+        digest = hash(reading._each(cells))
+        self.has_sampled |= reading.has_sampled or reading.has_skipped
+        self.table_cells += reading.table_cells + _CONTAINER_CELLS * len(reading._seen)
+        return digest
 
     def _items(self, value: Any) -> Hashable:
         is_set = isinstance(value, set | frozenset)

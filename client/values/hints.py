@@ -28,10 +28,11 @@ from trilogue.client.values.annotations import (
     variables_of,
 )
 from trilogue.client.values.arrays import is_array, is_numpy
+from trilogue.client.values.classes import note_declared
 from trilogue.client.values.collections.references import DURABLE, DURABLE_CLASSES
 from trilogue.client.values.pandas_scalars import is_pandas_scalar
 from trilogue.client.values.scalars import SCALARS
-from trilogue.client.values.tables.kinds import kind_of
+from trilogue.client.values.tables.kinds import annotated_table, kind_of
 from trilogue.client.values.value_format import PRIMITIVES, unpack_plain
 
 COLLECTIONS: Final = (dict, list, tuple, set, frozenset, deque)
@@ -161,9 +162,14 @@ class Hint:
             self.options.append(Option(cls, tuple(Hint(one, variables, depth) for one in items), source=source))
         elif is_always_tagged(cls):
             self.options.append(Option(cls, source=cls))
+        elif (table := annotated_table(cls)) is not None:
+            self.options.append(Option(table, source=table))
+            if has_table_schema(source):
+                self.has_validators = self.takes_input = True
         else:
             parts = tuple(Hint(one, variables, depth) for one in arguments if one is not ...)
             source = specialized(source, variables)
+            note_declared(cls)
             self.options.append(Option(cls, parts, cls is tuple and bool(parts) and ... not in arguments, source))
             has_schema = hasattr(cls, "__get_pydantic_core_schema__") and not is_record(cls) and not issubclass(cls, Enum)
             if cls not in DURABLE_CLASSES and (has_schema or not (is_record(cls) or _is_native(cls))):
@@ -191,6 +197,16 @@ class Hint:
 def is_always_tagged(cls: type) -> bool:
     """Whether the class is a table or a scalar of pandas. No hint implies those."""
     return bool(kind_of(cls)) or is_pandas_scalar(cls)
+
+
+@lru_cache(CLASSES_CACHED_MAX)
+def has_table_schema(source: Any) -> bool:
+    """Whether a hint such as pandera's ``DataFrame[Schema]`` gives pydantic a validator for its tables."""
+    try:
+        pydantic.TypeAdapter(source)
+    except Exception:  # The library's hook may raise anything, for example for a column whose type it cannot describe.
+        return False
+    return bool(get_args(source))
 
 
 def _full_name(cls: type) -> tuple[str, str]:

@@ -11,17 +11,22 @@ from typing import Annotated, Any, Literal, get_args, get_origin
 import typing_extensions
 
 from trilogue.client.values.annotations import annotations_of, is_alias, substituted, variables_of
+from trilogue.client.values.hints import has_table_schema
+from trilogue.client.values.tables.kinds import annotated_table
 
 
 def json_hint(hint: Any, enclosing: tuple[type, ...] = ()) -> Any:
     """Replace `Iterable` and `Collection` with `list`, and `typing.TypedDict` with the one from `typing_extensions`.
 
+    A generic table without a schema becomes the plain one.
     Nested hints are replaced too, except in the fields of dataclasses and models.
 
     pydantic validates an `Iterable` only while it is consumed, and has no schema for a `Collection`. It refuses
     `typing.TypedDict` before Python 3.12, so that type is replaced only on those versions.
     """
     origin, arguments = get_origin(hint), get_args(hint)
+    if isinstance(origin or hint, type) and (table := annotated_table(origin or hint)) is not None:
+        return hint if has_table_schema(hint) else table
     if (origin or hint) in (abc.Iterable, abc.Collection):
         return types.GenericAlias(list, json_hint(arguments[0], enclosing) if arguments else Any)
     if sys.version_info < (3, 12) and typing.is_typeddict(hint) and hint not in enclosing:

@@ -29,10 +29,11 @@ from trilogue.client.values.hints import (
     is_record,
     members_of,
 )
+from trilogue.client.values.library_values import plain_table
 from trilogue.client.values.models import RecordSchema, hints_within
 from trilogue.client.values.pandas_scalars import is_pandas_scalar, scalar_from_text, scalar_json
 from trilogue.client.values.plain_data import BASE_TYPES, is_foreign, probable_option
-from trilogue.client.values.tables.kinds import FRAME_KINDS, PANDAS_ARRAY, kind_of
+from trilogue.client.values.tables.kinds import FRAME_KINDS, PANDAS_ARRAY, annotated_table, kind_of
 from trilogue.client.values.value_format import PRIMITIVES, BadValue, Mark, Memory
 
 _SCALAR_TYPES: Final = {
@@ -71,6 +72,8 @@ def json_form(value: Any) -> Any:
     cls: Any = type(value)
     if cls in DURABLE_CLASSES:
         return with_exact_times(value._plain_copy())
+    if (table := annotated_table(cls)) is not None:
+        return json_form(plain_table(value, table))
     if kind_of(cls) not in ("", PANDAS_ARRAY):
         from trilogue.client.values.tables.rows import rows_of
 

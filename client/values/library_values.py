@@ -52,6 +52,12 @@ def plain_form(value: Any, hint: Hint) -> Any:
     return value
 
 
+def plain_table(value: Any, cls: Any) -> Any:
+    """Return an instance of a generic subclass, such as pandera's ``DataFrame[Schema](…)``, as a table of the class `cls`."""
+    table = cls(value)
+    return table.__finalize__(value) if hasattr(cls, "__finalize__") else table  # That keeps pandas' `attrs`.
+
+
 def _without_nan(items: list[Any], hint: Hint) -> list[Any]:
     """pandas writes NaN for a missing value, even among texts."""
     return items if hint.option_for(float) else [None if type(one) is float and one != one else one for one in items]

@@ -7,6 +7,8 @@ the detail of their mark has one of these keys, which earlier releases ignore:
     BITS     {bit: name or names} for a combination of flags
     FIELDS   the fields of a named tuple
     HELD     a list of `Held`, for data that has no marks of its own, such as a custom serializer's output (``held_names``)
+
+The key `STAND_IN` (``stand_ins``) says nothing about a value's meaning, but is removed with the names.
 """
 
 from __future__ import annotations
@@ -33,11 +35,12 @@ MEMBER: Final = "m"
 BITS: Final = "b"
 FIELDS: Final = "f"
 HELD: Final = "h"
+STAND_IN: Final = "made"
 HELD_KEY: Final = -2
 """The key of the mark with `HELD`, among the marks of a class's fields or of a table."""
 MEMBERS_CACHED_MAX: Final = 16_384
 _KEYS: Final = (MEMBER, BITS, FIELDS, HELD)
-_PACKED_KEYS: Final = [*map(pack_exact, _KEYS)]
+_PACKED_KEYS: Final = [*map(pack_exact, (*_KEYS, STAND_IN))]
 
 Names = dict[str, Any]
 Change = Callable[[Any, Mark, Names, str], tuple[Any, Mark]]
@@ -85,6 +88,11 @@ def may_have_names(mark: Mark) -> bool:
     return any(key in packed for key in _PACKED_KEYS)
 
 
+def needs_stand_in(mark: Mark) -> bool:
+    """Return False if no part of the value may need a stand-in for its class."""
+    return pack_exact(STAND_IN) in pack_exact(mark)
+
+
 def without_names(packed: bytes) -> bytes:
     """Return a serialized value as release 0.6.0 has written it. Bytes that are no such value are returned as they are."""
     if packed[:1] in MARKED_STARTS:
@@ -129,8 +137,8 @@ def _changed(data: Any, mark: Mark, change: Change, path: str) -> tuple[Any, Mar
         data, marks = fields["root"], marks or {}
     elif marks:
         data, marks = _changed_table(data, marks, change, path)
-    if names := {key: details[key] for key in _KEYS if key in details}:
-        detail = {key: one for key, one in details.items() if key not in names} or None
+    if (names := {key: details[key] for key in _KEYS if key in details}) or STAND_IN in details:
+        detail = {key: one for key, one in details.items() if key not in names and key != STAND_IN} or None
     rest = None if tag is None and detail is None and not marks else [tag, detail, marks]
     return change(data, rest, names, path) if names else (data, rest)
 

@@ -24,7 +24,7 @@ _DIGITS: Final = {"s": 0, "ms": 3, "us": 6, "ns": 9}
 
 def is_pandas_scalar(cls: type) -> bool:
     """Whether `cls` is one of these classes."""
-    return cls.__name__ in _NAMES and cls.__module__.partition(".")[0] == "pandas"
+    return cls.__name__ in _NAMES and cls.__module__.partition(".")[0] == "pandas" and not issubclass(cls, tuple)
 
 
 def scalar_json(value: Any) -> str | None:

@@ -113,7 +113,7 @@ class TypedValue:
         return self._codec.dump(value, Memory(sorts_sets=True))
 
     def _load(self, packed: bytes) -> Any:
-        return self._codec.load(packed)
+        return self._codec.load(packed, Memory(may_import=True))
 
     @cached_property
     def _has_foreign_types(self) -> bool:

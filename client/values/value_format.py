@@ -111,6 +111,7 @@ class Memory:
         "has_attributes",
         "has_collections",
         "items",
+        "may_import",
         "pack_root",
         "package",
         "sorts_sets",
@@ -124,11 +125,14 @@ class Memory:
         sorts_sets: bool = False,
         package: str | None = None,
         tags_all: bool = False,
+        may_import: bool = False,
         items: Any = None,
         unknown: UnknownFields | None = None,
     ) -> None:
         self.items = items
         """If the value is part of a state: the `Codecs` with which its durable collections decode their items when used."""
+        self.may_import = may_import or items is not None
+        """Whether a worker has written the data, so that the decoder may import the modules of its classes."""
         self.pack_root: Callable[[Any], bytes] | None = None
         """If set, the encoder leaves durable collections in the data, and this function packs that."""
         self.sorts_sets = sorts_sets

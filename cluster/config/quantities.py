@@ -16,6 +16,7 @@ from typing import Final
 
 from trilogue.actors.printable import printable_text
 from trilogue.actors.protocol.errors import InvalidSettings
+from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.cluster.config.dates import read_moment
 
 # The ClusterRecord stores 0 for "keep everything". Users may not pass 0, because it could also mean "keep nothing".
@@ -136,6 +137,7 @@ def _terms(text: str) -> list[tuple[Fraction, str]]:
 
 def seconds_of(value: KeepFor, option: str = "--keep-for") -> int:
     """Convert a string, `timedelta` or number to seconds, rounded up. `forever` gives 0. Raises `InvalidSettings`."""
+    value = plain_number(value)
     seconds: Fraction | float = math.nan
     cause, is_number = "", isinstance(value, int | float) and not isinstance(value, bool)
     if isinstance(value, str):
@@ -172,6 +174,7 @@ def size_of(
 
     A value without a unit that is below `warn_below_bytes` gets a `UnitWarning`. `effect` tells the user the consequence.
     """
+    value = plain_number(value)
     size: Fraction | float = 0
     cause = ""
     if isinstance(value, str):

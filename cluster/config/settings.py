@@ -31,6 +31,7 @@ from trilogue.actors.journal.media.redis_address import is_redis, parse_redis_ur
 from trilogue.actors.protocol.errors import DirectoryUnusable, InvalidSettings, SettingsDiffer, UsageError
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.actors.protocol.limits import COPIES_MAX, STORES_MAX
+from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.protocol.retention_policy import RetentionRule, rules_of
 from trilogue.actors.runtime import system_calls
 from trilogue.actors.runtime.clocks import wall_us
@@ -136,16 +137,17 @@ def settings_of(
     """Validate the options and return `Settings`. `stores` is a count, or one URL per store. Raises `InvalidSettings`."""
     directory = _data_directory(data, name)
     urls: tuple[str, ...] | None = None
+    stores = plain_number(stores)
     if stores is not None and not isinstance(stores, int):
         urls = _normal_urls(map(str, stores), directory)
         stores = len(urls)
     settings = Settings(
         data=directory,
-        partitions=partitions,
-        copies=copies,
+        partitions=plain_number(partitions),
+        copies=plain_number(copies),
         stores=stores,
-        min_copies=min_copies,
-        spare_sessions=spare_sessions,
+        min_copies=plain_number(min_copies),
+        spare_sessions=plain_number(spare_sessions),
         keep_s=seconds_of(keep_for) if keep_for is not None else None,
         keep_bytes=bytes_of(keep_bytes) if keep_bytes is not None else None,
         keep_rules=parse_rules(keep) if keep is not None else None,
@@ -155,7 +157,7 @@ def settings_of(
         allow_tmpfs=allow_tmpfs,
         name=name,
         on=_parse_on(on) if on else None,
-        cpus=cpus,
+        cpus=plain_number(cpus),
         spread=spread,
         mutual=bool(mutual) if tls == OFF else mutual,
         memory=_memory_bytes(memory),

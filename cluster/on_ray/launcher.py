@@ -20,6 +20,7 @@ from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.deprecation import warn_deprecated
 from trilogue.actors.protocol.errors import InvalidSettings, LaunchError, SettingsDiffer, TrilogueError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.runtime.green_threads import require_real_threads
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.client import ownership
@@ -288,6 +289,7 @@ def launch(
     )
     if spread is not None:
         warn_deprecated(f"launch(spread={spread})", spread_advice(spread))
+    timeout_s = plain_number(timeout_s)
     require_real_threads("launch()")
     check_platform(on_ray=not in_process)
     if in_process and ray_address is not None:

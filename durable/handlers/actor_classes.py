@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar
 
 from trilogue.actors.protocol.delivery.permits import CONCURRENCY_MAX
 from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.client.calls.call_messages import check_name
 from trilogue.client.calls.interface import INTERFACE, ActorInterface, MethodInterface, static_advice
 from trilogue.client.connection.queries import check_count
@@ -98,6 +99,7 @@ def add_actor_class(
         raise UsageError(f"{cls.__name__} has no public method, so nothing could call it{static_advice(cls, vars(cls))}")
     policies = {key: getattr(one.function, _RETRY) for key, one in methods.items() if hasattr(one.function, _RETRY)}
     interface = ActorInterface(cls, name, group.name, methods)
+    concurrency = plain_number(concurrency)
     runner = ActorRunner(interface, retry, policies, concurrency, lend_permits)
     if lend_permits is not None and (concurrency is None or not isinstance(lend_permits, bool)):
         raise UsageError(f"lend_permits={lend_permits!r:.100}: give True or False, and only together with concurrency=")

@@ -20,6 +20,7 @@ from trilogue.actors.protocol.format.grants import Level, change_bodies, check_g
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, Headers
 from trilogue.actors.protocol.ids import check_writable
 from trilogue.actors.protocol.messages import Message
+from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import SEND, ActorId, Arguments, CallMessage, OutgoingCall, check_name, pack_call
 from trilogue.client.calls.child_handle import HandleRequests
@@ -226,6 +227,7 @@ class Context:
         """
         self._check_committable("later")
         self._check_plain("later", "schedule(after=…)(…)")
+        seconds, minutes, hours, days = map(plain_number, (seconds, minutes, hours, days))
         total_s = seconds + 60 * (minutes + 60 * (hours + 24 * days))
         if not total_s <= LATER_S_MAX:
             raise InvalidRange(f"a timer delay of {total_s} s is invalid: pass a number of at most 100 years")

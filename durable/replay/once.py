@@ -68,7 +68,7 @@ class Steps:
         self._call = call
         self._uses: dict[str, _Use] = {}
         self._inputs = Inputs()
-        self._memory = Memory()
+        self._memory = Memory(may_import=True)
 
     def run(
         self,

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, Protocol, Self, get
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.values.collections.backfill import BackfillBudget, BackfillProgress, Drawn
+from trilogue.client.values.collections.for_libraries import apparent_class
 from trilogue.client.values.collections.stored import Edit, Stored
 from trilogue.client.values.value_format import BadValue, Mark, Memory, UnknownFields, split
 
@@ -206,6 +207,9 @@ class _Collection(ABC):
         converted._codecs = codecs
         converted._memory = Memory(items=codecs, unknown=unknown or self._memory.unknown)
         return converted
+
+    if not TYPE_CHECKING:
+        __class__ = property(apparent_class)
 
     def __eq__(self, other: object) -> bool:
         if type(other) is type(self):

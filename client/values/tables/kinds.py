@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import importlib
 import sys
-from typing import Any, Final
+from typing import Any, Final, Generic
 
 from trilogue.client.values.value_format import BadValue
 
@@ -18,7 +18,7 @@ LIBRARY_PREFIXES: Final = frozenset(kind[:6] for kind in KINDS)
 
 def kind_of(cls: type) -> str:
     """Return the kind of a class, or "" if it is no table. Subclasses from other packages are no tables."""
-    if cls.__module__[:6] not in LIBRARY_PREFIXES:
+    if cls.__module__[:6] not in LIBRARY_PREFIXES or issubclass(cls, tuple):  # `itertuples` gives its rows any name.
         return ""
     package = cls.__module__.partition(".")[0]
     if package == "pyarrow" and issubclass(cls, sys.modules[package].Array):
@@ -26,6 +26,11 @@ def kind_of(cls: type) -> str:
     if package == "pandas" and issubclass(cls, sys.modules[package].api.extensions.ExtensionArray):
         return PANDAS_ARRAY
     return kind if (kind := f"{package}.{cls.__name__}") in KINDS else ""
+
+
+def annotated_table(cls: type) -> type | None:
+    """Return the class of table that a generic subclass stands for, such as pandera's `DataFrame`. Otherwise return None."""
+    return next((base for base in cls.__mro__[1:] if kind_of(base)), None) if Generic in cls.__mro__ else None
 
 
 def library(name: str) -> Any:

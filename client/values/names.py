@@ -8,7 +8,7 @@ the detail of their mark has one of these keys, which earlier releases ignore:
     FIELDS   the fields of a named tuple
     HELD     a list of `Held`, for data that has no marks of its own, such as a custom serializer's output (``held_names``)
 
-The key `STAND_IN` (``stand_ins``) says nothing about a value's meaning, but is removed with the names.
+The key `STAND_IN` (``stand_ins``) is no name, but is removed with the names.
 """
 
 from __future__ import annotations

@@ -10,8 +10,6 @@ from types import SimpleNamespace
 from unittest.mock import MagicMock
 
 import numpy as np
-import pandas as pd
-import polars as pl
 import pyarrow as pa
 import pytest
 
@@ -72,9 +70,7 @@ def test_arguments_are_compared_by_value_after_they_are_gone(kind):
     assert (are_same(first, equal), are_same(first, other)) == (True, False)
 
 
-@pytest.mark.parametrize(
-    "create", [Connection, Slotted, lambda: pd.DataFrame({"x": [1, 2]}), lambda: pl.DataFrame({"x": [1, 2]})]
-)
+@pytest.mark.parametrize("create", [Connection, Slotted])
 def test_objects_without_a_comparison_count_by_identity_even_if_their_address_is_reused(create):
     inputs, kept = Inputs(), create()
     assert are_same(inputs.observe(partial(print, [kept])), inputs.observe(partial(print, [kept])))

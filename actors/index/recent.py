@@ -218,6 +218,7 @@ class Recent:
         at = records_at(frame)
         unpacker = msgpack.Unpacker(max_buffer_size=len(frame), read_size=len(frame))
         unpacker.feed(payload_of_records(frame))
+        view = memoryview(frame)
         unpack = unpacker.unpack
         tell = unpacker.tell
         sessions = self.sessions
@@ -230,7 +231,7 @@ class Recent:
         for _ in range(count):
             item = unpack()
             start, end = end, at + tell()
-            crc = crc32(frame[start:end])
+            crc = crc32(view[start:end])
             if is_plain_run(item):
                 _, session, sender_id, first_n, first_seq, stored_at_us, _, bodies = item
                 messages = len(bodies)

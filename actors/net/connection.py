@@ -20,19 +20,11 @@ from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Executor
 from typing import Any, Final, NamedTuple, Protocol, cast
 
-from zlib_ng.zlib_ng import crc32
-
 from trilogue.actors.net.authentication import Authentication
 from trilogue.actors.net.byte_stream import ByteStream
 from trilogue.actors.net.frame_reader import FrameReader
 from trilogue.actors.net.frame_writer import FrameWriter
-from trilogue.actors.net.framing import (
-    MARK,
-    NO_MESSAGE_TYPE,
-    pack,
-    pack_item,
-    pack_prefix,
-)
+from trilogue.actors.net.framing import NO_MESSAGE_TYPE, pack, pack_item, pack_large, pack_parts
 from trilogue.actors.net.handshake import Handshake
 from trilogue.actors.net.pending_requests import PendingRequests
 from trilogue.actors.net.tokens import Trust
@@ -187,18 +179,17 @@ class Connection(asyncio.Protocol):
     def reply(self, request_id: int, value: Any) -> None:
         """Send the response to a request."""
         send = self._send_batched if self._writer.batches_responses else self.send_packed
-        send(pack([REPLY, request_id, 0, value]))
+        send(pack_large([REPLY, request_id, 0, value]))
 
     def reply_owed(self, request_id: int, value: Any) -> None:
         """Send a response that `owes` has counted. It shares one write with those that the same event completes."""
         send = self._send_soon if self._reader.owed > 1 else self.send_packed
-        send(pack([REPLY, request_id, 0, value]))
+        send(pack_large([REPLY, request_id, 0, value]))
 
     def reply_packed(self, request_id: int, *parts: bytes) -> None:
         """Send a response whose value is already serialized, as the concatenation of `parts`."""
-        payload = b"".join((pack_item([REPLY, request_id, 0, None])[:-1], *parts))  # [:-1] drops the None placeholder
         send = self._send_batched if self._writer.batches_responses else self.send_packed
-        send(pack_prefix(MARK, len(payload), crc32(payload)) + payload)
+        send(pack_parts(pack_item([REPLY, request_id, 0, None])[:-1], *parts))  # [:-1] drops the None placeholder
 
     def refuse(self, request_id: int, code: Code, text: str) -> None:
         """Respond to a request with a refusal."""
@@ -250,7 +241,7 @@ class Connection(asyncio.Protocol):
             raise Unavailable(f"{self.peer} is too old for {message_type.name}: upgrade trilogue there")
         requests = self._requests
         request_id = next(requests.ids)
-        packed = pack([message_type, request_id, *items])
+        packed = pack_large([message_type, request_id, *items])
         future = requests.add(request_id, message_type, timeout_ms or self._limits.request_timeout_ms, self.peer)
         if urgent or requests.is_alone:
             self.send_packed(packed)

@@ -5,13 +5,14 @@
    frames wait for the next iteration, and the socket is not read until then.
 3. The accepting side *holds back* a peer's wire frames while the peer does not read its responses, has too many requests in
    flight, or is over its rate limits. The connecting side never holds back wire frames, so the two sides cannot deadlock.
+4. A long wire frame of a trusted peer is kept in the parts in which it arrives, and is copied once, when it is whole.
 """
 
 from __future__ import annotations
 
 import asyncio
 from time import thread_time
-from typing import Any, Protocol
+from typing import Any, Final, Protocol
 
 from zlib_ng.zlib_ng import crc32
 
@@ -21,6 +22,8 @@ from trilogue.actors.net.framing import MARK, PREFIX_BYTES, unpack_message, unpa
 from trilogue.actors.protocol.errors import ProtocolError, TrilogueError, VersionMismatch
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.runtime.counters import Counts
+
+LONG_FRAME_BYTES_MIN: Final = 32 << 10
 
 
 class Receiver(Protocol):
@@ -52,6 +55,8 @@ class FrameReader:
         "_limits",
         "_loop",
         "_may_hold_back",
+        "_missing_bytes",
+        "_parts",
         "_receiver",
         "_stream",
         "_was_delayed",
@@ -79,6 +84,8 @@ class FrameReader:
         self._may_hold_back = may_hold_back
         self._loop = asyncio.get_running_loop()
         self._buffer = bytearray()
+        self._parts: list[memoryview] = []  # rule 4; `_buffer` is empty meanwhile
+        self._missing_bytes = 0  # what those parts still lack
         self._bytes_max = limits.handshake_bytes_max
         self._is_trusted = False  # the peer has proved that it has all rights
         self._is_limited = False  # the peer has rate limits
@@ -97,16 +104,43 @@ class FrameReader:
 
     def feed(self, data: bytes) -> None:
         """Handle the messages that these bytes complete, or keep them for later."""
-        if self._buffer or self._is_limited:
-            self._buffer += data
+        view = memoryview(data)
+        if self._parts:
+            view = self._complete(view)
+        if self._buffer or self._is_limited or self._is_behind:
+            self._buffer += view
             if not self._is_behind:
                 self._take_buffered()
-        else:
-            used = self._take(memoryview(data))
-            if used < len(data) and not self._receiver.closed:
-                self._buffer += data[used:]
+        elif view and (used := self._take(view)) < len(view):
+            self._keep(view[used:])
         if self._is_behind:
             self._update_reading()
+
+    def _keep(self, rest: memoryview) -> None:
+        """Keep the bytes that `_take` has left."""
+        if self._receiver.closed:
+            return
+        if self._is_trusted and not self._is_behind and len(rest) >= PREFIX_BYTES:
+            _, length, _ = unpack_prefix(rest)
+            if length >= LONG_FRAME_BYTES_MIN:
+                self._parts = [rest]
+                self._missing_bytes = PREFIX_BYTES + length - len(rest)
+                return
+        self._buffer += rest
+
+    def _complete(self, view: memoryview) -> memoryview:
+        """Add to the long wire frame, and handle it if it is whole (rule 4). Return the bytes that follow it."""
+        part, rest = view[: self._missing_bytes], view[self._missing_bytes :]
+        self._parts.append(part)
+        self._missing_bytes -= len(part)
+        if not self._missing_bytes:
+            whole = memoryview(b"".join(self._parts))
+            self._parts = []
+            if not self._take(whole):
+                self._keep(whole)
+            elif self.must_yield and rest:
+                self._end_turn()
+        return rest
 
     def _take_buffered(self) -> None:
         receiver = self._receiver
@@ -119,7 +153,9 @@ class FrameReader:
         if receiver.closed:
             self._buffer = bytearray()
         elif used:
-            self._buffer = self._buffer[used:]
+            rest = memoryview(self._buffer)[used:]
+            self._buffer = bytearray()
+            self._keep(rest)
 
     def _take(self, view: memoryview) -> int:
         """Handle the complete wire frames in `view`, up to the limits for one loop iteration. Return the bytes consumed."""

@@ -39,15 +39,20 @@ class FrameWriter:
     def write(self, packed: bytes) -> None:
         """Write the batch and this wire frame now."""
         if self.batch:
-            self.add_to_batch(packed)
+            if len(packed) < BATCH_BYTES_MAX:
+                self.add_to_batch(packed)
+                self.flush()
+                return
             self.flush()
-        elif self._write is not None:
+        if self._write is not None:
             self._write(packed)
             self._counts.bytes_out += len(packed)
 
     def add_to_batch(self, packed: bytes) -> None:
         """Keep a wire frame for the next write. The caller must ensure a `flush` in this loop iteration or the next."""
-        if self._write is not None:
+        if len(packed) >= BATCH_BYTES_MAX:  # A batch would only copy it.
+            self.write(packed)
+        elif self._write is not None:
             self.batch += packed
             self._counts.bytes_out += len(packed)
             if len(self.batch) >= BATCH_BYTES_MAX:

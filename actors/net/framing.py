@@ -13,6 +13,7 @@ import msgpack
 from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.protocol.errors import ProtocolError, VersionMismatch
+from trilogue.actors.protocol.format.wire_messages import APPEND
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
 MAGIC: Final = 0x4C54  # b"TL"
@@ -27,6 +28,8 @@ DEPTH_MAX: Final = 16
 NO_MESSAGE_TYPE: Final = "a frame is not an array that starts with a message type"
 pack_prefix = struct.Struct("<III").pack
 unpack_prefix = struct.Struct("<III").unpack_from
+_BIN32: Final = b"\xc6"
+_BIN32_BYTES_MIN: Final = 1 << 16
 _unpack = msgpack.unpackb
 _pack_array_head: Callable[[int], bytes] = msgpack.Packer(autoreset=True).pack_array_header
 _ARRAYS = [bytes([0x90 | length]) for length in range(16)]  # msgpack headers of short arrays, by length
@@ -60,8 +63,24 @@ def pack_large(message: list[Any]) -> bytes:
 
 def pack_items(*items: bytes) -> bytes:
     """Build a wire frame from at most 15 items serialized by `pack_item`."""
-    payload = b"".join((_ARRAYS[len(items)], *items))
-    return pack_prefix(MARK, len(payload), crc32(payload)) + payload
+    return pack_parts(_ARRAYS[len(items)], *items)
+
+
+def pack_parts(*parts: bytes) -> bytes:
+    """Build a wire frame from the consecutive parts of a serialized message, and copy them only once."""
+    crc = length = 0
+    for part in parts:
+        crc = crc32(part, crc)
+        length += len(part)
+    return b"".join((pack_prefix(MARK, length, crc), *parts))
+
+
+def pack_append(partition: int, epoch: int, writer: str, frame: bytes) -> bytes:
+    """Like `pack`, for the APPEND of one frame. msgpack would copy a long frame twice."""
+    if len(frame) < _BIN32_BYTES_MIN:
+        return pack([APPEND, partition, epoch, writer, [frame]])
+    head = pack_item([APPEND, partition, epoch, writer, [None]])[:-1]  # [:-1] drops the None placeholder
+    return pack_parts(head + _BIN32 + len(frame).to_bytes(4), frame)
 
 
 def array_head(length: int) -> bytes:

@@ -29,13 +29,13 @@ from typing import Any, Final, Protocol
 
 from trilogue.actors.config import AddressBook, SessionConfig, preferred_stores
 from trilogue.actors.net.connection import Connection, Refused
-from trilogue.actors.net.framing import pack
+from trilogue.actors.net.framing import pack_append
 from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.request_strategies import first_response
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.inherited_frames import ending_of
 from trilogue.actors.protocol.format.records import KINDS_SINCE, SEALED, Inherited, Sealed, pack_records
-from trilogue.actors.protocol.format.wire_messages import APPEND, HEARTBEAT, STORED, Code, MessageType, StoreView
+from trilogue.actors.protocol.format.wire_messages import HEARTBEAT, STORED, Code, MessageType, StoreView
 from trilogue.actors.protocol.layout import DIVISION_SINCE, Layout, Layouts, generation_of
 from trilogue.actors.protocol.register.voter_set import FOUNDERS, VoterSet, founders_of
 from trilogue.actors.protocol.replication.disk_space import SpaceReport
@@ -607,7 +607,7 @@ class ReplicatedLog:
 
     def _send(self, epoch: int, stores: tuple[str, ...], frame: bytes) -> None:
         """Send one frame per message, because several frames could exceed the wire's size limit."""
-        packed = pack([APPEND, self.partition, epoch, self.writer, [frame]])
+        packed = pack_append(self.partition, epoch, self.writer, frame)
         links = self._links.by_key
         for store in stores:
             connection = links.get(store)

@@ -6,31 +6,34 @@
 3. A writer ends with a note, and only then stores the reference. A review (``value_review``) deletes a session only at
    the last seq that it has read. So either it sees the note, or the writer notices the deletion and begins again.
 4. A client has a bounded number of pieces under way, however many values it transfers.
+5. A reader checks the whole value against its writer's CRC, or against the digest if the header has none.
+6. A value of many pieces is read directly from a store, so that it does not delay the partition's writer.
 """
 
 from __future__ import annotations
 
 import asyncio
-import io
 from collections import deque
 from collections.abc import AsyncGenerator, Coroutine, Iterable
 from contextlib import aclosing, suppress
 from enum import IntEnum
 from functools import partial
-from hashlib import sha256
 from typing import Any, Final, NamedTuple, TypeVar
 
 import msgpack
+from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.protocol.errors import HistoryTrimmed, Unavailable
 from trilogue.actors.protocol.format.handler_sessions import class_of, value_name, values_marker
 from trilogue.actors.protocol.ids import is_handler_id, partition_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.mutations import ANY, APPEND, DELETE, Mutation, MutationOutcome, MutationResult
-from trilogue.client.calls.large_values import LargeValue, ValueRef
+from trilogue.actors.runtime.huge_pages import buffer_of
+from trilogue.client.calls.large_values import LargeValue, ValueRef, large_value
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.queries import History
 from trilogue.client.direct.mutation_requests import MutationSender
+from trilogue.client.reading.bulk import PartitionStores
 
 PIECE_BYTES_MAX: Final = 256 << 10
 PIECES_AT_ONCE_MAX: Final = 8
@@ -48,6 +51,7 @@ class ValueHeader(NamedTuple):
     digest: bytes
     size_bytes: int
     piece_bytes: int
+    crc: int | None = None  # Release 0.6.0 neither writes nor reads this field.
 
     @property
     def ref(self) -> ValueRef:
@@ -127,7 +131,7 @@ class ValueStore:
             after = now.properties.after
             header: ValueHeader | None
             if now.head == after:
-                header = ValueHeader(actor, *value.ref, min(PIECE_BYTES_MAX, self._links.limits.body_bytes_max))
+                header = ValueHeader(actor, *value.ref, min(PIECE_BYTES_MAX, self._links.limits.body_bytes_max), value.crc())
                 if not await self._append(name, now, after, msgpack.packb(header), layout):
                     continue
             elif (header := await header_at(History(self._links, layout), name, after)) is None:
@@ -173,17 +177,24 @@ class ValueStore:
         if header is None or header.ref != ref or head <= after + header.pieces:
             return None
 
-        async def read(index: int) -> bytes:
-            async with self._reading:
-                return await _body_after(history, name, after + 1 + index)
+        # A store refuses a restricted token until it has heard of the newest commit.
+        is_direct = header.pieces > PIECES_AT_ONCE_MAX and self._links.routes.trust.rights is None
+        stores = PartitionStores(self._links, layout.log_of(name), None) if is_direct else None
 
-        value = io.BytesIO()  # It hands its buffer over without a copy.
-        digest = sha256()
-        async with aclosing(_pipelined(map(read, range(header.pieces)))) as pieces:
+        async def read(seq: int) -> bytes:
+            async with self._reading:
+                return await (_body_after(history, name, seq - 1) if stores is None else stores.body_at(name, seq))
+
+        buffer, crc = buffer_of(ref.size_bytes), 0
+        async with aclosing(_pipelined(map(read, range(after + 2, after + 2 + header.pieces)))) as pieces:
             async for piece in pieces:
-                value.write(piece)
-                digest.update(piece)
-        return value.getvalue() if digest.digest() == ref.digest else None
+                buffer.write(piece)
+                crc = crc32(piece, crc)
+        if buffer.tell() != ref.size_bytes:
+            return None
+        value = buffer.getvalue()
+        is_intact = large_value(value).ref == ref if header.crc is None else crc == header.crc
+        return value if is_intact else None
 
 
 async def header_at(history: History, name: str, deleted_upto: int) -> ValueHeader | None:

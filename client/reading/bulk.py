@@ -235,6 +235,11 @@ class PartitionStores:
         except Unavailable as error:
             raise Unavailable(f"{message_type.name} of partition {self._partition} failed: {error}; try again later") from None
 
+    async def body_at(self, session: str, seq: int) -> bytes:
+        """Return the body of a committed message, or no bytes if it was trimmed, deleted or erased."""
+        page = await _ask(self, [Window(HistoryRange(session, seq - 1, seq, True), seq)])
+        return next((run.bodies[seq - run.first_seq] for run in page.runs), b"")
+
     async def committed(self) -> int:
         """Return the last committed frame. No request reads beyond that frame."""
         return (await self._load_holders()).committed

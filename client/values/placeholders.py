@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from uuid import uuid4
 
+from trilogue.actors.runtime.huge_pages import joined
 from trilogue.client.values.value_format import BIN32, pack_small
 
 Placeholders = dict[bytes, Sequence[memoryview]]
@@ -28,4 +29,4 @@ def filled_in(packed: bytes, placeholders: Placeholders) -> bytes:
         buffers = placeholders[placeholder]
         parts += memoryview(packed)[start:at], BIN32, sum(map(len, buffers)).to_bytes(4), *buffers
         start = at + len(pack_small(placeholder))
-    return b"".join((*parts, memoryview(packed)[start:]))
+    return joined((*parts, memoryview(packed)[start:]))

@@ -147,7 +147,7 @@ def check_payload(header: Header, data: bytes | memoryview, offset: int) -> None
     padded_end = offset + header.frame_bytes
     if len(data) < padded_end:
         raise ProtocolError(f"a frame is truncated: {len(data) - offset} of {header.frame_bytes} bytes")
-    if crc32(data[start:end]) != header.payload_crc:
+    if crc32(memoryview(data)[start:end]) != header.payload_crc:
         raise ProtocolError("a frame's payload fails its CRC")
     if any(data[end:padded_end]):
         raise ProtocolError("a frame's padding is not zeros")
@@ -168,7 +168,7 @@ def decode_frame(data: bytes | memoryview, frame_bytes_max: int) -> Header:
             and version == VERSION
             and codec == CODEC_MSGPACK
             and 0 <= size - end < ALIGNMENT
-            and crc32(data[HEADER_BYTES:end]) == payload_crc
+            and crc32(memoryview(data)[HEADER_BYTES:end]) == payload_crc
             and data[end:] == _PADDINGS[size - end]
         ):
             return _new(Header, fields)

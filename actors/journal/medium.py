@@ -25,6 +25,7 @@ from trilogue.actors.status import MediumStatus
 Buffer = bytes | memoryview
 BLOCK_BYTES = 1024 * 1024
 SECTOR_BYTES = 4096
+LONG_RECORD_BYTES_MIN = 128 * 1024
 ZEROS = bytes(BLOCK_BYTES)
 
 
@@ -167,9 +168,10 @@ class SegmentReader:
         """Return the `size` bytes at `offset`, or fewer at the end of the segment."""
         at = offset - self._start
         if at < 0 or at + size > len(self._block):
-            self._block = memoryview(self.read(offset, max(size, self._ahead)))
+            is_long = size >= LONG_RECORD_BYTES_MIN  # The next record is probably long too, and would be read twice.
+            self._block = memoryview(self.read(offset, size + SECTOR_BYTES if is_long else max(size, self._ahead)))
             self._start = offset
-            self._ahead = min(16 * self._ahead, BLOCK_BYTES)
+            self._ahead = SECTOR_BYTES if is_long else min(16 * self._ahead, BLOCK_BYTES)
             at = 0
         return self._block[at : at + size]
 

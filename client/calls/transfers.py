@@ -26,6 +26,7 @@ import msgpack
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable, VersionMismatch
 from trilogue.actors.protocol.limits import KIB, Limits
+from trilogue.actors.runtime.huge_pages import buffer_of
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.calls.large_values import LargeValue
 from trilogue.client.calls.outcomes import ERROR, VALUE, Failure
@@ -135,16 +136,16 @@ class Transfers:
             return await ask(TransferStep(RUN, token).pack())
 
     async def _get(self, ask: AskWorker, token: bytes, size_bytes: int) -> bytes:
-        outcome = bytearray(size_bytes)
+        outcome = buffer_of(size_bytes)
 
         async def get(offset: int) -> None:
             response = await ask(TransferStep(GET, token, offset, self._piece_bytes).pack())
-            piece = memoryview(_checked(response if response[:1] == VALUE else LOST))[1:]
-            outcome[offset : offset + len(piece)] = piece
+            outcome.seek(offset)
+            outcome.write(memoryview(_checked(response if response[:1] == VALUE else LOST))[1:])
 
         with self._dropping(ask, token):
             await self._each_piece(size_bytes, get)
-        return bytes(outcome)
+        return outcome.getvalue()
 
     async def _each_piece(self, size_bytes: int, move: Callable[[int], Awaitable[None]]) -> None:
         offsets = iter(range(0, size_bytes, self._piece_bytes))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import random
 import re
 import socket
 import struct
@@ -22,7 +23,7 @@ from hypothesis import strategies as st
 from trilogue.actors.net.addresses import join_address, split_address
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.dialling import connect
-from trilogue.actors.net.framing import FRAMING, MAGIC, pack
+from trilogue.actors.net.framing import FRAMING, MAGIC, pack, pack_append
 from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.server import Server, respond_later
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable
@@ -210,6 +211,46 @@ def test_buffered_wire_frames_are_handled_in_bounded_batches(
         assert heard[-1] == [MessageType.PING, 300]
 
     run(check())
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_long_and_short_wire_frames_arrive_in_order_however_they_are_split(seed: int) -> None:
+    async def check() -> None:
+        rng = random.Random(seed)
+        acceptor = End({}, on_message=lambda connection: connection.yield_to_loop() if rng.random() < 0.3 else None)
+        connector = End(None)
+        flow(acceptor, connector)
+        sent = [[MessageType.PING, n, rng.randbytes(rng.choice([0, 50, 32_760, 33_000, 70_000, 150_000]))] for n in range(40)]
+        for message in sent:
+            connector.connection.send(message)
+        data, at = bytes(connector.pipe.written), 0
+        while at < len(data):
+            size = rng.choice([1, 11, 5_000, 60_000, 400_000])
+            acceptor.feed(data[at : at + size])
+            at += size
+            if rng.random() < 0.5:
+                await asyncio.sleep(0)
+        await until(lambda: len(acceptor.heard) == len(sent) and acceptor.pipe.reading)
+        assert acceptor.heard == sent
+
+    run(check())
+
+
+def test_a_damaged_long_wire_frame_ends_the_connection() -> None:
+    @in_loop
+    def check() -> None:
+        acceptor, _ = pair()
+        acceptor.feed(pack([MessageType.PING, 1, bytes(100_000)])[:-1] + b"x" + pack([MessageType.PING, 2]), piece=30_000)
+        assert acceptor.heard == []
+        assert "fails its CRC" in acceptor.reason
+
+    check()
+
+
+@pytest.mark.parametrize("size", [0, 65_535, 65_536, 1_000_000])
+def test_an_append_has_the_same_bytes_as_any_message(size: int) -> None:
+    frame = random.Random(size).randbytes(size)
+    assert pack_append(3, 7, "writer", frame) == pack([MessageType.APPEND, 3, 7, "writer", [frame]])
 
 
 def test_yielding_to_the_event_loop_pauses_reading_even_if_a_wire_frame_is_incomplete() -> None:

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import random
+import zlib
 
 import msgpack
+import pytest
 
 from in_process_system import in_system
 from trilogue.actors.protocol.format.handler_sessions import value_name
+from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation
 from trilogue.client.calls import large_values
 from trilogue.client.calls.call_messages import CALL, CallMessage, unpack_call
 from trilogue.client.calls.outcomes import VALUE, failure_in
@@ -17,6 +21,7 @@ from trilogue.client.client import parts_of
 DATA = random.Random(1).randbytes(3_000_000)
 LARGE = large_values.large_value(DATA[:5], DATA[5:700_000], b"", DATA[700_000:])
 PIECES = 12
+HUGE = random.Random(2).randbytes(6_000_000)
 
 
 def test_a_call_comes_back_from_its_reference_and_its_value():
@@ -44,3 +49,35 @@ async def test_concurrent_and_later_writers_of_a_value_store_each_piece_once(sys
     assert await parts.values.read("A/1", LARGE.ref) == DATA
     name = value_name("A/1", LARGE.ref.digest, parts.links.known_layout.partitions)
     assert await parts.history.heads([name]) == {name: 1 + PIECES + 5}
+
+
+@pytest.mark.parametrize("arguments", [{"a": HUGE}, {"é" * 200: b"", "b": HUGE, "c": b"1"}, {"a": HUGE, "b": "text"}], ids=len)
+def test_arguments_of_many_megabytes_come_back(arguments):
+    call = CallMessage(CALL, "put", arguments)
+    body, value = large_values.detach_call(call)
+    whole = b"".join(value.parts)
+    assert large_values.with_arguments(unpack_call(body), whole) == call
+    for other_value in (VALUE + HUGE, whole[:-1], whole + b"\0"):
+        with pytest.raises(ValueError):  # noqa: PT011
+            large_values.with_arguments(unpack_call(body), other_value)
+
+
+@pytest.mark.parametrize("has_crc", [True, False])
+@pytest.mark.parametrize("data", [DATA[:1_500_000], HUGE], ids=len)
+@pytest.mark.parametrize("damage", ["none", "one bit", "swapped", "short", "long"])
+@in_system
+async def test_a_reader_returns_only_the_value_that_was_meant(system, has_crc, data, damage):
+    """The value is stored by hand, as its format says, with pieces that are intact messages."""
+    parts = parts_of(system.client)
+    ref = large_values.ValueRef(hashlib.sha256(data).digest(), len(data))
+    pieces = [data[at : at + 500_000] for at in range(0, len(data), 500_000)]
+    if damage == "swapped":
+        pieces[:2] = pieces[1::-1]
+    else:
+        last = pieces[-1]
+        pieces[-1] = {"none": last, "one bit": bytes([last[0] ^ 1]) + last[1:], "short": last[:-1], "long": last + b"x"}[damage]
+    header = ["A/1", ref.digest, len(data), 500_000, *[zlib.crc32(data)] * has_crc]
+    name = value_name("A/1", ref.digest, (await parts.links.layout()).partitions)
+    for body in (msgpack.packb(header), *pieces, msgpack.packb([0, 0, "", 3600])):
+        await parts.mutations.once(Mutation(name, APPEND, body=body), "$")
+    assert await parts.values.read("A/1", ref) == (data if damage == "none" else None)

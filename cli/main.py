@@ -23,7 +23,7 @@ from trilogue.cli.commands import actor_calls, data, deployment, importing, life
 from trilogue.cli.commands.options import flag
 from trilogue.cli.commands.output import FAILURE, SUCCESS, USAGE_ERROR
 from trilogue.cli.commands.overview import SectionedGroup
-from trilogue.cluster.config.quantities import SettingsWarning
+from trilogue.cluster.settings_warnings import SettingsWarning
 from trilogue.cluster.terminal import INTERRUPTED, Interrupted, prepare_streams, silence, stop_once, write_lines
 from trilogue.cluster.urls import without_secrets
 

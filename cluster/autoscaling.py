@@ -25,11 +25,11 @@ from trilogue.client.connection.ray_calls import call_ray
 from trilogue.cluster.config import lasting_nodes
 from trilogue.cluster.config.lasting_nodes import HEAD_RESOURCE, Scaling, group_of, head_groups, marked
 from trilogue.cluster.config.placement import RayNode, homes_for, lacking
-from trilogue.cluster.config.quantities import SettingsWarning, warn
 from trilogue.cluster.config.settings import Settings, open_data
 from trilogue.cluster.files import ClusterRecord, session_names
 from trilogue.cluster.machines import free_resources
 from trilogue.cluster.ray_internals import private_name
+from trilogue.cluster.settings_warnings import SettingsWarning, warn
 from trilogue.cluster.terminal import one_line
 
 DOUBT_S_MAX: Final = 60.0

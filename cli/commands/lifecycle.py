@@ -16,12 +16,12 @@ from trilogue.actors.protocol.limits import WORKERS_MAX
 from trilogue.cli.commands.declaring import Commands
 from trilogue.cli.commands.options import Address, Data, Json, flag, named_path, option, seconds_option, warn_deprecated
 from trilogue.cli.commands.output import end_with, print_lines, step_progress
-from trilogue.cluster.config.quantities import SettingsWarning, warn
 from trilogue.cluster.config.settings import option_text, settings_of
 from trilogue.cluster.config.spread import spread_advice
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import data_run_file, read_record
 from trilogue.cluster.locate import LocatedSystem, locate
+from trilogue.cluster.settings_warnings import SettingsWarning, warn
 from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, write_lines
 
 if TYPE_CHECKING:

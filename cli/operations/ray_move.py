@@ -19,7 +19,6 @@ from trilogue.cli.operations.gateway_launcher import create_gateway_actor, is_in
 from trilogue.cli.operations.remembered_apps import RememberedApp
 from trilogue.client.extras import install_advice
 from trilogue.cluster.config.hosts import is_same_address
-from trilogue.cluster.config.quantities import SettingsWarning, warn
 from trilogue.cluster.config.settings import Settings
 from trilogue.cluster.files import make_directory, write_whole
 from trilogue.cluster.locate import LocatedSystem, ask, wait_for
@@ -28,6 +27,7 @@ from trilogue.cluster.on_ray import former_processes
 from trilogue.cluster.on_ray.head import AUTO, join
 from trilogue.cluster.on_ray.moving import RayMove, leave_former_ray, responding_system
 from trilogue.cluster.on_ray.startup import start_lock
+from trilogue.cluster.settings_warnings import SettingsWarning, warn
 from trilogue.cluster.status import gather_running, session_actors_in
 from trilogue.cluster.terminal import Progress, run
 

@@ -6,10 +6,8 @@ small number without a unit gets a `UnitWarning`.
 
 from __future__ import annotations
 
-import inspect
 import math
 import re
-import warnings
 from datetime import UTC, datetime, timedelta
 from fractions import Fraction
 from typing import Final
@@ -18,6 +16,7 @@ from trilogue.actors.printable import printable_text
 from trilogue.actors.protocol.errors import InvalidSettings
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.cluster.config.dates import read_moment
+from trilogue.cluster.settings_warnings import warn
 
 # The ClusterRecord stores 0 for "keep everything". Users may not pass 0, because it could also mean "keep nothing".
 FOREVER, ALL = "forever", "all"
@@ -68,14 +67,6 @@ _NUMBER: Final = r"\d+(?:_\d{3})*(?:\.\d+)?|\.\d+"
 _TERM: Final = re.compile(rf"({_NUMBER})\s*([A-Za-z]*)(?:,?\s+(?:and\s+)?)?")
 _DATE: Final = re.compile(r"\d[-/:]\w|\d{8}[Tt]|\d\.\d+\.\d|\s\d{4}$")
 _ISO_8601: Final = re.compile(r"P((?:[\d.]+[YMWD])*)(?:T((?:[\d.]+[HMS])+))?")
-
-
-class SettingsWarning(UserWarning):
-    """A setting is accepted, but is probably not what the user wants."""
-
-
-class UnitWarning(SettingsWarning):
-    """A number without a unit is so small that a larger unit was probably meant."""
 
 
 def parse_duration(text: str) -> Fraction:
@@ -194,16 +185,6 @@ def size_of(
 
 def _shown(value: object) -> str:
     return printable_text(str(value)) or "''"
-
-
-def warn(message: str, category: type[SettingsWarning] = UnitWarning) -> None:
-    """Issue a warning, attributed to the first caller outside this package."""
-    # The public way, `skip_file_prefixes`, needs Python 3.12.
-    frame = inspect.currentframe()
-    level = 1
-    while frame is not None and str(frame.f_globals.get("__name__")).startswith("trilogue."):
-        frame, level = frame.f_back, level + 1
-    warnings.warn(message, category, stacklevel=level)
 
 
 def time_text(seconds: int) -> str:

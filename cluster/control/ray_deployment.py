@@ -31,7 +31,7 @@ from trilogue.cluster.machines import System, living_nodes, on_each
 from trilogue.cluster.node_tasks import NodeTasks, setup_s
 from trilogue.cluster.runtime_envs import RUNTIME_ENV
 
-logger = logging.getLogger(__name__)
+logger = logging.getLogger("trilogue.cluster.control.supervisor")
 
 ACTOR_OPTIONS: Final[dict[str, Any]] = {
     "lifetime": "detached",

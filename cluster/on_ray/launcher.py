@@ -38,7 +38,7 @@ from trilogue.cluster.changes import add_copies, grow
 from trilogue.cluster.config.descriptions import grace_in_words
 from trilogue.cluster.config.hosts import is_same_address
 from trilogue.cluster.config.keep_rules import Keep
-from trilogue.cluster.config.quantities import KeepBytes, KeepFor, SettingsWarning, warn
+from trilogue.cluster.config.quantities import KeepBytes, KeepFor
 from trilogue.cluster.config.settings import (
     REDUNDANCY,
     Settings,
@@ -64,6 +64,7 @@ from trilogue.cluster.on_ray.startup import (
     start_lock,
     start_system,
 )
+from trilogue.cluster.settings_warnings import SettingsWarning, warn
 from trilogue.cluster.status import gather, record_in
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import run, shell_command_line

@@ -44,7 +44,6 @@ from trilogue.cluster.config.lasting_nodes import marked
 from trilogue.cluster.config.partitions import partitions_for
 from trilogue.cluster.config.placement import RayNode, check_on, homes_for, own_directory, plan, spot_warning
 from trilogue.cluster.config.ports import check_host, choose_ports, listening
-from trilogue.cluster.config.quantities import SettingsWarning, warn
 from trilogue.cluster.config.settings import Settings, applied, open_data, redis_credentials, split_listen
 from trilogue.cluster.control.register_keeper import SILENT
 from trilogue.cluster.directory_owners import owners_in
@@ -66,6 +65,7 @@ from trilogue.cluster.machines import (
 )
 from trilogue.cluster.node_tasks import wait_until_installed
 from trilogue.cluster.on_ray.head import AUTO, alive, boot_mark, end_head, keep_logs, members, name_of, wait_for_actors
+from trilogue.cluster.settings_warnings import SettingsWarning, warn
 from trilogue.cluster.status_types import STILL_STARTING, RegisterStatus, SupervisorStatus
 from trilogue.cluster.terminal import Progress, one_line, run, shell_command_line, write_lines
 

@@ -56,7 +56,7 @@ ALLOWED = {
     "actors/protocol/deprecation.py": {FRAMES},
     "cli/operations/source_watch.py": {PATHS},
     "cli/operations/user_code.py": {FRAMES, CODE, PATHS},
-    "cluster/config/quantities.py": {FRAMES},
+    "cluster/settings_warnings.py": {FRAMES},
     "durable/handlers/tracebacks.py": {FRAMES, BYTECODE},
     "testing/system.py": {FRAMES},
     # The replay, and its virtual time in tests

@@ -18,7 +18,7 @@ from trilogue.client.commits.chunked_log import is_manifest
 from trilogue.client.values.collections.references import Attacher, Separator, SplitState, State, data_of, root_of
 from trilogue.client.values.large_fields import split_in_place
 from trilogue.client.values.names import without_names
-from trilogue.client.values.value_format import BadValue, Memory, UnknownFields, join, pack_exact, split
+from trilogue.client.values.value_format import BadValue, Mark, Memory, UnknownFields, join, pack_exact, split
 
 if TYPE_CHECKING:
     from trilogue.client.values.codec import ValueCodec
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
 STATE_BYTES_MAX: Final = 256 << 20
 IN_PLACE_BYTES_MIN: Final = 1 << 20
+COMPARED_BYTES_MIN: Final = 16 << 10  # A smaller root is loaded again sooner than it is compared field by field.
 LONG_LIST_ITEMS_MIN: Final = 4
 LONG_DICT_ITEMS_MIN: Final = 32  # A shorter one is probably an instance of a class.
 MISSING_CHUNKS: Final = (
@@ -43,7 +44,19 @@ class StateCodec:
     the durable collections in full, as lists and dicts.
     """
 
-    __slots__ = ("_base", "_kind", "_memory", "_owners", "_splits", "_unknown", "_views", "_warn", "_watch", "has_drawn")
+    __slots__ = (
+        "_base",
+        "_kind",
+        "_loaded",
+        "_memory",
+        "_owners",
+        "_splits",
+        "_unknown",
+        "_views",
+        "_warn",
+        "_watch",
+        "has_drawn",
+    )
 
     def __init__(self, kind: type, warn: Callable[[str, str], None] | None = None, splits: bool = False) -> None:
         self.has_drawn = False  # True once a loaded state has lacked a field whose default may differ at the next load.
@@ -51,6 +64,7 @@ class StateCodec:
         self._base: SplitState | None = None  # The last loaded or saved state, if it has collections.
         self._warn = warn
         self._kind = kind
+        self._loaded = b""  # A root that the full codec has loaded.
         self._memory: Memory | None = None
         self._owners: dict[Any, Any] | None = None  # None unless they were collected when the state was loaded.
         self._unknown: UnknownFields | None = None  # It grows as the handler reads items of durable collections.
@@ -70,7 +84,7 @@ class StateCodec:
                     return data
                 state = _shortcut_of(kind).load(data)
             elif packed and kind is not dict and _shortcut_of(kind).marker is not None:
-                state = _shortcut_of(kind).decode(*split(packed))
+                state = _shortcut_of(kind).decode(*_split(packed, split))
         except Exception:
             pass  # Fall back to the full codec, which also reports errors.
         if state is None:
@@ -113,7 +127,7 @@ class StateCodec:
                     return saved
         except Exception:
             pass  # Fall back to the full codec, which also reports errors.
-        packed, following = saved or self._save(state)
+        packed, following = saved or self._save(state, is_last)
         self._base = None if isinstance(packed, bytes) else _within_limit(packed)
         has_attributes = saved is None and self._memory is not None and self._memory.has_attributes
         if self._warn is not None and (has_attributes or self._watch is not None):
@@ -123,10 +137,11 @@ class StateCodec:
 
     def _load_quickly(self, state: State) -> Any:
         if isinstance(state, bytes):
-            data, mark = split(state)
+            data, mark = _split(state, split)
             attacher = None
         else:
-            data, mark = split(state.root, attacher := Attacher(state, _untyped()))
+            attacher = Attacher(state, _untyped())
+            data, mark = _split(state.root, partial(split, ext_hook=attacher))
         loaded = data if self._kind is dict and mark is None else _shortcut_of(self._kind).decode(data, mark)
         self._use(attacher)
         return loaded
@@ -144,7 +159,7 @@ class StateCodec:
         packed = separator.state(join(dump(state), marker and marker.mark_of(state), pack=separator.pack), STATE_BYTES_MAX)
         return packed, self._load_quickly(packed)
 
-    def _save(self, state: Any) -> tuple[State, Any]:
+    def _save(self, state: Any, is_last: bool) -> tuple[State, Any]:
         memory = self._memory = self._memory or Memory(items=_untyped())
         separator = Separator(self._base, trusts_views=True) if self._splits else None
         memory.pack_root = None if separator is None else separator.pack
@@ -156,9 +171,23 @@ class StateCodec:
                 pass_on_unknown_fields(self._owners or self._views_by_path(), state, memory)
             root = _codec_of(self._kind).dump(state, memory)
             packed = root if separator is None else separator.state(root, STATE_BYTES_MAX)
-            return packed, self._load(packed)
+            return packed, None if is_last and self._is_loadable(packed, memory) else self._load(packed)
         except (BadValue, RecursionError) as error:
             raise UsageError(f"the state cannot be kept: {error}") from error.__cause__
+
+    def _is_loadable(self, packed: State, memory: Memory) -> bool:
+        """Return true if decoding the changed fields proves that the state can be loaded, and nothing needs a loaded copy."""
+        if len(self._loaded) < COMPARED_BYTES_MIN or memory.has_attributes:
+            return False
+        from trilogue.client.values.changed_fields import loads_like
+
+        trial = Memory(items=memory.items)
+        if isinstance(packed, bytes):
+            return loads_like(self._kind, self._loaded, packed, trial) and not trial.has_attributes
+        trial.pack_root = Separator(packed).pack
+        return (
+            loads_like(self._kind, self._loaded, packed.root, trial, Attacher(packed, trial.items)) and not trial.has_attributes
+        )
 
     def _views_by_path(self) -> dict[Any, Any]:
         """Return where the collections were when the state was loaded. Few calls need that, so a second load finds it out."""
@@ -176,15 +205,13 @@ class StateCodec:
         codec = _codec_of(self._kind)
         if isinstance(packed, bytes):
             memory.unknown = self._use(None)
-            parts = codec.split(packed) if len(packed) < IN_PLACE_BYTES_MIN else split_in_place(packed, codec.split)
+            parts = _split(packed, codec.split)
         else:
             memory.pack_root = Separator(packed).pack  # The decoder encodes some values again, and must not copy collections.
             memory.unknown = self._use(attacher := Attacher(packed, memory.items))
-            if len(packed.root) < IN_PLACE_BYTES_MIN:
-                parts = codec.split(packed.root, attacher)
-            else:
-                parts = split_in_place(packed.root, partial(codec.split, ext_hook=attacher))
+            parts = _split(packed.root, partial(codec.split, ext_hook=attacher))
         state = codec.decode(*parts, memory)
+        self._loaded = root_of(packed)
         if memory.unknown or memory.has_collections:
             from trilogue.client.values.unknown_fields import owners_in
 
@@ -196,6 +223,10 @@ class StateCodec:
             assert self._warn is not None
             self._watch = _watch_of(self._kind).call(self._warn, size_bytes)
         return self._watch
+
+
+def _split(root: bytes, split: Callable[[bytes], tuple[Any, Mark]]) -> tuple[Any, Mark]:
+    return split(root) if len(root) < IN_PLACE_BYTES_MIN else split_in_place(root, split)
 
 
 def _within_limit(state: SplitState) -> SplitState:
@@ -216,6 +247,8 @@ def long_fields(state: State) -> list[str]:
 
 
 def _has_many_items(data: Any) -> bool:
+    if type(data) is list and len(data) == 2 and type(data[0]) is bytes and type(data[1]) is dict:
+        return False  # This is a frame's stream and layout. No durable collection could replace its list of columns.
     items = data.values() if type(data) is dict else data if type(data) is list else ()
     items_min = LONG_DICT_ITEMS_MIN if type(data) is dict else LONG_LIST_ITEMS_MIN
     return len(items) >= items_min or any(map(_has_many_items, items))
@@ -288,7 +321,8 @@ def has_changed(kind: type, state: Any, committed: State) -> bool:
     def saved(one: Any) -> State:
         codec = StateCodec(kind, splits=isinstance(committed, SplitState))
         codec._base = committed if isinstance(committed, SplitState) else None
-        return codec.save(one)[0]
+        codec._loaded = root_of(committed)
+        return codec.save(one, is_last=True)[0]
 
     if (packed := saved(state)) == committed:
         return False

@@ -143,12 +143,9 @@ def next_write(former: StoredState, state: State, limits: Limits, may_shift: boo
         return None
     log, has_log = former.manifest, is_manifest(former.packed)
     old_root = former.logged_root if has_log else _as_logged(former.packed)
-    is_unchanged = root == root_of(former.state)
-    if is_unchanged and isinstance(state, bytes):
+    logged_root, delta = _logged_change(old_root, root_of(former.state), root, may_shift)
+    if not delta and isinstance(state, bytes):
         state = root_of(former.state)  # The equal copy can be freed.
-    logged_root = old_root if is_unchanged else _as_logged(root)
-    compare = large_delta_of if max(len(old_root), len(logged_root)) > COPIED_ROOT_BYTES_MAX else delta_with_tables
-    delta = () if logged_root == old_root else compare(old_root, logged_root, may_shift)
     if isinstance(state, bytes) and 2 * delta_bytes(delta) > len(state):
         if not is_large(state, limits):
             return None
@@ -170,6 +167,16 @@ def next_write(former: StoredState, state: State, limits: Limits, may_shift: boo
         return snapshot(state, limits)
     room_bytes = min(_tail_bytes_max(limits), len(state) // 2 if isinstance(state, bytes) else TAIL_BYTES_MAX)
     return StateWrite(state, logged_root, log, Append(log, _records_of(changes), room_bytes, limits), has_shifts)
+
+
+def _logged_change(old_root: bytes, former_root: bytes, root: bytes, may_shift: bool) -> tuple[bytes, Delta]:
+    """Return the root as the log will have it, and its delta from `old_root`, which is the logged form of `former_root`."""
+    if len(root) <= COPIED_ROOT_BYTES_MAX and root == former_root:  # For a longer one, the delta is the only comparison.
+        return old_root, ()
+    logged_root = _as_logged(root)
+    compare = large_delta_of if max(len(old_root), len(logged_root)) > COPIED_ROOT_BYTES_MAX else delta_with_tables
+    delta = compare(old_root, logged_root, may_shift)
+    return (old_root, ()) if delta == [(0, len(old_root))] else (logged_root, delta)
 
 
 def _copying_cost_bytes(delta: Delta, root_bytes: int) -> int:

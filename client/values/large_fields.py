@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from trilogue.client.values.value_format import ARRAY, BIN32, SEALED, Mark, pack_small, unpack_plain
+from trilogue.client.values.value_format import ARRAY, BIN32, SEALED, Mark, pack_small, unpack_mark, unpack_plain
 
 FIELD_BYTES_MIN: Final = 16 << 10
 ENTERED_ITEMS_MAX: Final = 512  # A longer list or map is one field.
@@ -38,8 +38,31 @@ class _FieldFinder:
         self._packed = packed
         self._file = BytesIO(packed)
         self._visits_left = VISITED_ITEMS_MAX
+
+    def find(self) -> list[LargeField]:
+        """See `large_fields_of`."""
         with suppress(ValueError, IndexError, msgpack.UnpackException):
-            self._visit(len(SEALED) if packed.startswith(SEALED) else 0, ())
+            self._visit(len(SEALED) if self._packed.startswith(SEALED) else 0, ())
+        return self.fields
+
+    def entries(self) -> tuple[Mark, list[tuple[bytes, range]]]:
+        """See `entries_of`."""
+        packed, entries = self._packed, []
+        start = len(SEALED) + 1 if packed.startswith(SEALED) else 0
+        reader = self._reader_at(start)
+        if (count := reader.read_map_header()) > ENTERED_ITEMS_MAX:
+            raise ValueError("the map is too long")
+        at = start + reader.tell()
+        for _ in range(count):
+            value_at = self._end_of(at)
+            key, at = packed[at:value_at], self._visit(value_at, (0,))
+            entries.append((key, range(value_at, at)))
+        if start:
+            return unpack_mark(unpack_plain(packed[at:])), entries
+        if count < 2 or entries[0][0] != entries[1][0]:
+            return None, entries
+        _, span = entries.pop(0)
+        return unpack_mark(unpack_plain(packed[span.start : span.stop])), entries
 
     def _visit(self, start: int, path: tuple[bytes | int, ...]) -> int:
         """Note the fields of the value at this offset, and return its end."""
@@ -76,7 +99,12 @@ class _FieldFinder:
 
 def large_fields_of(packed: bytes) -> list[LargeField]:
     """Return the innermost large fields, in order. The search ends at bytes that are not valid."""
-    return _FieldFinder(packed).fields
+    return _FieldFinder(packed).find()
+
+
+def entries_of(packed: bytes) -> tuple[Mark, list[tuple[bytes, range]]]:
+    """Return a serialized map's mark, and each packed key with its value's span. Raises for a long map or another value."""
+    return _FieldFinder(packed).entries()
 
 
 def split_in_place(packed: bytes, split: Callable[[bytes], tuple[Any, Mark]]) -> tuple[Any, Mark]:

@@ -120,6 +120,7 @@ class HandlerCall(CallServices):
         end_us = now_us() + 1000 * self.limits.call_ms
         may_discard = self.runner is not None and may_have_stale_events(self._effect)
         arithmetic = decimal.getcontext()
+        last_seq = runs[-1].first_seq + len(runs[-1].bodies) - 1 if (runs := self._effect.runs) else 0  # 0 is a timer's.
         try:
             self.unreadable = UnreadablePart.STATE
             context.state = codec.load(self._done_state)
@@ -149,7 +150,9 @@ class HandlerCall(CallServices):
                 if has_recorded or self.expressions:
                     self._check_event()
                 self.unstarted = None
-                state, context.state = codec.save(context.state)
+                state, following = codec.save(context.state, is_last=event.seq == last_seq)
+                if following is not None:
+                    context.state = following
                 is_full = self._finish_event(state)
                 if span is not None:
                     span.close()

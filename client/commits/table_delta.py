@@ -26,6 +26,7 @@ BUFFER_SEARCHES_MAX: Final = 2
 SHIFTED_BYTES_MIN: Final = 128
 SHIFTED_PARTS_MAX: Final = 64  # Of one buffer.
 BITMAP_BYTES_MAX: Final = 2 << 20  # The search takes a byte for each bit.
+MISSES_MAX: Final = 16  # After this many buffers in a row without a good match, only some are searched.
 UNSEARCHED_BYTES_MAX: Final = 256  # What the match of the previous column may leave of a buffer.
 
 
@@ -61,6 +62,7 @@ class _TableMatcher:
         self._view = memoryview(new)
         self._parts_per_byte = parts_per_byte
         self._may_shift = may_shift
+        self._misses = 0
         self._overlaps: dict[int, Match] = {}  # Relative to the starts of the last buffers, by the size of the new one.
 
     def matches(self, source: range, span: range, former: Sequence[range], streams: Sequence[range]) -> list[Match]:
@@ -117,7 +119,18 @@ class _TableMatcher:
         if (known := self._overlaps.get(len(span))) is not None:  # All columns of a window move alike.
             at, start = span.start + known.at, source.start + known.start
             if self._old.startswith(self._view[at : at + known.length], start):
+                self._misses = 0
                 return [Match(at, start, known.length)]
+        self._misses += 1
+        if self._misses > MISSES_MAX and self._misses % (MISSES_MAX + 1):
+            return []
+        matches = self._searched(source, buffer)
+        if 2 * _cost_bytes(matches, span) <= len(span):
+            self._misses = 0
+        return matches
+
+    def _searched(self, source: range, buffer: Buffer) -> list[Match]:
+        span = buffer.span
         matches = self._plain(source, span)
         if len(matches) == 1 and len(span) - (only := matches[0]).length <= min(UNSEARCHED_BYTES_MAX, len(span) // 4):
             self._overlaps[len(span)] = Match(only.at - span.start, only.start - source.start, only.length)

@@ -14,7 +14,7 @@ from trilogue.client.values.decoder import Decoder
 from trilogue.client.values.hints import ANY, Hint, is_record
 from trilogue.client.values.large_fields import entries_of
 from trilogue.client.values.models import record_of
-from trilogue.client.values.value_format import Mark, Memory, unpack_plain
+from trilogue.client.values.value_format import ARRAY, BIN32, Mark, Memory, unpack_plain
 
 ExtHook = Callable[[int, bytes], Any]
 
@@ -29,16 +29,21 @@ def loads_like(kind: type, loaded: bytes, root: bytes, memory: Memory, ext_hook:
         for name, (span, mark) in fields.items():
             packed = memoryview(root)[span.start : span.stop]
             old_span, old_mark = former.get(name, (range(0), None))
-            if len(old_span) == len(span) and old_mark == mark and loaded.startswith(packed, old_span.start):
+            hint, is_alike = ANY if hints is None else hints[name], len(old_span) == len(span) and old_mark == mark
+            if is_alike and (_is_unchecked_array(packed, mark, hint) or loaded.startswith(packed, old_span.start)):
                 continue
             if 2 * len(span) > len(root):  # A full load copies a large array less often.
                 return False
-            Decoder(memory).decode(
-                msgpack.unpackb(packed, strict_map_key=False, ext_hook=ext_hook), mark, ANY if hints is None else hints[name]
-            )
+            Decoder(memory).decode(msgpack.unpackb(packed, strict_map_key=False, ext_hook=ext_hook), mark, hint)
     except Exception:  # The full load reports the error.
         return False
     return True
+
+
+def _is_unchecked_array(packed: memoryview, mark: Mark, hint: Hint) -> bool:
+    """Whether the value is an array of which any bytes can be loaded."""
+    is_checked = hint.checks or hint.literals or hint.is_custom or hint.has_validators
+    return packed[:1] == BIN32 and mark is not None and mark[0] == ARRAY and not is_checked
 
 
 def _independent_hints(kind: type) -> dict[str, Hint]:

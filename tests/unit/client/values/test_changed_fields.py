@@ -111,7 +111,7 @@ def test_a_change_in_place_is_stored_unless_its_call_fails_or_has_ended():
             return float(self.array.sum())
 
     with TestSystem(app) as system:
-        matrix = system.actor(Matrix, "a")
+        matrix = system.client.actor(Matrix, "a")
         assert [matrix.add(0), matrix.add(-1), matrix.total()] == [1, 2, 2]
         with pytest.raises((CallFailed, ValueError)):
             matrix.add(5, fails=True)

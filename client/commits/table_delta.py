@@ -26,7 +26,7 @@ BUFFER_SEARCHES_MAX: Final = 2
 SHIFTED_BYTES_MIN: Final = 128
 SHIFTED_PARTS_MAX: Final = 64  # Of one buffer.
 BITMAP_BYTES_MAX: Final = 2 << 20  # The search takes a byte for each bit.
-MISSES_MAX: Final = 16  # After this many buffers in a row without a good match, only some are searched.
+MISSES_MAX: Final = 16  # After this many times its size without a good match, a buffer is searched only now and then.
 UNSEARCHED_BYTES_MAX: Final = 256  # What the match of the previous column may leave of a buffer.
 
 
@@ -62,7 +62,8 @@ class _TableMatcher:
         self._view = memoryview(new)
         self._parts_per_byte = parts_per_byte
         self._may_shift = may_shift
-        self._misses = 0
+        self._missed_bytes = 0  # Since the last good match.
+        self._skips = 0
         self._overlaps: dict[int, Match] = {}  # Relative to the starts of the last buffers, by the size of the new one.
 
     def matches(self, source: range, span: range, former: Sequence[range], streams: Sequence[range]) -> list[Match]:
@@ -119,27 +120,35 @@ class _TableMatcher:
         if (known := self._overlaps.get(len(span))) is not None:  # All columns of a window move alike.
             at, start = span.start + known.at, source.start + known.start
             if self._old.startswith(self._view[at : at + known.length], start):
-                self._misses = 0
+                self._missed_bytes = 0
                 return [Match(at, start, known.length)]
-        self._misses += 1
-        if self._misses > MISSES_MAX and self._misses % (MISSES_MAX + 1):
+        self._skips = (self._skips + 1) % MISSES_MAX if self._missed_bytes > MISSES_MAX * len(span) else 0
+        if self._skips:
             return []
         matches = self._searched(source, buffer)
-        if 2 * _cost_bytes(matches, span) <= len(span):
-            self._misses = 0
+        self._missed_bytes = 0 if 2 * _cost_bytes(matches, span) <= len(span) else self._missed_bytes + len(span)
         return matches
 
     def _searched(self, source: range, buffer: Buffer) -> list[Match]:
         span = buffer.span
         matches = self._plain(source, span)
-        if len(matches) == 1 and len(span) - (only := matches[0]).length <= min(UNSEARCHED_BYTES_MAX, len(span) // 4):
-            self._overlaps[len(span)] = Match(only.at - span.start, only.start - source.start, only.length)
+        if matches:
+            self._remember(source, span, max(matches, key=lambda one: one.length))
         for width in _widths_of(buffer) if self._may_shift else ():
             if (cost_bytes := _cost_bytes(matches, span)) < max(SHIFTED_BYTES_MIN, len(span) // 16):
                 break
             if _cost_bytes(shifted := [*self._shifted(source, span, width)], span) + SHIFTED_BYTES_MIN <= cost_bytes:
                 matches = shifted
         return matches
+
+    def _remember(self, source: range, span: range, match: Match) -> None:
+        """Keep the part of a buffer's longest match that the previous buffers had too, because some of it may be chance."""
+        at, stop = match.at - span.start, match.at - span.start + match.length
+        distance = match.start - source.start - at
+        if (known := self._overlaps.get(len(span))) is not None and known.start - known.at == distance:
+            at, stop = max(at, known.at), min(stop, known.at + known.length)
+        if distance and len(span) - (stop - at) <= min(UNSEARCHED_BYTES_MAX, len(span) // 4):
+            self._overlaps[len(span)] = Match(at, at + distance, stop - at)
 
     def _shifted(self, source: range, span: range, width: int) -> Iterator[Match]:
         before, after = memoryview(self._old)[source.start : source.stop], self._view[span.start : span.stop]

@@ -25,7 +25,7 @@ Delta = Sequence[DeltaPart]
 LITERAL: Final = bytes, memoryview
 
 
-class Match(NamedTuple):
+class ByteMatch(NamedTuple):
     """The `length` bytes of the new string from `at` are those of the old one from `start`, after the `shift` if any."""
 
     at: int
@@ -34,17 +34,17 @@ class Match(NamedTuple):
     shift: tuple[int, ...] = ()
 
 
-def delta_from(old: bytes, new: bytes, matches: Iterable[Match]) -> Delta:
+def delta_from(old: bytes, new: bytes, matches: Iterable[ByteMatch]) -> Delta:
     """Return the delta with these matches, which are in order. Its literal parts are views of `new`."""
     parts: list[DeltaPart] = []
     view, done = memoryview(new), 0
-    last: Match | None = None
+    last: ByteMatch | None = None
     for match in matches:
         gap = view[done : match.at]
         done = match.at + match.length
         is_in_line = last and last.start - last.at == match.start - match.at and not (last.shift or match.shift)
         if last and is_in_line and old.startswith(gap, last.start + last.length):
-            last = Match(last.at, last.start, done - last.at)
+            last = ByteMatch(last.at, last.start, done - last.at)
             parts[-1] = last.start, last.length
         else:
             parts += gap, (match.start, match.length, *match.shift)
@@ -52,16 +52,16 @@ def delta_from(old: bytes, new: bytes, matches: Iterable[Match]) -> Delta:
     return [*filter(None, parts), *filter(None, [view[done:]])]
 
 
-def matches_within(old: bytes, source: range, new: bytes, span: range, searches: int, parts_max: int) -> list[Match]:
+def matches_within(old: bytes, source: range, new: bytes, span: range, searches: int, parts_max: int) -> list[ByteMatch]:
     """Return the matches in a `span` of `new` that resembles the span `source` of `old`, in order.
 
     All of `source` is searched at most `searches` times for short anchors, and `OVERLAPS_MAX` times for long matches.
     """
     tail = _equal_before(old, source.stop, new, span.stop, min(len(source), len(span)))
     changed = range(span.start, span.stop - tail)
-    matches: list[Match] = []
+    matches: list[ByteMatch] = []
     view, done, expected = memoryview(new), span.start, source.start
-    last = Match(changed.stop, source.stop - tail, tail)
+    last = ByteMatch(changed.stop, source.stop - tail, tail)
     for overlap in [*(_overlaps(old, source, view, changed) if searches else ()), last]:
         if (gap_bytes := overlap.at - done) >= ANCHOR_BYTES:
             share = min(parts_max * gap_bytes // len(changed) + 1, len(changed) // (8 * PART_BYTES))
@@ -75,9 +75,9 @@ def matches_within(old: bytes, source: range, new: bytes, span: range, searches:
 
 def _anchored(
     old: bytes, source: range, expected: int, new: memoryview, span: range, searches: int, parts_max: int
-) -> tuple[list[Match], int]:
+) -> tuple[list[ByteMatch], int]:
     """Return the matches that short anchors find, and the searches that are left. `span` probably begins as at `expected`."""
-    matches: list[Match] = []
+    matches: list[ByteMatch] = []
     done, skip = span.start, 0  # `new` is covered up to `done`, which corresponds to `expected` in `old`.
     while (at := done + skip) + ANCHOR_BYTES <= span.stop and 2 * len(matches) <= parts_max:
         anchor = new[at : at + ANCHOR_BYTES]
@@ -91,14 +91,14 @@ def _anchored(
             continue
         back = _equal_before(old, found, new, at, min(found, skip))
         length = _equal_after(old, found, new, at, min(len(old) - found, span.stop - at))
-        matches.append(Match(at - back, found - back, back + length))
+        matches.append(ByteMatch(at - back, found - back, back + length))
         done, expected, skip = at + length, found + length, 0
     return matches, searches
 
 
-def _overlaps(old: bytes, source: range, new: memoryview, span: range) -> list[Match]:
+def _overlaps(old: bytes, source: range, new: memoryview, span: range) -> list[ByteMatch]:
     """Return the few matches that each cover much of `span`, in order. A window that has moved has one."""
-    matches: list[Match] = []
+    matches: list[ByteMatch] = []
     gaps = [span]
     for _ in range(OVERLAPS_MAX):
         gap = max(gaps, key=len, default=range(0))
@@ -111,20 +111,20 @@ def _overlaps(old: bytes, source: range, new: memoryview, span: range) -> list[M
     return sorted(matches)
 
 
-def _overlap(old: bytes, source: range, new: memoryview, span: range, likely_distance: int) -> Match | None:
+def _overlap(old: bytes, source: range, new: memoryview, span: range, likely_distance: int) -> ByteMatch | None:
     """Return a match that includes the middle of `span`, and a quarter of it or more.
 
     In repetitive data, a short anchor occurs at many wrong places. So the anchor grows beyond each short match, and the
     search continues from there.
     """
     middle, radius = (span.start + span.stop) // 2, ANCHOR_BYTES // 2
-    best = Match(middle, source.start, 0)
+    best = ByteMatch(middle, source.start, 0)
     found, searched = min(middle + likely_distance, source.stop), source.start
     while True:
         back = _equal_before(old, found, new, middle, min(found - source.start, middle - span.start))
         forward = _equal_after(old, found, new, middle, min(source.stop - found, span.stop - middle))
         if back + forward > best.length:
-            best = Match(middle - back, found - back, back + forward)
+            best = ByteMatch(middle - back, found - back, back + forward)
         radius = max(2 * radius, min(back, forward) + 1)
         if 2 * best.length >= len(span) or 4 * radius > len(span):
             break

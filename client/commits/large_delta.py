@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from trilogue.client.commits.byte_delta import ANCHOR_BYTES, Delta, Match, delta_from
+from trilogue.client.commits.byte_delta import ANCHOR_BYTES, ByteMatch, Delta, delta_from
 from trilogue.client.commits.table_delta import matches_with_tables
 from trilogue.client.values.large_fields import large_fields_of
 
@@ -22,14 +22,14 @@ PARTS_MAX: Final = 32_768
 
 def large_delta_of(old: bytes, new: bytes, may_shift: bool = False) -> Delta:
     """Return a delta that turns `old` into `new`. Its literal parts are views of `new`."""
-    matches: list[Match] = []
+    matches: list[ByteMatch] = []
     view, searches = memoryview(new), 2 + SEARCHED_BYTES_MAX // max(len(old), 1 << 20)
     for source, span in _pairs(old, new):
         if not old.startswith(view[span.start : span.stop], source.start):
             parts_max = 16 + PARTS_MAX * len(span) // len(new)
             matches += matches_with_tables(old, source, new, span, searches, parts_max, may_shift)
         elif span:
-            matches.append(Match(span.start, source.start, len(span)))
+            matches.append(ByteMatch(span.start, source.start, len(span)))
     return delta_from(old, new, matches)
 
 

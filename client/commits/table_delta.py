@@ -13,14 +13,14 @@ from trilogue.client.commits.byte_delta import (
     ANCHOR_BYTES,
     PART_BYTES,
     SEARCHES_MAX,
+    ByteMatch,
     Delta,
-    Match,
     delta_from,
     matches_within,
     range_bytes,
 )
 from trilogue.client.commits.shifts import BITS, WIDTHS, codes_between, invariant_of
-from trilogue.client.commits.table_streams import Buffer, buffers_in, streams_in
+from trilogue.client.commits.table_streams import ColumnBuffer, buffers_in, streams_in
 
 BUFFER_SEARCHES_MAX: Final = 2
 SHIFTED_BYTES_MIN: Final = 128
@@ -38,7 +38,7 @@ def delta_with_tables(old: bytes, new: bytes, may_shift: bool = False) -> Delta:
 
 def matches_with_tables(
     old: bytes, source: range, new: bytes, span: range, searches: int, parts_max: int, may_shift: bool
-) -> list[Match]:
+) -> list[ByteMatch]:
     """Like `matches_within`, for spans that may hold tables."""
     if not (streams := streams_in(new, span)) or not (former := streams_in(old, source)):
         return matches_within(old, source, new, span, searches, parts_max)
@@ -49,7 +49,7 @@ def matches_with_tables(
     return plain if _cost_bytes(plain, span) <= cost_bytes else matches
 
 
-def _cost_bytes(matches: Sequence[Match], span: range) -> int:
+def _cost_bytes(matches: Sequence[ByteMatch], span: range) -> int:
     return len(span) - sum([one.length - range_bytes(one.shift) for one in matches])
 
 
@@ -64,11 +64,11 @@ class _TableMatcher:
         self._may_shift = may_shift
         self._missed_bytes = 0  # Since the last good match.
         self._skips = 0
-        self._overlaps: dict[int, Match] = {}  # Relative to the starts of the last buffers, by the size of the new one.
+        self._overlaps: dict[int, ByteMatch] = {}  # Relative to the starts of the last buffers, by the size of the new one.
 
-    def matches(self, source: range, span: range, former: Sequence[range], streams: Sequence[range]) -> list[Match]:
+    def matches(self, source: range, span: range, former: Sequence[range], streams: Sequence[range]) -> list[ByteMatch]:
         """Return the matches of `span`, which has these `streams`. The `former` ones are those of `source`."""
-        matches: list[Match] = []
+        matches: list[ByteMatch] = []
         old_done, done = source.start, span.start
         for index, stream in self._paired(former, streams):
             gap_start = former[index - 1].stop if index else source.start
@@ -91,19 +91,19 @@ class _TableMatcher:
     def _is_equal(self, source: range, span: range) -> bool:
         return self._old.startswith(self._view[span.start : span.stop], source.start)
 
-    def _plain(self, source: range, span: range) -> list[Match]:
+    def _plain(self, source: range, span: range) -> list[ByteMatch]:
         if self._is_equal(source, span):
-            return [Match(span.start, source.start, len(span))] if len(span) > PART_BYTES else []
+            return [ByteMatch(span.start, source.start, len(span))] if len(span) > PART_BYTES else []
         parts_max = 8 + int(self._parts_per_byte * len(span))
         return matches_within(self._old, source, self._new, span, BUFFER_SEARCHES_MAX, parts_max)
 
-    def _stream(self, source: range, span: range) -> list[Match]:
+    def _stream(self, source: range, span: range) -> list[ByteMatch]:
         if self._is_equal(source, span):
             return self._plain(source, span)
         former, buffers = buffers_in(self._old, source), buffers_in(self._new, span)
         if len(former) != len(buffers):
             return self._plain(source, span)
-        matches: list[Match] = []
+        matches: list[ByteMatch] = []
         old_done, done = source.start, span.start
         for before, buffer in zip(former, buffers, strict=True):
             if buffer.span.start - done > ANCHOR_BYTES:  # This is a header, and not padding.
@@ -113,15 +113,15 @@ class _TableMatcher:
             old_done, done = before.span.stop, buffer.span.stop
         return matches + self._plain(range(old_done, source.stop), range(done, span.stop))
 
-    def _buffer(self, source: range, buffer: Buffer) -> list[Match]:
+    def _buffer(self, source: range, buffer: ColumnBuffer) -> list[ByteMatch]:
         span = buffer.span
         if self._is_equal(source, span):
-            return [Match(span.start, source.start, len(span))]
+            return [ByteMatch(span.start, source.start, len(span))]
         if (known := self._overlaps.get(len(span))) is not None:  # All columns of a window move alike.
             at, start = span.start + known.at, source.start + known.start
             if self._old.startswith(self._view[at : at + known.length], start):
                 self._missed_bytes = 0
-                return [Match(at, start, known.length)]
+                return [ByteMatch(at, start, known.length)]
         self._skips = (self._skips + 1) % MISSES_MAX if self._missed_bytes > MISSES_MAX * len(span) else 0
         if self._skips:
             return []
@@ -129,7 +129,7 @@ class _TableMatcher:
         self._missed_bytes = 0 if 2 * _cost_bytes(matches, span) <= len(span) else self._missed_bytes + len(span)
         return matches
 
-    def _searched(self, source: range, buffer: Buffer) -> list[Match]:
+    def _searched(self, source: range, buffer: ColumnBuffer) -> list[ByteMatch]:
         span = buffer.span
         matches = self._plain(source, span)
         if matches:
@@ -141,16 +141,16 @@ class _TableMatcher:
                 matches = shifted
         return matches
 
-    def _remember(self, source: range, span: range, match: Match) -> None:
+    def _remember(self, source: range, span: range, match: ByteMatch) -> None:
         """Keep the part of a buffer's longest match that the previous buffers had too, because some of it may be chance."""
         at, stop = match.at - span.start, match.at - span.start + match.length
         distance = match.start - source.start - at
         if (known := self._overlaps.get(len(span))) is not None and known.start - known.at == distance:
             at, stop = max(at, known.at), min(stop, known.at + known.length)
         if distance and len(span) - (stop - at) <= min(UNSEARCHED_BYTES_MAX, len(span) // 4):
-            self._overlaps[len(span)] = Match(at, at + distance, stop - at)
+            self._overlaps[len(span)] = ByteMatch(at, at + distance, stop - at)
 
-    def _shifted(self, source: range, span: range, width: int) -> Iterator[Match]:
+    def _shifted(self, source: range, span: range, width: int) -> Iterator[ByteMatch]:
         before, after = memoryview(self._old)[source.start : source.stop], self._view[span.start : span.stop]
         old, new = invariant_of(before, width), invariant_of(after, width)
         for found in matches_within(old, range(len(old)), new, range(len(new)), BUFFER_SEARCHES_MAX, SHIFTED_PARTS_MAX):
@@ -160,14 +160,14 @@ class _TableMatcher:
                 else (_of_codes if width < 0 else _of_integers)(found, before, after, abs(width))
             )
             if match.length >= 2 * range_bytes(match.shift):
-                yield Match(span.start + match.at, source.start + match.start, match.length, match.shift)
+                yield ByteMatch(span.start + match.at, source.start + match.start, match.length, match.shift)
 
 
 def _sample_of(packed: bytes, span: range) -> tuple[int, bytes]:
     return len(span), packed[span.start : span.stop : len(span) // 256 | 1]
 
 
-def _widths_of(buffer: Buffer) -> list[int]:
+def _widths_of(buffer: ColumnBuffer) -> list[int]:
     """Return the widths of the shifts that suit a buffer of this size. There is one more offset than there are items."""
     size_bytes, lengths = len(buffer.span), buffer.lengths
     widths = [
@@ -177,27 +177,27 @@ def _widths_of(buffer: Buffer) -> list[int]:
     return [BITS] * is_bitmap + widths + [-one for one in widths]
 
 
-def _of_bits(found: Match) -> Match:
+def _of_bits(found: ByteMatch) -> ByteMatch:
     """Return the whole bytes of a match of bits."""
     skipped = -found.at % 8
     start, amount = divmod(found.start + skipped, 8)
-    return Match((found.at + skipped) // 8, start, (found.length - skipped) // 8, (BITS, amount) if amount else ())
+    return ByteMatch((found.at + skipped) // 8, start, (found.length - skipped) // 8, (BITS, amount) if amount else ())
 
 
-def _of_integers(found: Match, old: memoryview, new: memoryview, width: int) -> Match:
+def _of_integers(found: ByteMatch, old: memoryview, new: memoryview, width: int) -> ByteMatch:
     """Return the integers whose differences a match covers. It is empty unless it pairs whole integers."""
     if (found.at - found.start) % width:
-        return Match(0, 0, 0)
+        return ByteMatch(0, 0, 0)
     skipped = -found.at % width
     at, start = found.at + skipped, found.start + skipped
     amount = (
         int.from_bytes(new[at : at + width], "little") - int.from_bytes(old[start : start + width], "little")
     ) % 256**width
-    return Match(at, start, (found.length - skipped) // width * width, (width, amount) if amount else ())
+    return ByteMatch(at, start, (found.length - skipped) // width * width, (width, amount) if amount else ())
 
 
-def _of_codes(found: Match, old: memoryview, new: memoryview, width: int) -> Match:
+def _of_codes(found: ByteMatch, old: memoryview, new: memoryview, width: int) -> ByteMatch:
     """Return the integers that a match of equal neighbours covers. It is empty unless they are only renumbered."""
     at, start, length = found.at * width, found.start * width, found.length * width
     codes = codes_between(old[start : start + length], new[at : at + length], width) if length >= SHIFTED_BYTES_MIN else []
-    return Match(at, start, length if codes else 0, (-width, *codes))
+    return ByteMatch(at, start, length if codes else 0, (-width, *codes))

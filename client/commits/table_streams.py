@@ -27,7 +27,7 @@ _BATCH_NODES: Final = 1
 _BATCH_BUFFERS: Final = 2
 
 
-class Buffer(NamedTuple):
+class ColumnBuffer(NamedTuple):
     """`lengths` has the numbers of items of the arrays in the buffer's batch."""
 
     span: range
@@ -60,9 +60,9 @@ def _stream_at(packed: bytes, start: int, stop_max: int) -> range | None:
     return None
 
 
-def buffers_in(packed: bytes, stream: range) -> list[Buffer]:
+def buffers_in(packed: bytes, stream: range) -> list[ColumnBuffer]:
     """Return the buffers of a stream in order, or none if it is not valid or has too many."""
-    buffers: list[Buffer] = []
+    buffers: list[ColumnBuffer] = []
     view, at = memoryview(packed)[: stream.stop], stream.start
     try:
         while header_bytes := _number("<I", view, at + 4):
@@ -79,7 +79,7 @@ def buffers_in(packed: bytes, stream: range) -> list[Buffer]:
             for offset, size in _pairs(header, batch, _BATCH_BUFFERS):
                 if body + offset < done or (done := body + offset + size) > min(at, stream.stop) or len(buffers) >= BUFFERS_MAX:
                     return []
-                buffers.append(Buffer(range(body + offset, done), lengths))
+                buffers.append(ColumnBuffer(range(body + offset, done), lengths))
     except (struct.error, OverflowError):
         return []
     return buffers

@@ -43,7 +43,7 @@ def loads_like(kind: type, loaded: bytes, root: bytes, memory: Memory, ext_hook:
 def _is_unchecked_array(packed: memoryview, mark: Mark, hint: Hint) -> bool:
     """Whether the value is an array of which any bytes can be loaded."""
     is_checked = hint.checks or hint.literals or hint.is_custom or hint.has_validators
-    return packed[:1] == BIN32 and mark is not None and mark[0] == ARRAY and not is_checked
+    return packed[0] == BIN32[0] and mark is not None and mark[0] == ARRAY and not is_checked
 
 
 def _independent_hints(kind: type) -> dict[str, Hint]:

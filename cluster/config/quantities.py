@@ -16,7 +16,7 @@ from trilogue.actors.printable import printable_text
 from trilogue.actors.protocol.errors import InvalidSettings
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.cluster.config.dates import read_moment
-from trilogue.cluster.settings_warnings import warn
+from trilogue.cluster.settings_warnings import SettingsWarning, UnitWarning, warn  # noqa: F401  # Users filter by this path.
 
 # The ClusterRecord stores 0 for "keep everything". Users may not pass 0, because it could also mean "keep nothing".
 FOREVER, ALL = "forever", "all"

@@ -96,7 +96,7 @@ def _copied_body(plan: _WritingPlan, items: list[Any], other_body: memoryview) -
 def _body_in_parts(plan: _WritingPlan, items: list[Any], other_body: memoryview) -> list[memoryview]:
     by_offset = {to: other_body[at : at + length] for to, at, length in plan.copies if length}
     for values, places in zip(items, plan.places, strict=True):
-        columns = map(memoryview, np.ascontiguousarray(values).view("u1"))
+        columns = [one.data for one in np.ascontiguousarray(values).view("u1")]
         by_offset.update(zip((places * _ALIGNMENT_BYTES).tolist(), columns, strict=True))
     parts: list[memoryview] = []
     for _, part in sorted(by_offset.items()):

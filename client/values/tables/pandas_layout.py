@@ -38,6 +38,7 @@ _MISSING: Final = {"None": None, "nan": np.nan, "NA": pd.NA, "NaT": pd.NaT}
 _MISSING_BY_TYPE: Final = {type(one): name for name, one in _MISSING.items()}
 _MASKED: Final = {"b": pd.arrays.BooleanArray, "f": pd.arrays.FloatingArray} | dict.fromkeys("iu", pd.arrays.IntegerArray)
 _LABEL_BYTES: Final = 64  # The memory that a string takes beside its characters.
+_RAY_OBJECTS: Final = "python_object()"  # Ray Data's wrapper of an array of objects, as for ragged lists of text.
 _NUMPY: Final = ["numpy"]
 _VERSION: Final = tuple(int(part) for part in pd.__version__.split(".")[:2])
 _DAYS: Final = np.array([date.min, date.max], "M8[D]")
@@ -70,8 +71,9 @@ class PandasWriter:
             except (BadValue, pa.ArrowException, UnicodeError) as error:
                 raise refused_column(labels[at], str(error)) from None
         layout: Layout = {"forms": forms, "allows_duplicates": value.flags.allows_duplicate_labels}
-        last = {"columns": partial(self._labels, labels)} if value.ndim == 2 else {"name": self._encode}
-        for name, convert in {"index": self._index, "attrs": self._encode, **last}.items():
+        converters: dict[str, Callable[[Any], Any]] = {"index": self._index, "attrs": self._encode}
+        converters |= {"columns": partial(self._labels, labels)} if value.ndim == 2 else {"name": self._encode}
+        for name, convert in converters.items():
             try:
                 layout[name] = convert(getattr(value, name))
             except BadValue as error:
@@ -123,6 +125,8 @@ class PandasWriter:
         if type(dtype) is pd.IntervalDtype:
             (left, form), (right, _) = self._column(_values_of(values.left)), self._column(_values_of(values.right))
             return pa.StructArray.from_arrays([left, right], ["left", "right"]), ["interval", form, values.closed]
+        if dtype.name == _RAY_OBJECTS:
+            return self._objects(values.to_numpy().tolist())
         raise BadValue(f"Arrow lacks the dtype {dtype}; convert it with `to_numpy()` or `astype`")
 
     def _objects(self, cells: list[Any]) -> tuple[Any, Form]:

@@ -141,12 +141,19 @@ def _from_polars_column(column: Any) -> pa.Table:
 
 
 def _from_nested(column: Any) -> pa.Table:
-    """Polars 1 exports a slice of a nested column with wrong offsets, and panics on empty lists of categories."""
-    polars = library("polars")
+    """Export a copy, because Polars 1 exports a slice of a nested column with wrong offsets.
+
+    Polars 1.20 panics on some copies with a single row, and on lists of categories that are all missing.
+    """
+    polars, rows = library("polars"), len(column)
     cells = column.alias("cells").rechunk()  # Polars takes some names for patterns.
-    if not len(column) and _has_local_categories(polars) and re.search("Categorical|Enum", str(column.dtype)):
-        return cells.clear(1).alias(column.name).to_frame().to_arrow().slice(0, 0)
-    return cells.gather(polars.int_range(len(column), eager=True)).alias(column.name).to_frame().to_arrow()
+    if column.null_count() == rows and _has_local_categories(polars) and re.search("Categorical|Enum", str(column.dtype)):
+        copy = cells.clear(rows + 1)
+    elif rows == 1:
+        copy = polars.concat([cells, cells], rechunk=False).rechunk().gather([0, 1])
+    else:
+        copy = cells.gather(polars.int_range(rows, eager=True))
+    return copy.alias(column.name).to_frame().to_arrow().slice(0, rows)
 
 
 def _to_polars(table: pa.Table) -> Any:

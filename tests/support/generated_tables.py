@@ -97,7 +97,7 @@ def pandas_column(random, rows, is_index=False):
 
     def categories():
         known = pd.Index(pandas_column(random, 4, True)).dropna().unique()
-        if pd.__version__ < "3":  # It cannot compare categories that mix tuples with other objects.
+        if len({*map(type, known)}) > 1:  # pandas cannot compare categories that mix tuples with other objects.
             known = known[np.array([type(one) is not tuple for one in known], bool)]
         codes = random.choices(range(-1, len(known)), k=rows)
         return pd.Series(pd.Categorical.from_codes(codes, known, random.random() < 0.5))

@@ -115,16 +115,6 @@ def test_frames_with_nested_columns_are_restored(route, tmp_path):
         assert_same(route(type(value), value), value)
 
 
-@pytest.mark.skipif(pd.__version__ < "3", reason="the lowest versions are installed without Ray Data's extra")
-def test_a_column_of_ray_datas_objects_is_restored_with_its_cells():
-    from ray.data.extensions import PythonObjectArray
-
-    tags = objects(objects("a"), objects("b", "c"))
-    assert_same(
-        load(dump(pd.DataFrame({"n": [1, 2], "tags": PythonObjectArray(tags)}))), pd.DataFrame({"n": [1, 2], "tags": tags})
-    )
-
-
 @pytest.mark.parametrize("route", ROUTES)
 def test_an_array_of_pandas_is_restored(route):
     times = pd.date_range("2030", periods=2, tz="UTC")

@@ -41,6 +41,7 @@ ALLOWED = {
     "client/values/conversion.py": {PRIVATE},
     "client/values/decoder.py": {CODE},
     "client/values/hints.py": {PRIVATE},
+    "client/values/tables/pandas_layout.py": {PRIVATE},  # Without pandas' blocks, it reads column by column.
     "cluster/app.py": {FRAMES},
     "durable/handlers/context_parameter.py": {CODE},
     "durable/lost_attributes/class_attributes.py": {CODE},

@@ -38,7 +38,7 @@ class Block(NamedTuple):
     positions: Any
 
 
-class Columns(NamedTuple):
+class BlockTable(NamedTuple):
     """The columns of a table. Each is in one of the `blocks`, or is one of the `arrays`, whose keys are their positions."""
 
     names: Sequence[str]
@@ -52,7 +52,7 @@ def fits_block(values: Any) -> bool:
     return values.dtype in _TYPES and not (values.dtype.kind in "mM" and np.isnat(values).any())
 
 
-def as_table(columns: Columns) -> pa.Table:
+def as_table(columns: BlockTable) -> pa.Table:
     """Return the columns as Arrow's."""
     arrays = dict(columns.arrays)
     for values, positions in columns.blocks:
@@ -62,7 +62,7 @@ def as_table(columns: Columns) -> pa.Table:
     return table_of([arrays[at] for at in range(len(arrays))], _valid_text(columns.names), columns.rows)
 
 
-def write_columns(columns: Columns) -> list[memoryview]:
+def write_columns(columns: BlockTable) -> list[memoryview]:
     """Return `write_ipc(as_table(columns))` in parts, which may share the blocks' memory. Raises `BadValue`."""
     names, rows, blocks, arrays = columns
     if not (rows and blocks and all(_has_one_node(one.type) for one in arrays.values())):
@@ -104,7 +104,7 @@ def _body_in_parts(plan: _WritingPlan, items: list[Any], other_body: memoryview)
     return parts
 
 
-def read_columns(stream: bytes | memoryview, may_be_in_block: Sequence[bool]) -> Columns:
+def read_columns(stream: bytes | memoryview, may_be_in_block: Sequence[bool]) -> BlockTable:
     """Return the columns of a stream, which may be untrusted. The blocks are copies. Raises `BadValue`, or any other error."""
     plan = None
     if any(may_be_in_block) and stream[-len(_END) :] == _END:
@@ -113,7 +113,7 @@ def read_columns(stream: bytes | memoryview, may_be_in_block: Sequence[bool]) ->
         plan = _plan_to_read(len(start) + len(may_be_in_block), start, len(body), bytes(may_be_in_block))
     if plan is None:
         table = read_ipc(stream)
-        return Columns(table.column_names, len(table), [], dict(enumerate(table.columns)))
+        return BlockTable(table.column_names, len(table), [], dict(enumerate(table.columns)))
     blocks = []
     for dtype, positions, places in plan.blocks:
         if dtype.kind == "b":
@@ -123,7 +123,7 @@ def read_columns(stream: bytes | memoryview, may_be_in_block: Sequence[bool]) ->
             values = _windows(body, dtype, plan.rows)[places]
         blocks.append(Block(values, positions.copy()))
     arrays = dict(zip(plan.others, read_ipc(stream, plan.others).columns, strict=True)) if plan.others else {}
-    return Columns(plan.names, plan.rows, blocks, arrays)
+    return BlockTable(plan.names, plan.rows, blocks, arrays)
 
 
 # ---------------------------------------------------------------------- plans

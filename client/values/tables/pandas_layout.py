@@ -24,7 +24,7 @@ import numpy as np
 import pyarrow as pa
 
 from trilogue.client.values.pandas_scalars import dump_zone, load_zone
-from trilogue.client.values.tables.blocks import Block, Columns, fits_block, read_columns
+from trilogue.client.values.tables.blocks import Block, BlockTable, fits_block, read_columns
 from trilogue.client.values.tables.caching import SizedCache
 from trilogue.client.values.tables.ipc import EMPTY_CELLS_MAX, read_ipc, single, table_of, write_ipc
 from trilogue.client.values.tables.kinds import PANDAS_ARRAY, library, refused_column
@@ -51,11 +51,11 @@ class PandasWriter:
         self._encode = encode
         self._bytes_of = bytes_of
 
-    def write(self, value: Any) -> tuple[Columns, Layout]:
+    def write(self, value: Any) -> tuple[BlockTable, Layout]:
         """Return the columns and the layout of a DataFrame, a Series or an array. Raises `BadValue`."""
         value = value if isinstance(value, pd.DataFrame | pd.Series) else _as_series(value)
         labels = _labels_of(value)
-        columns = Columns(["" if label is None else str(label) for label in labels], len(value), [], {})
+        columns = BlockTable(["" if label is None else str(label) for label in labels], len(value), [], {})
         forms = [_NUMPY] * len(labels)
         others: dict[int, Any] = {}
         for block in _blocks_of(value):
@@ -168,7 +168,7 @@ class PandasReader:
             value.flags.allows_duplicate_labels = False
         return value.array.copy() if kind == PANDAS_ARRAY else value
 
-    def _blocks(self, columns: Columns, forms: list[Form]) -> list[Block]:
+    def _blocks(self, columns: BlockTable, forms: list[Form]) -> list[Block]:
         """Return all columns as copies, with one block for each dtype of numpy."""
         blocks, by_dtype = [], defaultdict[Any, dict[int, Any]](dict)
         for at, column in columns.arrays.items():

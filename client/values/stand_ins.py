@@ -35,7 +35,7 @@ _GENERATED: Final = frozenset(
 )
 
 
-class Shape(NamedTuple):
+class ClassShape(NamedTuple):
     """What a stand-in is made from. `options` are those of a dataclass, and None for a named tuple."""
 
     name: str
@@ -43,7 +43,7 @@ class Shape(NamedTuple):
     options: tuple[str, ...] | None
 
 
-_made: dict[Shape, type] = {}
+_made: dict[ClassShape, type] = {}
 
 
 def stand_in_detail(cls: type) -> dict[str, Any]:
@@ -53,19 +53,19 @@ def stand_in_detail(cls: type) -> dict[str, Any]:
     return {STAND_IN: [*options]}
 
 
-def shape_of(name: str, data: Any, detail: Any) -> Shape | None:
+def shape_of(name: str, data: Any, detail: Any) -> ClassShape | None:
     """Return the shape of a stored value's class, or None if that class can have no stand-in."""
     if type(detail) is dict and STAND_IN in detail:
         if FIELDS in detail:
-            return Shape(name, tuple(detail[FIELDS]), None)
-        return Shape(name, tuple(data), tuple(detail[STAND_IN]))
+            return ClassShape(name, tuple(detail[FIELDS]), None)
+        return ClassShape(name, tuple(data), tuple(detail[STAND_IN]))
     if type(data) is list and name.partition(":")[0] in ROW_MODULES:
         fields = (detail or {}).get(FIELDS) or (f"_{at}" for at in range(len(data)))
-        return Shape(name, tuple(fields), None)
+        return ClassShape(name, tuple(fields), None)
     return None
 
 
-def class_for(shape: Shape, remembered: type | None) -> type:
+def class_for(shape: ClassShape, remembered: type | None) -> type:
     """Return a loaded class that fits the shape, or else a stand-in. `remembered` has had this name in the same value."""
     found = remembered or known_class(shape.name)
     if found is None and shape not in _made and not _is_row(shape):
@@ -80,11 +80,11 @@ def class_for(shape: Shape, remembered: type | None) -> type:
     return made
 
 
-def _is_row(shape: Shape) -> bool:
+def _is_row(shape: ClassShape) -> bool:
     return shape.name.partition(":")[0] in ROW_MODULES
 
 
-def _fits(cls: Any, shape: Shape) -> bool:
+def _fits(cls: Any, shape: ClassShape) -> bool:
     """Apply rule 2. Any other class of the right kind may have been edited, which the decoder handles."""
     if shape.options is not None:
         return dataclasses.is_dataclass(cls)
@@ -114,7 +114,7 @@ def _options_of(cls: Any) -> tuple[str, ...] | None:
     return options if is_made and not has_methods and len(fields) <= STAND_IN_FIELDS_MAX else None
 
 
-def _make(shape: Shape) -> type:
+def _make(shape: ClassShape) -> type:
     module, _, qualname = shape.name.partition(":")
     name = qualname.rpartition(".")[2]
     if len(shape.fields) > STAND_IN_FIELDS_MAX:

@@ -14,11 +14,11 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, NamedTuple
 
-import msgpack
 from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.index.entries import ENTRY_BYTES, EditEntry, FoldEntry, IndexPart, RecordLocation, pack_entry, sender_crc
-from trilogue.actors.protocol.format.compacted_frame import is_compacted, payload_of_records, records_at
+from trilogue.actors.index.long_records import unpacker_for_index
+from trilogue.actors.protocol.format.compacted_frame import is_compacted, records_at
 from trilogue.actors.protocol.format.folds import FoldedNumbers
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey, digest_of
 from trilogue.actors.protocol.format.records import (
@@ -216,8 +216,7 @@ class Recent:
     def take(self, frame: bytes, last_seq_before: LastSeq, trimmed_before: TrimmedBefore) -> None:
         """Index the next frame. This is the index's hot path, so plain message runs are not converted to records."""
         at = records_at(frame)
-        unpacker = msgpack.Unpacker(max_buffer_size=len(frame), read_size=len(frame))
-        unpacker.feed(payload_of_records(frame))
+        unpacker = unpacker_for_index(frame)
         view = memoryview(frame)
         unpack = unpacker.unpack
         tell = unpacker.tell

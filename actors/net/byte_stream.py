@@ -67,7 +67,7 @@ class ByteStream:
         self.tls = Tls(trust.tls, self.transport.write, TLS_PREAMBLE, accepts=accepts, mutual=trust.mutual)
         return self.tls.send
 
-    def keep(self, data: bytes) -> bool:
+    def keep(self, data: bytes | memoryview) -> bool:
         """Add to the bytes that are set aside, and return whether they are within the limit."""
         assert self.set_aside is not None
         self.set_aside += data

@@ -27,6 +27,7 @@ from trilogue.actors.net.frame_writer import FrameWriter
 from trilogue.actors.net.framing import NO_MESSAGE_TYPE, pack, pack_item, pack_large, pack_parts
 from trilogue.actors.net.handshake import Handshake
 from trilogue.actors.net.pending_requests import PendingRequests
+from trilogue.actors.net.read_buffers import read_buffers
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import Forbidden, NotAuthorized, ProtocolError, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.wire_messages import GOODBYE, REPLY, SINCE, WITHDRAW_SINCE, Code, MessageType
@@ -74,7 +75,7 @@ class ConnectionAcceptor(Protocol):
     def admit(self, connection: Connection) -> OnMessage: ...
 
 
-class Connection(asyncio.Protocol):
+class Connection(asyncio.BufferedProtocol):
     """One framed connection, created by `connect` or `Server`. It must be used from a single event loop."""
 
     __slots__ = (
@@ -90,6 +91,7 @@ class Connection(asyncio.Protocol):
         "_reader",
         "_reason",
         "_requests",
+        "_shared",
         "_stream",
         "_trust",
         "_writer",
@@ -129,6 +131,7 @@ class Connection(asyncio.Protocol):
         self._acceptor = acceptor
         self._counts = acceptor.counts if acceptor is not None else Counts()
         self._stream = ByteStream(limits, self.data_received)
+        self._shared = read_buffers().shared
         self._writer = FrameWriter(self._counts)
         self._reader = FrameReader(self, self._stream, self._writer, limits, self._counts, may_hold_back=acceptor is not None)
         self._requests = PendingRequests()
@@ -329,7 +332,21 @@ class Connection(asyncio.Protocol):
         else:
             self._acceptor.accepted(self)
 
-    def data_received(self, data: bytes) -> None:
+    def get_buffer(self, _size_hint: int) -> memoryview:
+        return self._shared if self._stream.tls is not None else self._reader.missing or self._shared
+
+    def buffer_updated(self, size_bytes: int) -> None:
+        if not size_bytes or self.closed:  # uvloop also reports a read that has found nothing.
+            return
+        if self._reader.missing and self._stream.tls is None:
+            self.heard += 1
+            self._counts.bytes_in += size_bytes
+            self._reader.filled(size_bytes)
+        else:
+            self.data_received(self._shared[:size_bytes])
+
+    def data_received(self, data: bytes | memoryview) -> None:
+        """Take bytes from the peer, without keeping a reference to them. A transport in memory calls this directly."""
         stream = self._stream
         if self.closed:
             return
@@ -341,7 +358,7 @@ class Connection(asyncio.Protocol):
         self._counts.bytes_in += len(data)
         if (tls := stream.tls) is not None:
             try:
-                data = tls.take(data) if self.version else stream.decrypt_early(tls, data)
+                data = tls.take(data) if self.version else stream.decrypt_early(tls, bytes(data))
             except (NotAuthorized, ProtocolError) as error:
                 self.fail(error)
                 return

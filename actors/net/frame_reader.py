@@ -5,7 +5,7 @@
    frames wait for the next iteration, and the socket is not read until then.
 3. The accepting side *holds back* a peer's wire frames while the peer does not read its responses, has too many requests in
    flight, or is over its rate limits. The connecting side never holds back wire frames, so the two sides cannot deadlock.
-4. A long wire frame of a trusted peer is kept in the parts in which it arrives, and is copied once, when it is whole.
+4. A long wire frame of a trusted peer gets a buffer of its own, into which the rest of it is read.
 """
 
 from __future__ import annotations
@@ -19,11 +19,13 @@ from zlib_ng.zlib_ng import crc32
 from trilogue.actors.net.byte_stream import ByteStream
 from trilogue.actors.net.frame_writer import FrameWriter
 from trilogue.actors.net.framing import MARK, PREFIX_BYTES, unpack_message, unpack_prefix, wrong_mark
+from trilogue.actors.net.read_buffers import read_buffers
 from trilogue.actors.protocol.errors import ProtocolError, TrilogueError, VersionMismatch
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.runtime.counters import Counts
 
 LONG_FRAME_BYTES_MIN: Final = 32 << 10
+_NOTHING: Final = memoryview(b"")
 
 
 class Receiver(Protocol):
@@ -45,6 +47,7 @@ class FrameReader:
 
     __slots__ = (
         "_buffer",
+        "_buffers",
         "_bytes_max",
         "_counts",
         "_is_behind",
@@ -53,14 +56,14 @@ class FrameReader:
         "_is_paused",
         "_is_trusted",
         "_limits",
+        "_long",
         "_loop",
         "_may_hold_back",
-        "_missing_bytes",
-        "_parts",
         "_receiver",
         "_stream",
         "_was_delayed",
         "_writer",
+        "missing",
         "must_yield",
         "owed",
     )
@@ -84,8 +87,9 @@ class FrameReader:
         self._may_hold_back = may_hold_back
         self._loop = asyncio.get_running_loop()
         self._buffer = bytearray()
-        self._parts: list[memoryview] = []  # rule 4; `_buffer` is empty meanwhile
-        self._missing_bytes = 0  # what those parts still lack
+        self._buffers = read_buffers()
+        self._long = _NOTHING  # the wire frame of rule 4; `_buffer` is empty meanwhile
+        self.missing = _NOTHING  # the part of it that has not arrived
         self._bytes_max = limits.handshake_bytes_max
         self._is_trusted = False  # the peer has proved that it has all rights
         self._is_limited = False  # the peer has rate limits
@@ -102,11 +106,13 @@ class FrameReader:
         self._is_limited = is_limited
         self.must_yield = is_limited
 
-    def feed(self, data: bytes) -> None:
-        """Handle the messages that these bytes complete, or keep them for later."""
+    def feed(self, data: bytes | memoryview) -> None:
+        """Handle the messages that these bytes complete, or keep a copy of them for later."""
         view = memoryview(data)
-        if self._parts:
-            view = self._complete(view)
+        if self.missing:
+            part, view = view[: len(self.missing)], view[len(self.missing) :]
+            self.missing[: len(part)] = part
+            self.filled(len(part))
         if self._buffer or self._is_limited or self._is_behind:
             self._buffer += view
             if not self._is_behind:
@@ -123,24 +129,26 @@ class FrameReader:
         if self._is_trusted and not self._is_behind and len(rest) >= PREFIX_BYTES:
             _, length, _ = unpack_prefix(rest)
             if length >= LONG_FRAME_BYTES_MIN:
-                self._parts = [rest]
-                self._missing_bytes = PREFIX_BYTES + length - len(rest)
+                self._long = self._buffers.borrow(PREFIX_BYTES + length)
+                self._long[: len(rest)] = rest
+                self.missing = self._long[len(rest) :]
                 return
         self._buffer += rest
 
-    def _complete(self, view: memoryview) -> memoryview:
-        """Add to the long wire frame, and handle it if it is whole (rule 4). Return the bytes that follow it."""
-        part, rest = view[: self._missing_bytes], view[self._missing_bytes :]
-        self._parts.append(part)
-        self._missing_bytes -= len(part)
-        if not self._missing_bytes:
-            whole = memoryview(b"".join(self._parts))
-            self._parts = []
-            if not self._take(whole):
-                self._keep(whole)
-            elif self.must_yield and rest:
-                self._end_turn()
-        return rest
+    def filled(self, size_bytes: int) -> None:
+        """Note that this many bytes were written to `missing`, and handle the wire frame if it is whole."""
+        self.missing = self.missing[size_bytes:]
+        if self.missing:
+            return
+        whole = self._long
+        self._long = self.missing = _NOTHING
+        if not self._take(whole):
+            self._keep(whole)
+        elif self.must_yield:
+            self._end_turn()
+        self._buffers.give_back(whole)
+        if self._is_behind:
+            self._update_reading()
 
     def _take_buffered(self) -> None:
         receiver = self._receiver

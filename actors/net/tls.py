@@ -83,7 +83,7 @@ class Tls:
         except ssl.SSLError as error:
             self._error = error.with_traceback(None)
 
-    def take(self, data: bytes) -> bytes:
+    def take(self, data: bytes | memoryview) -> bytes:
         """Return the plaintext of all complete TLS records received so far. Raises `NotAuthorized` or `ProtocolError`."""
         if awaited := self._awaited:
             if data[: len(awaited)] != awaited[: len(data)]:

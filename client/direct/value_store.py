@@ -35,8 +35,8 @@ from trilogue.client.connection.queries import History
 from trilogue.client.direct.mutation_requests import MutationSender
 from trilogue.client.reading.bulk import PartitionStores
 
-PIECE_BYTES_MAX: Final = 256 << 10
-PIECES_AT_ONCE_MAX: Final = 8
+PIECE_BYTES_MAX: Final = 1024 << 10
+PIECES_AT_ONCE_MAX: Final = 3
 """How many pieces a client may be writing, and how many it may be reading."""
 LEASE_S: Final = 3_600
 """How long a value waits for the call that refers to it, unless its writer asks for another time."""

@@ -446,7 +446,7 @@ class ProbedPartition(_PartitionWorker):
             finally:
                 seen.effects += 1
 
-    async def read_value(self, handled: HandledSession, wanted: ValueRead) -> bytes | None:
+    async def read_value(self, handled: HandledSession, wanted: ValueRead[T]) -> T | None:
         return await _job(super().read_value(handled, wanted))
 
     async def ask(self, request: Callable[[Caller], Awaitable[T]]) -> T:

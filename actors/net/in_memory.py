@@ -10,6 +10,7 @@ import contextlib
 import errno
 import itertools
 import os
+import typing
 from collections import deque
 from collections.abc import Callable
 from contextvars import copy_context
@@ -18,7 +19,19 @@ from typing import Any, Final, TypeVar
 HOST: Final = "memory.invalid"
 """The host name in the addresses of in-memory connections. `.invalid` is reserved, so no machine has this name."""
 UNREAD_BYTES_MAX: Final = 4 * 1024 * 1024
-Protocol = TypeVar("Protocol", bound=asyncio.Protocol)
+
+
+class _Receiver(typing.Protocol):
+    """The calls of `asyncio.Protocol` that this transport makes."""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None: ...
+    def connection_lost(self, error: Exception | None) -> None: ...
+    def data_received(self, data: bytes) -> None: ...
+    def pause_writing(self) -> None: ...
+    def resume_writing(self) -> None: ...
+
+
+Protocol = TypeVar("Protocol", bound=_Receiver)
 
 _listeners: dict[int, MemoryListener] = {}
 _ports = itertools.cycle(range(1, 65_536))
@@ -27,7 +40,7 @@ _ports = itertools.cycle(range(1, 65_536))
 class MemoryListener:
     """Accepts connections at a free `port`, in the running event loop."""
 
-    def __init__(self, new_protocol: Callable[[], asyncio.Protocol]) -> None:
+    def __init__(self, new_protocol: Callable[[], _Receiver]) -> None:
         self.new_protocol = new_protocol
         self.loop = asyncio.get_running_loop()
         self.context = copy_context()
@@ -69,7 +82,7 @@ class _Transport(asyncio.Transport):
         with contextlib.suppress(RuntimeError):  # The loop is closed, so this end is gone.
             self._loop.call_soon_threadsafe(callback, *arguments, context=self.context)
 
-    def begin(self, protocol: asyncio.Protocol) -> None:
+    def begin(self, protocol: _Receiver) -> None:
         self._protocol = protocol
         protocol.connection_made(self)
 

@@ -34,7 +34,7 @@ from trilogue.actors.protocol.format.headers import Content, HeadedBody, content
 from trilogue.actors.protocol.format.wire_messages import LARGE_VALUES_SINCE, MessageType
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks
-from trilogue.client.calls.call_messages import CallMessage, pack_call, unpack_call
+from trilogue.client.calls.call_messages import Arguments, CallMessage, pack_call, unpack_call
 from trilogue.client.calls.large_values import (
     LARGE_ARGUMENTS,
     LargeValue,
@@ -43,7 +43,6 @@ from trilogue.client.calls.large_values import (
     ref_of_body,
     ref_of_call,
     ref_of_outcome,
-    with_arguments,
 )
 from trilogue.client.connection.links import Links
 from trilogue.client.outbox.outbox import Outbox
@@ -64,6 +63,9 @@ class StoredValues(Protocol):
 
     async def read(self, actor: str, ref: ValueRef) -> bytes | None:
         """Return a value, or None if it is not stored."""
+
+    async def read_arguments(self, actor: str, ref: ValueRef) -> Arguments | None:
+        """Return the arguments in a value, or None if it is not stored or is no such value."""
 
 
 class DetachedBody(bytes):
@@ -166,11 +168,8 @@ class LargeCalls:
         """Return a stored call with its whole arguments, or None if they are gone. Raises `Unavailable`."""
         if (ref := ref_of_call(call)) is None:
             return call
-        value = await self._values.read(session, ref)
-        try:
-            return None if value is None else with_arguments(call, value)
-        except ValueError:  # A forged reference may name a result.
-            return None
+        arguments = await self._values.read_arguments(session, ref)
+        return None if arguments is None else call._replace(arguments=arguments)
 
     def _prepare(self, queue: SenderQueue, place: int) -> bool:
         """Implement `Outbox.prepare`. It uses the wall clock, which also runs while the machine is suspended."""

@@ -13,13 +13,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import reduce
 from hashlib import sha256
-from io import BytesIO
 from typing import Final, NamedTuple
 
 import msgpack
 from zlib_ng.zlib_ng import crc32
 
-from trilogue.actors.runtime.huge_pages import HUGE_BYTES_MIN, joined
 from trilogue.client.calls.call_messages import Arguments, CallMessage, pack_call, unpack_call
 from trilogue.client.calls.outcomes import LARGE, Failure
 
@@ -29,8 +27,6 @@ REF_BYTES: Final = DIGEST_BYTES + 4
 REF_PADDING: Final = b"\0"  # It follows the reference in a call that continues another (``continuations``).
 _BIN32: Final = b"\xc6"
 _STR32: Final = b"\xdb"
-_HEAD_BYTES: Final = 5  # Of both those kinds.
-_NAME_READ_BYTES: Final = 256
 PACKED_NAME: Final = LARGE_ARGUMENTS.encode()
 _FOR_OLDER_CLIENTS: Final = Failure(
     "VersionMismatch", "the call has succeeded, but its result is too large for this release: upgrade trilogue to read it"
@@ -59,14 +55,14 @@ class LargeValue(NamedTuple):
     ref: ValueRef
     parts: Sequence[bytes]
 
-    def piece(self, start: int, size_bytes: int) -> bytes:
-        """Return up to `size_bytes` of the value from the offset `start`."""
+    def piece(self, start: int, size_bytes: int) -> bytes | memoryview:
+        """Return up to `size_bytes` of the value from the offset `start`, without a copy if one part has them all."""
         found = []
         for part in self.parts:
             if start < len(part) and start + size_bytes > 0:
                 found.append(memoryview(part)[max(start, 0) : start + size_bytes])
             start -= len(part)
-        return b"".join(found)
+        return found[0] if len(found) == 1 else b"".join(found)
 
     def crc(self) -> int:
         """Return the value's CRC-32."""
@@ -116,28 +112,7 @@ def ref_of_body(body: bytes) -> ValueRef | None:
 
 def with_arguments(call: CallMessage, value: bytes) -> CallMessage:
     """Return the whole call, given the value to which it refers."""
-    return call._replace(arguments=_huge_arguments(value) or msgpack.unpackb(value))
-
-
-def _huge_arguments(value: bytes) -> Arguments | None:
-    """Reverse `detach_arguments` with fewer page faults than msgpack takes. Return None for a small value, or another form."""
-    if len(value) < HUGE_BYTES_MIN:
-        return None
-    arguments: dict[str, bytes] = {}
-    file = BytesIO(value)
-    reader = msgpack.Unpacker(file, read_size=_NAME_READ_BYTES)
-    count, at = reader.read_map_header(), reader.tell()
-    for _ in range(count):
-        file.seek(at)
-        reader = msgpack.Unpacker(file, read_size=_NAME_READ_BYTES)
-        name = next(reader, None)
-        kind_at = at + reader.tell()
-        if type(name) is not str or not value.startswith(_BIN32, kind_at):
-            return None
-        start = kind_at + _HEAD_BYTES
-        at = start + int.from_bytes(value[kind_at + len(_BIN32) : start])
-        arguments[name] = joined([memoryview(value)[start:at]])
-    return arguments if at == len(value) else None
+    return call._replace(arguments=msgpack.unpackb(value))
 
 
 def detach_outcome(*parts: bytes) -> tuple[bytes, LargeValue]:

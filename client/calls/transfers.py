@@ -69,7 +69,7 @@ class TransferStep(NamedTuple):
     token: bytes
     offset: int = 0
     size_bytes: int = 0
-    piece: bytes = b""
+    piece: bytes | memoryview = b""
 
     def pack(self) -> bytes:
         """Encode the step as the body of a read-only call."""

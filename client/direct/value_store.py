@@ -14,11 +14,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, Coroutine, Iterable
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable
 from contextlib import aclosing, suppress
 from enum import IntEnum
 from functools import partial
-from typing import Any, Final, NamedTuple, TypeVar
+from hashlib import sha256
+from typing import Any, Final, NamedTuple, Protocol, TypeVar, cast
 
 import msgpack
 from zlib_ng.zlib_ng import crc32
@@ -29,19 +30,29 @@ from trilogue.actors.protocol.ids import is_handler_id, partition_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.mutations import ANY, APPEND, DELETE, Mutation, MutationOutcome, MutationResult
 from trilogue.actors.runtime.huge_pages import buffer_of
-from trilogue.client.calls.large_values import LargeValue, ValueRef, large_value
+from trilogue.client.calls.arriving_arguments import ArrivingArguments
+from trilogue.client.calls.call_messages import Arguments
+from trilogue.client.calls.large_values import LargeValue, ValueRef
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.queries import History
 from trilogue.client.direct.mutation_requests import MutationSender
 from trilogue.client.reading.bulk import PartitionStores
 
-PIECE_BYTES_MAX: Final = 1024 << 10
-PIECES_AT_ONCE_MAX: Final = 3
+PIECE_BYTES_MAX: Final = 1 << 20
+PIECES_AT_ONCE_MAX: Final = 4
 """How many pieces a client may be writing, and how many it may be reading."""
 LEASE_S: Final = 3_600
 """How long a value waits for the call that refers to it, unless its writer asks for another time."""
 _SENDER: Final = "$"
 T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
+
+
+class _Sink(Protocol[T_co]):
+    """Builds a value from its pieces."""
+
+    def write(self, piece: bytes, /) -> object: ...
+    def getvalue(self) -> T_co: ...
 
 
 class ValueHeader(NamedTuple):
@@ -119,7 +130,11 @@ class ValueStore:
 
     async def read(self, actor: str, ref: ValueRef) -> bytes | None:
         """Return the value, or None if it is not stored, for example because it has expired or was erased."""
-        return await self._links.across(partial(self._read, actor, ref))
+        return await self._links.across(partial(self._read, actor, ref, buffer_of))
+
+    async def read_arguments(self, actor: str, ref: ValueRef) -> Arguments | None:
+        """Like `read`, for the value of a call. Also return None if the reference names another kind of value."""
+        return await self._links.across(partial(self._read, actor, ref, ArrivingArguments))
 
     async def _write(self, actor: str, value: LargeValue, note: ValueNote, layout: Layout) -> None:
         name = value_name(actor, value.ref.digest, layout.partitions)
@@ -152,7 +167,7 @@ class ValueStore:
             nonlocal is_in_order
             async with self._writing:
                 if is_in_order:
-                    piece = value.piece(index * header.piece_bytes, header.piece_bytes)
+                    piece = cast(bytes, value.piece(index * header.piece_bytes, header.piece_bytes))  # It is only packed.
                     if not await self._append(name, now, header_seq + index, piece, layout):
                         is_in_order = False
 
@@ -169,7 +184,7 @@ class ValueStore:
             raise Unavailable(f"a piece of a large value was refused: {outcome.name}")
         return outcome == MutationOutcome.DONE
 
-    async def _read(self, actor: str, ref: ValueRef, layout: Layout) -> bytes | None:
+    async def _read(self, actor: str, ref: ValueRef, new_sink: Callable[[int], _Sink[T]], layout: Layout) -> T | None:
         name = value_name(actor, ref.digest, layout.partitions)
         history = History(self._links, layout)
         head, after = await history.extent(name)
@@ -185,16 +200,18 @@ class ValueStore:
             async with self._reading:
                 return await (_body_after(history, name, seq - 1) if stores is None else stores.body_at(name, seq))
 
-        buffer, crc = buffer_of(ref.size_bytes), 0
+        sink, digest = new_sink(ref.size_bytes), sha256()
+        crc = size_bytes = 0
         async with aclosing(_pipelined(map(read, range(after + 2, after + 2 + header.pieces)))) as pieces:
             async for piece in pieces:
-                buffer.write(piece)
-                crc = crc32(piece, crc)
-        if buffer.tell() != ref.size_bytes:
-            return None
-        value = buffer.getvalue()
-        is_intact = large_value(value).ref == ref if header.crc is None else crc == header.crc
-        return value if is_intact else None
+                sink.write(piece)
+                size_bytes += len(piece)
+                if header.crc is None:
+                    digest.update(piece)
+                else:
+                    crc = crc32(piece, crc)
+        is_intact = digest.digest() == ref.digest if header.crc is None else crc == header.crc
+        return sink.getvalue() if is_intact and size_bytes == ref.size_bytes else None
 
 
 async def header_at(history: History, name: str, deleted_upto: int) -> ValueHeader | None:

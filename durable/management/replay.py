@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from contextvars import Context
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TypeVar
 
 from trilogue.actors.protocol.delivery.named_limits import LimitSettings
 from trilogue.actors.protocol.errors import Unavailable
@@ -39,6 +39,8 @@ from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming, HandledSession, PendingRun
 from trilogue.durable.workers.values.value_transfers import ValueRead, first_read_of
+
+T = TypeVar("T")
 
 
 class Refusal(BaseException):
@@ -246,8 +248,8 @@ class Replay:
         self._needs_steps = True
         self._refuse("uses a handle whose answers are not stored any more")
 
-    async def read_value(self, handled: HandledSession, wanted: ValueRead) -> bytes | None:
-        read = self._access.parts.values.read(wanted.actor, wanted.ref)
+    async def read_value(self, handled: HandledSession, wanted: ValueRead[T]) -> T | None:
+        read = wanted.read(self._access.parts.values, wanted.actor, wanted.ref)
         try:
             value = await Context().run(asyncio.create_task, read)  # The handler's replay must not see its tasks.
         except Unavailable as error:

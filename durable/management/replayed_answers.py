@@ -138,8 +138,8 @@ class ReplayedAnswers:
     async def _whole_call(self, actor: str, call: CallMessage | None) -> CallMessage | None:
         if call is None or (ref := ref_of_call(call)) is None:
             return call
-        value = await self._access.parts.values.read(actor, ref)
-        return None if value is None else with_arguments(call, value)
+        arguments = await self._access.parts.values.read_arguments(actor, ref)
+        return None if arguments is None else call._replace(arguments=arguments)
 
     async def _compare_result(self, seq: int, method: MethodInterface, result: CallResult) -> None:
         original, outcome = await self._results.outcome_of(seq), result.results.get(seq)

@@ -28,7 +28,6 @@ from trilogue.client.calls.large_values import (
     ref_of_body,
     ref_of_outcome,
     unpack_ref,
-    with_arguments,
 )
 from trilogue.client.values.value_format import VALUE_BYTES_MAX, over_limit_text
 
@@ -56,7 +55,7 @@ class CallValues:
     """The values of a call of the handler of `session`. `may_detach` returns False while rule 4 applies."""
 
     def __init__(self, session: str, may_detach: Callable[[], bool]) -> None:
-        self.loaded: bytes | None = None  # The value to which the first event refers, until it is decoded.
+        self.loaded: Arguments | None = None  # Those to which the first event refers, until they are decoded.
         self.argument_names: Sequence[str] = ()  # Those that were in `loaded`.
         self.logs_state = False  # rule 2
         self._session = session
@@ -66,16 +65,12 @@ class CallValues:
 
     def whole(self, call: CallMessage) -> CallMessage:
         """Return the first event's call with its arguments, once. Raises `UsageError` if they are not stored."""
-        value, self.loaded = self.loaded, None
-        try:
-            whole = None if value is None else with_arguments(call, value)
-        except ValueError:  # The reference names another kind of value.
-            whole = None
-        if whole is None or type(whole.arguments) is not dict:
+        arguments, self.loaded = self.loaded, None
+        if arguments is None:
             text = f"the large arguments of this call of {call.method} are not stored for {self._session!r}"
             raise UsageError(f"{text}: they were deleted, or the message was copied without them. Make the call again")
-        self.argument_names = [*whole.arguments]
-        return whole
+        self.argument_names = [*arguments]
+        return call._replace(arguments=arguments)
 
     # ------------------------------------------------------------------ detaching
 

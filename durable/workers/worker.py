@@ -1024,7 +1024,7 @@ class _PartitionWorker:
             self.call_permitted(handled)
         return outcome
 
-    async def read_value(self, handled: HandledSession, wanted: ValueRead) -> bytes | None:
+    async def read_value(self, handled: HandledSession, wanted: ValueRead[T]) -> T | None:
         async with self._calls.waits.reading(handled):
             return await self._worker.values.read(wanted)
 

@@ -18,6 +18,7 @@ from trilogue.client.calls.continuations import Continuation
 from trilogue.client.calls.early_results import Listening
 from trilogue.client.calls.large_values import ValueRef
 from trilogue.client.calls.unfinished import Expression
+from trilogue.client.direct.value_store import ValueStore
 from trilogue.durable.call_machine import RUNNING, CallPhase
 from trilogue.durable.handlers.call_start import NO_START, CallStart
 from trilogue.durable.handlers.emitting import Emitter
@@ -267,7 +268,7 @@ class CallServices(CommitDraft):
 
     def read_outcome(self, call: OutgoingCall, ref: ValueRef) -> Awaitable[bytes | None]:
         """See `AwaitingHost`."""
-        return self.host.read_value(self.handled, ValueRead(call.session, ref))
+        return self.host.read_value(self.handled, ValueRead(call.session, ref, ValueStore.read))
 
     def stop_call(self, call: OutgoingCall, seq: int) -> Awaitable[None]:
         """See `AwaitingHost`."""

@@ -36,6 +36,7 @@ from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
 from trilogue.actors.protocol.invariants import InvariantBroken, require
 from trilogue.client.calls import tracer
+from trilogue.client.calls.call_messages import Arguments
 from trilogue.client.calls.outcomes import failure_behind
 from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.commits.commits import Parked
@@ -94,7 +95,7 @@ class HandlerCall(CallServices):
         self._may_begin = may_begin
         self.outcome: CallResult | None = None  # The return value of `run`.
 
-    async def load_arguments(self, wanted: ValueRead) -> None:
+    async def load_arguments(self, wanted: ValueRead[Arguments]) -> None:
         """Read the large arguments of the first event, before `run`."""
         self.large_values().loaded = await self.host.read_value(self.handled, wanted)
 

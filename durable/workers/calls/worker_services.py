@@ -53,7 +53,7 @@ class Host(Protocol):
     async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int, listening: Listening | None) -> bytes:
         """Wait for the outcome of a stored call to an actor, and cancel the call if it has not begun within its timeout."""
 
-    async def read_value(self, handled: HandledSession, wanted: ValueRead) -> bytes | None:
+    async def read_value(self, handled: HandledSession, wanted: ValueRead[T]) -> T | None:
         """Return a large value, or None if it is not stored."""
 
     async def stop_call(self, call: OutgoingCall, seq: int) -> None:

@@ -10,14 +10,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextvars import Context
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 from trilogue.actors.protocol.sequencing.restricted_calls import is_restricted
 from trilogue.actors.runtime.tasks import Tasks
-from trilogue.client.calls.call_messages import SCHEDULE, SEND, unpack_call
+from trilogue.client.calls.call_messages import SCHEDULE, SEND, Arguments, unpack_call
 from trilogue.client.calls.continuations import CONTINUED
 from trilogue.client.calls.large_values import ValueRef, ref_of_call
 from trilogue.client.commits.partition_io import retry_forever
@@ -29,17 +29,19 @@ from trilogue.durable.workers.rules.effects import CallHandlerEffect
 UNDER_WAY_BYTES_MAX: Final = 96 << 20
 UNQUEUED_BYTES_MAX: Final = 256 << 10  # Such a value was detached only because its commit was full, and is read at once.
 WRITES_AT_ONCE_MAX: Final = 8  # For each commit.
+T = TypeVar("T")
 
 
-class ValueRead(NamedTuple):
+class ValueRead(NamedTuple, Generic[T]):
     """A value of `actor` that a call needs. Unless `seq` is 0, the value must be kept for as long as that message."""
 
     actor: str
     ref: ValueRef
+    read: Callable[[ValueStore, str, ValueRef], Coroutine[Any, Any, T | None]]  # The store's method for this form of value.
     seq: int = 0
 
 
-def first_read_of(effect: CallHandlerEffect) -> ValueRead | None:
+def first_read_of(effect: CallHandlerEffect) -> ValueRead[Arguments] | None:
     """Return what must be read before the call's first event (rules 1 and 4)."""
     commit, seq = effect.commit, 0
     if effect.handled.handler.runner is None:
@@ -58,7 +60,7 @@ def first_read_of(effect: CallHandlerEffect) -> ValueRead | None:
     # The first attempt has noted the use, unless an earlier release has made it.
     has_run = bool(commit.steps) or (commit.parked is not None and not needs_newer_code(commit.parked.reason))
     has_run = has_run and CONTINUED not in call.arguments  # A continuation has steps before its first attempt.
-    return ValueRead(effect.handled.session, ref, 0 if has_run else seq)
+    return ValueRead(effect.handled.session, ref, ValueStore.read_arguments, 0 if has_run else seq)
 
 
 class ValueTransfers:
@@ -71,21 +73,21 @@ class ValueTransfers:
         self._next_read = asyncio.Lock()
         self._freed = asyncio.Event()
 
-    async def read(self, wanted: ValueRead) -> bytes | None:
+    async def read(self, wanted: ValueRead[T]) -> T | None:
         """Return the value, or None if it is not stored."""
         # A replay must not see the read's tasks and timers. A task's result would stay in memory while the method runs.
-        found: list[bytes | None] = []
+        found: list[T | None] = []
         await Context().run(self._tasks.spawn, self._read(wanted, found.append), "trilogue-value")
         return found.pop()
 
-    async def _read(self, wanted: ValueRead, deliver: Callable[[bytes | None], None]) -> None:
-        actor, ref, seq = wanted
+    async def _read(self, wanted: ValueRead[T], deliver: Callable[[T | None], None]) -> None:
+        actor, ref, read, seq = wanted
         if seq:
             await retry_forever(partial(self._store.note_use, actor, ref, seq))
         if ref.size_bytes > UNQUEUED_BYTES_MAX:
             await self._await_room(ref.size_bytes)
         with self._counting(ref.size_bytes):
-            deliver(await retry_forever(partial(self._store.read, actor, ref)))
+            deliver(await retry_forever(partial(read, self._store, actor, ref)))
 
     async def _await_room(self, size_bytes: int) -> None:
         async with self._next_read:

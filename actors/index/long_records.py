@@ -1,4 +1,4 @@
-"""Decodes the records of a frame without the long bodies of its plain runs, which the index does not need. Pure."""
+"""Spares the index two copies and a checksum of long bodies, which it does not need. Pure."""
 
 from __future__ import annotations
 
@@ -6,8 +6,10 @@ from io import BytesIO
 from typing import Any, Final
 
 import msgpack
+from zlib_ng.zlib_ng import crc32, crc32_combine
 
 from trilogue.actors.protocol.format.compacted_frame import payload_of_records, records_at
+from trilogue.actors.protocol.format.frames import HEADER_BYTES, payload_bytes_in, payload_crc_in
 from trilogue.actors.protocol.format.records import BODIES, RUN, RUN_FIELDS
 
 LONG_BODY_BYTES_MIN: Final = 16 << 10
@@ -76,3 +78,12 @@ def unpacker_for_index(frame: bytes) -> msgpack.Unpacker | BodySkipper:
     unpacker = msgpack.Unpacker(max_buffer_size=len(frame), read_size=len(frame))
     unpacker.feed(payload)
     return unpacker
+
+
+def crc_of_lone_record(frame: bytes, start: int) -> int:
+    """Return the CRC of the only record of an intact frame that is not compacted. The record begins at the offset `start`."""
+    size_bytes = HEADER_BYTES + payload_bytes_in(frame) - start
+    if size_bytes < LONG_BODY_BYTES_MIN:
+        return crc32(frame[start : start + size_bytes])
+    # A CRC is linear, so that of the bytes before the record can be taken out of the payload's.
+    return payload_crc_in(frame) ^ crc32_combine(crc32(frame[HEADER_BYTES:start]), 0, size_bytes)

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.index.entries import ENTRY_BYTES, EditEntry, FoldEntry, IndexPart, RecordLocation, pack_entry, sender_crc
-from trilogue.actors.index.long_records import unpacker_for_index
+from trilogue.actors.index.long_records import crc_of_lone_record, unpacker_for_index
 from trilogue.actors.protocol.format.compacted_frame import is_compacted, records_at
 from trilogue.actors.protocol.format.folds import FoldedNumbers
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey, digest_of
@@ -230,7 +230,7 @@ class Recent:
         for _ in range(count):
             item = unpack()
             start, end = end, at + tell()
-            crc = crc32(view[start:end])
+            crc = crc32(view[start:end]) if count > 1 or compacted else crc_of_lone_record(frame, start)
             if is_plain_run(item):
                 _, session, sender_id, first_n, first_seq, stored_at_us, _, bodies = item
                 messages = len(bodies)

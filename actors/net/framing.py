@@ -10,9 +10,10 @@ from functools import cache
 from typing import Any, Final
 
 import msgpack
-from zlib_ng.zlib_ng import crc32
+from zlib_ng.zlib_ng import crc32, crc32_combine
 
 from trilogue.actors.protocol.errors import ProtocolError, VersionMismatch
+from trilogue.actors.protocol.format.frames import HEADER_BYTES, payload_bytes_in, payload_crc_in
 from trilogue.actors.protocol.format.wire_messages import APPEND
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
@@ -76,11 +77,15 @@ def pack_parts(*parts: bytes) -> bytes:
 
 
 def pack_append(partition: int, epoch: int, writer: str, frame: bytes) -> bytes:
-    """Like `pack`, for the APPEND of one frame. msgpack would copy a long frame twice."""
+    """Like `pack`, for the APPEND of one frame. A long frame is copied once, and its own CRC is reused."""
     if len(frame) < _BIN32_BYTES_MIN:
         return pack([APPEND, partition, epoch, writer, [frame]])
     head = pack_item([APPEND, partition, epoch, writer, [None]])[:-1]  # [:-1] drops the None placeholder
-    return pack_parts(head + _BIN32 + len(frame).to_bytes(4), frame)
+    head += _BIN32 + len(frame).to_bytes(4)
+    size_bytes = payload_bytes_in(frame)
+    crc = crc32_combine(crc32(head + frame[:HEADER_BYTES]), payload_crc_in(frame), size_bytes)
+    crc = crc32(frame[HEADER_BYTES + size_bytes :], crc)
+    return b"".join((pack_prefix(MARK, len(head) + len(frame), crc), head, frame))
 
 
 def array_head(length: int) -> bytes:

@@ -9,6 +9,8 @@ Pure: time is passed in. A partition's index is *warm* if the partition's next w
    independent of the log's length.
 4. An idle store spends only half of its time on indexes that are not warm. The store may be a restarted spare, and indexing at
    full speed could slow down the active replicas on its machine. An idle store does all other work without pausing.
+5. After a burst of writes, a store still counts as writing for as long as the burst has lasted, from `QUIET_S_MIN` up to
+   `QUIET_S_MAX`. The readers of that data come next, and need about as long.
 """
 
 from __future__ import annotations
@@ -17,6 +19,8 @@ from typing import Final, NamedTuple
 
 RESTS_WHILE_BUSY: Final = 3
 BEHIND_S: Final = 0.5
+QUIET_S_MIN: Final = 0.25
+QUIET_S_MAX: Final = 1.0
 
 
 class Slice(NamedTuple):
@@ -33,9 +37,22 @@ class Slice(NamedTuple):
 class Pacing:
     """Computes the pauses in one store's background work."""
 
-    def __init__(self) -> None:
+    def __init__(self, now_s: float = 0.0) -> None:
         self._behind_since_s: float | None = None
         self._lowest_frames: int | None = None  # The smallest indexing backlog since indexing fell behind (rule 3).
+        self.wrote_at_s = now_s
+        self._burst_began_s = now_s
+
+    def wrote(self, now_s: float) -> None:
+        """Note that the store has just written."""
+        if now_s - self.wrote_at_s >= QUIET_S_MIN:
+            self._burst_began_s = now_s
+        self.wrote_at_s = now_s
+
+    def is_busy(self, now_s: float) -> bool:
+        """Return whether the store counts as writing (rule 5)."""
+        burst_s = self.wrote_at_s - self._burst_began_s
+        return now_s - self.wrote_at_s < min(max(burst_s, QUIET_S_MIN), QUIET_S_MAX)
 
     def rest_s(self, done: Slice, now_s: float, *, busy: bool, asked: bool) -> float:
         """Return the pause after a slice, in seconds.

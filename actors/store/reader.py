@@ -13,7 +13,8 @@ The same thread maintains the indexes and compacts the journal. Rules:
 5. An index that lags by more than one journal segment is updated even while the store is writing, because the space of trimmed
    messages cannot be freed until the trims are indexed.
 6. Closed segments are summarised (``journal.summary``) even while indexes lag, because a restart must read every segment that
-   has no summary. Closed segments are compacted in small steps (``compactor``): when there is no other work or the store
+   has no summary. Only the newest one waits while the store is writing, because summarising drops the cached pages that its
+   readers need. Closed segments are compacted in small steps (``compactor``): when there is no other work or the store
    is pressed (``backlog``), and otherwise in every `COMPACTS_EVERY_SLICES`-th step. So a busy store still frees its disk.
 7. `found_bad` is called in this thread for each unreadable frame, so that the frame is backfilled.
 8. All other reads of the journal also run in this thread, because compaction moves frames in this thread.
@@ -105,8 +106,6 @@ EXPANDED_FRAMES_MAX = 4096
 READ_AHEAD_BYTES = 256 * 1024
 RECALLS_BYTES_TARGET = 256 * 1024
 PAGES_BYTES_TARGET = 512 * 1024
-QUIET_S = 0.25
-"""A store counts as busy for this long after its last write."""
 REST_S = 3.0
 """A store flushes its indexes to disk after this long without a write."""
 LOOK_AGAIN_S = 0.1
@@ -319,15 +318,14 @@ class StoreReader:
         """Run background work in an endless loop to keep the indexes up to date (rule 4)."""
         self._loop = asyncio.get_running_loop()
         clock = self._loop.time
-        pacing = Pacing()
+        pacing = Pacing(clock())
         syncs = self._journal.fdatasyncs
-        wrote_at = clock()
         while True:
             if self._journal.fdatasyncs != syncs:
                 syncs = self._journal.fdatasyncs
-                wrote_at = clock()
-            quiet_s = clock() - wrote_at
-            busy = quiet_s < QUIET_S
+                pacing.wrote(clock())
+            quiet_s = clock() - pacing.wrote_at_s
+            busy = pacing.is_busy(clock())
             done = await self.answer(partial(self.work_slice, busy=busy, rest=quiet_s >= REST_S))
             rest_s = pacing.rest_s(done, clock(), busy=busy, asked=bool(self._awaited) or self._backlog.is_pressed)
             if done.more or quiet_s < REST_S:
@@ -356,7 +354,7 @@ class StoreReader:
             lags = any(lacking.values())
             more = self._indexes.tidy(monotonic() + SLICE_S, rest=rest and not lags)
             if not self._awaited:
-                more = self._summarise(monotonic() + SLICE_S) or more
+                more = self._summarise(monotonic() + SLICE_S, busy=busy) or more
             is_pressed = self._backlog.is_pressed and not self._awaited
             if is_pressed or not (more or lags) or next(self._slices) % COMPACTS_EVERY_SLICES == 0:
                 self._reclaims = self.compactor.work(monotonic() + SLICE_S)
@@ -390,13 +388,13 @@ class StoreReader:
             self._summarised = number - 1
             self._summary = None
 
-    def _summarise(self, deadline: float) -> bool:
+    def _summarise(self, deadline: float, *, busy: bool) -> bool:
         """Summarise closed segments until the deadline. Return True if more work remains."""
         journal = self._journal
         try:
             while monotonic() < deadline:
                 if self._summary is None:
-                    if self._summarised + 1 not in journal.closed_segments():
+                    if self._summarised + 1 not in journal.closed_segments()[: -1 if busy else None]:
                         return False
                     self._summarised += 1
                     self._summary = journal.summarise(self._summarised)

@@ -50,8 +50,8 @@ class ArrivingArguments:
 
     def getvalue(self) -> Arguments | None:
         """Return the arguments, or None if the value is not a whole map of arguments."""
-        is_whole = self._arguments is not None and len(self._arguments) == self._count and not self._head
-        return self._arguments if is_whole else None
+        is_whole = self._arguments is not None and len(self._arguments) == self._count
+        return self._arguments if is_whole and not (self._head or self._missing_bytes) else None
 
     def _read_head(self) -> bool:
         """Return whether the head of an argument is complete, and prepare for its data if so. Raises `ValueError`."""

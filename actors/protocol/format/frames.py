@@ -31,6 +31,7 @@ _HEADER = struct.Struct("<IBBHQIQQIIIQII")
 _CRC = struct.Struct("<I")
 _VERSION_AT = 4
 _PAYLOAD_BYTES = slice(44, 48)  # where `Header.payload_bytes` lies
+_PAYLOAD_CRC = slice(56, 60)
 _PADDINGS = tuple(bytes(size) for size in range(ALIGNMENT))
 _unpack = _HEADER.unpack_from
 _new = tuple.__new__
@@ -79,6 +80,11 @@ def version_in(header: bytes | memoryview) -> int:
 def payload_bytes_in(header: bytes | memoryview) -> int:
     """Return the payload size that a frame's header declares, without decoding or verifying the header."""
     return int.from_bytes(header[_PAYLOAD_BYTES], "little")
+
+
+def payload_crc_in(header: bytes | memoryview) -> int:
+    """Like `payload_bytes_in`, for the payload's CRC."""
+    return int.from_bytes(header[_PAYLOAD_CRC], "little")
 
 
 def padded(size: int) -> int:

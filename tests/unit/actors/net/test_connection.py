@@ -27,6 +27,7 @@ from trilogue.actors.net.framing import FRAMING, MAGIC, pack, pack_append
 from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.server import Server, respond_later
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable
+from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, Limits
 
@@ -247,9 +248,10 @@ def test_a_damaged_long_wire_frame_ends_the_connection() -> None:
     check()
 
 
-@pytest.mark.parametrize("size", [0, 65_535, 65_536, 1_000_000])
+@pytest.mark.parametrize("size", [0, 65_464, 65_465, 1_000_003])
 def test_an_append_has_the_same_bytes_as_any_message(size: int) -> None:
-    frame = random.Random(size).randbytes(size)
+    payload = random.Random(size).randbytes(size)
+    frame, _ = encode_frame(log_id=1, partition=3, epoch=7, index=1, prev_crc=0, count=1, committed_upto=0, payload=payload)
     assert pack_append(3, 7, "writer", frame) == pack([MessageType.APPEND, 3, 7, "writer", [frame]])
 
 

@@ -66,8 +66,20 @@ def test_closed_segments_are_summarised_even_while_the_index_is_behind(tmp_path:
     reader.keep_warm(0, True)
     slices = [reader.work_slice(busy=True, rest=False) for _ in range(10)]
     assert 0 < slices[-1].warm_frames < slices[0].warm_frames
-    assert len([*tmp_path.glob("*.sum")]) == len(store.journal.closed_segments()) > 2
+    closed = len(store.journal.closed_segments())
+    assert len([*tmp_path.glob("*.sum")]) == closed - 1 > 2
+    reader.work_slice(busy=False, rest=False)
+    assert len([*tmp_path.glob("*.sum")]) == closed
     store.close()
+
+
+@pytest.mark.parametrize(("burst_s", "busy_s"), [(0, 0.25), (0.5, 0.5), (60, 1)])
+def test_a_store_counts_as_busy_for_about_as_long_as_its_burst_of_writes_has_lasted(burst_s: float, busy_s: float) -> None:
+    pacing = Pacing()
+    for tenths in (*range(50), *range(100, 101 + round(burst_s * 10))):
+        pacing.wrote(tenths / 10)
+    assert pacing.is_busy(10 + burst_s + busy_s - 0.01)
+    assert not pacing.is_busy(10 + burst_s + busy_s + 0.01)
 
 
 def test_trimmed_messages_are_compacted_even_while_the_index_is_behind(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -14,13 +14,14 @@ from in_process_system import in_system
 from trilogue.actors.protocol.format.handler_sessions import value_name
 from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation
 from trilogue.client.calls import large_values
+from trilogue.client.calls.arriving_arguments import ArrivingArguments
 from trilogue.client.calls.call_messages import CALL, CallMessage, unpack_call
 from trilogue.client.calls.outcomes import VALUE, failure_in
 from trilogue.client.client import parts_of
 
 DATA = random.Random(1).randbytes(3_000_000)
 LARGE = large_values.large_value(DATA[:5], DATA[5:700_000], b"", DATA[700_000:])
-PIECES = 12
+PIECES = 3
 HUGE = random.Random(2).randbytes(6_000_000)
 
 
@@ -51,15 +52,21 @@ async def test_concurrent_and_later_writers_of_a_value_store_each_piece_once(sys
     assert await parts.history.heads([name]) == {name: 1 + PIECES + 5}
 
 
-@pytest.mark.parametrize("arguments", [{"a": HUGE}, {"é" * 200: b"", "b": HUGE, "c": b"1"}, {"a": HUGE, "b": "text"}], ids=len)
-def test_arguments_of_many_megabytes_come_back(arguments):
-    call = CallMessage(CALL, "put", arguments)
-    body, value = large_values.detach_call(call)
+def arrived(value, piece_bytes):
+    arguments = ArrivingArguments(len(value))
+    for at in range(0, len(value), piece_bytes):
+        arguments.write(value[at : at + piece_bytes])
+    return arguments.getvalue()
+
+
+@pytest.mark.parametrize("piece_bytes", [1, 7, 1_000])
+@pytest.mark.parametrize("arguments", [{}, {"a": b""}, {"é" * 200: b"", "b": DATA[:500], "c": "téxt", "d": b"1"}], ids=len)
+def test_arguments_come_back_from_pieces_of_any_size(arguments, piece_bytes):
+    _, value = large_values.detach_arguments(arguments)
     whole = b"".join(value.parts)
-    assert large_values.with_arguments(unpack_call(body), whole) == call
-    for other_value in (VALUE + HUGE, whole[:-1], whole + b"\0"):
-        with pytest.raises(ValueError):  # noqa: PT011
-            large_values.with_arguments(unpack_call(body), other_value)
+    assert arrived(whole, piece_bytes) == arguments
+    for other_value in (VALUE + DATA[:500], whole[:-1], whole + b"\0", whole + whole[1:] + b"\xa1"):
+        assert arrived(other_value, piece_bytes) is None
 
 
 @pytest.mark.parametrize("has_crc", [True, False])

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from trilogue.actors.runtime.tasks import Tasks
+from trilogue.client.calls.call_messages import Arguments
 from trilogue.client.commits.forgetting import running_session
 from trilogue.durable.handlers.tracebacks import stack_of
 from trilogue.durable.replay.attempt_timeouts import AttemptTimeout
@@ -50,7 +51,9 @@ class RunningCalls:
         self.waits = CallWaits(host, table, self.lending, self.suspensions, self.hand_overs)
         self.limit_waits = LimitWaits(host, table, self.waits)
 
-    def start(self, effect: CallHandlerEffect, permit: Permit | None, party: PartyLoad, read: ValueRead | None) -> None:
+    def start(
+        self, effect: CallHandlerEffect, permit: Permit | None, party: PartyLoad, read: ValueRead[Arguments] | None
+    ) -> None:
         """Start a call in a task. It needs `permit` if its class has a cap, and `read` if it has large arguments."""
         handled, is_capped = effect.handled, permit is not None
         machine = effect.machine.task_started(is_capped=is_capped, keeps_permit=permit is not None and not permit.is_lendable)
@@ -127,7 +130,7 @@ class RunningCalls:
                 one.machine.enter(TaskInput.START)
                 await one.places.settle()
 
-    async def _run_claimed(self, effect: CallHandlerEffect, one: SupervisedCall, read: ValueRead | None) -> None:
+    async def _run_claimed(self, effect: CallHandlerEffect, one: SupervisedCall, read: ValueRead[Arguments] | None) -> None:
         await self._await_holds(effect, one)
         async with self._isolation.slot(effect.deaths) as end_isolation:
             if effect.deaths:
@@ -139,7 +142,7 @@ class RunningCalls:
                 self._isolated.pop(one, None)
             await self._host.committed(effect.handled)
 
-    async def _run(self, effect: CallHandlerEffect, one: SupervisedCall, read: ValueRead | None) -> None:
+    async def _run(self, effect: CallHandlerEffect, one: SupervisedCall, read: ValueRead[Arguments] | None) -> None:
         call, handler = one.call, one.call.handled.handler
         one.machine.enter(TaskInput.START)
         try:

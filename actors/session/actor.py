@@ -350,9 +350,9 @@ class SessionActor:
 
     def _greet(self, connection: Connection) -> None:
         partition = self._log.partition
-        if self._accepts_messages and not self._log.space.refusal:
-            limits = self._limits
-            connection.send([MessageType.OPEN, partition, self._log.epoch, self._log.copies, limits.body_bytes_max])
+        if self._services is not None and self._accepts_messages and not self._log.space.refusal:
+            body_bytes_max = self._services.partition.sequencer.body_bytes_max
+            connection.send([MessageType.OPEN, partition, self._log.epoch, self._log.copies, body_bytes_max])
         else:
             reason = self._waiting_text or self._log.space.refusal
             connection.send([MessageType.WAITING, partition, reason, self._services is not None])

@@ -150,6 +150,7 @@ class PartitionLink:
         self.partition = partition_number(flow.log)
         self.connection: Connection | None = None
         self.readers: dict[int, DeliveryListener] = {}
+        self.body_bytes_max = 0  # The SessionActor's limit, or 0 before its first OPEN.
         self.trouble = "not connected yet"
         self.tried = False  # True once the link has been open, or its first connection attempt has failed.
         self._route: Route | None = None  # The route of the current or the last connection.
@@ -548,7 +549,7 @@ class PartitionLink:
             case MessageType.LIGHT_USER:
                 self._links.bulk.begin_yielding()
             case MessageType.OPEN:
-                _, log, epoch, _, _ = message
+                _, log, epoch, _, self.body_bytes_max = message
                 self._on_open(connection, log, epoch)
             case MessageType.WAITING:
                 _, log, text, readable = message

@@ -7,7 +7,7 @@
    the last seq that it has read. So either it sees the note, or the writer notices the deletion and begins again.
 4. A client has a bounded number of pieces under way, however many values it transfers.
 5. A reader checks the whole value against its writer's CRC, or against the digest if the header has none.
-6. A value of many pieces is read directly from a store, so that it does not delay the partition's writer.
+6. A long value is read directly from a store, so that it does not delay the partition's writer.
 """
 
 from __future__ import annotations
@@ -38,9 +38,13 @@ from trilogue.client.connection.queries import History
 from trilogue.client.direct.mutation_requests import MutationSender
 from trilogue.client.reading.bulk import PartitionStores
 
-PIECE_BYTES_MAX: Final = 1 << 20
-PIECES_AT_ONCE_MAX: Final = 4
+PIECE_BYTES_MAX: Final = 256 << 10
+PIECES_AT_ONCE_MAX: Final = 8
 """How many pieces a client may be writing, and how many it may be reading."""
+LONG_PIECE_BYTES_MAX: Final = 2 << 20
+LONG_PIECES_AT_ONCE_MAX: Final = 2
+"""The same for the pieces of a long value. Fewer pieces cost less, but other users' messages wait behind those under way."""
+LONG_VALUE_BYTES_MIN: Final = 4 << 20
 LEASE_S: Final = 3_600
 """How long a value waits for the call that refers to it, unless its writer asks for another time."""
 _SENDER: Final = "$"
@@ -74,6 +78,11 @@ class ValueHeader(NamedTuple):
         """The number of the value's pieces."""
         return -(-self.size_bytes // self.piece_bytes)
 
+    @property
+    def pieces_at_once(self) -> int:
+        """How many of them may be under way."""
+        return LONG_PIECES_AT_ONCE_MAX if self.piece_bytes > PIECE_BYTES_MAX else PIECES_AT_ONCE_MAX
+
 
 class ValueUse(IntEnum):
     """What a `ValueNote` says."""
@@ -92,14 +101,25 @@ class ValueNote(NamedTuple):
     lease_s: int = 0
 
 
+class _Places:
+    """Applies rule 4 to one direction. Short pieces do not wait for long ones."""
+
+    def __init__(self) -> None:
+        self._short = asyncio.Semaphore(PIECES_AT_ONCE_MAX)
+        self._long = asyncio.Semaphore(LONG_PIECES_AT_ONCE_MAX)
+
+    def of(self, header: ValueHeader) -> asyncio.Semaphore:
+        return self._long if header.piece_bytes > PIECE_BYTES_MAX else self._short
+
+
 class ValueStore:
     """One client's access to large values. `actor` is the called actor's session. Any call can raise `Unavailable`."""
 
     def __init__(self, links: Links) -> None:
         self._links = links
         self._mutations = MutationSender(History(links))  # Its few channels keep the senders of each session few.
-        self._writing = asyncio.Semaphore(PIECES_AT_ONCE_MAX)
-        self._reading = asyncio.Semaphore(PIECES_AT_ONCE_MAX)
+        self._writing = _Places()
+        self._reading = _Places()
 
     async def write_arguments(self, actor: str, value: LargeValue, holder: str = "", lease_s: int = LEASE_S) -> None:
         """Store the arguments of a call that will be stored within `lease_s`, or be in the commit of `holder` by then."""
@@ -146,7 +166,7 @@ class ValueStore:
             after = now.properties.after
             header: ValueHeader | None
             if now.head == after:
-                header = ValueHeader(actor, *value.ref, min(PIECE_BYTES_MAX, self._links.limits.body_bytes_max), value.crc())
+                header = ValueHeader(actor, *value.ref, self._piece_bytes(value.ref, layout.log_of(name)), value.crc())
                 if not await self._append(name, now, after, msgpack.packb(header), layout):
                     continue
             elif (header := await header_at(History(self._links, layout), name, after)) is None:
@@ -155,6 +175,11 @@ class ValueStore:
             is_whole = await self._write_pieces(name, now, header, value, layout)
             if is_whole and await self._append(name, now, ANY, msgpack.packb(note), layout):
                 return
+
+    def _piece_bytes(self, ref: ValueRef, log: int) -> int:
+        long_bytes = min(LONG_PIECE_BYTES_MAX, self._links.link(log).body_bytes_max)  # The system may have lower limits.
+        is_long = ref.size_bytes >= LONG_VALUE_BYTES_MIN and long_bytes > 0
+        return min(long_bytes if is_long else PIECE_BYTES_MAX, self._links.limits.body_bytes_max)
 
     async def _write_pieces(
         self, name: str, now: MutationResult, header: ValueHeader, value: LargeValue, layout: Layout
@@ -165,14 +190,14 @@ class ValueStore:
 
         async def write(index: int) -> None:
             nonlocal is_in_order
-            async with self._writing:
+            async with self._writing.of(header):
                 if is_in_order:
                     piece = cast(bytes, value.piece(index * header.piece_bytes, header.piece_bytes))  # It is only packed.
                     if not await self._append(name, now, header_seq + index, piece, layout):
                         is_in_order = False
 
         missing = range(max(0, now.head - header_seq), header.pieces)
-        async for _ in _pipelined(write(index) for index in missing if is_in_order):
+        async for _ in _pipelined((write(index) for index in missing if is_in_order), header.pieces_at_once):
             pass
         return is_in_order
 
@@ -193,16 +218,18 @@ class ValueStore:
             return None
 
         # A store refuses a restricted token until it has heard of the newest commit.
-        is_direct = header.pieces > PIECES_AT_ONCE_MAX and self._links.routes.trust.rights is None
+        is_direct = ref.size_bytes >= LONG_VALUE_BYTES_MIN and self._links.routes.trust.rights is None
         stores = PartitionStores(self._links, layout.log_of(name), None) if is_direct else None
 
         async def read(seq: int) -> bytes:
-            async with self._reading:
+            async with self._reading.of(header):
                 return await (_body_after(history, name, seq - 1) if stores is None else stores.body_at(name, seq))
 
         sink, digest = new_sink(ref.size_bytes), sha256()
         crc = size_bytes = 0
-        async with aclosing(_pipelined(map(read, range(after + 2, after + 2 + header.pieces)))) as pieces:
+        async with aclosing(
+            _pipelined(map(read, range(after + 2, after + 2 + header.pieces)), header.pieces_at_once)
+        ) as pieces:
             async for piece in pieces:
                 sink.write(piece)
                 size_bytes += len(piece)
@@ -229,13 +256,13 @@ async def _body_after(history: History, name: str, after: int) -> bytes:
     return b""
 
 
-async def _pipelined(requests: Iterable[Coroutine[Any, Any, T]]) -> AsyncGenerator[T, None]:
-    """Begin the requests in order, up to `PIECES_AT_ONCE_MAX` at a time, and yield their results in order."""
+async def _pipelined(requests: Iterable[Coroutine[Any, Any, T]], at_once_max: int) -> AsyncGenerator[T, None]:
+    """Begin the requests in order, up to `at_once_max` at a time, and yield their results in order."""
     running: deque[asyncio.Task[T]] = deque()
     try:
         for request in requests:
             running.append(asyncio.create_task(request))
-            if len(running) == PIECES_AT_ONCE_MAX:
+            if len(running) == at_once_max:
                 yield await running.popleft()
         while running:
             yield await running.popleft()

@@ -29,6 +29,8 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from functools import partial
 from typing import Any, NamedTuple
 
+import msgpack
+
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.request_strategies import first_response, next_batch_items, retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, ProtocolError, Unavailable
@@ -236,9 +238,21 @@ class PartitionStores:
             raise Unavailable(f"{message_type.name} of partition {self._partition} failed: {error}; try again later") from None
 
     async def body_at(self, session: str, seq: int) -> bytes:
-        """Return the body of a committed message, or no bytes if it was trimmed, deleted or erased."""
-        page = await _ask(self, [Window(HistoryRange(session, seq - 1, seq, True), seq)])
-        return next((run.bodies[seq - run.first_seq] for run in page.runs), b"")
+        """Return the body of a committed message that begins a run, or no bytes if it was trimmed, deleted or erased."""
+
+        def read(response: Any) -> bytes:
+            match response:
+                case [b"", [str(), int()]]:
+                    return b""
+                case [b"", None]:
+                    raise Unavailable(f"no record of session {session!r} was returned, though it reaches seq {seq}")
+                case [bytes(record), None]:  # `unpack_runs` would copy it once more.
+                    run = unpack_record(msgpack.unpackb(record))
+                    if isinstance(run, Run) and (run.session, run.first_seq) == (session, seq):
+                        return run.bodies[0]
+            raise ProtocolError("the response to RECORDS is malformed")
+
+        return await self.ask(read, MessageType.RECORDS, [[*HistoryRange(session, seq - 1, seq, True)]])
 
     async def committed(self) -> int:
         """Return the last committed frame. No request reads beyond that frame."""

@@ -12,16 +12,17 @@ import pytest
 
 from in_process_system import in_system
 from trilogue.actors.protocol.format.handler_sessions import value_name
-from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation
+from trilogue.actors.protocol.sequencing.mutations import APPEND, DELETE, Mutation
 from trilogue.client.calls import large_values
 from trilogue.client.calls.arriving_arguments import ArrivingArguments
 from trilogue.client.calls.call_messages import CALL, CallMessage, unpack_call
 from trilogue.client.calls.outcomes import VALUE, failure_in
 from trilogue.client.client import parts_of
+from trilogue.client.reading.bulk import PartitionStores
 
 DATA = random.Random(1).randbytes(3_000_000)
 LARGE = large_values.large_value(DATA[:5], DATA[5:700_000], b"", DATA[700_000:])
-PIECES = 3
+PIECES = 12
 HUGE = random.Random(2).randbytes(6_000_000)
 
 
@@ -88,3 +89,18 @@ async def test_a_reader_returns_only_the_value_that_was_meant(system, has_crc, d
     for body in (msgpack.packb(header), *pieces, msgpack.packb([0, 0, "", 3600])):
         await parts.mutations.once(Mutation(name, APPEND, body=body), "$")
     assert await parts.values.read("A/1", ref) == (data if damage == "none" else None)
+
+
+@in_system
+async def test_a_long_value_that_is_deleted_while_it_is_read_is_not_stored(system, monkeypatch):
+    parts, value = parts_of(system.client), large_values.large_value(HUGE)
+    await parts.values.write_arguments("A/1", value)
+    assert await parts.values.read("A/1", value.ref) == HUGE
+    body_at = PartitionStores.body_at
+
+    async def after_deletion(stores, name, seq):
+        await parts.mutations.once(Mutation(name, DELETE), "$")
+        return await body_at(stores, name, seq)
+
+    monkeypatch.setattr(PartitionStores, "body_at", after_deletion)
+    assert await parts.values.read("A/1", value.ref) is None

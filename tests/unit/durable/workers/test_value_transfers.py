@@ -105,7 +105,7 @@ async def until(condition):
 @in_system
 async def test_reads_are_bounded_and_hold_up_no_small_call(system, patch):
     patch.setattr(value_transfers, "UNDER_WAY_BYTES_MAX", 2.5 * LARGE)
-    notes, reads = Gate(patch, "note_use", lambda _: False), Gate(patch, "read")
+    notes, reads = Gate(patch, "note_use", lambda _: False), Gate(patch, "_read")
     async with system.working(app, limits=Limits(calls_at_once_max=2)):
         handle = await system.client.actor(Node, "root").spread.start(5, 0)
         await until(lambda: notes.calls == 5 and reads.calls >= 2)
@@ -158,7 +158,7 @@ async def test_partitions_are_added_between_pieces(system, third_piece):
 
 @in_system
 async def test_a_call_can_be_cancelled_while_its_arguments_are_read(system, patch):
-    reads, node = Gate(patch, "read"), system.client.actor(Node, "a")
+    reads, node = Gate(patch, "_read"), system.client.actor(Node, "a")
     async with system.working(app):
         handle = await node.relay.start(bytes(3 * LARGE), 1)
         await reads.reached.wait()
@@ -170,7 +170,7 @@ async def test_a_call_can_be_cancelled_while_its_arguments_are_read(system, patc
 
 @in_system
 async def test_the_reference_of_a_restricted_caller_is_not_followed(system, patch):
-    reads = Gate(patch, "read", lambda _: False)
+    reads = Gate(patch, "_read", lambda _: False)
     for module in (method_runner, value_transfers):
         patch.setattr(module, "is_restricted", lambda *_: True)
     async with system.working(app):
@@ -188,7 +188,7 @@ async def test_a_replay_keeps_its_order_however_long_a_result_takes_to_read(syst
         await handle.signal("go")
         await until(lambda: len(orders[-1]) == 2)
     patch.setattr(stalls, "PATIENCE_S", 0)
-    reads = Gate(patch, "read")
+    reads = Gate(patch, "_read")
     async with system.working(app):
         await handle.signal("end")
         await reads.reached.wait()

@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 import random
 import zlib
+from unittest import mock
 
 import msgpack
 import pytest
@@ -92,7 +93,7 @@ async def test_a_reader_returns_only_the_value_that_was_meant(system, has_crc, d
 
 
 @in_system
-async def test_a_long_value_that_is_deleted_while_it_is_read_is_not_stored(system, monkeypatch):
+async def test_a_long_value_that_is_deleted_while_it_is_read_is_not_stored(system):
     parts, value = parts_of(system.client), large_values.large_value(HUGE)
     await parts.values.write_arguments("A/1", value)
     assert await parts.values.read("A/1", value.ref) == HUGE
@@ -102,5 +103,18 @@ async def test_a_long_value_that_is_deleted_while_it_is_read_is_not_stored(syste
         await parts.mutations.once(Mutation(name, DELETE), "$")
         return await body_at(stores, name, seq)
 
-    monkeypatch.setattr(PartitionStores, "body_at", after_deletion)
-    assert await parts.values.read("A/1", value.ref) is None
+    with mock.patch.object(PartitionStores, "body_at", after_deletion):
+        assert await parts.values.read("A/1", value.ref) is None
+
+
+@in_system
+async def test_no_piece_exceeds_the_limit_that_the_system_has_announced(system):
+    parts, value = parts_of(system.client), large_values.large_value(HUGE)
+    layout = await parts.links.layout()
+    name = value_name("A/1", value.ref.digest, layout.partitions)
+    await parts.mutations.look(name)
+    link = parts.links.link(layout.log_of(name))
+    assert link.body_bytes_max == 2 << 20
+    link.body_bytes_max = 1_000_000
+    await parts.values.write_arguments("A/1", value)
+    assert await parts.history.heads([name]) == {name: 1 + 6 + 1}

@@ -66,7 +66,7 @@ class ServeRequest:
         return result
 
     def is_finished(self) -> bool:
-        """Return whether the request has ended by itself."""
+        """Return whether the request has ended without being stopped."""
         return self._assignment.done() and (self._reference is None or _is_ready(self._reference))
 
     def withdraw(self) -> None:

@@ -204,7 +204,7 @@ class _Reading:
             return FunctionType, self._each(parts_of(value))
         if isinstance(value, dict | list | tuple | deque | set | frozenset):
             return self._items(value)
-        if cls.__name__.endswith(_RAY_STUBS.get(cls.__module__, ())):  # Ray even creates some of these classes anew.
+        if cls.__name__.endswith(_RAY_STUBS.get(cls.__module__, ())):  # Ray creates even some of these classes each time.
             return cls.__qualname__, self._each(vars(value).values())
         if (cls.__module__, cls.__name__) == ("ray.serve.handle", "DeploymentHandle"):
             return cls.__qualname__, self._each(map(vars(value).get, ("deployment_id", "handle_options")))

@@ -73,7 +73,7 @@ note, Refused, note_task, task, refuse, count, give_up, Service, Blocking = remo
 def nested_code():
     @ray.remote(num_cpus=0)
     def nested(path, depth, lingers_s):
-        """After its cancellation, the innermost task goes on until it sees the compensation, or for `lingers_s`."""
+        """After its cancellation, the innermost task continues until it sees the compensation, or for `lingers_s`."""
         if depth:
             return ray.get(nested.remote(path, depth - 1, lingers_s))
         try:

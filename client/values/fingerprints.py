@@ -46,6 +46,7 @@ _DEPTH_MAX: Final = 32
 _ITEM_BYTES: Final = 32
 _ARRAY_SLICE_ITEMS: Final = 65_536
 _HASHED_CELLS: Final = (*PRIMITIVES, Number, date, time, timedelta, UUID)
+_RENAMED: Final[dict[Any, Hashable]] = {-1: (int, "-1"), "": (str, 0)}  # Python hashes -1 like -2, and "" like 0.
 _STATE_METHODS: Final = ("__reduce_ex__", "__reduce__", "__getstate__")
 _MODULES_WITHOUT_COPIES: Final = ("types", "pyarrow.lib")  # The `__reduce_ex__` of their classes only refers to the data.
 _SIGNS_OF_NATIVE_DATA: Final = ("shape", "nbytes", "__array_interface__", "__await__")  # `getsizeof` may not count such data.
@@ -171,7 +172,7 @@ class _Reading:
         if type(value) in PRIMITIVES:
             size_bytes = _ITEM_BYTES + (len(value) if isinstance(value, str | bytes) else 0)
             self._bytes += size_bytes if size_bytes <= KEPT_BYTES_MAX else _ITEM_BYTES
-            return value if size_bytes <= KEPT_BYTES_MAX else (hash, hash(value))
+            return _RENAMED.get(value, value) if size_bytes <= KEPT_BYTES_MAX else (hash, hash(value))
         outer_bytes = self._bytes
         if id(value) not in self._seen:
             self._seen[id(value)] = value, "cycle", _ITEM_BYTES
@@ -212,7 +213,8 @@ class _Reading:
             names = [one.name for one in dataclasses.fields(value)] if dataclasses.is_dataclass(cls) else sorted(dict(value))
             return cast(Any, cls), tuple(names), self._each(getattr(value, name, None) for name in names)
         if cls.__module__ == "numpy" and cls.__name__ == "ndarray":
-            return value.shape, str(value.dtype), self.summary(value.tolist()) if value.dtype.hasobject else _checksum(value)
+            items = self.summary(value.ravel().tolist()) if value.dtype.hasobject else _checksum(value)
+            return value.shape, str(value.dtype), items
         if isinstance(value, bytearray | memoryview | array) or (cls.__module__, cls.__name__) == ("pyarrow.lib", "Buffer"):
             with suppress(BufferError, ValueError):
                 return bytearray, crc32(value)
@@ -234,7 +236,7 @@ class _Reading:
         """Hash the objects in a part of a column. Their own reading forgets them afterwards."""
         self.table_cells += _OBJECT_CELLS * len(cells)
         if all(issubclass(cls, _HASHED_CELLS) and issubclass(cls, Hashable) for cls in {*map(type, cells)}):
-            return hash(tuple(cells))
+            return hash(tuple(_renamed(cells)))
         reading = _Reading(self._fingerprints, is_whole=self._is_whole, samples=self._samples)
         reading._depth = _DEPTH_MAX if self._enclosing_tables > 1 else self._depth  # A table may contain itself.
         reading._enclosing_tables = self._enclosing_tables + 1
@@ -252,7 +254,7 @@ class _Reading:
         if isinstance(value, dict):
             return dict, frozenset((self.summary(key), self.summary(one)) for key, one in [*items])
         if len(value) * _ITEM_BYTES > KEPT_BYTES_MAX and PRIMITIVES.issuperset(map(type, value)):
-            return hash, hash(frozenset(value) if is_set else (type(value), tuple(value)))
+            return hash, hash(frozenset(_renamed(value)) if is_set else (type(value), tuple(_renamed(value))))
         return frozenset(self._each(value)) if is_set else (cast(Any, type(value)), self._each(value))
 
     def _other(self, value: Any) -> Hashable:
@@ -262,7 +264,7 @@ class _Reading:
         if cls.__eq__ is object.__eq__ or _is_mock(value) or (is_elementwise and not isinstance(value, str | bytes)):
             return self._identity_of(value)
         try:
-            digest = hash(value)
+            digest = hash(_RENAMED.get(value, value) if isinstance(value, Number) else value)
         except Exception:
             digest = None
         if isinstance(value, Number) or _is_small(value):
@@ -275,6 +277,11 @@ class _Reading:
                 _, *state = value.__reduce_ex__(5)
                 return cls, self._each(state[:2])
         return self._identity_of(value)
+
+
+def _renamed(items: Iterable[Hashable]) -> Iterable[Hashable]:
+    """Replace the common values whose hashes collide. `items` is read twice."""
+    return map(_RENAMED.get, items, items)
 
 
 def _is_mock(value: Any) -> bool:

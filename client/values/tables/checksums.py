@@ -116,6 +116,8 @@ def _is_plain(dtype: Any) -> bool:
 def _column(column: Any, objects: Objects) -> Iterator[Hashable]:
     pd, np = sys.modules["pandas"], sys.modules["numpy"]
     dtype, array = column.dtype, getattr(column, "array", column)
+    if isinstance(getattr(dtype, "numpy_dtype", None), np.dtype) and type(array) is pd.arrays.NumpyExtensionArray:
+        dtype = dtype.numpy_dtype
     yield str(dtype)
     if _is_plain(dtype):
         yield from (crc32(part.tobytes()) for part in _slices(np.asarray(array)))

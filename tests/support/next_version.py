@@ -33,8 +33,8 @@ CHANGES = (
     ("actors/protocol/format/wire_messages.py", "    ENDED = 16\n", "    ENDED = 16\n    PHASE = 17\n"),
     (
         "actors/session/actor.py",
-        "self._log.copies, limits.body_bytes_max])\n",
-        "self._log.copies, limits.body_bytes_max])\n"
+        "self._log.copies, body_bytes_max])\n",
+        "self._log.copies, body_bytes_max])\n"
         f"            if connection.version >= {NEXT}:\n                connection.send([MessageType.PHASE, 'full'])\n",
     ),
     (

@@ -150,7 +150,6 @@ STEPS = {
     "gives up in a thread": lambda _: ray.get(give_up.remote()),
     "gives up in a list": lambda _: [give_up.remote()],
     "inspect": lambda _: inspect_process.remote(1),
-    "queued call": lambda path: [given["actor"].work.remote(path), note(path, "queued")][0],
     "pair": lambda _: ray.remote(num_returns=2)(lambda: (1, "two")).remote(),
     "generator": lambda _: count.remote(),
     "one fails": lambda path: [task.remote(path), wait_for(Path(path), "begin") or refuse.remote()],
@@ -276,9 +275,13 @@ def test_a_compensation_waits_for_the_subtask_of_an_actor_s_method(job, trace):
 def test_an_actor_that_is_busy_with_other_calls_does_not_hold_up_the_compensation(job, trace, monkeypatch, caplog):
     monkeypatch.setattr(actor_subtasks, "ANSWER_S_MAX", 0.5)
     given["actor"] = Blocking.remote()
-    given["other call"] = given["actor"].work.remote(str(trace))
+    handle = job.run.start("actor", str(trace))
     wait_for(trace, "begin")
-    assert stopped(job, "queued call", trace, after="queued") == ["begin", "queued", "undo"]
+    given["other call"] = given["actor"].work.remote(f"{trace}.other")
+    assert handle.cancel(running=True)
+    Path(f"{trace}.go").touch()
+    wait_for(trace, "undo")
+    assert trace.read_text().split() == ["begin", "end", "undo"]
     assert "too busy to tell" in caplog.text
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import struct
 from typing import Final, NamedTuple
 
+from trilogue.client.values.tables.flatbuffers import field_at, number_at, target_of
 from trilogue.client.values.value_format import BIN32
 
 FALSE_STARTS_MAX: Final = 256
@@ -65,15 +66,15 @@ def buffers_in(packed: bytes, stream: range) -> list[ColumnBuffer]:
     buffers: list[ColumnBuffer] = []
     view, at = memoryview(packed)[: stream.stop], stream.start
     try:
-        while header_bytes := _number("<I", view, at + 4):
+        while header_bytes := number_at("<I", view, at + 4):
             header, body = view[at + 8 : at + 8 + header_bytes], at + 8 + header_bytes
-            message = _target(header, 0)
+            message = target_of(header, 0)
             at = body + _scalar("<Q", header, message, _MESSAGE_BODY_BYTES)
             if (kind := _scalar("B", header, message, _MESSAGE_TYPE)) not in (_DICTIONARY, _BATCH):
                 continue
-            batch = _target(header, _field(header, message, _MESSAGE_HEADER))
+            batch = target_of(header, field_at(header, message, _MESSAGE_HEADER))
             if kind == _DICTIONARY:
-                batch = _target(header, _field(header, batch, _DICTIONARY_DATA))
+                batch = target_of(header, field_at(header, batch, _DICTIONARY_DATA))
             lengths = frozenset(length for length, _ in _pairs(header, batch, _BATCH_NODES))
             done = body
             for offset, size in _pairs(header, batch, _BATCH_BUFFERS):
@@ -87,25 +88,9 @@ def buffers_in(packed: bytes, stream: range) -> list[ColumnBuffer]:
 
 def _pairs(flatbuffer: memoryview, table: int, index: int) -> list[tuple[int, int]]:
     """Return a field that is a vector of pairs of integers."""
-    first = _target(flatbuffer, _field(flatbuffer, table, index)) + 4
-    return [*struct.iter_unpack("<QQ", flatbuffer[first : first + 16 * _number("<I", flatbuffer, first - 4)])]
+    first = target_of(flatbuffer, field_at(flatbuffer, table, index)) + 4
+    return [*struct.iter_unpack("<QQ", flatbuffer[first : first + 16 * number_at("<I", flatbuffer, first - 4)])]
 
 
 def _scalar(form: str, flatbuffer: memoryview, table: int, index: int) -> int:
-    return _number(form, flatbuffer, at) if (at := _field(flatbuffer, table, index)) else 0
-
-
-def _field(flatbuffer: memoryview, table: int, index: int) -> int:
-    """Return the position of a field of a flatbuffer's table, or 0 if it is absent."""
-    vtable = table - _number("<i", flatbuffer, table)
-    entry = 4 + 2 * index
-    offset = _number("<H", flatbuffer, vtable + entry) if entry < _number("<H", flatbuffer, vtable) else 0
-    return offset and table + offset
-
-
-def _target(flatbuffer: memoryview, pointer: int) -> int:
-    return pointer + _number("<I", flatbuffer, pointer)
-
-
-def _number(form: str, flatbuffer: memoryview, at: int) -> int:
-    return int(struct.unpack_from(form, flatbuffer, at)[0])
+    return number_at(form, flatbuffer, at) if (at := field_at(flatbuffer, table, index)) else 0

@@ -9,7 +9,6 @@
 
 from __future__ import annotations
 
-import struct
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
@@ -18,6 +17,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from trilogue.client.values.tables.caching import SizedCache
+from trilogue.client.values.tables.flatbuffers import field_at, number_at, target_of
 from trilogue.client.values.tables.kinds import refused_column
 from trilogue.client.values.value_format import VALUE_BYTES_MAX, BadValue, over_limit_text
 
@@ -246,35 +246,19 @@ def _cells_in(flatbuffer: bytes, is_dictionary: bool) -> int:
 
 def header_of(flatbuffer: Any, *, is_dictionary: bool = False) -> BatchHeader:
     """Read the header of a batch, which pyarrow verifies but does not expose. Raises `BadValue` if the batch is compressed."""
-    message = _target(flatbuffer, 0)
-    batch = _target(flatbuffer, _field(flatbuffer, message, _MESSAGE_HEADER))
+    message = target_of(flatbuffer, 0)
+    batch = target_of(flatbuffer, field_at(flatbuffer, message, _MESSAGE_HEADER))
     if is_dictionary:
-        batch = _target(flatbuffer, _field(flatbuffer, batch, _DICTIONARY_DATA))
-    if _field(flatbuffer, batch, _BATCH_COMPRESSION):
+        batch = target_of(flatbuffer, field_at(flatbuffer, batch, _DICTIONARY_DATA))
+    if field_at(flatbuffer, batch, _BATCH_COMPRESSION):
         raise BadValue("the stored table is compressed")
 
     def number(at: int) -> Any:
         return np.ndarray(1 if at else 0, "<i8", flatbuffer, at)
 
     def pairs(index: int) -> Any:
-        vector = _target(flatbuffer, _field(flatbuffer, batch, index))
-        return np.ndarray((_number("<I", flatbuffer, vector), 2), "<i8", flatbuffer, vector + 4)
+        vector = target_of(flatbuffer, field_at(flatbuffer, batch, index))
+        return np.ndarray((number_at("<I", flatbuffer, vector), 2), "<i8", flatbuffer, vector + 4)
 
-    rows, body_bytes = _field(flatbuffer, batch, _BATCH_LENGTH), _field(flatbuffer, message, _MESSAGE_BODY_LENGTH)
+    rows, body_bytes = field_at(flatbuffer, batch, _BATCH_LENGTH), field_at(flatbuffer, message, _MESSAGE_BODY_LENGTH)
     return BatchHeader(number(rows), number(body_bytes), pairs(_BATCH_NODES), pairs(_BATCH_BUFFERS))
-
-
-def _field(flatbuffer: bytes, table: int, index: int) -> int:
-    """Return the position of a field of a flatbuffer's table, or 0 if it is absent."""
-    vtable = table - _number("<i", flatbuffer, table)
-    entry = 4 + 2 * index
-    offset = _number("<H", flatbuffer, vtable + entry) if entry < _number("<H", flatbuffer, vtable) else 0
-    return offset and table + offset
-
-
-def _target(flatbuffer: bytes, pointer: int) -> int:
-    return pointer + _number("<I", flatbuffer, pointer)
-
-
-def _number(form: str, flatbuffer: bytes, at: int) -> int:
-    return int(struct.unpack_from(form, flatbuffer, at)[0])

@@ -1,16 +1,18 @@
-"""Reads the headers that proxies add, to build the URLs that a client sees. No I/O. Rules:
+"""Builds the URLs that a client sees from the headers that proxies add, and detects a rewritten path. No I/O. Rules:
 
 1. Anybody can send these headers, so they shape only the response to their own request. Malformed values are ignored.
 2. In a chain of proxies, the first value is that of the proxy nearest to the client.
+3. A client may repeat its path in a header. If the two differ, the request is refused. The header never chooses the session,
+   because the proxy's own rules and caches have seen the other path.
 """
 
 from __future__ import annotations
 
 import re
 from typing import Final
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
-from trilogue.gateway.responses import Scope
+from trilogue.gateway.responses import BadRequest, Scope
 
 PROXY_HEADERS: Final = frozenset(
     (
@@ -28,6 +30,7 @@ PROXY_HEADERS: Final = frozenset(
     )
 )
 """Headers that indicate a proxy, in addition to all that start with X-Forwarded."""
+PATH_HEADER: Final = b"trilogue-path"
 _HOST: Final = re.compile(r"(?:[\w.~-]+|\[[0-9a-fA-F:.]+\])(?P<port>:[0-9]{1,5})?", re.ASCII)
 _PREFIX: Final = re.compile(r"(?:/[\w.~%!$&'()*+=:@-]+)+", re.ASCII)
 
@@ -35,6 +38,16 @@ _PREFIX: Final = re.compile(r"(?:/[\w.~%!$&'()*+=:@-]+)+", re.ASCII)
 def is_proxied(headers: dict[bytes, bytes]) -> bool:
     """Return whether a request has a header that proxies add."""
     return any(name in PROXY_HEADERS or name.startswith(b"x-forwarded") for name in headers)
+
+
+def as_sent(scope: Scope, path: str, headers: dict[bytes, bytes]) -> Scope:
+    """Return the scope with the client's own percent-encoding of `path`. Raises `BadRequest` if it meant another path."""
+    if (sent := headers.get(PATH_HEADER)) is None:
+        return scope
+    if (meant := unquote(sent)) != path:
+        advice = "let it pass the path on as it came, as the guide to running gateways shows"
+        raise BadRequest(400, f"a proxy has changed the path {meant!r:.300} to {path!r:.300}: {advice}")
+    return {**scope, "raw_path": sent}
 
 
 def root_path_of(scope: Scope) -> str:

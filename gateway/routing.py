@@ -377,6 +377,7 @@ class Gateway:
             return HttpResponse(204, PREFLIGHT)
         if self._open_in is not asyncio.get_running_loop():
             await self._open_on_demand()
+        scope = proxies.as_sent(scope, path, headers)
         route, name = _route_of(path)
         if (methods := self._routes.get(route)) is None:
             return await self._public(method, path)

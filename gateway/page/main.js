@@ -126,7 +126,8 @@ function onMessageKey(event) {
 function onTextKey(event) {
   const box = /** @type {HTMLTextAreaElement} */ (event.target)
   if (event.key === "ArrowUp" && box === $("text") && !box.value) onMessageKey(event)
-  if (event.key !== "Enter" || event.shiftKey || event.isComposing) return
+  // Safari ends a composition before the key that confirms it, which only the code 229 reveals.
+  if (event.key !== "Enter" || event.shiftKey || event.isComposing || event.keyCode === 229) return
   event.preventDefault()
   box.form?.requestSubmit()
 }

@@ -140,6 +140,16 @@ def shows(page: Page, selector: str, *texts: str) -> None:
     expect(page.locator(selector)).to_have_text([*texts], timeout=WAIT_MS)
 
 
+def test_the_key_that_confirms_a_composition_sends_nothing(browser: Browser, messenger: Messenger) -> None:
+    page = visit(browser, messenger, "mei")
+    enter(page, "#create", "tea-house")
+    page.fill("#say", "ni")
+    page.dispatch_event("#say", "keydown", {"key": "Enter", "isComposing": True})
+    page.dispatch_event("#say", "keydown", {"key": "Enter", "keyCode": 229})  # as in Safari
+    enter(page, "#say", "你好")
+    shows(page, "#messages li", "mei: 你好")
+
+
 def test_members_chat_in_the_page_until_one_is_removed(browser: Browser, messenger: Messenger) -> None:
     cat, dan = (visit(browser, messenger, name) for name in ("cat", "dan"))
     enter(cat, "#create", "kitchen")

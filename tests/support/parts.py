@@ -54,7 +54,7 @@ PARTS = {
     "web": (
         "integration/javascript/",
         *files("integration", "gateway_https gateway_refusals lasting_grants sync_stream"),
-        *files("e2e", "console gateway messenger_example page page_with_many_rooms web_server"),
+        *files("e2e", "behind_nginx console gateway messenger_example page page_with_many_rooms web_server"),
         *files("fault", "gateway_under_kills"),
     ),
     "clusters": (

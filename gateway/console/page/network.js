@@ -37,11 +37,13 @@ export class Failure extends Error {
 async function request(path, { headers, body } = {}) {
   const token = sessionStorage.getItem(TOKEN)
   const credentials = token === null ? { "trilogue-sender": "console" } : { authorization: `Bearer ${token}` }
+  // An actor's id is in the path of a public route, which a proxy may rewrite.
+  const sentPath = path.startsWith("../v1/") ? { "trilogue-path": path.slice("..".length).split("?")[0] } : {}
   let response, text
   try {
     response = await fetch(path, {
       method: body === undefined ? "GET" : "POST",
-      headers: { ...credentials, ...headers },
+      headers: { ...credentials, ...sentPath, ...headers },
       body,
       cache: "no-store",
       signal: AbortSignal.timeout(SILENCE_MAX_MS),

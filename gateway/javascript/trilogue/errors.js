@@ -22,6 +22,15 @@ export class TrilogueError extends Error {
  */
 export const failure = (type, message) => new TrilogueError({ type, status: 0, message })
 
+/** The failure of a connection that was refused or has broken, or of a response that the browser withholds. */
+export class BrokenError extends TrilogueError {
+  /** @param {unknown} cause */
+  constructor(cause) {
+    super(failure("offline", "There is no connection to the gateway."))
+    this.cause = cause
+  }
+}
+
 /** The failure of a connection that has sent nothing for too long. */
 export class SilenceError extends TrilogueError {
   constructor() {

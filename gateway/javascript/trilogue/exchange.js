@@ -1,6 +1,6 @@
 // One HTTP request, which fails if its connection stays silent. A slow response is fine as long as bytes arrive.
 
-import { failure, SilenceError } from "./errors.js"
+import { BrokenError, SilenceError } from "./errors.js"
 import { controllerWith } from "./waiting.js"
 
 export const SILENCE_MAX_MS = 8000  // The stream has a comment at least every 5 s.
@@ -67,8 +67,7 @@ export class Exchange {
       this.heardAt = Date.now()
       return heard
     } catch (cause) {
-      if (this.wasSilent) throw new SilenceError()
-      throw Object.assign(failure("offline", "There is no connection to the gateway."), { cause })
+      throw this.wasSilent ? new SilenceError() : new BrokenError(cause)
     } finally {
       clearTimeout(timer)
     }

@@ -4,6 +4,7 @@
 
 import { closedError, TrilogueError } from "./errors.js"
 import { Exchange } from "./exchange.js"
+import { pathHeaders, withProxyRefusal } from "./proxies.js"
 import { errorOf, ForeignError, GatewayClock, jsonOf, mayBeOfOlderGateway, ResponseError, TIME_HEADER } from "./responses.js"
 import { Bell, controllerWith, retryDelayMs } from "./waiting.js"
 
@@ -17,6 +18,9 @@ const IDENTIFY_MAX_REQUESTS = 3
 /** @param {string} route @param {(string | number)[]} names */
 export const pathOf = (route, ...names) => ["v1", route, ...names.map(encodeURIComponent)].join("/")
 
+/** @param {unknown} value */
+const bodyOf = value => value === undefined ? undefined : new TextEncoder().encode(JSON.stringify(value))
+
 export class Gateway {
   #root
   #closed
@@ -25,7 +29,6 @@ export class Gateway {
   #exchanges = new Set()
   #retryNow = new Bell()
   #isProbing = false
-  #hasReportedSize = false
   clock = new GatewayClock()
   /** Whether the last stream was of a gateway of release 0.4. */
   isOlder = false
@@ -43,7 +46,13 @@ export class Gateway {
    * @param {string} method @param {string} path @param {RequestOptions} [options]
    */
   async ask(method, path, options = {}) {
-    const { response, text } = await this.#read(method, path, options)
+    const { response, text } = await this.#read(method, path, options).catch(async error => {
+      const { value, signal } = options
+      throw await withProxyRefusal(error, path, bodyOf(value)?.length ?? 0, {
+        small: () => this.isReachable(signal),
+        padded: bytes => this.#read("POST", "v1/me", { value: " ".repeat(bytes), signal }),
+      })
+    })
     const { status, headers } = response
     const json = text ? jsonOf(text) : null
     const isOfSession = headers.has("stream-next-offset") || headers.has("stream-revision")
@@ -157,10 +166,6 @@ export class Gateway {
       return await this.#openAs(credentials, method, path, options)
     } catch (error) {
       const status = error instanceof ForeignError ? error.foreignStatus : error instanceof ResponseError && error.status
-      if (status === 413 && error instanceof ForeignError && !this.#hasReportedSize) {  // Only an operator can cure this.
-        this.#hasReportedSize = true
-        this.#report(error)
-      }
       if (status !== 401) throw error
       this.tokens.drop(credentials)
       const renewed = await this.tokens.headers()
@@ -171,14 +176,16 @@ export class Gateway {
 
   /** @param {Record<string, string>} credentials @param {string} method @param {string} path @param {RequestOptions} options */
   async #openAs(credentials, method, path, { value, headers, signal = this.#closed, extraMs = 0 }) {
-    const body = value === undefined ? undefined : new TextEncoder().encode(JSON.stringify(value))
-    const request = { method, body, headers: { "content-type": "application/json", ...credentials, ...headers } }
+    const body = bodyOf(value)
+    const url = new URL(path, this.#root)
+    const sentPath = pathHeaders(url.pathname.slice(this.#root.pathname.length - 1))
+    const request = { method, body, headers: { "content-type": "application/json", ...sentPath, ...credentials, ...headers } }
     const uploadMs = (body?.length ?? 0) / UPLOAD_MIN_BYTES_PER_MS
     const exchange = new Exchange(signal)
     this.#exchanges.add(exchange)
     try {
       const askedAt = Date.now()
-      const response = await exchange.begin(new URL(path, this.#root), request, extraMs + uploadMs)
+      const response = await exchange.begin(url, request, extraMs + uploadMs)
       if (Number(response.headers.get(TIME_HEADER))) this.clock.note(Number(response.headers.get(TIME_HEADER)), askedAt)
       if (!response.ok) throw errorOf(method, response, await exchange.text(response))
       return { exchange, response }

@@ -10,8 +10,7 @@ const PROBLEM_PREFIX = "urn:trilogue:problem:"
 export class ForeignError extends TrilogueError {
   /** @param {number} status */
   constructor(status) {
-    const advice = status === 413 ? " Let it accept larger bodies." : ""
-    super(failure("offline", `A proxy or a portal has answered ${status} in place of the gateway.${advice}`))
+    super(failure("offline", `A proxy or a portal has answered ${status} in place of the gateway.`))
     this.foreignStatus = status
   }
 }

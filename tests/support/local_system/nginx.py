@@ -1,8 +1,9 @@
-"""Run a real nginx with its default settings in front of a gateway."""
+"""Run a real nginx in front of a gateway, with its default settings or with a given configuration."""
 
 from __future__ import annotations
 
 import contextlib
+import re
 import socket
 import subprocess
 from collections.abc import Iterator
@@ -14,7 +15,7 @@ from trilogue.bench.harness.redis_process import find_server
 from trilogue.cluster.config.ports import choose_ports
 
 START_DEADLINE_S = 60
-# Apart from `proxy_pass`, these lines only keep nginx in the foreground and its files in one directory.
+# These lines only keep nginx in the foreground and its files in one directory.
 CONFIG = """
 daemon off;
 master_process off;
@@ -27,21 +28,20 @@ http {{
     fastcgi_temp_path fastcgi;
     scgi_temp_path scgi;
     uwsgi_temp_path uwsgi;
-    server {{
-        listen 127.0.0.1:{port};
-        location /chat/ {{ proxy_pass {gateway_url}/; }}
-    }}
+    {site}
 }}
 """
+DEFAULT_SITE = "server { listen 80; location /chat/ { proxy_pass http://127.0.0.1:4437/; } }"
 
 
 @contextlib.contextmanager
-def nginx(directory: Path, gateway_url: str) -> Iterator[str]:
-    """Yield the URL, with a path prefix, under which nginx serves the gateway."""
+def nginx(directory: Path, gateway_url: str, site: str = DEFAULT_SITE) -> Iterator[str]:
+    """Yield the URL, with a path prefix, under which nginx serves the gateway. The ports in `site` are replaced."""
     if not (program := find_server("nginx")):
         missing("nginx")
     port = choose_ports(("nginx",), "127.0.0.1", 0, {})["nginx"]
-    (directory / "nginx.conf").write_text(CONFIG.format(port=port, gateway_url=gateway_url))
+    site = re.sub(r"listen \d+", f"listen 127.0.0.1:{port}", site.replace("http://127.0.0.1:4437", gateway_url))
+    (directory / "nginx.conf").write_text(CONFIG.format(site=site))
 
     def is_listening() -> bool:
         assert process.poll() is None, (directory / "error.log").read_text()
@@ -51,6 +51,6 @@ def nginx(directory: Path, gateway_url: str) -> Iterator[str]:
     with subprocess.Popen([program, "-p", directory, "-c", "nginx.conf", "-e", "error.log"]) as process:
         try:
             eventually(is_listening, START_DEADLINE_S, "nginx listens")
-            yield f"http://127.0.0.1:{port}/chat/"
+            yield f"{'https' if 'ssl' in site else 'http'}://127.0.0.1:{port}/chat/"
         finally:
             process.kill()

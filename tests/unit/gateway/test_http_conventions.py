@@ -244,6 +244,16 @@ async def test_a_trace_makes_no_call_too_large(system):
 
 
 @in_system
+async def test_a_request_whose_path_differs_from_the_repeated_one_is_refused(system):
+    async with serving(system) as http:
+        for route in ("stream/a/b", "actor/Till/a/b/add", "../elsewhere"):
+            response = await http("PUT", route, trilogue_path="/v1/stream/a%2F%2Fb")
+            assert (response.status, "a proxy has changed the path" in response.json["detail"]) == (400, True)
+        assert (await http("GET", "stream/a/b")).status == 404
+        assert (await http("PUT", "stream/%C3%A4/b", trilogue_path="/v1/stream/%C3%A4%2Fb")).status == 201
+
+
+@in_system
 async def test_the_location_of_a_new_session_is_the_url_that_the_client_has_used(system):
     https = {"x_forwarded_proto": "https"}
     cases = [

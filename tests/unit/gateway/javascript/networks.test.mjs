@@ -38,6 +38,44 @@ for (const [name, respond] of Object.entries(FOREIGN)) for (const isOlder of [fa
   })
 }
 
+const SIZE_REFUSALS = {
+  "413": () => new Response("too large", { status: 413 }),
+  "a broken connection": () => Promise.reject(new TypeError("reset")),
+}
+
+for (const [name, refuse] of Object.entries(SIZE_REFUSALS)) {
+  test(`a message or a call that a proxy refuses with ${name} fails alone, and can be retried`, async t => {
+    const { gateway, online, within } = worldOf(t)
+    gateway.append("a", 1)
+    const [client, large] = [await online(), "x".repeat(100_000)]
+    const passing = fetch
+    globalThis.fetch = async (url, request) => request.body?.length > 80_000 ? refuse() : passing(url, request)
+    const id = await client.send("a", large)
+    await client.send("a", 2)
+    await within(100, assert.rejects(client.call("Room", "a", "remove", { name: large }), { type: "too-large" }))
+    await within(100, client.synced())
+    assert.deepEqual([gateway.values("a"), (await client.outbox())[0].problem.type], [[1, 2], "too-large"])
+    globalThis.fetch = passing
+    await client.retry(id)
+    await within(100, client.synced())
+    assert.deepEqual(gateway.values("a"), [1, 2, large])
+  })
+}
+
+test("a large message whose requests are lost now and then keeps its place", async t => {
+  const { gateway, online, within } = worldOf(t)
+  gateway.append("a", 1)
+  const [client, large] = [await online(), "x".repeat(100_000)]
+  const [passing, losses] = [fetch, [true, true, false, true, false]]
+  globalThis.fetch = async (url, request) => {
+    if (request.body?.length > 80_000 && losses.shift()) throw new TypeError("reset")
+    return passing(url, request)
+  }
+  await Promise.all([client.send("a", large), client.send("a", 2)])
+  await within(7000, client.synced())
+  assert.deepEqual([gateway.values("a"), losses], [[1, large, 2], []])
+})
+
 /** Passes a response on only once it is complete, like a buffering proxy, and without a stream, like React Native's `fetch`. */
 async function buffered({ serve }) {
   const response = await serve()

@@ -31,6 +31,7 @@ from trilogue.client.reading.following import PatternSubscription
 from trilogue.client.reading.pattern_source import check_patterns
 from trilogue.gateway.authentication import AdmittedRequest
 from trilogue.gateway.live import LiveReader
+from trilogue.gateway.message_json import times_of
 from trilogue.gateway.responses import BadRequest, HttpResponse, Request, json_of, json_response, query_of
 
 KEEP_ALIVE: Final = b":\n\n"
@@ -63,7 +64,7 @@ def follow_query_of(request: Request, limits: Limits) -> FollowQuery:
 
 
 def _row_of(message: Message) -> dict[str, Any]:
-    row = {"session": message.session, "seq": message.seq, "sender": message.sender, "at": message.stored_at_us // 1000}
+    row = {"session": message.session, "seq": message.seq, "sender": message.sender, **times_of(message)}
     try:
         row["text"] = message.body.decode()
     except UnicodeDecodeError:

@@ -2,7 +2,7 @@
 
 1. A stream is a session, and one POST is one message. An *offset* is a 16-digit seq; a read starts after it.
 2. A posted JSON array is stored without its outer brackets. A read joins the bodies with commas into one array.
-3. Python clients may write any bytes to any session. In a JSON response, a non-JSON body is returned as a string.
+3. Python clients may write any bytes to any session. In a JSON response, a text (``provenance``) is returned as a string.
 4. A request that reuses a Producer-Seq with a different body is refused (G5). Durable Streams itself specifies that such a
    request is silently dropped.
 5. Messages can be erased, so caches must always revalidate. The ETag includes the session's revision.
@@ -33,6 +33,7 @@ from trilogue.actors.protocol.format.headers import pack_headers
 from trilogue.actors.protocol.ids import EPOCH_NUMBERS
 from trilogue.actors.protocol.limits import CONTENT_TYPE_BYTES_MAX, Limits
 from trilogue.actors.protocol.messages import Edit, Message
+from trilogue.actors.protocol.provenance import EDITED, json_values, may_be_posted, shown_time_us
 from trilogue.actors.protocol.sequencing.mutations import (
     ANY,
     APPEND,
@@ -48,6 +49,7 @@ from trilogue.actors.protocol.sequencing.mutations import (
     types_match,
 )
 from trilogue.gateway.listing import since_of
+from trilogue.gateway.message_json import CLIENT_HEADER, needs_text
 from trilogue.gateway.responses import (
     JSON,
     NO_STORE,
@@ -415,50 +417,58 @@ def _is_text(kind: str) -> bool:
     return kind == JSON or kind.startswith("text/")
 
 
-def _is_utf8(body: bytes) -> bool:
+def _sender_id(message: Message) -> str:
+    return EDITED if message.edit else message.sender_id
+
+
+def _values(message: Message) -> bytes:
     try:
-        body.decode()
+        is_json = not message.body or json_values(message.body.decode(), _sender_id(message)) is not None
     except UnicodeDecodeError:
-        return False
-    return True
+        is_json = False
+    return message.body if is_json else json_of(message.body.decode(errors="replace"))
 
 
-def _values(body: bytes) -> bytes:
+def _content(kind: str, body: bytes, sender_id: str, *, is_from_client: bool = False) -> bytes:
+    """Encode a message's "values", "text" and "base64" fields for a JSON view (``message_json``)."""
+    if not body:
+        return b'"values":[]'
+    if kind not in (JSON, "") and _is_text(kind):
+        return b'"values":[%b]' % json_of(_text_of(body, kind))
     try:
-        return body if value_of(b"[%b]" % body) else b""
-    except BadRequest:
-        return json_of(body.decode(errors="replace"))
+        text = body.decode() if kind in (JSON, "") else None
+    except UnicodeDecodeError:
+        text = None
+    if text is None:
+        replaced = json_of(body.decode(errors="replace")) if kind == JSON else b""
+        return b'"values":[%b],"base64":"%b"' % (replaced, base64.b64encode(body))
+    if (values := json_values(text, sender_id)) is not None:
+        if (is_from_client and may_be_posted(sender_id)) or not needs_text(text, values):
+            return b'"values":[%b]' % body
+        return b'"values":[%b],"text":%b' % (body, json_of(text))
+    if not kind and (body.isspace() or _CONTROL_BYTE.search(body)):  # It may be text, or bytes that happen to decode.
+        return b'"base64":"%b","values":[%b]' % (base64.b64encode(body), json_of(text))
+    return b'"values":[%b]' % json_of(text)
 
 
-def _content(state: MutationResult, body: bytes, edit: str) -> bytes:
-    """Encode a message's "edit", "values" and "base64" fields for a JSON view."""
-    kind, mark = state.properties.content_type, b'"edit":"%b",' % edit.encode() if edit else b""
-    if not kind and not _is_utf8(body):
-        kind = BYTES
-    elif not kind and (body.isspace() or _CONTROL_BYTE.search(body)):  # It may be text, or bytes that happen to decode.
-        mark += b'"base64":"%b",' % base64.b64encode(body)
-    if not body or kind in (JSON, ""):
-        return b'%b"values":[%b]' % (mark, _values(body))
-    if _is_text(kind):
-        return b'%b"values":[%b]' % (mark, json_of(_text_of(body, kind)))
-    return b'%b"values":[],"base64":"%b"' % (mark, base64.b64encode(body))
-
-
-def _headers_field(message: Message) -> bytes:
-    return b'"headers":%b,' % json_of(headers) if (headers := message.headers) else b""
+def _message_json(kind: str, message: Message) -> bytes:
+    at, sent_at, headers = message.stored_at_us // 1000, shown_time_us(message) // 1000, message.headers
+    more = b'"sent_at":%d,' % sent_at if sent_at != at else b""
+    if headers:
+        more += b'"headers":%b,' % json_of(headers)
+    if message.edit:
+        more += b'"edit":"%b",' % message.edit.encode()
+    content = _content(kind, message.body, _sender_id(message), is_from_client=CLIENT_HEADER in headers and not message.edit)
+    return b'{"seq":%d,"sender":%b,"at":%d,%b%b}' % (message.seq, json_of(message.sender), at, more, content)
 
 
 def body_of(page: StreamPage, view: str) -> bytes:
     """Encode the page's messages as a response body."""
-    state, messages = page.state, page.messages
+    kind, messages = page.state.properties.content_type, page.messages
     if view:
-        rows = (
-            (one.seq, json_of(one.sender), one.stored_at_us // 1000, _headers_field(one) + _content(state, one.body, one.edit))
-            for one in messages
-        )
-        return b"[%b]" % b",".join(b'{"seq":%d,"sender":%b,"at":%d,%b}' % row for row in rows)
-    if state.properties.content_type == JSON:
-        return b"[%b]" % b",".join(filter(None, (_values(one.body) for one in messages)))
+        return b"[%b]" % b",".join([_message_json(kind, one) for one in messages])
+    if kind == JSON:
+        return b"[%b]" % b",".join(filter(None, map(_values, messages)))
     return b"".join(one.body for one in messages)
 
 
@@ -510,12 +520,13 @@ def read(request: Request, query: StreamReadQuery, page: StreamPage, cursor: int
 
 def edits_read(state: MutationResult, edits: list[Edit], upto: int | None) -> HttpResponse:
     """Return the response for `view=edits`. `upto` is the revision to resume after, or None if no edits remain."""
-    rows = ((one.seq, _content(state, one.body or b"", "erased" if one.body is None else "replaced")) for one in edits)
+    kind = state.properties.content_type
+    rows = ((one.seq, b"erased" if one.body is None else b"replaced", _content(kind, one.body or b"", EDITED)) for one in edits)
     revision = b"%d" % (state.properties.revision if upto is None else upto)
     headers = [(b"content-type", JSON.encode()), NO_STORE, (b"stream-revision", revision)]
     if upto is None:
         headers.append(UP_TO_DATE)
-    return HttpResponse(200, headers, b"[%b]" % b",".join(b'{"seq":%d,%b}' % row for row in rows))
+    return HttpResponse(200, headers, b"[%b]" % b",".join(b'{"seq":%d,"edit":"%b",%b}' % row for row in rows))
 
 
 def events_headers(state: MutationResult, view: str) -> list[Header]:

@@ -17,6 +17,7 @@ from trilogue.actors.printable import printable_text
 from trilogue.actors.protocol.errors import HistoryTrimmed, UsageError, counted
 from trilogue.actors.protocol.format.headers import pack_headers
 from trilogue.actors.protocol.messages import Message, SessionInfo
+from trilogue.actors.protocol.provenance import shown_time_us
 from trilogue.cli.commands.declaring import Commands
 from trilogue.cli.commands.options import (
     Address,
@@ -267,7 +268,7 @@ def local_time(time_us: int) -> str:
 
 def print_line(message: Message, prefix: str = "") -> None:
     """Print seq, time, sender and text on one line."""
-    when = local_time(message.stored_at_us)
+    when = local_time(shown_time_us(message))
     mark = f"({message.edit}) " if message.edit else ""
     if headers := message.headers:
         mark += f"{headers!r} "

@@ -16,7 +16,7 @@ from typing import Final
 
 from trilogue.actors.protocol.errors import ImportConflict, MessageTooLarge, VersionMismatch, counted
 from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE
-from trilogue.actors.protocol.ids import IMPORTED_ID, sender_id_of
+from trilogue.actors.protocol.ids import IMPORTED_ID, IMPORTED_TEXT_ID, sender_id_of
 from trilogue.actors.protocol.limits import KIB
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.actors.protocol.sequencing.mutations import MutationOutcome
@@ -192,5 +192,6 @@ class Loader:
 
 
 def _placed(message: StagedMessage, now_us: int) -> PlacedMessage:
-    sender_id = sender_id_of(message.sender or IMPORT_SENDER, SHARED_ID if message.is_written else IMPORTED_ID)
+    outbox_id = SHARED_ID if message.is_written else IMPORTED_TEXT_ID if message.is_text else IMPORTED_ID
+    sender_id = sender_id_of(message.sender or IMPORT_SENDER, outbox_id)
     return PlacedMessage(sender_id, now_us if message.sent_at_us is None else message.sent_at_us, message.body, message.headers)

@@ -8,6 +8,7 @@ from fnmatch import fnmatchcase
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, check_sender, check_writable
+from trilogue.actors.protocol.provenance import EDITED, are_structures, json_values
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.cluster.export.large_calls import EXPORTED, split_exported
 from trilogue.cluster.importing.columns import ORDER, TEXT, Columns, RecordLayout
@@ -38,6 +39,7 @@ class Row(NamedTuple):
     former_body: bytes | None = None
     former_headers: bytes | None = None
     large_arguments: bytes | None = None  # The value to which `body` refers.
+    is_text: bool = False  # True if `body` is a text that readers would otherwise take for JSON.
 
 
 def _former_body(given: Any, body: bytes) -> bytes | None:
@@ -45,6 +47,18 @@ def _former_body(given: Any, body: bytes) -> bytes | None:
         return None
     former = body_of(given, None, former_json_of)
     return None if former == body else former
+
+
+def _is_text_like_json(body: bytes, values: Mapping[str, Any], layout: RecordLayout) -> bool:
+    """Return whether the body parses as JSON, although the input shows that it is text."""
+    text = body.decode(errors="replace")
+    if (parsed := json_values(text, EDITED)) is None:
+        return False
+    if _SENDER_ID.fullmatch(sender_id := str(values.get("sender_id"))):  # A copy is read as its original was.
+        return not values.get("edit") and json_values(text, sender_id) is None
+    if layout.is_exported or not isinstance(values.get("body"), str) or (place := layout.places.get("body")) is None:
+        return False
+    return (place.column, *place.path)[-1].strip().lower() == TEXT or not are_structures(parsed)
 
 
 class RowParser:
@@ -98,9 +112,11 @@ class RowParser:
         order = self._order(values.get(ORDER)) if self._columns.named.get(ORDER) else None
         former_body = None if body is None else _former_body(values.get("body"), body)
         sent_at_us = self._sent_at_us(values)
+        is_text = body is not None and _is_text_like_json(body, values, layout)
         return Row(
-            session, seq, sender, is_written, sent_at_us, body, headers, order, former_body, former_headers, large_arguments
-        )
+            session, seq, sender, is_written, sent_at_us, body, headers, order, former_body, former_headers, large_arguments,
+            is_text,
+        )  # fmt: skip
 
     def _name(self, values: Mapping[str, Any], field: str, is_typed: bool) -> str:
         value = values.get(field)

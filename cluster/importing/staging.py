@@ -36,7 +36,7 @@ _TABLES: Final = """
     PRAGMA cache_size = -32768;
     CREATE TABLE rows (
         file, number, session TEXT, seq, sender TEXT, is_written, sent_at_us, place, body, headers, former_body, former_headers,
-        large_arguments
+        large_arguments, is_text
     );
     CREATE TABLE messages (session TEXT, seq, fingerprint, row, PRIMARY KEY (session, seq)) WITHOUT ROWID;
     CREATE TABLE sessions (
@@ -46,7 +46,8 @@ _TABLES: Final = """
     CREATE TABLE edits (session TEXT, seq, PRIMARY KEY (session, seq)) WITHOUT ROWID;
 """
 _MESSAGES: Final = """
-    SELECT m.seq, fingerprint, sender, is_written, sent_at_us, body, coalesce(headers, x''), former_body, former_headers
+    SELECT m.seq, fingerprint, sender, is_written, sent_at_us, body, coalesce(headers, x''), former_body, former_headers,
+        is_text
     FROM messages m LEFT JOIN rows ON rows.rowid = m.row
 """
 
@@ -87,6 +88,7 @@ class StagedMessage(NamedTuple):
     headers: bytes  # packed
     former_body: bytes | None = None  # as in `Row`
     former_headers: bytes | None = None
+    is_text: bool = False
 
 
 def filler(seq: int) -> StagedMessage:
@@ -116,9 +118,9 @@ class Staging:
         values = ((file, number, *row) for number, row in rows)
         columns = (
             "file, number, session, seq, sender, is_written, sent_at_us, body, headers, place, former_body, former_headers, "
-            "large_arguments"
+            "large_arguments, is_text"
         )
-        self._database.executemany(f"INSERT INTO rows ({columns}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", values)
+        self._database.executemany(f"INSERT INTO rows ({columns}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", values)
 
     def drop_fractions(self, field: str) -> None:
         """Change the ids such as 42.0 to 42, in the field "session" or "sender"."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Any, NamedTuple, Self
 
 from trilogue.actors.protocol.messages import WithHeaders
 from trilogue.former_paths import keeps_former_path
@@ -32,7 +32,23 @@ class Event(NamedTuple):
         """
         return {}
 
+    @property
+    def sent_at_us(self) -> int:
+        """The Unix time in microseconds at which an imported message was originally sent. For other events it is `at_us`."""
+        return self.at_us
+
 
 @keeps_former_path
 class EventWithHeaders(WithHeaders, Event):
-    """An `Event` for a message that has headers."""
+    """An `Event` for a message that has headers, or was imported."""
+
+    imported_time_us: int | None = None
+
+    @property
+    def sent_at_us(self) -> int:
+        return self.at_us if self.imported_time_us is None else self.imported_time_us
+
+    def _replace(self, /, **changes: Any) -> Self:  # type: ignore[override]
+        made = super()._replace(**changes)
+        vars(made).update(vars(self))
+        return made

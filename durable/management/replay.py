@@ -19,6 +19,7 @@ from trilogue.actors.protocol.delivery.named_limits import LimitSettings
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.records import ERASED, Run, part_of
 from trilogue.actors.protocol.messages import Message
+from trilogue.actors.protocol.provenance import original_times_us
 from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.early_results import Listening
@@ -127,7 +128,8 @@ class Replay:
             if run.kind == ERASED:
                 raise Refusal(f"its message {seq} was erased")
             one = part_of(run, seq, 1)
-            pending = PendingRun(seq, run.sender_id, run.stored_at_us, one.bodies, 0, one.headers)
+            times = original_times_us(run.sender_id, one.sent_at_us, run.stored_at_us)
+            pending = PendingRun(seq, run.sender_id, run.stored_at_us, one.bodies, 0, one.headers, times)
             failure = await self._call("", run.stored_at_us, pending)
             if failure is not None:
                 if not trail.more_skipped or seq < trail.skipped[-1][1]:

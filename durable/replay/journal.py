@@ -110,6 +110,7 @@ class KeptMessage(NamedTuple):
     stored_at_us: int
     body: bytes
     headers: bytes
+    sent_at_us: int | None = None  # `Event.sent_at_us`, which earlier releases neither write nor read.
 
 
 class CallRecord(NamedTuple):

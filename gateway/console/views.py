@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.globs import Automaton
 from trilogue.actors.protocol.messages import Message
+from trilogue.actors.protocol.provenance import json_values, shown_time_us
 from trilogue.actors.protocol.rights import Rights
 from trilogue.client.calls.call_messages import unpack_call
 from trilogue.client.commits.commits import pack
@@ -23,6 +24,7 @@ from trilogue.durable.catalogue.readable import continuation_text
 from trilogue.durable.management.timeline.building import TimelineEntry, timeline_of
 from trilogue.durable.management.timeline.reading import ActorPast, Page
 from trilogue.durable.management.timeline.values import steps_of, summary_of, value_of
+from trilogue.gateway.message_json import needs_text
 from trilogue.gateway.responses import HttpResponse, json_response
 
 VALUE_BYTES_MAX: Final = 4 << 10
@@ -126,6 +128,8 @@ def messages_response(page: Page, limit: int, is_actor: bool) -> HttpResponse:
 
 def _message(message: Message, bytes_max: int) -> dict[str, Any]:
     facts = {"seq": message.seq, "at_ms": message.stored_at_us // 1000, "sender": message.sender, "edit": message.edit}
+    if (sent_at_ms := shown_time_us(message) // 1000) != facts["at_ms"]:
+        facts["sent_at_ms"] = sent_at_ms
     content = _content(message, bytes_max)
     is_cut = len(message.body) > bytes_max and "call" not in content
     return {**facts, "headers": message.headers, "size_bytes": len(message.body), "is_cut": is_cut, **content}
@@ -139,5 +143,7 @@ def _content(message: Message, bytes_max: int) -> dict[str, Any]:
     with contextlib.suppress(UnicodeDecodeError):
         text = body.decode()
         value = value_of(text, bytes_max) if len(body) <= bytes_max and text.lstrip().startswith(("{", "[", '"')) else {}
-        return value if "json" in value else {"text": body[:bytes_max].decode(errors="ignore")}
+        if "json" in value and (values := json_values(text, message.sender_id)) and not needs_text(text, values):
+            return value
+        return {**(value if "json" in value else {}), "text": body[:bytes_max].decode(errors="ignore")}
     return {"base64": base64.b64encode(body[:bytes_max]).decode()}

@@ -176,12 +176,16 @@ export interface Message {
   room: string
   seq: number
   sender: string
-  /** Unix milliseconds. */
+  /** When it was stored, in Unix milliseconds. */
   at: number
+  /** When an imported message was originally sent, and otherwise `at`. This is the time to show. */
+  sentAt: number
   /** The first of `values`, or undefined if the message is erased or binary. */
   value: any
   /** Other clients can put several values into one message. */
   values: any[]
+  /** The exact body, if `values` were parsed from one that may have been meant as text, such as `42` or `"done"`. */
+  text?: string
   /** What `send` returned, if this library sent the message. */
   id?: string
   edit?: "replaced" | "erased"

@@ -77,14 +77,15 @@ async function write() {
 }
 
 /** @param {Message} message */
-function edit({ room, seq, value, values }) {
+function edit(message) {
+  const { room, seq, value } = message
   const otherFields = typeof value?.text === "string" ? value : {}
   const finish = (/** @type {Promise<void>} */ request) =>
     request.then(() => $("edit").close(), error => say("edit-problem", error.message))
   onSubmit("edit", () => finish(client.edit(room, seq, { ...otherFields, text: $("edit-text").value })))
   $("erase").onclick = () => finish(client.erase(room, seq))
   $("edit-cancel").onclick = () => $("edit").close()
-  $("edit-text").value = textOf(values)
+  $("edit-text").value = textOf(message)
   say("edit-problem", "")
   $("edit").showModal()
 }

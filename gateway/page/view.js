@@ -19,13 +19,15 @@ const calendar = new Intl.DateTimeFormat([], { dateStyle: "full" })
 const shortDate = new Intl.DateTimeFormat([], { dateStyle: "short" })
 const moment = new Intl.DateTimeFormat([], { dateStyle: "medium", timeStyle: "short" })
 
-/** @param {any[]} values */
-export const textOf = values =>
-  values.map(value => [value, value?.text].find(text => typeof text === "string") ?? JSON.stringify(value)).join("\n")
+/** @param {{ values: any[], text?: string }} message */
+export function textOf({ values, text }) {
+  if (text !== undefined && !values.every(value => typeof value?.text === "string")) return text
+  return values.map(value => [value, value?.text].find(one => typeof one === "string") ?? JSON.stringify(value)).join("\n")
+}
 
 /** @param {Message & { shortened?: boolean }} message */
-const wordsOf = ({ edit, values, shortened }) =>
-  edit === "erased" ? "This message was erased." : textOf(values) || (shortened ? "…" : "(no text)")
+const wordsOf = message =>
+  message.edit === "erased" ? "This message was erased." : textOf(message) || (message.shortened ? "…" : "(no text)")
 
 // Sessions
 
@@ -61,11 +63,12 @@ export function showSessions(rooms, outbox, open) {
   /** @type {(Partial<Room> & { name: string })[]} */
   const all = [...others.map(name => ({ name })), ...rooms]
   drawSessions(all.map(({ name, last, unread, unreadCapped }) => {
-    if (last) times.set(last.at, known.get(last.at) ?? (last.at < midnight ? shortDate : clock).format(last.at))
+    const at = last?.sentAt ?? 0
+    if (last) times.set(at, known.get(at) ?? (at < midnight ? shortDate : clock).format(at))
     return {
       key: name,
       preview: last ? `${last.sender === me ? "You" : last.sender}: ${wordsOf(last).slice(0, PREVIEW_MAX_CHARACTERS)}` : "",
-      when: last ? times.get(last.at) : "",
+      when: last ? times.get(at) : "",
       unread: unread ? `${unread}${unreadCapped ? "+" : ""}` : "",
       unsent: unsent.get(name) ?? 0,
       isOpen: name === open,
@@ -126,18 +129,18 @@ export function showMessages(messages, outbox, seen) {
   /** @type {MessageRow[]} */
   const rows = [
     ...messages.map(message => {
-      const { seq, sender, at, edit } = message
+      const { seq, sender, sentAt: at, edit } = message
       return { key: seq, seq, sender, at, edit, text: wordsOf(message), state: sender === me && seq <= seen ? "read" : "stored" }
     }),
     ...outbox.map(({ id, at, value, problem }) => (
-      { key: id, sender: me, at, text: textOf([value]), state: problem ? "refused" : "waiting", problem: problem?.message }
+      { key: id, sender: me, at, text: textOf({ values: [value] }), state: problem ? "refused" : "waiting", problem: problem?.message }
     )),
   ]
   rows.forEach((row, index) => {
     const before = rows[index - 1]
     const day = calendar.format(row.at)
     row.day = before && calendar.format(before.at) === day ? "" : day
-    row.leads = !before || Boolean(row.day) || before.sender !== row.sender || row.at - before.at > GROUP_GAP_MAX_MS
+    row.leads = !before || Boolean(row.day) || before.sender !== row.sender || Math.abs(row.at - before.at) > GROUP_GAP_MAX_MS
   })
   const bottom = (/** @type {Element} */ item) => item.getBoundingClientRect().bottom
   const top = $("scroller").getBoundingClientRect().top
@@ -155,5 +158,5 @@ const drawNews = keyedList($("news"), (item, { text }) => item.replaceChildren(t
  * @param {Message[]} messages
  */
 export function announce(messages) {
-  drawNews(messages.slice(-NEWS_MAX_MESSAGES).map(({ seq, sender, values }) => ({ key: seq, text: `${sender}: ${textOf(values)}` })))
+  drawNews(messages.slice(-NEWS_MAX_MESSAGES).map(one => ({ key: one.seq, text: `${one.sender}: ${textOf(one)}` })))
 }

@@ -15,6 +15,7 @@ from trilogue.actors.protocol.sequencing.mutations import MutationResult
 from trilogue.client.connection.links import SessionSignal
 from trilogue.gateway import streams
 from trilogue.gateway.heavy_work import INLINE_S_MAX
+from trilogue.gateway.message_json import times_of
 from trilogue.gateway.responses import BadRequest, HttpResponse, json_of, value_of
 
 COMMENT: Final = b":\n\n"
@@ -91,20 +92,21 @@ def preview(properties: Properties, message: Message, whole: bytes | None = None
     whole = whole or encoded(properties, [message])
     if whole is not None and len(whole) <= PREVIEW_BYTES_MAX:
         return whole[1:-1]
-    fields = {"seq": message.seq, "sender": message.sender, "at": message.stored_at_us // 1000, "shortened": True}
+    fields = {"seq": message.seq, "sender": message.sender, **times_of(message), "shortened": True}
     if message.edit:
         fields["edit"] = message.edit
     if (headers := message.headers) and len(json_of(headers)) <= PREVIEW_BYTES_MAX:
         fields["headers"] = headers
-    return b'%b,"values":%b}' % (json_of(fields)[:-1], _short_values(whole) if whole else b"[]")
+    return b'%b,"values":%b}' % (json_of(fields)[:-1], _short_content(whole) if whole else b"[]")
 
 
-def _short_values(whole: bytes) -> bytes:
+def _short_content(whole: bytes) -> bytes:
+    """Encode the shortened values, followed by the field `text` if the message has one."""
     try:
         [message] = value_of(whole)
         values = json_of(_with_short_texts(message["values"]))
         if len(values) <= SHORT_VALUES_BYTES_MAX and value_of(values):  # A number may have overflowed to `Infinity`.
-            return values
+            return values + (b',"text":%b' % json_of(_with_short_texts(message["text"])) if "text" in message else b"")
     except (BadRequest, RecursionError):
         pass
     return b"[]"

@@ -20,6 +20,7 @@ from trilogue.actors.protocol.delivery.fan_out import cost_of_messages
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.records import NO_PROPERTIES, Properties
 from trilogue.actors.protocol.messages import Edit, Message
+from trilogue.actors.protocol.provenance import shown_time_us
 from trilogue.client.connection.links import SessionSignal
 from trilogue.gateway.responses import json_of
 from trilogue.gateway.sync import events
@@ -280,7 +281,7 @@ class Room:
 
     def _set_last(self, message: Message | None, whole: bytes | None = None) -> None:
         self.last = events.NO_MESSAGE if message is None else events.preview(self.properties, message, whole)
-        self.last_at_us = 0 if message is None else message.stored_at_us
+        self.last_at_us = 0 if message is None else shown_time_us(message)
 
     def _outdate(self) -> None:
         for place in self.places:

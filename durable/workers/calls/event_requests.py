@@ -142,7 +142,8 @@ class EventRequests:
         headers = event.packed_headers if type(event) is EventWithHeaders else b""
         with suppress(MessageTooLarge):
             recorder.check_room(len(event.body) + len(headers))
-            recorder.add(JournalEntry(Kind.MESSAGE, "", 0, KeptMessage(self._host.sender_id, event.at_us, event.body, headers)))
+            kept = KeptMessage(self._host.sender_id, event.at_us, event.body, headers, event.sent_at_us)
+            recorder.add(JournalEntry(Kind.MESSAGE, "", 0, kept))
             return True
         return False
 

@@ -186,7 +186,7 @@ class HandlerCall(CallServices):
         if timer:
             due_us, body = commit.timers[timer]
             yield Event(handled.session, 0, handled.sender, body, False, timer, due_us)
-        for first_seq, sender_id, stored_at_us, bodies, _, headers in effect.runs:
+        for first_seq, sender_id, stored_at_us, bodies, _, headers, times in effect.runs:
             sender, seq = sender_of(sender_id), self.cursor + 1
             own, self.sender_id = sender == handled.sender, sender_id
             require(first_seq <= seq < first_seq + len(bodies), "a call's messages follow each other")
@@ -201,7 +201,10 @@ class HandlerCall(CallServices):
                     return
                 fields = handled.session, seq, sender, body, own, "", stored_at_us
                 packed = headers[seq - first_seq] if headers else b""
-                yield EventWithHeaders.of(fields, packed) if packed else _new(Event, fields)
+                event = EventWithHeaders.of(fields, packed) if packed or times else _new(Event, fields)
+                if times:
+                    vars(event)["imported_time_us"] = times[seq - first_seq]
+                yield event
                 seq += 1
 
     def _release(self) -> None:

@@ -62,6 +62,7 @@ from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, sender_id_of, sender_of
 from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.provenance import original_times_us
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, RunOutcome
 from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
 from trilogue.client.calls.continuations import CONTINUED_MARK, continuation_of
@@ -403,7 +404,8 @@ class Dispatcher:
         sender_id = run.sender_id if run.kind != REPLACED else sender_id_of(sender_of(run.sender_id), SHARED_ID)
         if headers:
             size += sum(map(len, headers))
-        waiting.append(_new(PendingRun, (run.first_seq, sender_id, run.stored_at_us, bodies, size, headers)))
+        times = original_times_us(run.sender_id, run.sent_at_us, run.stored_at_us)
+        waiting.append(_new(PendingRun, (run.first_seq, sender_id, run.stored_at_us, bodies, size, headers, times)))
         handled.waiting_bytes += size
 
     # ------------------------------------------------------------------ what a session does next
@@ -595,7 +597,8 @@ class Dispatcher:
                 self.effects.append(WarnEffect("trimmed calls", f"{text}: keep them longer, or add workers"))
         elif last_gone > commit.cursor and (kept := kept_message(commit)) is not None:
             handled.waiting, handled.waiting_bytes = [], 0
-            run = Run(RUN, handled.session, kept.sender_id, 0, commit.cursor + 1, kept.stored_at_us, [], [kept.body])
+            times = [] if kept.sent_at_us is None else [kept.sent_at_us]
+            run = Run(RUN, handled.session, kept.sender_id, 0, commit.cursor + 1, kept.stored_at_us, times, [kept.body])
             self._keep(handled, run, [kept.headers] if kept.headers else ())
         elif (last_deleted := min(last_gone, deleted_upto)) > commit.cursor:
             handled.tries = 0

@@ -49,6 +49,7 @@ class PendingRun(NamedTuple):
     bodies: list[bytes]
     size_bytes: int
     headers: Sequence[bytes] = ()  # The packed headers of each message; empty if no message has headers.
+    sent_at_us: Sequence[int] = ()  # Empty unless the messages were imported (``provenance``).
 
 
 class CommitWaiter(Protocol):

@@ -16,7 +16,7 @@ function bodyOf(message) {
     const summary = [signature(call), kindTag(call), h("span.faint", call.detail)], all = argumentsOf(call)
     return all ? h("details", h("summary.call", summary), all) : h("div.call", summary)
   }
-  if ("json" in message) return json(message.json)
+  if ("json" in message && !("text" in message)) return json(message.json)
   if ("base64" in message) return h("pre", h("span.tag", "base64"), " ", message.base64)
   return message.text ? h("p.text", message.text) : message.edit !== "erased" && h("p.faint", "empty")
 }
@@ -26,7 +26,8 @@ function messageRow(message, name, isAlone) {
   const isCut = message.is_cut || Object.values(message.call?.arguments ?? {}).some(isOmitted)
   const more = h("a", { href: linkTo("session", { name, before: message.seq + 1, alone: true }) }, "Show more")
   return h("li", { key: message.seq },
-    h("div.about", h("span.seq", `#${message.seq}`), h("b", named(message.sender)), time(message.at_ms),
+    h("div.about", h("span.seq", `#${message.seq}`), h("b", named(message.sender)), time(message.sent_at_ms ?? message.at_ms),
+      "sent_at_ms" in message && h("span.faint", "imported ", time(message.at_ms)),
       message.edit && badge(message.edit),
       Object.entries(message.headers).map(([header, value]) => h("span.tag", named(header), ": ", named(value)))),
     bodyOf(message),

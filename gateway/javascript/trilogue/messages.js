@@ -19,11 +19,25 @@ const KEPT_MESSAGES = 1000  // Each time a room has grown by this many, all but 
  */
 export const idOf = message => message.headers?.[ID_HEADER] ?? message.values[0]?.id
 
+/**
+ * An earlier release keeps a message's `text` when it stores an edit, so after an edit it counts only if it gives the values.
+ * @param {MessageRecord} record
+ */
+function exactText({ text, edit, values, shortened }) {
+  if (!text || !edit || (shortened && edit !== "erased")) return text
+  try {
+    return JSON.stringify(JSON.parse(`[${text}]`)) === JSON.stringify(values) ? text : undefined
+  } catch {
+    return undefined  // It was shortened.
+  }
+}
+
 /** @param {string} room @param {MessageRecord} record @returns {Message} */
 export function publicMessage(room, record) {
-  const { sentAs, isProvisional: _, headers: { [ID_HEADER]: id = sentAs, ...headers } = {}, ...fields } = record
+  const { sentAs, isProvisional: _, sent_at: sentAt = record.at, text: __, headers: { [ID_HEADER]: id = sentAs, ...headers } = {}, ...fields } = record
   const hasHeaders = Object.keys(headers).length > 0 && record.edit !== "erased"
-  return { room, ...fields, value: fields.values[0], ...(id && { id }), ...(hasHeaders && { headers }) }
+  const text = exactText(record)
+  return { room, ...fields, sentAt, value: fields.values[0], ...(text && { text }), ...(id && { id }), ...(hasHeaders && { headers }) }
 }
 
 /** @param {Transaction} tx @param {string} room @param {number} from @param {number} to @returns {Promise<MessageRecord[]>} */
@@ -67,8 +81,8 @@ export function suspect(tx, room, message) {
  * An erasure is final, and takes the headers too.
  * @template {WireEdit} T @param {T} message @param {WireEdit} edit @returns {T}
  */
-function edited(message, { edit, values, base64 }) {
-  const changed = message.edit === "erased" ? message : { ...message, edit, values, base64, shortened: undefined }
+function edited(message, { edit, values, text, base64 }) {
+  const changed = message.edit === "erased" ? message : { ...message, edit, values, text, base64, shortened: undefined }
   return changed.edit === "erased" ? { ...changed, headers: undefined } : changed
 }
 

@@ -8,14 +8,16 @@ export interface WireMessage {
   seq: number
   sender: string
   at: number
+  sent_at?: number
   values: any[]
+  text?: string
   edit?: "replaced" | "erased"
   headers?: Record<string, string>
   base64?: string
   shortened?: boolean
 }
 
-export type WireEdit = Pick<WireMessage, "seq" | "edit" | "values" | "base64">
+export type WireEdit = Pick<WireMessage, "seq" | "edit" | "values" | "text" | "base64">
 
 export interface WireUnread {
   unread: number

@@ -8,6 +8,9 @@ import { Turns } from "./waiting.js"
 
 const CHANGED_MAX_ROOMS = 100  // Above this, one read of all rooms is faster.
 
+/** @param {Room} room */
+const timeOf = room => room.last?.sentAt ?? 0
+
 export class RoomList {
   #database
   #turns = new Turns(1)
@@ -30,7 +33,7 @@ export class RoomList {
   /** Returns the rooms, the most recently active first. */
   async get() {
     await this.#turns.run(() => this.#refresh())
-    return [...this.#rooms.values()].sort((a, b) => (b.last?.at ?? 0) - (a.last?.at ?? 0) || (a.name < b.name ? -1 : 1))
+    return [...this.#rooms.values()].sort((a, b) => timeOf(b) - timeOf(a) || (a.name < b.name ? -1 : 1))
   }
 
   async #refresh() {

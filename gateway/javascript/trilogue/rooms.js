@@ -52,8 +52,8 @@ export const allRooms = tx => tx.all("room")
 /** @param {RoomRecord} room @returns {RoomRecord} */
 export function withShortPreview(room) {
   if (!room.last || JSON.stringify(room.last).length <= PREVIEW_MAX_CHARACTERS) return room
-  const { seq, sender, at, edit } = room.last
-  return { ...room, last: { seq, sender, at, edit, values: [], shortened: true } }
+  const { seq, sender, at, sent_at, edit } = room.last
+  return { ...room, last: { seq, sender, at, sent_at, edit, values: [], shortened: true } }
 }
 
 /** @param {Transaction} tx @param {RoomRecord} room */

@@ -462,7 +462,13 @@ class Client:
         return parts_of(self).subscriptions.subscribe(sessions, after, cursor, on_change, since)
 
     def follow(
-        self, pattern: str | Iterable[str], cursor: str | None = None, *, live: bool = True, on_trimmed: OnTrimmed = None
+        self,
+        pattern: str | Iterable[str],
+        cursor: str | None = None,
+        *,
+        live: bool = True,
+        on_trimmed: OnTrimmed = None,
+        changes: bool = False,
     ) -> PatternSubscription:
         """Follow all sessions that match a shell pattern such as "chat-*", or any of several, including future sessions.
 
@@ -478,12 +484,18 @@ class Client:
         cause no error: messages that had expired before the reader began, and the trim or deletion of messages that were stored
         before it began.
 
+        With `changes=True`, the reader also learns what happens to messages that it has already got, under the same cursor. A
+        replaced or erased message arrives again in its current form, with `Message.edit` set. A trim, an expiry or a deletion
+        raises `HistoryTrimmed`, whose `gone` maps each session to the seq below which all its messages are removed.
+
         Raises `InvalidSession` for a bad pattern, and `InvalidRange` for a bad cursor. Entering or iterating raises
         `InvalidRange` for another system's cursor and for one that a restore has made invalid, `VersionMismatch` if the system
         is too old, and `Unavailable` if a partition does not respond at the start. Once started, a live subscription waits
         through any outage.
         """
-        return PatternSubscription(parts_of(self), [check_patterns(pattern)], cursor, live=live, on_trimmed=on_trimmed)
+        return PatternSubscription(
+            parts_of(self), [check_patterns(pattern)], cursor, live=live, on_trimmed=on_trimmed, changes=changes
+        )
 
     def sync(self, cursors: Mapping[str, int]) -> MissedMessages:
         """Iterate over the messages after each session's given seq, up to its last message at the time of the call.

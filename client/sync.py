@@ -349,7 +349,13 @@ class SyncClient:
         return subscription
 
     def follow(
-        self, pattern: str | Iterable[str], cursor: str | None = None, *, live: bool = True, on_trimmed: OnTrimmed = None
+        self,
+        pattern: str | Iterable[str],
+        cursor: str | None = None,
+        *,
+        live: bool = True,
+        on_trimmed: OnTrimmed = None,
+        changes: bool = False,
     ) -> SyncPatternSubscription:
         """Follow all sessions that match a pattern. See `Client.follow`.
 
@@ -357,7 +363,7 @@ class SyncClient:
         """
 
         async def follow() -> PatternSubscription:
-            return await self._client.follow(pattern, cursor, live=live, on_trimmed=on_trimmed).__aenter__()
+            return await self._client.follow(pattern, cursor, live=live, on_trimmed=on_trimmed, changes=changes).__aenter__()
 
         return SyncPatternSubscription(self, self._call(follow))
 

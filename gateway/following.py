@@ -7,6 +7,7 @@
 3. If messages were removed before they were read, the page reports them in its field `trimmed`, and its cursor skips them.
 4. The servers filter by the member's patterns and granted names. When its grants change, a stream drops what it has not sent,
    and subscribes again after its last event.
+5. With `changes=true`, an edited message is sent again, and `trimmed` also reports the removal of messages that were read.
 """
 
 from __future__ import annotations
@@ -44,23 +45,26 @@ class FollowQuery(NamedTuple):
     cursor: str | None
     is_live: bool
     limit: int
+    has_changes: bool = False
 
 
 def follow_query_of(request: Request, limits: Limits) -> FollowQuery:
     """Parse the query. Raises `BadRequest` or `InvalidSession`."""
-    pairs = query_of(request, ("pattern", "cursor", "live", "limit"))
+    pairs = query_of(request, ("pattern", "cursor", "live", "limit", "changes"))
     params, patterns = dict(pairs), [value for name, value in pairs if name == "pattern"]
     if not patterns:
         raise BadRequest(400, "name the sessions to follow: /v1/follow?pattern=chat-*")
     if params.get("live", "sse") != "sse":
         raise BadRequest(400, "live must be sse; omit it to read one page")
+    if (changes := params.get("changes", "false")) not in ("true", "false"):
+        raise BadRequest(400, "changes must be true or false")
     limit = params.get("limit", str(limits.page_messages_max))
     if not (limit.isascii() and limit.isdigit() and len(limit) < 19 and int(limit) > 0):
         raise BadRequest(400, "limit must be a whole number, 1 or more")
     is_live = "live" in params
     resumed = request.headers.get(b"last-event-id", b"").decode("latin-1") if is_live else ""
     cursor = resumed or params.get("cursor")
-    return FollowQuery(check_patterns(patterns), cursor, is_live, min(int(limit), limits.page_messages_max))
+    return FollowQuery(check_patterns(patterns), cursor, is_live, min(int(limit), limits.page_messages_max), changes == "true")
 
 
 def _row_of(message: Message) -> dict[str, Any]:
@@ -116,7 +120,9 @@ class PatternResponse:
         filters = [_narrowed([*readable, *map(glob.escape, self._access.granted)], query.patterns), query.patterns]
         self._has_new_grants = False
         size_bytes = self._limits.page_bytes_max
-        self._subscription = PatternSubscription(self._parts, filters, cursor, live=query.is_live, size_bytes=size_bytes)
+        self._subscription = PatternSubscription(
+            self._parts, filters, cursor, live=query.is_live, size_bytes=size_bytes, changes=query.has_changes
+        )
         await self._subscription.__aenter__()
 
     async def page(self) -> HttpResponse:

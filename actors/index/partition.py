@@ -23,6 +23,7 @@ from functools import cache
 from heapq import merge, nsmallest
 from itertools import chain, groupby, islice, repeat
 from math import inf
+from operator import itemgetter
 from typing import Any
 
 import msgpack
@@ -57,7 +58,7 @@ from trilogue.actors.protocol.format.records import (
     readable_run,
     unpack_record,
 )
-from trilogue.actors.protocol.format.watermarks import Watermarks
+from trilogue.actors.protocol.format.watermarks import NO_WATERMARKS, Watermarks
 from trilogue.actors.protocol.format.wire_messages import HistoryRange
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
@@ -120,6 +121,12 @@ class PartitionIndex:
     def watermarks(self) -> Watermarks:
         """What retention has removed, according to the indexed frames."""
         return self.recent.watermarks
+
+    def watermarks_at(self, frame: int) -> Watermarks:
+        """Return the watermarks after this frame. If the index no longer knows those, return earlier ones."""
+        flushed = [(one.upto, one.watermarks) for one in self._disk_index.segments if one.partition == self.partition]
+        known = [(at, watermarks) for at, watermarks in (*flushed, *self.recent.past_watermarks) if at <= frame]
+        return max(known, key=itemgetter(0))[1] if known else NO_WATERMARKS
 
     @property
     def size_bytes(self) -> int:
@@ -465,6 +472,10 @@ class PartitionIndex:
         while before > first and (entry := self._edit_below(session, (before, 0, 0))) and entry.seq >= first:
             found[before := entry.seq] = entry
         return found
+
+    def edit_in_force(self, session: str, seq: int) -> EditEntry | None:
+        """Return a message's effective edit, or None if it has none."""
+        return self._in_force(session, seq, 1).get(seq)
 
     def replacements(self, session: str, first: int, before: int) -> Iterator[RecordLocation]:
         """Yield the locations of the edits that replaced these messages' bodies. The index may change during iteration."""

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right, insort
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, NamedTuple
@@ -59,6 +60,7 @@ KEY_BYTES = 330
 TRIM_BYTES = 200
 EDIT_BYTES = 400  # A session's properties are counted at this size too.
 
+PAST_WATERMARKS_MAX = 256
 INSERTED_NAMES_MAX = 256
 """Up to this many new names are inserted into the sorted list one by one, which is faster than sorting it again."""
 
@@ -161,6 +163,7 @@ class Recent:
         "last_stored_at_us",
         "newest_expiry",
         "omitting",
+        "past_watermarks",
         "properties",
         "sessions",
         "size_bytes",
@@ -185,6 +188,7 @@ class Recent:
         self.omitting = range(0)  # Includes the frames with removed records that the compactor has not examined yet.
         self.newest_expiry: tuple[int, Rules] = 0, ()  # The frame and the rules of the last EXPIRY, if it is known.
         self.watermarks = watermarks
+        self.past_watermarks = deque([(after, watermarks)], PAST_WATERMARKS_MAX)  # (frame, the watermarks after it)
         self.changes: list[TrimOrEdit] = []  # Trims and edits that the compactor has not consumed yet.
         self._last_trim = 0, "", 0  # (frame index, session, before) of the newest TRIM record
         self.size_bytes = 0
@@ -197,6 +201,7 @@ class Recent:
         following.whole_from = self.whole_from
         following.omitting = self.omitting
         following.newest_expiry = self.newest_expiry
+        following.past_watermarks = self.past_watermarks
         following.changes = self.changes
         self.changes = []
         return following
@@ -315,6 +320,11 @@ class Recent:
             size += sum(self._take_edit(record.session, EditEntry(seq, 1, -seq, self.upto + 1)) for seq in seqs)
         return size
 
+    def _note_watermarks(self, frame_index: int) -> None:
+        if self.past_watermarks[-1][0] == frame_index:
+            self.past_watermarks.pop()
+        self.past_watermarks.append((frame_index, self.watermarks))
+
     def _take_edit(self, session: str, entry: EditEntry) -> int:
         insort(self.edits.setdefault(session, []), entry)
         return EDIT_BYTES + 2 * len(session)
@@ -350,10 +360,12 @@ class Recent:
             return 0
         if isinstance(record, LowWatermark):
             self.watermarks = self.watermarks._replace(floor=max(self.watermarks.floor, record.upto))
+            self._note_watermarks(frame_index)
             return 0
         if isinstance(record, Expiry):
             self.watermarks = self.watermarks.raised(record.rules)
             self.newest_expiry = frame_index, record.rules
+            self._note_watermarks(frame_index)
             return 0
         session, before = record.session, record.before
         self._last_trim = frame_index, session, before

@@ -3,7 +3,7 @@
 1. A request carries the reader's position, so nothing is queued per reader. If the feed no longer reaches back to that
    position, the reader reads from a store.
 2. A request waits until a commit has a matching message. Other commits do not wake it, and it skips them without a look at
-   the feed (``pattern_index``).
+   the feed (``pattern_index``). Readers of changes have their own index, so that edits and removals wake only them.
 3. A newer writer may have removed messages that are still in this writer's feed. The feed is therefore served only while this
    writer holds the cache lease (rule 5 of ``message_cache``), or right after the stores have confirmed its epoch.
 4. A restricted token gets only the sessions that it may read, and is charged for the time that its pages take to build.
@@ -21,11 +21,13 @@ import contextlib
 from collections import Counter
 from collections.abc import Iterator
 from functools import partial
+from itertools import chain
 from time import thread_time
 from typing import Any
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import respond_later
+from trilogue.actors.protocol.delivery.pattern_changes import CHANGES_SINCE
 from trilogue.actors.protocol.delivery.pattern_index import PatternIndex
 from trilogue.actors.protocol.delivery.pattern_pages import LARGE_FILTERS_SINCE, FilterKey, PageBuilder, PageQuery, is_large
 from trilogue.actors.protocol.errors import InvalidRange, Unavailable
@@ -91,6 +93,7 @@ class Followers:
         self._marks = LogMarks(partition.log)
         self._loop = asyncio.get_running_loop()
         self._index = PatternIndex[asyncio.Event](partition.log.committed)
+        self._index_of_changes = PatternIndex[asyncio.Event](partition.log.committed)
         self._turns = _Turns(0)
         self._costly_turns = _Turns(100 / self._limits.principal_time_percent - 1)
         self._requests = Counter[object]()  # by the token's name, or by connection for the system's own token
@@ -112,6 +115,8 @@ class Followers:
             connection.refuse(
                 request, Code.TOO_OLD, "a store is too old for so many patterns: upgrade trilogue on all machines"
             )
+        elif asked.changes is not None and self._log.stores_older_than(CHANGES_SINCE):
+            connection.refuse(request, Code.TOO_OLD, "a store is too old to report changes: upgrade trilogue on all machines")
         elif self._requests[asker] >= most:
             connection.refuse(request, Code.OVERLOADED, f"{most} pattern readers wait already: close some of them")
         else:
@@ -134,12 +139,23 @@ class Followers:
     def committed(self, upto: int, effects: list[Effect]) -> None:
         """Wake the requests that a commit concerns, and report its revisions to the feed. Call this for every commit."""
         feeds = self._partition.feeds
-        for effect in effects if feeds.is_kept else ():
+        revised: list[str] = []
+        has_expiry = False
+        for effect in effects if feeds.is_kept or self._index_of_changes.has_watches else ():
             if isinstance(effect, RevisionChangedEffect):
                 feeds.revised(upto, effect.session, is_gap=effect.is_gap)
-            elif isinstance(effect, RecordCommittedEffect) and effect.record[KIND] in (TRIM, FLOOR, EXPIRY):
-                feeds.revised(upto, effect.record[SESSION] if effect.record[KIND] == TRIM else None)
-        for woken in self._index.committed(upto, _extended_sessions(effects), self._partition.now_ms()):
+                revised.append(effect.session)
+            elif isinstance(effect, RecordCommittedEffect) and effect.record[KIND] == TRIM:
+                feeds.revised(upto, effect.record[SESSION])
+                revised.append(effect.record[SESSION])
+            elif isinstance(effect, RecordCommittedEffect) and effect.record[KIND] in (FLOOR, EXPIRY):
+                feeds.revised(upto)
+                has_expiry = True
+        now_ms = self._partition.now_ms()
+        for woken in self._index.committed(upto, _extended_sessions(effects), now_ms):
+            woken.set()
+        changed = None if has_expiry else chain(revised, _extended_sessions(effects))
+        for woken in self._index_of_changes.committed(upto, changed, now_ms):
             woken.set()
 
     async def _respond(self, connection: Connection, request: int, query: PageQuery, known: Mark | None, asker: object) -> None:
@@ -164,9 +180,10 @@ class Followers:
         turns = self._turns if query.is_cheap else self._costly_turns
         deadline = self._loop.time() + self._limits.feed_wait_ms / 1000
         filters = query.key
+        index = self._index if query.changes is None else self._index_of_changes
         builder = PageBuilder(query, lambda: thread_time() < began_s + SLICE_S)
         while True:
-            builder.pass_over(self._index.skip(filters, builder.position))
+            builder.pass_over(index.skip(filters, builder.position))
             may_serve = await self._await_turn(connection, builder.position.frame, turns)
             began_s = thread_time()
             if builder.position.frame >= partition.sequencer.last_cut:
@@ -178,19 +195,21 @@ class Followers:
             is_behind = builder.position.frame < self._log.committed
             if builder.entries or is_behind or connection.closed or self._loop.time() >= deadline:
                 return builder.page
-            await self._await_hit(connection, filters, turns, deadline)
+            await self._await_hit(connection, index, filters, turns, deadline)
 
-    async def _await_hit(self, connection: Connection, filters: FilterKey, turns: _Turns, deadline: float) -> None:
+    async def _await_hit(
+        self, connection: Connection, index: PatternIndex[asyncio.Event], filters: FilterKey, turns: _Turns, deadline: float
+    ) -> None:
         """Wait until a commit may have a matching message, or until the deadline."""
         began_s = thread_time()
-        self._index.add(filters, woken := asyncio.Event())
+        index.add(filters, woken := asyncio.Event())
         turns.charge(connection, began_s)
         try:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout_at(deadline):
                     await woken.wait()
         finally:
-            self._index.remove(filters, woken, self._partition.now_ms())
+            index.remove(filters, woken, self._partition.now_ms())
 
     async def _await_turn(self, connection: Connection, frame: int, turns: _Turns) -> bool:
         """Wait until the request may build a page, and return whether the runs after `frame` may be served (rule 3)."""

@@ -6,6 +6,8 @@
    the retention watermarks at that moment. Up to that frame, a message is silently omitted if those watermarks, a trim or a
    deletion removed it. Any other removed message is reported as a gap.
 3. Folded messages are only counted. The trimmed run that follows them is the gap that reports them.
+4. A reader of changes (``protocol.delivery.pattern_changes``) does not get those up to its baseline, because its messages
+   already reflect them. Nor does it get an edit that a later one in the requested frames supersedes.
 """
 
 from __future__ import annotations
@@ -17,14 +19,22 @@ from itertools import chain
 from typing import Any
 
 from trilogue.actors.index.partition import PartitionIndex, ReadRecord
-from trilogue.actors.protocol.delivery.pattern_pages import PageBuilder, PageQuery, RemovedMessages, gap_of
+from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition, expired_frames, has_expired
+from trilogue.actors.protocol.delivery.pattern_pages import (
+    MESSAGE_OVERHEAD_BYTES,
+    PageBuilder,
+    PageQuery,
+    RemovedMessages,
+    gap_of,
+)
 from trilogue.actors.protocol.format.compacted_frame import payload_of_records
 from trilogue.actors.protocol.format.frames import SPAN_VERSION, version_in
 from trilogue.actors.protocol.format.inherited_frames import counted_runs
-from trilogue.actors.protocol.format.records import Run, TrimmedRun, part_of, unpack_records
-from trilogue.actors.protocol.format.spans import span_of
+from trilogue.actors.protocol.format.records import Run, TrimmedRun, TrimRecord, part_of, unpack_records
+from trilogue.actors.protocol.format.spans import last_index_of, span_of
 from trilogue.actors.protocol.format.watermarks import Rules, Watermarks
 from trilogue.actors.protocol.ids import HIDDEN
+from trilogue.actors.protocol.messages import Edit
 
 
 def origin_of(index: PartitionIndex) -> list[Any]:
@@ -86,18 +96,61 @@ class PatternScan:
     def page(self, last: int, read_frame: Callable[[int], bytes]) -> list[Any]:
         """Return the page that follows the query's position, from the frames up to `last`."""
         builder = self._builder
+        if builder.changes is not None and self._sweep(builder.changes, last, read_frame):
+            return builder.page
         while (number := builder.position.frame + 1) <= last:
             frame = read_frame(number)
             if version_in(frame) == SPAN_VERSION and (span := span_of(frame)) is not None:
                 upto = min(last, span.link.last)
                 builder.pass_over(upto, span.messages_in(number, upto))
             else:
-                runs = counted_runs(unpack_records(payload_of_records(frame)))
-                if not builder.add(number, runs, partial(self._current, number, self._index.revised_since(number))):
+                records = unpack_records(payload_of_records(frame))
+                current = partial(self._current, number, self._index.revised_since(number))
+                changes = records if number > self._baseline_frame else ()
+                if not builder.add(number, counted_runs(records), current, changes, partial(self._changed, last)):
                     break
             if not builder.has_time():
                 break
         return builder.page
+
+    def _sweep(self, changes: ChangePosition, last: int, read_frame: Callable[[int], bytes]) -> bool:
+        """Fill the page with the sessions that retention has shortened. Return False if the reader knows of them all."""
+        builder = self._builder
+        if changes.expiry_known >= last:
+            return False
+        before, now = self._index.watermarks_at(changes.expiry_known), self._index.watermarks
+        ranges = expired_frames(before, now)
+        began, swept = changes.sweep_began or last, changes.swept
+        reported: set[str] = set()
+        for frames in ranges:
+            while (number := max(frames.start, swept + 1)) < frames.stop:
+                frame = read_frame(number)
+                swept = last_index_of(frame, number)
+                for session in {run.session for run in counted_runs(unpack_records(payload_of_records(frame)))} - reported:
+                    if session and builder.matches(session) and has_expired(session, number, before, now):
+                        reported.add(session)
+                        if (removal := self._removal(session)) is not None:
+                            builder.entries.append((*builder.position, removal))
+                            builder.size_bytes += MESSAGE_OVERHEAD_BYTES
+                if builder.is_full or not builder.has_time():
+                    builder.changes = changes._replace(sweep_began=began, swept=swept)
+                    return True
+        builder.changes = ChangePosition(*changes.key, expiry_known=began if ranges else last)
+        return bool(ranges)
+
+    def _removal(self, session: str) -> RemovedMessages | None:
+        """Return a gap that counts no messages, and only says where the session now begins."""
+        return gap_of(session, 1, 0, first) if (first := self._first_available(session)) > 1 else None
+
+    def _changed(self, last: int, record: Edit | TrimRecord) -> Run | RemovedMessages | None:
+        session = record.session
+        if isinstance(record, TrimRecord) or record.seq < self._first_available(session):
+            return self._removal(session)
+        newest = self._index.edit_in_force(session, record.seq)
+        if newest is not None and newest.revision > record.revision and newest.frame_index <= last:
+            return None
+        runs = self._index.runs(session, record.seq - 1, 1, 1, self._read)
+        return gap_of(session, 1, 0, runs) if isinstance(runs, int) else runs[0]
 
     def _current(
         self, frame: int, is_revised: Callable[[str], bool], run: Run | TrimmedRun, skip: int

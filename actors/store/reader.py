@@ -48,7 +48,7 @@ from trilogue.actors.index.partition import SEQ_END, PartitionIndex, ReadRecord
 from trilogue.actors.index.search import find_times, list_sessions
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.net.connection import Connection
-from trilogue.actors.protocol.delivery.pattern_pages import PageQuery
+from trilogue.actors.protocol.delivery.pattern_pages import PageBuilder, PageQuery
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import find_record, header_of
 from trilogue.actors.protocol.format.records import Numbered, Run, headers_of, without_headers
@@ -499,7 +499,7 @@ class StoreReader:
         partition = index.partition
         deadline = monotonic() + STATES_SLICE_S
         if partition not in self._places:
-            return [[], query.position]
+            return PageBuilder(query, lambda: True).page
         ahead = ReadAhead(self._journal, self._places[partition], last)
         scan = PatternScan(index, read, query, baseline, lambda: monotonic() < deadline)
         return scan.page(last, lambda number: ahead.take(number) or self._frame(partition, number))

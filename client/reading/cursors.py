@@ -5,6 +5,7 @@ big-endian). The array starts with a digest of the system's id. Then come four n
 `passed` of its `LogPosition`, how many frames later its `Mark` lies, and the mark's CRC.
 
 A cursor without marks begins with "c1", and has only the first two numbers. Earlier releases read and write only that form.
+The cursor of a reader of changes begins with "c3". It has nine numbers per partition: those four, and its `ChangePosition`.
 
 A cursor stays valid when the partitions are divided: each new partition takes its ancestor's numbers (``protocol.layout``).
 """
@@ -21,6 +22,7 @@ from zlib import crc32
 
 import msgpack
 
+from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition
 from trilogue.actors.protocol.delivery.pattern_pages import NUMBER_END, LogPosition
 from trilogue.actors.protocol.errors import InvalidRange
 from trilogue.actors.protocol.format.marks import NO_MARK, Mark
@@ -30,11 +32,13 @@ START: Final = "start"
 NOW: Final = "now"
 _UNMARKED: Final = "c1"
 _MARKED: Final = "c2"
+_WITH_CHANGES: Final = "c3"
+_NUMBERS_PER_PARTITION: Final = {_UNMARKED: 2, _MARKED: 4, _WITH_CHANGES: 4 + len(ChangePosition._fields)}
 _CRC_BYTES: Final = 4
 
 Item = TypeVar("Item")
-Position = tuple[int, int]
-"""The numbers of a `LogPosition`. A plain tuple is faster to create for each message."""
+Position = tuple[int, ...]
+"""The numbers of a `LogPosition`, and then those of any `ChangePosition`. A plain tuple is faster to create."""
 
 
 class SavedPosition(NamedTuple):
@@ -42,6 +46,7 @@ class SavedPosition(NamedTuple):
 
     position: LogPosition = LogPosition()
     mark: Mark = NO_MARK
+    changes: ChangePosition | None = None
 
 
 class Cursor(NamedTuple):
@@ -76,29 +81,30 @@ def cursor_text(cluster: str, positions: Sequence[Position], marks: Sequence[Mar
     """Return the cursor for these positions and their marks in the system `cluster`."""
     prefix = _UNMARKED
     numbers: Sequence[Sequence[int]] = positions
-    if any(mark.frame for mark in marks):
-        prefix = _MARKED
-        numbers = [(frame, passed, at - frame, crc) for (frame, passed), (at, crc) in zip(positions, marks, strict=True)]
+    has_changes = any(len(position) > len(LogPosition._fields) for position in positions)
+    if has_changes or any(mark.frame for mark in marks):
+        prefix = _WITH_CHANGES if has_changes else _MARKED
+        marked = zip(positions, marks, strict=True)
+        numbers = [(frame, passed, at - frame, crc, *changes) for (frame, passed, *changes), (at, crc) in marked]
     packed = msgpack.packb([_digest_of(cluster), *chain.from_iterable(numbers)])
     return prefix + base64.urlsafe_b64encode(packed + crc32(packed).to_bytes(_CRC_BYTES)).decode().rstrip("=")
 
 
 def parse_cursor(text: object) -> Cursor:
     """Parse a cursor, ignoring surrounding whitespace. Raises `InvalidRange` if it is incomplete or invalid."""
-    if isinstance(text, str) and (stripped := text.strip()).startswith((_UNMARKED, _MARKED)):
+    if isinstance(text, str) and (each := _NUMBERS_PER_PARTITION.get((stripped := text.strip())[: len(_MARKED)])):
         with contextlib.suppress(ValueError):
             raw = base64.urlsafe_b64decode(stripped[len(_MARKED) :] + "==")
             packed = raw[:-_CRC_BYTES]
             crc = raw[-_CRC_BYTES:]
             match msgpack.unpackb(packed) if crc32(packed).to_bytes(_CRC_BYTES) == crc else None:
                 case [bytes(system), *numbers] if {*map(type, numbers)} <= {int}:
-                    each = 4 if stripped.startswith(_MARKED) else 2
                     return Cursor(system, [_position_of(*one) for one in zip(*[iter(numbers)] * each, strict=True)])
     raise InvalidRange(f"{text!r:.60} is not a cursor, or is incomplete: pass the whole text that an earlier read has returned")
 
 
-def _position_of(frame: int, passed: int, ahead: int | None = None, crc: int = 0) -> SavedPosition:
+def _position_of(frame: int, passed: int, ahead: int | None = None, crc: int = 0, *changes: int) -> SavedPosition:
     saved = SavedPosition(LogPosition(frame, passed), NO_MARK if ahead is None else Mark(frame + ahead, crc))
-    if not all(0 <= number < NUMBER_END for number in (*saved.position, *saved.mark)):
+    if not all(0 <= number < NUMBER_END for number in (*saved.position, *saved.mark, *changes)):
         raise ValueError("a number is out of range")
-    return saved
+    return saved._replace(changes=ChangePosition(*changes)) if changes else saved

@@ -7,6 +7,8 @@
 3. The cursor advances at the moment when the program gets a message, or a `HistoryTrimmed` for missing messages.
 4. The cursor has a mark for each partition, so it is refused if the log is later set back to before it (``marks``).
 5. A division ends all tasks. Once the program has read their pages, each new partition continues at its ancestor's position.
+6. With `changes`, a position also has the numbers of a `ChangePosition` (``pattern_changes``). An edit is one more message,
+   and a removal one more `HistoryTrimmed`.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ from types import TracebackType
 from typing import Any, Protocol
 
 from trilogue.actors.net.request_strategies import retry_until
+from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition, PageChange
 from trilogue.actors.protocol.delivery.pattern_pages import Filters, LogPosition, RemovedMessages
 from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError, UsageError
 from trilogue.actors.protocol.format.marks import Mark
@@ -44,20 +47,36 @@ Step = tuple[int, Position, Message | HistoryTrimmed | None]
 def steps_of(partition: int, page: MessagePage) -> list[Step]:
     """Convert a page to `Step` tuples. Consecutive ranges of trimmed messages become one `HistoryTrimmed`."""
     steps: list[Step] = []
+    changes = page.changes.at() if page.changes is not None else ()
     for frame, passed, entry in page.entries:
         if isinstance(entry, RemovedMessages):
-            if isinstance(error := _last_item(steps), HistoryTrimmed):
-                error.gone[entry.session] = entry.first_available
-                steps.pop()
+            _add_gap(steps, partition, (frame, passed + entry.messages, *changes), entry)
+        elif isinstance(entry, PageChange):
+            position = frame, passed, *ChangePosition(*changes).at(entry.key)
+            if isinstance(entry.item, RemovedMessages):
+                _add_gap(steps, partition, position, entry.item)
             else:
-                error = HistoryTrimmed(entry.session, entry.first_seq, entry.first_available)
-            steps.append((partition, (frame, passed + entry.messages), error))
-        elif len(entry) == 1:
+                steps.append((partition, position, entry.item))
+        elif len(entry) == 1 and not changes:
             steps.append((partition, (frame, passed + 1), entry[0]))
         else:
-            steps += zip(repeat(partition), zip(repeat(frame), count(passed + 1)), entry)
-    steps[-1:] = [(partition, page.end, _last_item(steps))]  # The last step also moves to the end of the page.
+            steps += zip(repeat(partition), zip(repeat(frame), count(passed + 1), *map(repeat, changes)), entry)
+    # The last step also moves to the end of the page.
+    steps[-1:] = [(partition, _position(page.end, page.changes), _last_item(steps))]
     return steps
+
+
+def _position(position: LogPosition, changes: ChangePosition | None) -> Position:
+    return *position, *(changes or ())
+
+
+def _add_gap(steps: list[Step], partition: int, position: Position, gap: RemovedMessages) -> None:
+    if isinstance(error := _last_item(steps), HistoryTrimmed):
+        error.gone[gap.session] = gap.first_available
+        steps.pop()
+    else:
+        error = HistoryTrimmed(gap.session, gap.first_seq, gap.first_available)
+    steps.append((partition, position, error))
 
 
 def _last_item(steps: list[Step]) -> Message | HistoryTrimmed | None:
@@ -92,7 +111,10 @@ class PatternSubscription:
         live: bool = True,
         on_trimmed: OnTrimmed = None,
         size_bytes: int = 0,
+        changes: bool = False,
     ) -> None:
+        if not isinstance(changes, bool):
+            raise UsageError(f"changes={changes!r:.60}: pass True or False. The changes arrive in the iteration")
         if on_trimmed is not None and (not callable(on_trimmed) or inspect.iscoroutinefunction(on_trimmed)):
             raise UsageError(f"on_trimmed={on_trimmed!r}: pass a plain function that takes a HistoryTrimmed")
         self._links = parts.links
@@ -102,6 +124,7 @@ class PatternSubscription:
         self._first_cursor = START if cursor is None else cursor
         self._start = self._first_cursor if self._first_cursor in (START, NOW) else parse_cursor(cursor)
         self._is_live = live
+        self._has_changes = changes
         self._on_trimmed = on_trimmed
         self._positions: list[Position] = []
         self._marks: list[Mark] = []
@@ -254,22 +277,25 @@ class PatternSubscription:
             task.cancel()
 
     async def _begin(self, layout: Layout) -> None:
-        opened = await open_sources(self._links, self._bulk, layout, self._filters, self._start, self._size_bytes)
+        opened = await open_sources(
+            self._links, self._bulk, layout, self._filters, self._start, self._size_bytes, changes=self._has_changes
+        )
         self._read(opened)
 
     def _continue_in(self, layout: Layout) -> None:
         """Apply rule 5."""
         self._is_divided = False
-        spans = [
-            MarkedSpan(marked.span._replace(start=LogPosition(*position)), mark, marked.last_mark)
-            for marked, position, mark in zip(self._spans, self._positions, self._marks, strict=True)
-        ]
+        spans = []
+        for marked, (frame, passed, *changes), mark in zip(self._spans, self._positions, self._marks, strict=True):
+            span = marked.span._replace(start=LogPosition(frame, passed), changes=ChangePosition(*changes) if changes else None)
+            spans.append(MarkedSpan(span, mark, marked.last_mark))
         sources = sources_in(self._links, self._bulk, layout, self._filters, self._size_bytes)
         self._read([*zip(sources, inherited(spans, layout), strict=True)])
 
     def _read(self, opened: list[tuple[PatternSource, MarkedSpan]]) -> None:
         self._spans = [marked for _, marked in opened]
-        self._marks, self._positions = [one.start_mark for one in self._spans], [one.span.start for one in self._spans]
+        self._marks = [one.start_mark for one in self._spans]
+        self._positions = [_position(one.span.start, one.span.changes) for one in self._spans]
         for partition, (source, marked) in enumerate(opened):
             self._spawn((self._read_live if self._is_live else self._read_stored)(partition, source, marked))
 
@@ -278,11 +304,11 @@ class PatternSubscription:
             await self._offer(partition, await source.marked(page, marked.last_mark))
 
     async def _read_live(self, partition: int, source: PatternSource, marked: MarkedSpan) -> None:
-        position = marked.span.start
+        position, changes = marked.span.start, marked.span.changes
         mark = marked.start_mark
         while True:
-            page = await retry_until(math.inf, partial(source.next, position, mark, marked.span.baseline))
-            position = page.end
+            page = await retry_until(math.inf, partial(source.next, position, mark, marked.span.baseline, changes))
+            position, changes = page.end, page.changes
             mark = max(mark, page.mark)
             await self._offer(partition, page)
 

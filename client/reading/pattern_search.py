@@ -49,7 +49,7 @@ async def _last_messages(source: PatternSource, last: int, count: int) -> list[M
         window = deque[Message](maxlen=count - len(found))
         above = max(expired, last - frames)
         async for page in source.stored_messages(LogSpan(LogPosition(above), last)):
-            window.extend(message for *_, entry in page.entries if not isinstance(entry, RemovedMessages) for message in entry)
+            window.extend(message for *_, entry in page.entries if isinstance(entry, list) for message in entry)
         found = [*window, *found]
         last = above
         frames = min(2 * frames, WINDOW_FRAMES_MAX)

@@ -4,15 +4,18 @@ New messages come from the SessionActor's feed, and older messages from a store.
 
 A reader notices a restore by its marks (``protocol.format.marks``). The SessionActor checks the reader's mark before it serves
 a page from the feed. For a page from a store, a mark of the last requested frame is taken before the read, and checked after.
+A page shows edits and removals from later frames too, so a reader of changes keeps the mark of the log's end.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from trilogue.actors.net.connection import Connection
+from trilogue.actors.protocol.delivery.pattern_changes import CHANGES_SINCE, ChangePosition, PageChange
 from trilogue.actors.protocol.delivery.pattern_pages import (
     FILTER_CHARACTERS_MAX,
     LARGE_FILTERS_SINCE,
@@ -25,7 +28,7 @@ from trilogue.actors.protocol.delivery.pattern_pages import (
 )
 from trilogue.actors.protocol.errors import InvalidSession, ProtocolError, VersionMismatch
 from trilogue.actors.protocol.format.marks import MARKS_SINCE, NO_MARK, Mark
-from trilogue.actors.protocol.format.records import GONE, Run, messages_of_all, unpack_items, unpack_record
+from trilogue.actors.protocol.format.records import EDIT, GONE, Run, messages_of_all, unpack_items, unpack_record
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.globs import literal_parts
 from trilogue.actors.protocol.ids import HIDDEN
@@ -46,15 +49,16 @@ class PatternPage(NamedTuple, Generic[Entry]):
     """A page of matching messages, and of gaps where messages were removed, in log order.
 
     Each entry is (frame, passed, item). Its first two fields are the `LogPosition` before the item. `end` is the position after
-    the page, and `mark` vouches for it.
+    the page, and `mark` vouches for it. Only a reader of changes gets `changes`, and its `Entry` may be a `PageChange`.
     """
 
     entries: list[tuple[int, int, Entry | RemovedMessages]]
     end: LogPosition
     mark: Mark = NO_MARK
+    changes: ChangePosition | None = None
 
 
-MessagePage = PatternPage[list[Message]]
+MessagePage = PatternPage[list[Message] | PageChange]
 
 
 class LogSpan(NamedTuple):
@@ -66,6 +70,7 @@ class LogSpan(NamedTuple):
     start: LogPosition
     last: int
     baseline: Sequence[int] = ()
+    changes: ChangePosition | None = None  # Where a reader of changes starts.
 
 
 class MarkedSpan(NamedTuple):
@@ -106,19 +111,23 @@ def _as_run(item: Any) -> Run:
     return run
 
 
-def _as_messages(item: Any) -> list[Message]:
-    """Decode an entry of any page as its messages."""
+def _as_messages(item: Any) -> list[Message] | PageChange:
+    """Decode an entry of any page as its messages, or as a change whose item is a message or a gap."""
+    if type(item) is not bytes and item[0] == EDIT:
+        _, (digest, revision), changed = item
+        decoded = RemovedMessages(*changed) if changed[0] == GONE else messages_of_all((changed,))[0]
+        return PageChange(EDIT, (digest, revision), decoded)
     return messages_of_all(unpack_items(item) if type(item) is bytes else (item,))
 
 
 def _page_of(response: Any, decode: Callable[[Any], Entry]) -> PatternPage[Entry]:
     try:
-        entries, end = response
+        entries, end, *changes = response
         # A hot path: an item is a packed chunk or a record's array, so its kind is read by index, before it is decoded.
         parsed = [
             (frame, passed, RemovedMessages(*item) if item[0] == GONE else decode(item)) for frame, passed, item in entries
         ]
-        return PatternPage(parsed, LogPosition(*end))
+        return PatternPage(parsed, LogPosition(*end), NO_MARK, ChangePosition(*changes[0]) if changes else None)
     except (ValueError, TypeError, IndexError) as error:
         raise ProtocolError(f"a page of a pattern is malformed: {error}") from None
 
@@ -147,28 +156,35 @@ class PatternSource:
         self._filters = filters
         self._size_bytes = size_bytes
 
-    def _check_version(self, connection: Connection) -> None:
+    def _check_version(self, query: PageQuery, connection: Connection) -> None:
         _check_follow(connection)
+        if connection.version < CHANGES_SINCE and query.changes is not None:
+            raise VersionMismatch(f"{connection.peer} is too old to report changes: upgrade trilogue there")
         if connection.version < LARGE_FILTERS_SINCE and any(map(is_large, self._filters)):
             raise VersionMismatch(f"{connection.peer} is too old for so many patterns: upgrade trilogue there")
 
-    async def span(self, start: LogPosition | str) -> LogSpan:
+    async def span(self, start: LogPosition | str, *, changes: bool = False) -> LogSpan:
         """Return the `LogSpan` of a reader that begins at `START`, at `NOW` or at a given position.
 
         Raises `InvalidRange`, `Forbidden` or `VersionMismatch`.
         """
         position = start if isinstance(start, LogPosition) else LogPosition()
-        query = PageQuery(position, self._filters, 0)
-        last = await self._links.ask(self._log, _last_frame_of, MessageType.FOLLOW, query, check=self._check_version)
+        query = PageQuery(position, self._filters, 0, ChangePosition() if changes else None)
+        check = partial(self._check_version, query)
+        last = await self._links.ask(self._log, _last_frame_of, MessageType.FOLLOW, query.item, check=check)
         if start == START:
             expired, baseline = await self.origin()
             return LogSpan(LogPosition(expired), last, baseline)
         return LogSpan(LogPosition(last) if start == NOW else position, last)
 
-    async def marked_span(self, start: SavedPosition | str) -> MarkedSpan:
+    async def marked_span(self, start: SavedPosition | str, *, changes: bool = False) -> MarkedSpan:
         """Like `span`, with marks. Also raises `InvalidRange` if the log was set back to before a saved position."""
         known = start.mark if isinstance(start, SavedPosition) else NO_MARK
-        span = await self.span(start.position if isinstance(start, SavedPosition) else start)
+        span = await self.span(start.position if isinstance(start, SavedPosition) else start, changes=changes)
+        if changes and isinstance(start, SavedPosition):
+            span = span._replace(changes=start.changes or ChangePosition(expiry_known=start.position.frame))
+        elif changes:
+            span = span._replace(changes=ChangePosition(expiry_known=span.last))
         last_mark = await self.marks.at(span.last, known)
         frame = span.start.last_frame_read
         if start == NOW:
@@ -180,7 +196,8 @@ class PatternSource:
 
     async def marked(self, page: MessagePage, last_mark: Mark) -> MessagePage:
         """Return a store's page with its mark. `last_mark` must vouch for the page, and be older than the request for it."""
-        return page._replace(mark=await self.marks.at(page.end.last_frame_read, last_mark))
+        frame = page.end.last_frame_read if page.changes is None else None
+        return page._replace(mark=await self.marks.at(frame, last_mark))
 
     async def origin(self) -> LogOrigin:
         """Return how much of the partition retention has removed."""
@@ -196,32 +213,35 @@ class PatternSource:
         return self._stored(span, _as_messages)
 
     async def _stored(self, span: LogSpan, decode: Callable[[Any], Entry]) -> AsyncGenerator[PatternPage[Entry], None]:
-        position = span.start
+        position, changes = span.start, span.changes
         while position.frame < span.last:
-            page = await self._scan(position, span.last, span.baseline, decode)
-            position = page.end
+            page = await self._scan(self._query(position, changes), span.last, span.baseline, decode)
+            position, changes = page.end, page.changes
             yield page
 
-    async def next(self, position: LogPosition, known: Mark, baseline: Sequence[int]) -> MessagePage:
+    def _query(self, position: LogPosition, changes: ChangePosition | None) -> PageQuery:
+        return PageQuery(position, self._filters, self._size_bytes, changes)
+
+    async def next(
+        self, position: LogPosition, known: Mark, baseline: Sequence[int], changes: ChangePosition | None = None
+    ) -> MessagePage:
         """Return the page after `position`, whose mark is `known`. If nothing follows yet, wait for at most `feed_wait_ms`."""
         link = self._links.link(self._log)
-        query = PageQuery(position, self._filters, self._size_bytes)
-        self._check_version(connection := await link.readable(self._links.deadline()))
-        request = (query, known) if connection.version >= MARKS_SINCE else (query,)
+        query = self._query(position, changes)
+        self._check_version(query, connection := await link.readable(self._links.deadline()))
+        request = (query.item, known) if connection.version >= MARKS_SINCE else (query.item,)
         last, page, *newest = await link.poll(self._links.limits.feed_wait_ms, MessageType.FOLLOW, *request)
         last_mark = Mark.of(*newest) if any(newest) else known
         if page is None:
-            return await self.marked(await self._scan(position, last, baseline, _as_messages), last_mark)
-        entries, end, _ = _page_of(page, _as_messages)
-        return PatternPage(entries, end, last_mark)
+            return await self.marked(await self._scan(query, last, baseline, _as_messages), last_mark)
+        return _page_of(page, _as_messages)._replace(mark=last_mark)
 
     async def _scan(
-        self, position: LogPosition, last: int, baseline: Sequence[int], decode: Callable[[Any], Entry]
+        self, query: PageQuery, last: int, baseline: Sequence[int], decode: Callable[[Any], Entry]
     ) -> PatternPage[Entry]:
         # The stores are looked up for each page, so that the page reflects every edit and trim committed until now.
         stores = self._bulk.stores_of(self._log, self._host)
-        query = PageQuery(position, self._filters, self._size_bytes)
-        return await stores.ask(lambda response: _page_of(response, decode), MessageType.SCAN, query, last, baseline)
+        return await stores.ask(lambda response: _page_of(response, decode), MessageType.SCAN, query.item, last, baseline)
 
 
 def sources_in(links: Links, bulk: BulkReader, layout: Layout, filters: Filters, size_bytes: int) -> list[PatternSource]:
@@ -244,13 +264,22 @@ def _by_log(patterns: Sequence[str], layout: Layout) -> Mapping[int, Sequence[st
 
 
 async def open_sources(
-    links: Links, bulk: BulkReader, layout: Layout, filters: Filters, start: Cursor | str, size_bytes: int
+    links: Links,
+    bulk: BulkReader,
+    layout: Layout,
+    filters: Filters,
+    start: Cursor | str,
+    size_bytes: int,
+    *,
+    changes: bool = False,
 ) -> list[tuple[PatternSource, MarkedSpan]]:
     """Like `sources_in`, with each source's `MarkedSpan`. `start` is a cursor, `START` or `NOW`."""
     starts: list[SavedPosition | str]
     starts = [*start.positions_in(bulk.cluster, layout)] if isinstance(start, Cursor) else [start] * layout.partitions
     sources = sources_in(links, bulk, layout, filters, size_bytes)
-    requests = [asyncio.ensure_future(source.marked_span(one)) for source, one in zip(sources, starts, strict=True)]
+    requests = [
+        asyncio.ensure_future(source.marked_span(one, changes=changes)) for source, one in zip(sources, starts, strict=True)
+    ]
     try:
         return [*zip(sources, await asyncio.gather(*requests), strict=True)]
     finally:

@@ -19,6 +19,7 @@ only decides which worker does the work, so two simultaneous owners duplicate wo
 6. After a pattern reader's request, the feed also stays in memory for twice `feed_wait_ms`. A pattern reader must get each
    message once, and in its current form. It therefore reads from a store if its position is inside a group of frames that were
    committed together, or before an imported gap, or if one of its sessions was trimmed, edited or deleted after its position.
+   The feed has no changes, so a reader that asks for those reads from a store even if there is no new message.
 7. After a takeover, the workers reconnect one by one, and the placement for some of them differs from that for all. So for
    `REGROUP_MS`, those that have just served this partition keep it among themselves.
 8. A request concerns only its worker, and a commit only the owners. All workers of a group are *reviewed* only when one of them
@@ -286,6 +287,8 @@ class Feeds:
         room = self._limits.history_bytes_max
         commits = [*islice(takewhile(lambda one: one.upto > above, reversed(self._commits)), COMMITS_BEHIND_MAX + 1)]
         if above < max(self._dropped, self._gap) or len(commits) > COMMITS_BEHIND_MAX:
+            return False
+        if builder.changes is not None and self._is_revised(builder, above + 1):
             return False
         if commits and (not may_serve or commits[-1].after < above or self._is_revised(builder, commits[-1].upto)):
             return False

@@ -127,6 +127,11 @@ class PatternIndex(Generic[Waiter]):
         self._idle = OrderedDict[_Watch[Waiter], int]()  # since when each watch has had no waiter, oldest first
         self._idle_bytes = 0
 
+    @property
+    def has_watches(self) -> bool:
+        """Whether any reader depends on the sessions that `committed` gets."""
+        return bool(self._watches)
+
     def skip(self, filters: FilterKey, position: LogPosition) -> int:
         """Return the last frame up to which no message after `position` passes the filters (rule 3)."""
         watch = self._watches.get(filters)
@@ -157,14 +162,14 @@ class PatternIndex(Generic[Waiter]):
             self._idle_bytes += watch.size_bytes
         self._expire(now_ms)
 
-    def committed(self, upto: int, sessions: Iterable[str], now_ms: int) -> list[Waiter]:
-        """Note that the frames up to `upto` have messages or gaps in these sessions. Return the waiters to wake."""
+    def committed(self, upto: int, sessions: Iterable[str] | None, now_ms: int) -> list[Waiter]:
+        """Note that the frames up to `upto` concern these sessions, or with None any session. Return the waiters to wake."""
         after, self._committed = self._committed, upto
         if not self._watches:
             return []
         self._expire(now_ms)
         woken: list[Waiter] = []
-        for watch in self._hit_by({*sessions}):
+        for watch in self._watches.values() if sessions is None else self._hit_by({*sessions}):
             watch.note(_Hit(after, upto))
             woken += watch.waiters
         return woken

@@ -8,6 +8,7 @@
 5. A page normally ends between two runs. It ends inside a run if the run's edited bodies are too large for the page. Every page
    advances the reader's position, unless the reader is at the end of the log.
 6. The feed keeps its runs packed, in `Chunk`s. A chunk is decoded only if the page takes some of its messages but not all.
+7. If a reader asks for changes, a store's pages also have the edits and removals (``pattern_changes``).
 """
 
 from __future__ import annotations
@@ -16,13 +17,16 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import cached_property, lru_cache
 from typing import Any, Final, NamedTuple
 
+from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition, PageChange, changes_in
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.records import (
     BODIES,
+    EDIT,
     GONE,
     SESSION,
     Run,
     TrimmedRun,
+    TrimRecord,
     pack_records,
     part_of,
     run_of,
@@ -31,6 +35,7 @@ from trilogue.actors.protocol.format.records import (
 )
 from trilogue.actors.protocol.globs import Globs, are_cheap, compile_globs, not_plain
 from trilogue.actors.protocol.ids import HIDDEN
+from trilogue.actors.protocol.messages import Edit
 
 FILTERS_MAX: Final = 2
 PATTERNS_MAX: Final = 256
@@ -110,6 +115,12 @@ class PageQuery(NamedTuple):
     position: LogPosition
     filters: Filters
     size_bytes: int
+    changes: ChangePosition | None = None  # None unless the reader asks for changes.
+
+    @property
+    def item(self) -> Sequence[Any]:
+        """The array to send. Older servers do not know the last field, so it is omitted while it is None."""
+        return self if self.changes is not None else self[:-1]
 
     @classmethod
     def of(cls, item: Any) -> PageQuery:
@@ -118,6 +129,9 @@ class PageQuery(NamedTuple):
             case [[int(frame), int(passed)], list(filters), int(size)] if 0 < len(filters) <= FILTERS_MAX:
                 if all(0 <= number < NUMBER_END for number in (frame, passed, size)) and all(map(_is_filter, filters)):
                     return cls(LogPosition(frame, passed), filters, size)
+            case [position, filters, size, list(changes)] if len(changes) == len(ChangePosition._fields):
+                if all(type(number) is int and 0 <= number < NUMBER_END for number in changes):
+                    return cls.of([position, filters, size])._replace(changes=ChangePosition(*changes))
         raise ProtocolError("a request to follow a pattern has an unknown shape")
 
     @property
@@ -135,7 +149,7 @@ class PageQuery(NamedTuple):
         If `readable` patterns are given, they become an extra filter.
         """
         filters = self.filters if readable is None else [readable, *self.filters]
-        return PageQuery(self.position, filters, min(self.size_bytes, bytes_max))
+        return PageQuery(self.position, filters, min(self.size_bytes, bytes_max), self.changes)
 
 
 Current = Callable[[Run | TrimmedRun, int], Iterable[Run | RemovedMessages | int]]
@@ -143,6 +157,8 @@ Current = Callable[[Run | TrimmedRun, int], Iterable[Run | RemovedMessages | int
 
 The result may stop before the end of the run. An int in the result is a count of messages that the page omits.
 """
+Changed = Callable[[Edit | TrimRecord], Run | RemovedMessages | None]
+"""A function that returns what a reader of changes gets for a record, if anything."""
 
 
 def is_large(patterns: Sequence[str]) -> bool:
@@ -190,14 +206,16 @@ class PageBuilder:
     """Collects one page.
 
     Each entry is (frame, passed, item), where `frame` and `passed` give the position before the item. An item is a run, a gap,
-    or the packed runs of a chunk.
+    the packed runs of a chunk, or a `PageChange`.
     """
 
     def __init__(self, query: PageQuery, has_time: Callable[[], bool]) -> None:
         """The page ends early once `has_time` returns False."""
         self.position = query.position
         self.has_time = has_time
-        self.entries: list[tuple[int, int, Run | RemovedMessages | bytes]] = []
+        self.entries: list[tuple[int, int, Run | RemovedMessages | PageChange | bytes]] = []
+        self.changes = query.changes
+        self._changes_frame = query.position.frame  # The key in `changes` is valid only while the position has this frame.
         self.size_bytes = 0
         self._bytes_max = query.size_bytes
         self._query = query
@@ -207,15 +225,54 @@ class PageBuilder:
         """The compiled filters. A page without runs to check does not need them."""
         return _compiled(self._query.key)
 
+    @property
+    def is_full(self) -> bool:
+        """Whether the page has reached its size."""
+        return bool(self.entries) and self.size_bytes >= self._bytes_max
+
+    def matches(self, session: str) -> bool:
+        """Return whether the session passes the filters."""
+        return bool(self._globs.matches(session))
+
     def may_match(self, sessions: Iterable[str]) -> bool:
         """Return False if none of the sessions passes the filters. Costly filters are assumed to pass."""
         return any(self._globs.is_costly or self._globs.matches(session) for session in sessions)
 
-    def add(self, upto: int, runs: Iterable[Run | TrimmedRun], current: Current = _unchanged) -> bool:
-        """Add `runs`, which come from the frames `position.frame` + 1 to `upto`. Return False if the page has ended."""
+    def add(
+        self,
+        upto: int,
+        runs: Iterable[Run | TrimmedRun],
+        current: Current = _unchanged,
+        records: Iterable[object] = (),
+        changed: Changed = lambda _: None,
+    ) -> bool:
+        """Add `runs`, which come from the frames `position.frame` + 1 to `upto`. Return False if the page has ended.
+
+        A reader of changes then gets those among `records`, which must be the records of a single frame.
+        """
         if (counted := self._add_runs(runs, 0, current)) is None:
             return False
+        frame, passed = self.position
+        if self.changes is not None and not self._add_changes(LogPosition(frame, max(passed, counted)), records, changed):
+            return False
         self.position = LogPosition(upto, max(0, self.position.passed - counted))
+        return True
+
+    def _add_changes(self, before: LogPosition, records: Iterable[object], changed: Changed) -> bool:
+        """Add the changes that follow the frame's last message, which ends at `before`. Return False if the page has ended."""
+        assert self.changes is not None
+        after = self.changes.key if before.frame == self._changes_frame else (0, 0)
+        for key, record in changes_in(records, self._globs.matches):
+            if key <= after:
+                continue
+            if (item := changed(record)) is not None:
+                self.entries.append((*before, PageChange(EDIT, key, item)))
+                self.size_bytes += MESSAGE_OVERHEAD_BYTES + (size_of(item) if isinstance(item, Run) else 0)
+            if self.is_full or not self.has_time():
+                self.position = before
+                self.changes = self.changes.at(key)
+                self._changes_frame = before.frame
+                return False
         return True
 
     def add_chunks(self, upto: int, chunks: Iterable[Chunk]) -> bool:
@@ -304,5 +361,11 @@ class PageBuilder:
 
     @property
     def page(self) -> list[Any]:
-        """The page as it is sent: the entries, and the position after them."""
+        """The page as it is sent: the entries, the position after them, and any `ChangePosition`."""
+        if self.changes is not None:
+            return [
+                self.entries,
+                self.position,
+                self.changes if self.position.frame == self._changes_frame else self.changes.at(),
+            ]
         return [self.entries, self.position]

@@ -209,7 +209,8 @@ class MessageType(IntEnum):
     # SessionActor. A page is [[[frame, passed, Run or Gap] …], [frame, passed]]. Each frame and `passed` form a position in the
     # log: `passed` messages after that frame (``pattern_pages``). A SessionActor may put several packed runs in place of one
     # Run. If the page is None, the client must query a store. Since version 9, the request may end with a `Mark` to check. The
-    # response then ends with the mark of the last committed frame, or with None while a store is too old
+    # response then ends with the mark of the last committed frame, or with None while a store is too old. Since version 14,
+    # a query may end with a `ChangePosition`. Its page then ends with one too, and may have changes (``pattern_changes``)
     FOLLOW = 118
     # [id, partition, upto, `PageQuery`, last, baseline] -> page: a store builds a page from the frames up to `last`
     # (``pattern_scan``)

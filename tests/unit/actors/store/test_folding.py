@@ -307,3 +307,41 @@ def test_a_fold_empties_a_compacted_segment_however_long_the_name_of_its_session
     store.settle()
     assert b"".join(store.frames(1, log.last)).count(session.encode()) < 12
     check(store, log)
+
+
+def catch_up(store, log, copy, place, pages):
+    """Apply up to this many small pages of changes to `copy`, which maps (session, seq) to a body. Return the new place."""
+    position, changes = place
+    while position[0] < log.last and (pages := pages - 1) >= 0:
+        query = [[*position], [["*"]], 4096, [*changes]]
+        entries, position, changes = store.ask(MessageType.SCAN, log.last, query, log.last, [])
+        for item in (getattr(item, "item", item) for *_, item in entries):
+            if isinstance(item, RemovedMessages):
+                for key in [(name, seq) for name, seq in copy if name == item.session and seq < item.first_available]:
+                    del copy[key]
+            else:
+                copy.update(((item.session, seq), body) for seq, body in enumerate(item.bodies, item.first_seq))
+    return position, changes
+
+
+@pytest.mark.guarantee("G17")
+@pytest.mark.parametrize("seed", [0, *map(full_size, range(1, 8))])
+def test_readers_of_changes_equal_the_log_whatever_was_folded_while_they_were_away(new_store, seed):
+    """They alternate between a store that compacts and restarts, and one that does neither."""
+    log = Log(stores := [new_store(), new_store()], seed)
+    readers = [({}, ((0, 0), [0] * 5)) for _ in range(4)]
+    for number in range(4):
+        write(log, 100)
+        for k, (copy, place) in enumerate(readers):
+            pages = 10_000 if k == number else log.rng.choice([0, 3]) if k else 0
+            readers[k] = copy, catch_up(log.rng.choice(stores), log, copy, place, pages)
+        log.expire(log.last - 40)
+        stores[0].settle()
+        log.fold(stores[0])
+        stores[0].settle()
+        stores[0].reopen()
+    assert any(header_of(frame, len(frame)).is_span for frame in stores[0].frames(1, log.last))
+    stored = {(name, seq): log.bodies[name][seq - 1] for _, name, seq in log.visible if seq >= log.trimmed[name]}
+    for copy, place in readers:
+        catch_up(stores[0], log, copy, place, 10_000)
+        assert copy == stored

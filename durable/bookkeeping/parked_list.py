@@ -9,6 +9,7 @@ from functools import partial
 from typing import Final
 
 from trilogue.actors.protocol.errors import HistoryTrimmed
+from trilogue.actors.protocol.format.records import ERASED
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.commits.amending import CommitConflict, NumberedCommit, amend_commit
 from trilogue.client.commits.commit_codec import commit_of
@@ -65,11 +66,25 @@ async def noted_as_parked(access: PartitionAccess, names: GroupSessionNames) -> 
     return {session: seq for session, seq in noted.items() if names.has(session)}
 
 
+async def parked_at_erased(access: PartitionAccess, parked: Mapping[str, Parked]) -> set[str]:
+    """Return those of these sessions whose handler has failed at a message that is now erased."""
+    failed = {session: one.seq for session, one in parked.items() if one.attempts and one.seq and not one.timer}
+    spans = [SeqRange(session, seq - 1, seq) for session, seq in failed.items()]
+    erased: set[str] = set()
+    while spans:
+        found = await access.read(spans[:PAGE_SESSIONS])
+        erased.update(runs[0].session for runs in found if runs and runs[0].kind == ERASED)
+        del spans[: len(found)]
+    return erased
+
+
 async def review_parked(access: PartitionAccess, names: GroupSessionNames) -> None:
     """Trim obsolete entries from the list of parked sessions. Wake the sessions whose wake-up may have been lost.
 
     A wake-up is lost if an operator command is interrupted before it schedules the wake-up. The wake-up for a retry is also
     lost if an older worker consumes it.
+
+    A session whose failed message is erased gets one more attempt, which passes over that message.
     """
     if not (noted := await noted_as_parked(access, names)):
         return
@@ -81,6 +96,14 @@ async def review_parked(access: PartitionAccess, names: GroupSessionNames) -> No
     for session in (session for session, seq in noted.items() if seq < before):
         await (access.note(names.parked, session.encode()) if session in parked else access.wake(names, session))
     await access.history.trim(names.parked, before)
+    for session in await parked_at_erased(access, {name: one for name, one in parked.items() if one.retry_us != SIGNALLED}):
+        with suppress(CommitConflict):
+            await amend_commit(access, names, session, partial(_due_now, parked[session]))
+
+
+async def _due_now(parked: Parked, newest: NumberedCommit) -> HandlerCommit | None:
+    commit = newest.commit
+    return commit._replace(parked=parked._replace(retry_us=wall_us()), claim=None) if commit.parked == parked else None
 
 
 def _trim_point(noted: Mapping[str, int], parked: Collection[str]) -> int:

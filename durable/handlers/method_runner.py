@@ -193,6 +193,8 @@ class ActorRunner:
             running.is_answered = True
             if event.own and event.body.startswith(LETTER_START):  # rule 6
                 return None
+            if not event.body:
+                raise UsageError(f"message {event.seq} of {event.session!r} is not a call: it was erased, or sent empty")
             raise UsageError(
                 f"message {event.seq} of {event.session!r} is not a call: use client.actor({self.interface.name}, …)"
             )

@@ -23,7 +23,7 @@ from trilogue.client.commits.partition_io import Partition, PartitionAccess, wit
 from trilogue.client.commits.timers import UnreadTimers
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER, Checkpoint, checkpoint_of
-from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of, read_from_both_ends
+from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of, parked_at_erased, read_from_both_ends
 from trilogue.durable.management.failing_calls import FailingSession, explains_stall, failing_session, failing_steps_in
 from trilogue.durable.workers.awaiting.queued_calls import read_limits
 from trilogue.durable.workers.awaiting.sleeping_calls import Sleep, sleeps_of
@@ -31,6 +31,7 @@ from trilogue.durable.workers.group.notices import pattern_conflict, read_notice
 
 HUNG_S: Final = 10
 """A running call that has made no progress (``sleeping_calls``) for this long is reported as hung."""
+_ERASED: Final = "the failed message was erased, so the next attempt passes over it"
 ENTRIES_PER_PARKED_MAX: Final = 10
 """A bounded status reads at most this many entries per wanted session, because listed sessions may have resumed."""
 SCAN_RUNS: Final = 4_000
@@ -240,6 +241,9 @@ class _PartitionSurvey:
                 self.hung.append(hung)
             elif failing.steps:
                 self.failing.append(failing_session(session, commit, failing, waiting, now_us))
+        parked = {session: one.parked for session, one in commits.items() if one.parked and session in self.parked}
+        for session in await parked_at_erased(self._access, parked):
+            self.parked[session]["reason"] = _ERASED  # The traceback may quote the message.
         behind = self.behind
         behind["sessions"] += len(firsts)
         oldest = await _oldest(self._access, firsts, now_us)

@@ -73,6 +73,7 @@ class Replay:
         self._state: State = b""
         self._timers_done = 0
         self._digest = 0
+        self._has_erased = False  # Whether `_digest` assumes that an erased message was skipped.
         self._now_us = 0
         self._number = 0
         self._refusal: str | None = None  # The reason is kept here, because a handler may catch `Refusal`.
@@ -95,7 +96,8 @@ class Replay:
             self._timers_done += 1
         await self._replay_messages(commit.cursor, trail)
         if self._digest != trail.more_skipped:
-            raise Refusal("the messages that fail now are not the ones that failed or were skipped originally")
+            now = "fail now or are erased" if self._has_erased else "fail now"
+            raise Refusal(f"the messages that {now} are not the ones that failed or were skipped originally")
         return self._state
 
     async def _replay_timer(self, name: str, due_us: int) -> None:
@@ -126,7 +128,11 @@ class Replay:
             if not runs or (run := runs[-1]).first_seq > seq:
                 raise Refusal(f"its message {seq} was trimmed")
             if run.kind == ERASED:
-                raise Refusal(f"its message {seq} was erased")
+                if not trail.more_skipped or seq < trail.skipped[-1][1]:
+                    raise Refusal(f"its message {seq} was erased")
+                self._has_erased = True
+                await self._skip_unlisted(seq)
+                continue
             one = part_of(run, seq, 1)
             times = original_times_us(run.sender_id, one.sent_at_us, run.stored_at_us)
             pending = PendingRun(seq, run.sender_id, run.stored_at_us, one.bodies, 0, one.headers, times)

@@ -186,7 +186,7 @@ class HandlerCall(CallServices):
         if timer:
             due_us, body = commit.timers[timer]
             yield Event(handled.session, 0, handled.sender, body, False, timer, due_us)
-        for first_seq, sender_id, stored_at_us, bodies, _, headers, times in effect.runs:
+        for first_seq, sender_id, stored_at_us, bodies, _, headers, times, _ in effect.runs:
             sender, seq = sender_of(sender_id), self.cursor + 1
             own, self.sender_id = sender == handled.sender, sender_id
             require(first_seq <= seq < first_seq + len(bodies), "a call's messages follow each other")

@@ -32,7 +32,7 @@ def run_if_simple(effect: CallHandlerEffect, host: CallHost) -> CallResult | Non
         return None
     if commit.steps or commit.claim or commit.parked or commit.signals or handled.tries:  # It may have begun before.
         return None
-    seq, sender_id, _, bodies, _, headers, _ = runs[0]
+    seq, sender_id, _, bodies, _, headers, _, _ = runs[0]
     if len(bodies) > 1 or headers or has_epochs(sender_id) or seq != commit.cursor + 1:  # The caller may be restricted.
         return None
     call = unpack_call(bodies[0])

@@ -43,6 +43,7 @@ Rules 27 to 29, about states in change logs, are in ``state_keeper``.
 Rules 30 to 33, about journals and timers in record logs, are in ``log_keeper``.
 Rules 34 to 37, about sleeps, signals and stops, are in ``long_calls``.
 Rules 38 to 41, about failed calls and their continuations, are in ``endings``.
+Rule 42, about erased messages, is in ``erased_messages``.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ from trilogue.actors.protocol.delivery.shares import ALL_SHARES, share_of
 from trilogue.actors.protocol.errors import TerminalError
 from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.actors.protocol.format.headers import Content
-from trilogue.actors.protocol.format.records import REPLACED, RUN, RUN_FIELDS, Run, headers_of
+from trilogue.actors.protocol.format.records import ERASED, REPLACED, RUN, RUN_FIELDS, Run, headers_of
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, sender_id_of, sender_of
 from trilogue.actors.protocol.invariants import violated
@@ -119,6 +120,7 @@ from trilogue.durable.workers.rules.endings import (
     outcome_of_lost,
     settling,
 )
+from trilogue.durable.workers.rules.erased_messages import before_erased
 from trilogue.durable.workers.rules.failures import Failures, NextCommit, passed_with
 from trilogue.durable.workers.rules.imports import displaced_writes, pause_before
 from trilogue.durable.workers.rules.log_keeper import parked_without_log, with_cached_timers
@@ -405,7 +407,9 @@ class Dispatcher:
         if headers:
             size += sum(map(len, headers))
         times = original_times_us(run.sender_id, run.sent_at_us, run.stored_at_us)
-        waiting.append(_new(PendingRun, (run.first_seq, sender_id, run.stored_at_us, bodies, size, headers, times)))
+        waiting.append(
+            _new(PendingRun, (run.first_seq, sender_id, run.stored_at_us, bodies, size, headers, times, run.kind == ERASED))
+        )
         handled.waiting_bytes += size
 
     # ------------------------------------------------------------------ what a session does next
@@ -492,6 +496,10 @@ class Dispatcher:
     def _call(self, handled: HandledSession, commit: HandlerCommit, timer: str, runs: Sequence[PendingRun]) -> None:
         if handled.is_new and handled.handler.runner is not None and (pause := pause_before(runs, commit.cursor, self.now_us)):
             self._commit(handled, commit._replace(parked=pause))
+            return
+        if runs and handled.handler.runner is None and not (runs := before_erased(commit, runs)):
+            handled.tries = 0
+            self._commit(handled, passing_deleted(commit, commit.cursor + 1))
             return
         if commit.cancelled and runs:
             if (seq := min(commit.cancelled)) == commit.cursor + 1:

@@ -50,6 +50,7 @@ class PendingRun(NamedTuple):
     size_bytes: int
     headers: Sequence[bytes] = ()  # The packed headers of each message; empty if no message has headers.
     sent_at_us: Sequence[int] = ()  # Empty unless the messages were imported (``provenance``).
+    is_erased: bool = False  # An erased message has a run of its own.
 
 
 class CommitWaiter(Protocol):

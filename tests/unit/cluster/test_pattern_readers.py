@@ -74,6 +74,35 @@ async def test_http_pages_continue_at_their_cursor_and_report_trims(system: Syst
         assert (await get("follow?pattern=*")).status == 403
 
 
+@in_system
+async def test_pages_and_streams_have_the_changes_of_the_members_sessions(system: System, tmp_path_factory: Any) -> None:
+    client, sessions = system.client, ["chat-1", "chat-2", "chat-secret"]
+    for session in sessions:
+        await client.send(session, b"old")
+    async with member(system, tmp_path_factory.mktemp("keys") / "key", "chat-?") as get:
+        cursor = (await get("follow?pattern=*&changes=true")).json["cursor"]
+        stream = get(f"follow?pattern=*&changes=true&live=sse&cursor={cursor}")
+        await asyncio.sleep(1)
+        await client.replace("chat-secret", 1, b"hidden")
+        await client.replace("chat-1", 1, b"new")
+        for session in sessions[1:]:
+            await client.delete(session)
+        await asyncio.sleep(1)
+        await stream.leave()
+        assert texts_of(stream) == ["new"]
+        assert b'event: trimmed\ndata:{"chat-2":2}' in stream.body
+        assert b"secret" not in stream.body
+        await client.erase("chat-1", 1)
+        page = (await get(f"follow?pattern=*&changes=true&cursor={cursor}")).json
+        assert [(one["session"], one["seq"], one["text"], one["edit"]) for one in page["messages"]] == [
+            ("chat-1", 1, "", "erased")
+        ]
+        assert page["trimmed"] == {"chat-2": 2}
+        plain = (await get(f"follow?pattern=*&cursor={cursor}")).json
+        assert (plain["messages"], plain["trimmed"]) == ([], {})
+        assert (await get("follow?pattern=*&changes=yes")).status == 400
+
+
 @pytest.mark.parametrize("form", ["room-{}", "room-{}[*]", "room-{}/*", "room-{}/?"])
 @in_system
 async def test_a_token_with_thousands_of_rooms_follows_exactly_those(system: System, tmp_path_factory: Any, form: str) -> None:

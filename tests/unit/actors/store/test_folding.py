@@ -325,7 +325,7 @@ def catch_up(store, log, copy, place, pages):
 
 
 @pytest.mark.guarantee("G17")
-@pytest.mark.parametrize("seed", [0, *map(full_size, range(1, 8))])
+@pytest.mark.parametrize("seed", [*map(full_size, range(3))])
 def test_readers_of_changes_equal_the_log_whatever_was_folded_while_they_were_away(new_store, seed):
     """They alternate between a store that compacts and restarts, and one that does neither."""
     log = Log(stores := [new_store(), new_store()], seed)

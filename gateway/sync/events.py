@@ -20,6 +20,7 @@ from trilogue.gateway.responses import BadRequest, HttpResponse, json_of, value_
 
 COMMENT: Final = b":\n\n"
 READY: Final = b"event: ready\ndata:{}\n\n"
+RESUMED: Final = b'event: ready\ndata:{"resumed":true}\n\n'
 NO_MESSAGE: Final = b"null"
 EVENT_BYTES_MAX: Final = 256 * 1024
 """Larger messages and edits are announced by a row, and the client fetches them."""

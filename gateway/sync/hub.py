@@ -23,10 +23,10 @@ from trilogue.client.client import parts_of
 from trilogue.gateway.authentication import AdmittedRequest
 from trilogue.gateway.live import LiveReader
 from trilogue.gateway.responses import RETRY_SOON, BadRequest, query_of
-from trilogue.gateway.sync import events
+from trilogue.gateway.sync import events, summary
 from trilogue.gateway.sync.output import Flusher
 from trilogue.gateway.sync.rooms import Rooms
-from trilogue.gateway.sync.stream import OpeningQueue, SyncStream
+from trilogue.gateway.sync.stream import OpeningQueue, StreamStart, SyncStream
 
 logger = logging.getLogger("trilogue.cluster.gateway.sync.hub")  # Programs configure this logger by name.
 
@@ -67,6 +67,7 @@ class SyncHub:
     async def prepare(self, call: AdmittedRequest) -> None:
         """Check a request before its response begins. Raises `BadRequest` or `TrilogueError`."""
         query_of(call.request, ["live", "cursor"])
+        summary.buckets_of(call.request.headers, self._system)
         check_session(POSITIONS + call.rights.name)
         await self._links.layout()
         await self._note_classes()
@@ -83,7 +84,8 @@ class SyncHub:
             self._tasks.spawn(self._tick(), "the maintenance of sync streams")
             self._tasks.spawn(self._watch_classes(), "the actor classes of sync streams")
         cursor = dict(query_of(call.request)).get("cursor")
-        stream = SyncStream(call, reader, self._rooms, self._flusher, self._turns, cursor)
+        buckets = summary.buckets_of(call.request.headers, self._system)
+        stream = SyncStream(call, reader, self._rooms, self._flusher, self._turns, StreamStart(cursor, buckets))
         self._streams.add(stream)
         try:
             await stream.run(events.event(b"hello", {"member": call.rights.name, "system": self._system}))

@@ -23,7 +23,7 @@ from trilogue.actors.protocol.messages import Edit, Message
 from trilogue.actors.protocol.provenance import shown_time_us
 from trilogue.client.connection.links import SessionSignal
 from trilogue.gateway.responses import json_of
-from trilogue.gateway.sync import events
+from trilogue.gateway.sync import events, summary
 
 COUNTED_MESSAGES_MAX: Final = 1_000
 IDLE_SENDERS_MAX: Final = 32
@@ -70,17 +70,26 @@ class RoomPosition:
         self.is_current = False
         self.is_shown = False
 
+    def tag(self, may_write: bool, is_actor: bool) -> int:
+        """Return the tag of the place's row (``summary``)."""
+        room = self.room
+        flags = self.is_capped, room.properties.closed, room.is_deleted, is_actor, may_write
+        return summary.tag_of(room.name, [*self._numbers(), *flags])
+
     def row(self, may_write: bool, is_actor: bool) -> bytes:
         """Encode the place's row."""
         room = self.room
-        first_seq = min(room.first_seq, room.head + 1)
-        numbers = first_seq, room.head, room.properties.revision, room.properties.life, self.position, self.unread
         flags = b'"unread_capped":true,' if self.is_capped else b""
         flags += b'"closed":true,' if room.properties.closed else b""
         flags += b'"deleted":true,' if room.is_deleted else b""
         flags += b'"actor":true,' if is_actor else b""
-        last = room.last if first_seq <= room.head else events.NO_MESSAGE
-        return _ROW % (json_of(room.name), *numbers, flags, b"true" if may_write else b"false", last)
+        last = room.last if room.first_seq <= room.head else events.NO_MESSAGE
+        return _ROW % (json_of(room.name), *self._numbers(), flags, b"true" if may_write else b"false", last)
+
+    def _numbers(self) -> tuple[int, ...]:
+        room = self.room
+        first_seq = min(room.first_seq, room.head + 1)
+        return first_seq, room.head, room.properties.revision, room.properties.life, self.position, self.unread
 
 
 @lru_cache(maxsize=16_384)

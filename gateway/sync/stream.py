@@ -9,6 +9,9 @@
    block the loop until the gateway's grants lapse, which would end them again.
 6. A long poll has a *cursor*: a digest of all rows. If that is outdated, the poll returns the rows at once. Otherwise it
    returns the next events. So any gateway can serve the next poll, and only signals are missed between two.
+7. A device that sends a summary (``summary``) gets only the rows that it lacks. They come in small events, bucket by bucket, so
+   whatever arrives before a cut is not sent again. A device without rooms gets the newest ones first. A poll with an outdated
+   cursor returns nothing to such a device, which then sends its summary.
 """
 
 from __future__ import annotations
@@ -16,23 +19,24 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from hashlib import blake2b
 from itertools import islice
-from typing import Final
+from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.gateway.authentication import AdmittedRequest
 from trilogue.gateway.live import LiveReader
 from trilogue.gateway.responses import BadRequest
-from trilogue.gateway.sync import events
+from trilogue.gateway.sync import events, summary
 from trilogue.gateway.sync.output import Flusher, Output
 from trilogue.gateway.sync.room import COUNTED_MESSAGES_MAX, RoomPosition
 from trilogue.gateway.sync.rooms import Rooms
 
 POLL_S: Final = 10.0  # Proxies often allow a response 15 s.
 EVENT_ROWS_MAX: Final = 100
+SMALL_EVENT_ROWS_MAX: Final = 20
 JOINING_ROOMS_MAX: Final = 500
 TURNS_PER_ITERATION_MAX: Final = 8
 QUEUE_BYTES_MAX: Final = 256 * 1024
@@ -42,6 +46,13 @@ STREAM_COUNTED_MESSAGES_MAX: Final = 300_000
 """A stream's rooms share this many messages as the depth of their counts."""
 REQUEST_ROOMS: Final = 100
 """This many joined rooms count as one request, and so do `COUNTED_MESSAGES_MAX` messages that are read for counts."""
+
+
+class StreamStart(NamedTuple):
+    """What a request says about the device's state."""
+
+    cursor: str | None  # Only a long poll has one.
+    buckets: list[int] | None  # Of the device's summary. None unless the device knows rule 7.
 
 
 class OpeningQueue:
@@ -72,15 +83,14 @@ class SyncStream:
     """An `Outlet` and a `PositionListener`. The response must have begun. `error` says why it has ended early, if it has."""
 
     def __init__(
-        self, call: AdmittedRequest, reader: LiveReader, rooms: Rooms, flusher: Flusher, turns: OpeningQueue, cursor: str | None
+        self, call: AdmittedRequest, reader: LiveReader, rooms: Rooms, flusher: Flusher, turns: OpeningQueue, start: StreamStart
     ) -> None:
-        """Only a long poll has a `cursor`."""
-        self._cursor = cursor
+        self._cursor, self._buckets = start
         self._hello = b""
         self.member = call.rights.name
         self.depth = COUNTED_MESSAGES_MAX
         self.error: BadRequest | TrilogueError | None = None
-        self.output = Output(call, reader, flusher, is_poll=cursor is not None)
+        self.output = Output(call, reader, flusher, is_poll=start.cursor is not None)
         self._access = call.access
         self._reader = reader
         self._rooms = rooms
@@ -215,37 +225,74 @@ class SyncStream:
                 self._update(some := sessions[at : at + JOINING_ROOMS_MAX])
                 await self._until_due([*filter(None, map(self._places.get, some))])
         is_shallow, self.depth = self.depth < depth, depth
-        places = sorted(self._places.values(), key=lambda place: (-place.room.last_at_us, place.room.name))
-        for at in range(0, len(places), EVENT_ROWS_MAX):
-            batch = places[at : at + EVENT_ROWS_MAX]
-            for place in batch:
-                if is_shallow and place.is_capped and place in place.room.places and not self._reader.is_over:
-                    self.outdated(place)
-                    self._recount(place)
-            await self._take_turn()
-            await self._until_due(batch)
-            if self._cursor is None:
-                self._enqueue_rows([place for place in batch if place in self._due])
+        if self._buckets and not self._cursor:
+            await self._send_differences(self._buckets, is_shallow)
+        else:
+            await self._send_all(is_shallow)
         if self._cursor is None:
-            self.output.add(events.READY)
+            self.output.add(self._ready)
         self._due = {**self._due}  # A dict keeps its largest size.
         self._is_ready = True
 
+    @property
+    def _ready(self) -> bytes:
+        return events.RESUMED if self._buckets else events.READY
+
+    async def _send_all(self, is_shallow: bool) -> None:
+        places = sorted(self._places.values(), key=lambda place: (-place.room.last_at_us, place.room.name))
+        if is_resumable := self._buckets is not None and not self._cursor:
+            places[EVENT_ROWS_MAX:] = sorted(places[EVENT_ROWS_MAX:], key=lambda place: summary.rank_of(place.room.name))
+        for at in range(0, len(places), EVENT_ROWS_MAX):
+            batch = places[at : at + EVENT_ROWS_MAX]
+            await self._count_fully(batch, is_shallow)
+            if self._cursor is None or is_resumable:
+                self._enqueue_rows([place for place in batch if place in self._due])
+
+    async def _send_differences(self, buckets: list[int], is_shallow: bool) -> None:
+        """Apply rule 7."""
+        for batch in _in_buckets(self._places.values(), len(buckets)):
+            await self._count_fully([place for places in batch.values() for place in places], is_shallow)
+            if self._reader.is_over:
+                return
+            rows, outdated = [], []
+            for index, places in batch.items():
+                due = [place for place in places if place in self._due]
+                self._show(due)
+                tags = {place.room.name: place.tag(*self._flags(place)) for place in due}
+                difference = summary.compare(index, buckets[index], tags)
+                rows += [self._places[session] for session in difference.sessions]
+                outdated += [difference.outdated] if difference.outdated else []
+            self._add_rows(rows)
+            if outdated:
+                self.output.add(events.event(b"outdated", outdated))
+
+    async def _count_fully(self, places: list[RoomPosition], is_shallow: bool) -> None:
+        """Send events until each of these places has been left, or is due with a count of the stream's depth."""
+        for place in places:
+            if is_shallow and place.is_capped and place in place.room.places and not self._reader.is_over:
+                self.outdated(place)
+                self._recount(place)
+        await self._take_turn()
+        await self._until_due(places)
+
     async def _poll(self) -> None:
         """Apply rule 6."""
-        await self._until(lambda: len(self._due) == len(self._places))
-        is_current, before_bytes = self._digest() == self._cursor, self.output.queued_bytes
+        await self._until(lambda: all(place.is_current or place in self._due for place in reversed(self._places.values())))
+        is_current, before_bytes = bool(self._cursor) and self._digest() == self._cursor, self.output.queued_bytes
         if is_current:
             self._show([*self._due])
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(POLL_S):
                     await self._until(lambda: bool(self._due) or self.output.queued_bytes != before_bytes)
-        if not self._reader.is_over:
-            while self._due:
-                self._enqueue_rows([*islice(self._due, EVENT_ROWS_MAX)])
+        if self._reader.is_over:
+            return
+        cursor = ""
+        if is_current or not self._cursor or self._buckets is None:
+            self._enqueue_rows([*self._due])
+            self.output.add(b"" if is_current else self._ready)
             cursor = self._digest() if all(place.is_current for place in self._places.values()) else ""
-            self.output.add(b"" if is_current else events.READY, events.event(b"polled", {"cursor": cursor}))
-            await self.output.write()
+        self.output.add(events.event(b"polled", {"cursor": cursor}))
+        await self.output.write()
 
     def _digest(self) -> str:
         digest = blake2b(self._hello, digest_size=12)
@@ -273,12 +320,20 @@ class SyncStream:
 
     def _enqueue_rows(self, places: list[RoomPosition]) -> None:
         self._show(places)
-        if places:
-            self.output.add(events.rooms_event([*map(self._row, places)]))
+        self._add_rows(places)
+
+    def _add_rows(self, places: list[RoomPosition]) -> None:
+        size = EVENT_ROWS_MAX if self._buckets is None else SMALL_EVENT_ROWS_MAX
+        for at in range(0, len(places), size):
+            self.output.add(events.rooms_event([*map(self._row, places[at : at + size])]))
 
     def _row(self, place: RoomPosition) -> bytes:
+        return place.row(*self._flags(place))
+
+    def _flags(self, place: RoomPosition) -> tuple[bool, bool]:
+        """Return whether the member may write, and whether the room is an actor's session."""
         class_name, slash, _ = place.room.name.partition("/")
-        return place.row(self._access.may("write", place.room.name), bool(slash) and class_name in self._rooms.class_names)
+        return self._access.may("write", place.room.name), bool(slash) and class_name in self._rooms.class_names
 
     async def _until(self, is_done: Callable[[], bool]) -> None:
         """Send events until `is_done()`, or until the reader ends. What is queued at the start is sent in any case."""
@@ -288,3 +343,17 @@ class SyncStream:
                 self._enqueue_rows([*islice(self._due, EVENT_ROWS_MAX)])
             must_send = False
             await self.output.write_or_wait()
+
+
+def _in_buckets(places: Collection[RoomPosition], count: int) -> Iterator[dict[int, list[RoomPosition]]]:
+    """Yield all `count` buckets with their places, in batches of about `EVENT_ROWS_MAX` places."""
+    buckets: list[list[RoomPosition]] = [[] for _ in range(count)]
+    for place in places:
+        buckets[summary.bucket_of(summary.rank_of(place.room.name), count)].append(place)
+    batch, size = {}, 0
+    for index, bucket in enumerate(buckets):
+        batch[index] = bucket
+        size += len(bucket)
+        if size >= EVENT_ROWS_MAX or index == count - 1:
+            yield batch
+            batch, size = {}, 0

@@ -8,6 +8,7 @@ const FEATURES = {
   "TextEncoder": () => new TextEncoder(),
   "TextDecoder": () => new TextDecoder().decode(new Uint8Array([65]), { stream: true }),
   "atob": () => atob,
+  "btoa": () => btoa,
   "crypto.getRandomValues": () => crypto.getRandomValues,
   "Array.prototype.at": () => Array.prototype.at,
   "String.prototype.replaceAll": () => String.prototype.replaceAll,

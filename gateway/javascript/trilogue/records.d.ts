@@ -38,6 +38,12 @@ export interface WireRow extends WireUnread {
   last: WireMessage | null
 }
 
+/** The rooms in a bucket of the summary, or only the one with this hash. */
+export interface WireOutdated {
+  bucket: number
+  hash?: number
+}
+
 export interface MessageRecord extends WireMessage {
   /** The id of its outbox entry, if it was sent from this storage. */
   sentAs?: string

@@ -1,6 +1,7 @@
 // Follows the member's stream, and applies it to the database.
 //
 // Only the stream that began last may write. So a tab that wakes up with old events in its buffer cannot undo newer ones.
+// A request has a summary of the stored rooms, so that the gateway sends only the rows that differ.
 // If a stream stays silent while requests work, a proxy buffers it. The client then polls, and tries a stream now and then.
 
 /** @import { Problem, State } from "../trilogue.js" */
@@ -15,6 +16,7 @@ import { keepEdits, keepMessage } from "./messages.js"
 import { ForeignError, streamError } from "./responses.js"
 import { changeRoom, getRoom, keepOnly, keepPosition, keepRow, keepUnread, loseRoom, startOver } from "./rooms.js"
 import { eventsOf } from "./sse.js"
+import { NO_SUMMARY, storedRows, Summary, SUMMARY_HEADER } from "./summary.js"
 import { Bell, controllerWith } from "./waiting.js"
 
 const POLL_MAX_MS = 10_000
@@ -23,6 +25,7 @@ const STEADY_MIN_MS = 1000
 const POLLING_FIRST_MS = 60_000
 const POLLING_MAX_MS = 3_600_000
 const ROW_DELAY_MAX_MS = 10_000
+const LARGE_HEADER_STATUSES = [400, 413, 431, 494]
 
 /** One connection of the stream, or one series of polls. */
 class Connection {
@@ -36,6 +39,8 @@ class Connection {
   isListed = false
   /** What the next poll continues. */
   cursor = ""
+  /** What the current request has told the gateway. @type {Summary | undefined} */
+  summary
 
   /** @param {Gateway} gateway */
   constructor(gateway) {
@@ -59,6 +64,9 @@ class Connection {
       throw new TrilogueError({ type: "forbidden", status: 403, message })
     }
     if ((await tx.get("system") ?? system) !== system) await startOver(tx)
+    if (this.summary?.system === system && !await this.summary.isStored(tx)) {
+      throw failure("superseded", "The stored rooms have changed while the stream began.")
+    }
     tx.put("system", system)
     if (!this.cursor) tx.put("stream", this.#id)
     this.#listed.clear()
@@ -86,8 +94,13 @@ class Connection {
       case "rooms":
         await this.#keepRows(tx, data)
         break
+      case "outdated":
+        for (const session of this.summary?.outdated(data) ?? []) {
+          if (!this.#listed.has(session)) await this.#lose(tx, session)
+        }
+        break
       case "ready":
-        await keepOnly(tx, this.#listed)
+        await keepOnly(tx, new Set([...this.#listed, ...(data.resumed && this.summary?.names()) || []]))
         tx.put("listed", this.beganAt)
         break
       case "messages":
@@ -99,16 +112,20 @@ class Connection {
       case "read":
         await changeRoom(tx, data.session, room => keepPosition(tx, room, data))
         break
-      case "removed": {
+      case "removed":
         this.#listed.delete(data.session)
-        const room = await getRoom(tx, data.session)
-        if (room) await loseRoom(tx, room)
+        await this.#lose(tx, data.session)
         break
-      }
       case "signal":
         tx.notify({ type: "signal", room: data.session, sender: data.sender, value: data.value })
         break
     }
+  }
+
+  /** @param {Transaction} tx @param {string} name */
+  async #lose(tx, name) {
+    const room = await getRoom(tx, name)
+    if (room) await loseRoom(tx, room)
   }
 
   /** @param {Transaction} tx @param {RoomRecord} room @param {{ messages: WireMessage[] } & WireUnread} event */
@@ -152,6 +169,10 @@ export class Stream {
   #pollUntil = 0
   /** How long the last period of polling was, or 0 if streams work. */
   #pollingMs = 0
+  /** It is kept until a gateway answers, so that attempts without a network are cheap. @type {Summary | undefined} */
+  #summary
+  /** Whether a proxy has refused the last request, perhaps for the size of its summary. */
+  #mustOmitSummary = false
 
   /**
    * @param {Gateway} gateway @param {Database} database @param {(state: State, problem?: Problem) => void} setState
@@ -199,6 +220,7 @@ export class Stream {
     } catch (error) {
       const isSilent = error instanceof SilenceError
       if (signal.aborted) return false
+      this.#mustOmitSummary = error instanceof ForeignError && LARGE_HEADER_STATUSES.includes(error.foreignStatus)
       if (hasType(error, "offline") && !isSilent && wasSteady()) return true
       if (polls && isRefusal(error)) this.#pollUntil = this.#pollingMs = 0  // The gateway may be too old for polls.
       const hasTimedOut = isSilent || (error instanceof ForeignError && error.foreignStatus === 504)
@@ -215,9 +237,11 @@ export class Stream {
   async #poll(connection, signal) {
     while (Date.now() < this.#pollUntil && !signal.aborted) {
       const path = `v1/sync?cursor=${connection.cursor}`
+      const hadCursor = Boolean(connection.cursor)
       const last = await this.#follow(connection, path, { signal, extraMs: POLL_MAX_MS })
       if (last?.name !== "polled") return false
       connection.cursor = last.data.cursor
+      if (hadCursor && !connection.cursor) continue  // The gateway needs the summary.
       await new Bell().wait(signal, Math.max(0, connection.beganAt + PAUSE_MAX_MS - Date.now()))
     }
     return true
@@ -228,11 +252,15 @@ export class Stream {
    * @param {Connection} connection @param {string} path @param {{ signal: AbortSignal, extraMs?: number }} request
    */
   async #follow(connection, path, request) {
-    Object.assign(connection, { beganAt: Date.now(), isListed: false })
+    const hasSummary = !connection.cursor && !this.#mustOmitSummary
+    const summary = hasSummary ? this.#summary ??= new Summary(await this.#database.read(storedRows)) : undefined
+    const headers = { [SUMMARY_HEADER]: summary?.header ?? NO_SUMMARY }
+    Object.assign(connection, { beganAt: Date.now(), isListed: false, summary })
     this.#isLive = false
     /** @type {StreamEvent | undefined} */
     let last
-    for await (const events of eventsOf(this.#gateway.follow(path, request))) {
+    for await (const events of eventsOf(this.#gateway.follow(path, { ...request, headers }))) {
+      this.#summary = undefined
       this.#gateway.tokens.renewIfDue()
       if (!last && !events.length) continue
       if (!last && events[0].name === "problem") throw streamError(events[0].data)

@@ -13,7 +13,7 @@ import logging
 import math
 import os
 import secrets
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 from threading import get_ident
@@ -33,6 +33,7 @@ from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, policy_in
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client import ownership, tracing
+from trilogue.client.badges import badges
 from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import ActorId
 from trilogue.client.calls.references import ActorRef, new_reference
@@ -596,8 +597,9 @@ class Client:
     async def read(self, session: str, seq: int | None, *, member: str | None = None) -> None:
         """Record that `member` (by default this client's sender) has read up to `seq`. A position never moves backwards.
 
-        A `seq` of 0 only adds the session to those that `unread` reports for the member, and None removes it from them. Raises
-        `InvalidRange` if `seq` is beyond the session's last message. After `Unavailable` the position may still be recorded.
+        A `seq` of 0 only adds the session to those that `unread` reports for the member, and None removes it from them. What
+        the member has read stays read if it is added again. Raises `InvalidRange` if `seq` is beyond the session's last
+        message. After `Unavailable` the position may still be recorded.
         """
         await parts_of(self).positions.read(self._outbox.name(member), {check_session(session): plain_number(seq)})
 
@@ -606,12 +608,24 @@ class Client:
 
         Deleted messages do not count. The counts reflect every `send`, `read` and `delete` that returned before the call, in
         any client. Sessions that the token may not read are omitted. Raises the same errors as `heads`.
+
+        `badges` returns the counts that the member's devices show.
         """
         self._owner.check_open()
         rights = self._outbox.rights()
         return await parts_of(self).positions.unread(
             self._outbox.name(member), rights.may("read") if rights is not None else None
         )
+
+    async def badges(self, member: str, *, read: Sequence[str], session: str | None = None) -> dict[str, int]:
+        """Return the unread count that the member's devices show for each of its rooms, or only for the room `session`.
+
+        The member's own messages do not count, nor do erased, trimmed or deleted ones. At most a room's newest 1,000 messages
+        are counted. The rooms are the granted sessions, and the joined ones that match a pattern in `read`. Pass the `read`
+        claim of the member's token there: `[]` if it relies on grants, or `["*"]` for a gateway without a key. The sessions of
+        actors are omitted, unless `session` names one. Rights and errors are as for `grants`.
+        """
+        return await badges(parts_of(self), member, read, session)
 
     # ------------------------------------------------------------------ grants
 

@@ -19,7 +19,7 @@ import os
 import threading
 import time
 from collections import OrderedDict, deque
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import CancelledError, Future, InvalidStateError
 from functools import partial
 from time import monotonic, time_ns
@@ -308,6 +308,10 @@ class SyncClient:
     def unread(self, member: str | None = None) -> dict[str, int]:
         """Return the member's unread count for each session on its list. See `Client.unread`."""
         return self._call(lambda: self._client.unread(member))
+
+    def badges(self, member: str, *, read: Sequence[str], session: str | None = None) -> dict[str, int]:
+        """Return the unread counts that the member's devices show. See `Client.badges`."""
+        return self._call(lambda: self._client.badges(member, read=read, session=session))
 
     def grant(self, member: str, session: str, *, write: bool = True) -> None:
         """Let a gateway's user read the session, and with `write` also write to it. See `Client.grant`."""

@@ -56,9 +56,11 @@ from trilogue.actors.protocol.sequencing.mutations import APPEND, CREATE, Mutati
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
+from trilogue.client.badges import BadgeScope, badges_in
 from trilogue.client.client import parts_of
 from trilogue.client.direct.mutation_requests import BATCHES_NEED_UPGRADE
 from trilogue.client.direct.read_positions import QueuedPosition
+from trilogue.client.direct.unread_counts import COUNTED_MESSAGES_MAX
 from trilogue.client.outbox.outbox import check_size
 from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.metrics.gateway_reports import STOPPED, Reporter
@@ -167,6 +169,7 @@ class Gateway:
             "sync": {"GET": self._sync},
             "signal/": {"POST": lambda call: self._signals.post(call)},
             "unread": {"GET": self._unread},
+            "badges": {"GET": self._badges},
             "read": {"POST": self._read},
             "retention": {"GET": self._retention},
             "me": {"GET": self._me},
@@ -537,6 +540,17 @@ class Gateway:
         counts = await self._parts.positions.unread(call.rights.name, partial(call.access.may, "read"))
         self._charge(call, len(counts))
         return json_response(counts)
+
+    async def _badges(self, call: AdmittedRequest) -> HttpResponse:
+        sessions = [session for _, session in responses.query_of(call.request, ["session"])]
+        if len(sessions) > 1:
+            return problem(400, "give one session, or none to get all rooms")
+        class_names = await self._actors.class_names()
+        await call.access.refresh()
+        scope = BadgeScope(call.rights.name, call.access.granted, partial(call.access.may, "read"), class_names)
+        counts, messages = await badges_in(self._parts, scope, sessions[0] if sessions else None)
+        self._charge(call, len(counts) + messages * self._limits.http_request_sessions_max // COUNTED_MESSAGES_MAX)
+        return json_response({session: count for session, count in counts.items() if call.access.may("read", session)})
 
     def _charge(self, call: AdmittedRequest, sessions: int) -> None:
         call.account.budget.spend(call.rights, self._loop.time(), requests=sessions // self._limits.http_request_sessions_max)

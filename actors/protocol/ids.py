@@ -20,6 +20,8 @@ RESERVED = "$trilogue/"
 """The name prefix of the internal sessions that store handler state. Any client may read them; only workers write them."""
 POSITIONS = "~read/"
 """The prefix of the session that stores a gateway user's read positions. The user's name follows it."""
+CATALOGUE = f"{RESERVED}classes"
+"""The session that lists the actor classes."""
 HIDDEN = RESERVED, POSITIONS
 """Prefixes of sessions that the pattern `*` of a token or a handler does not match."""
 RELAYED = "e90c00000000"

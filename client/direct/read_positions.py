@@ -8,6 +8,8 @@
    messages. Retention does not apply to `~read/NAME`.
 4. A gateway also records when the member joins and leaves, under the key "", which names no session. A device may send what it
    has *queued* much later, or twice. Only what it did after the member's last leave counts, and reading joins nothing.
+5. A removed position is remembered, so that leaving makes nothing unread: it applies in a granted room, and after a new join.
+   A snapshot records it as {session: [seq]}, which earlier releases ignore, and [0] forgets it.
 """
 
 from __future__ import annotations
@@ -30,6 +32,7 @@ from trilogue.client.connection.queries import SEQ_MAX, History, check_count
 from trilogue.client.direct.mutation_requests import MutationSender
 
 CHANGES_MAX: Final = 1_024
+LEFT_SESSIONS_MAX: Final = 16_384
 MESSAGE_CHANGES_MAX: Final = 128
 RACES_MAX: Final = 16
 _CONTESTED: Final = "other clients keep changing the positions of {}: try again"
@@ -60,6 +63,7 @@ class MemberPositions:
     positions: dict[int, dict[str, int]] = field(default_factory=dict)
     count: int = 0
     changes: dict[str, MembershipChange] = field(default_factory=dict)  # The newest is last.
+    left: dict[str, int] = field(default_factory=dict)  # The removed positions (rule 5). The newest is last.
 
     def take(self, body: bytes, sessions_max: int) -> None:
         """Apply the next message of the member's `~read/NAME` session to these read positions."""
@@ -75,10 +79,20 @@ class MemberPositions:
                 some = self.positions.setdefault(partition_of(check_session(session), self.partitions), {})
                 before = len(some)
                 if seq is None:
-                    some.pop(session, None)
+                    self._remember(session, some.pop(session, self.left.get(session, 0)))
                 elif type(seq) is int and seq <= SEQ_MAX and (session in some or self.count < sessions_max):
                     some[session] = max(seq, some.get(session, 0))
+                    self.left.pop(session, None)
+                elif isinstance(seq, list) and [*map(type, seq)] == [int] and seq[0] <= SEQ_MAX and session not in some:
+                    self._remember(session, seq[0])
                 self.count += len(some) - before
+
+    def _remember(self, session: str, seq: int) -> None:
+        self.left.pop(session, None)
+        if seq > 0:
+            self.left[session] = seq
+        if len(self.left) > LEFT_SESSIONS_MAX:
+            del self.left[next(iter(self.left))]
 
     def _take_changes(self, changes: dict[str, Any]) -> None:
         for session, change in changes.items():
@@ -94,26 +108,32 @@ class MemberPositions:
         self, session: str, wanted: int | QueuedPosition | None, now_ms: int, *, is_granted: bool
     ) -> tuple[int | None, MembershipChange | None]:
         """Return the position to record, which is None outside of the session, and the change to record with it (rule 4)."""
+        if wanted is None:
+            return None, MembershipChange(now_ms)
         if not isinstance(wanted, QueuedPosition):
-            return wanted, MembershipChange(now_ms) if wanted is None or not self.has(session) else None
+            return self.at_least_left(session, wanted), None if self.has(session) else MembershipChange(now_ms)
         if self.has(session):
             return wanted.seq, None
         left = self.changes.get(session, MembershipChange(1))
         seq = max(left.seq, wanted.seq if wanted.read_at >= left.at_ms else 0)
         if wanted.joined_at >= left.at_ms:
-            return seq, MembershipChange(min(now_ms, wanted.joined_at))
+            return self.at_least_left(session, seq), MembershipChange(min(now_ms, wanted.joined_at))
         if is_granted and wanted.read_at >= left.at_ms:
-            return seq, None
+            return self.at_least_left(session, seq), None
         return None, left._replace(seq=seq) if seq > left.seq else None
+
+    def at_least_left(self, session: str, seq: int) -> int:
+        """Return the position to record for `seq` (rule 5)."""
+        return max(seq, self.left.get(session, 0))
 
     def has(self, session: str) -> bool:
         """Return whether the member has a position in this session."""
         return session in self.positions.get(partition_of(session, self.partitions), ())
 
     def of(self, session: str) -> int:
-        """Return the member's position in this session, or 0 if it has none."""
+        """Return the member's position in this session, or else the one at which it has left, or else 0."""
         some = self.positions.get(partition_of(session, self.partitions))
-        return some.get(session, 0) if some else 0
+        return some[session] if some and session in some else self.left.get(session, 0)
 
     def sessions(self) -> list[str]:
         """Return the sessions in which the member has a position."""
@@ -157,7 +177,12 @@ class Positions:
     async def read(self, member: str, positions: Mapping[str, int | None]) -> None:
         """Implement `Client.read` for several sessions."""
         known = await self._prepare(member, positions)
-        await self._append(member, {name: seq for name, seq in positions.items() if seq is not None or known.has(name)}, ANY)
+        new = {
+            name: None if seq is None else known.at_least_left(name, seq)
+            for name, seq in positions.items()
+            if seq is not None or known.has(name)
+        }
+        await self._append(member, new, ANY)
 
     async def change(
         self, member: str, wanted: Mapping[str, int | QueuedPosition | None], granted: Container[str], now_ms: int
@@ -181,8 +206,9 @@ class Positions:
 
     async def clear(self, member: str) -> int:
         """Remove all positions and changes, and return a seq at which the member has none."""
-        while (known := await self.load(member)).count or known.changes:
-            await self._append(member, dict.fromkeys(known.sessions()), ANY, dict.fromkeys(known.changes, MembershipChange(0)))
+        while (known := await self.load(member)).count or known.changes or known.left:
+            removed = {name: [0] for name in known.left} | dict.fromkeys(known.sessions())
+            await self._append(member, removed, ANY, dict.fromkeys(known.changes, MembershipChange(0)))
         return known.upto
 
     async def _prepare(self, member: str, positions: Mapping[str, int | None]) -> MemberPositions:
@@ -206,11 +232,11 @@ class Positions:
         known = await self.load(member)
         if (upto := known.upto) - known.first >= self._limits.positions_messages_max:
             positions = {name: seq for some in known.positions.values() for name, seq in some.items()}
-            await self._append(member, positions, upto, known.changes)
+            await self._append(member, {name: [seq] for name, seq in known.left.items()} | positions, upto, known.changes)
             known.first = await self._history.trim(POSITIONS + member, upto + 1)
 
     async def _append(
-        self, member: str, positions: Mapping[str, int | None], if_head: int, changes: Mapping[str, MembershipChange] = {}
+        self, member: str, positions: Mapping[str, object], if_head: int, changes: Mapping[str, MembershipChange] = {}
     ) -> None:
         updates = _in_parts([*positions.items()], self._limits.positions_message_sessions_max)
         notes = _in_parts([*changes.items()][-CHANGES_MAX:], MESSAGE_CHANGES_MAX)
@@ -244,7 +270,7 @@ class Positions:
                 return known
 
     def _keep(self, member: str, known: MemberPositions) -> None:
-        weight = known.count + 2 * len(known.changes) + 2 * len(known.positions) + 4
+        weight = known.count + len(known.left) + 2 * len(known.changes) + 2 * len(known.positions) + 4
         if (replaced := self._kept.pop(member, None)) is not None:
             self._weight -= replaced.weight
         self._kept[member] = _Cached(known, weight)

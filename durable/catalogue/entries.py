@@ -14,13 +14,12 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.actors.protocol.ids import RESERVED
+from trilogue.actors.protocol.ids import CATALOGUE as CATALOGUE
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commits import unpack
 from trilogue.client.commits.partition_io import PartitionAccess, access_to
 from trilogue.former_paths import keeps_former_path
 
-CATALOGUE: Final = f"{RESERVED}classes"
 DEFINITIONS: Final = "#/$defs/"
 """The prefix of a `$ref` that points into `ClassDescription.definitions`."""
 SCALAR: Final = "x-trilogue-scalar"

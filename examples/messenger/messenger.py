@@ -94,15 +94,14 @@ def push(member: str, room: str) -> None:
 @app.on("chat/*")
 async def notify(event: Event, ctx: Context) -> None:
     if not event.timer:
-        ctx.later(QUIET_S, name="unread", body=event.sender.encode())  # Each message moves this timer.
+        ctx.later(QUIET_S, name="unread")  # Each message moves this timer.
         return
     room = ctx.session.removeprefix("chat/")
     for member in await ctx.actor(Room, room).everyone():
-        if member != event.body.decode():
-            await ctx.once(f"push/{member}", push_if_unread, ctx.resource(client), member, room)
+        await ctx.once(f"push/{member}", push_if_unread, ctx.resource(client), member, room)
 
 
 async def push_if_unread(client: Client, member: str, room: str) -> None:
-    counts = await client.unread(member)
-    if counts.get(f"chat/{room}") != 0:  # a member who has never read the room has no count
+    badges = await client.badges(member, read=[], session=f"chat/{room}")  # Tokens have only grants, and no patterns.
+    if badges.get(f"chat/{room}"):
         push(member, room)

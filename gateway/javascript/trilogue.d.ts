@@ -61,7 +61,7 @@ export interface Client {
 
   /** Creates a JSON session, unless it exists. It does not join it. */
   create(room: string): Promise<void>
-  /** Undoes `join`. A granted room stays until its grant is revoked. */
+  /** Undoes `join`. A granted room stays until its grant is revoked. What was read stays read. */
   leave(room: string): Promise<void>
   edit(room: string, seq: number, value: unknown): Promise<void>
   erase(room: string, seq: number): Promise<void>

@@ -15,24 +15,20 @@ import asyncio
 import itertools
 import logging
 from collections import OrderedDict
-from datetime import UTC, datetime
 from functools import partial
 from typing import Final
 
-from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError, Unavailable
-from trilogue.actors.protocol.format.records import Properties, messages_of
+from trilogue.actors.protocol.errors import TrilogueError, Unavailable
+from trilogue.actors.protocol.format.records import Properties
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.runtime.tasks import Tasks
+from trilogue.client.direct.unread_counts import BATCH_ROOMS_MAX, BEGINNING, page_of, read_senders
 from trilogue.client.parts import ClientParts
-from trilogue.gateway.sync.room import Room, senders_of
+from trilogue.gateway.sync.room import Room
 
 logger = logging.getLogger("trilogue.cluster.gateway.sync.loading")  # Programs configure this logger by name.
 
-BATCH_ROOMS_MAX: Final = 64
-COUNTED_PAGES_MAX: Final = 16
-COUNTED_PAGE_BYTES_MAX: Final = 256 * 1024
 RETRY_S: Final = 0.5
-_BEGINNING: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class RoomLoader:
@@ -115,7 +111,7 @@ class RoomLoader:
 
     async def _check_all(self, rooms: list[Room]) -> None:
         moment = next(self.moments)
-        found = await self._parts.history.seek([room.name for room in rooms], _BEGINNING)
+        found = await self._parts.history.seek([room.name for room in rooms], BEGINNING)
         self._unchecked.difference_update(rooms)
         for room in rooms:
             room.checked_at = moment
@@ -132,7 +128,7 @@ class RoomLoader:
             room.stop_holding()
         places = [place for place in room.waiting if place.joined_at < room.checked_at]
         needs = [len(room.senders) + room.missing_for(place) for place in places]
-        await self._read_senders(room, max(needs, default=0))
+        await read_senders(self._parts.history, room, max(needs, default=0))
         for place, need in zip(places, needs, strict=True):
             # A place whose position has gone back meanwhile needs another pass.
             if place in room.waiting and (len(room.senders) < need or not room.missing_for(place)):
@@ -168,28 +164,5 @@ class RoomLoader:
 
     async def _message(self, room: Room, seq: int) -> Message | None:
         """Return a message, or None if it is not available."""
-        messages = await self._page(room, seq - 1, 1) if seq >= room.first_seq else []
+        messages = await page_of(self._parts.history, room, seq - 1, 1) if seq >= room.first_seq else []
         return messages[0] if messages else None
-
-    async def _page(self, room: Room, after: int, limit: int) -> list[Message]:
-        """Return messages after seq `after`. If the first of them is trimmed, note that and return none."""
-        try:
-            runs, _ = await self._parts.history.page(room.name, after, limit, COUNTED_PAGE_BYTES_MAX)
-        except HistoryTrimmed as trimmed:
-            room.trimmed(trimmed.first_available)
-            return []
-        return [message for run in runs for message in messages_of(run)][:limit]
-
-    async def _read_senders(self, room: Room, count: int) -> None:
-        """Read backwards until the room knows the senders of its newest `count` messages, or too much has been read."""
-        fitting = count  # The number of messages that are expected to fit into a page.
-        for _ in range(COUNTED_PAGES_MAX):
-            upto = room.head - len(room.senders)
-            limit = min(count - len(room.senders), upto - room.first_seq + 1, fitting)
-            if limit <= 0:
-                return
-            messages = await self._page(room, upto - limit, limit)
-            if len(messages) < limit:
-                fitting = len(messages) or fitting
-            elif upto == room.head - len(room.senders):
-                room.senders[:0] = senders_of(messages)

@@ -2,8 +2,7 @@
 
 1. A room's fields describe it up to `head`. Each counted place has the unread count at that seq, so a new message only adds to
    it.
-2. A message is unread if it follows the member's position, is from another sender, and is neither erased nor trimmed. To count,
-   the room keeps the senders of its newest messages. A count that needs more of them than its depth is a lower bound.
+2. To count (``unread_counts``), the room keeps the senders of its newest messages.
 3. A new revision may mean an edit, or that the session was deleted and begun again. The messages after it are therefore *held*
    until ``loading`` has looked. If there are too many, or some are missing, the room is reset and each place gets a row.
 4. An event is encoded once, for all places.
@@ -12,8 +11,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable
-from functools import lru_cache
+from collections.abc import Callable
 from typing import Final, Protocol
 
 from trilogue.actors.protocol.delivery.fan_out import cost_of_messages
@@ -22,10 +20,10 @@ from trilogue.actors.protocol.format.records import NO_PROPERTIES, Properties
 from trilogue.actors.protocol.messages import Edit, Message
 from trilogue.actors.protocol.provenance import shown_time_us
 from trilogue.client.connection.links import SessionSignal
+from trilogue.client.direct.unread_counts import COUNTED_MESSAGES_MAX, CountedRoom, senders_of, unread_among
 from trilogue.gateway.responses import json_of
 from trilogue.gateway.sync import events, summary
 
-COUNTED_MESSAGES_MAX: Final = 1_000
 IDLE_SENDERS_MAX: Final = 32
 _ROW: Final = (
     b'{"session":%b,"first_seq":%d,"last_seq":%d,"revision":%d,"life":%d,"position":%d,"unread":%d,%b"write":%b,"last":%b}'
@@ -92,18 +90,7 @@ class RoomPosition:
         return first_seq, room.head, room.properties.revision, room.properties.life, self.position, self.unread
 
 
-@lru_cache(maxsize=16_384)
-def _shared(sender: str) -> str:
-    """Return one object for equal names. `sys.intern` may never free them."""
-    return sender
-
-
-def senders_of(messages: Iterable[Message]) -> list[str | None]:
-    """Return each message's sender, or None if it is erased."""
-    return [None if one.edit == "erased" else _shared(one.sender) for one in messages]
-
-
-class Room:
+class Room(CountedRoom):
     """One session (a `Watcher`). It calls `schedule(room, is_urgent)` when it needs ``loading``."""
 
     __slots__ = (
@@ -112,31 +99,24 @@ class Room:
         "_schedule",
         "changed_at",
         "checked_at",
-        "first_seq",
-        "head",
         "heard",
         "is_loaded",
         "is_subscribed",
         "last",
         "last_at_us",
-        "name",
         "places",
         "properties",
-        "senders",
         "waiting",
     )
 
     def __init__(self, name: str, schedule: Callable[[Room, bool], None]) -> None:
-        self.name = name
+        super().__init__(name)
         self.heard: int | None = None
         self.is_subscribed = False
         self.is_loaded = False
         self.properties = NO_PROPERTIES
-        self.first_seq = 1
-        self.head = 0
         self.last = events.NO_MESSAGE
         self.last_at_us = 0
-        self.senders: list[str | None] = []  # Of the messages up to `head`.
         self.places: dict[RoomPosition, None] = {}
         self.waiting: dict[RoomPosition, None] = {}  # The places that need a count.
         self.checked_at = 0  # The moment at which `first_seq` was requested.
@@ -203,17 +183,14 @@ class Room:
 
     def missing_for(self, place: RoomPosition) -> int:
         """Return how many more senders a count for the place needs."""
-        return max(0, min(self._available_after(place.next_position), place.outlet.depth) - len(self.senders))
+        return max(0, min(self.available_after(place.next_position), place.outlet.depth) - len(self.senders))
 
     def count(self, place: RoomPosition) -> None:
         """Count with the known senders (rule 2)."""
         outlet = place.outlet
         before = place.position, place.unread, place.is_capped
         place.position = place.next_position
-        available = self._available_after(place.position)
-        senders = self.senders[max(0, len(self.senders) - min(available, outlet.depth)) :]
-        place.unread = len(senders) - senders.count(outlet.member) - senders.count(None)
-        place.is_capped = len(senders) < available
+        place.unread, place.is_capped = self.unread(outlet.member, place.position, outlet.depth)
         outlet.counted(place, before != (place.position, place.unread, place.is_capped))
 
     def hold(self) -> None:
@@ -285,9 +262,6 @@ class Room:
 
     # ------------------------------------------------------------------ internals
 
-    def _available_after(self, position: int) -> int:
-        return max(0, self.head - max(position, self.first_seq - 1))
-
     def _set_last(self, message: Message | None, whole: bytes | None = None) -> None:
         self.last = events.NO_MESSAGE if message is None else events.preview(self.properties, message, whole)
         self.last_at_us = 0 if message is None else shown_time_us(message)
@@ -317,8 +291,7 @@ class Room:
             if place.position <= before == read_before:
                 place.unread += visible - sent_by.get(outlet.member, 0)
             else:  # The position or a trim has overtaken this delivery.
-                unread = senders[max(place.position, read_before) - before :]
-                place.unread += len(unread) - unread.count(outlet.member) - unread.count(None)
+                place.unread += unread_among(senders[max(place.position, read_before) - before :], outlet.member)
             if place.is_current:
                 outlet.offer(place, prefix, events.unread_suffix(place.unread, place.is_capped))
         return True

@@ -26,12 +26,14 @@ from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.ids import HIDDEN
+from trilogue.client.badges import is_of_actor
+from trilogue.client.direct.unread_counts import COUNTED_MESSAGES_MAX, depth_for
 from trilogue.gateway.authentication import AdmittedRequest
 from trilogue.gateway.live import LiveReader
 from trilogue.gateway.responses import BadRequest
 from trilogue.gateway.sync import events, summary
 from trilogue.gateway.sync.output import Flusher, Output
-from trilogue.gateway.sync.room import COUNTED_MESSAGES_MAX, RoomPosition
+from trilogue.gateway.sync.room import RoomPosition
 from trilogue.gateway.sync.rooms import Rooms
 
 POLL_S: Final = 10.0  # Proxies often allow a response 15 s.
@@ -41,9 +43,6 @@ JOINING_ROOMS_MAX: Final = 500
 TURNS_PER_ITERATION_MAX: Final = 8
 QUEUE_BYTES_MAX: Final = 256 * 1024
 SIGNALS_QUEUE_BYTES_MAX: Final = 16 * 1024
-COUNTED_MESSAGES_MIN: Final = 100
-STREAM_COUNTED_MESSAGES_MAX: Final = 300_000
-"""A stream's rooms share this many messages as the depth of their counts."""
 REQUEST_ROOMS: Final = 100
 """This many joined rooms count as one request, and so do `COUNTED_MESSAGES_MAX` messages that are read for counts."""
 
@@ -218,7 +217,7 @@ class SyncStream:
         await self._until(lambda: self._positions.loaded_at > self._opened_at)
         sessions = [*filter(self._is_room, {*self._access.granted, *self._positions.known.sessions()})]
         self._has_rooms = True
-        depth = max(COUNTED_MESSAGES_MIN, min(COUNTED_MESSAGES_MAX, STREAM_COUNTED_MESSAGES_MAX // max(len(sessions), 1)))
+        depth = depth_for(len(sessions))
         self.depth = depth if len(sessions) <= EVENT_ROWS_MAX else 1
         for at in range(0, len(sessions), JOINING_ROOMS_MAX):
             if await self._take_turn():
@@ -332,8 +331,7 @@ class SyncStream:
 
     def _flags(self, place: RoomPosition) -> tuple[bool, bool]:
         """Return whether the member may write, and whether the room is an actor's session."""
-        class_name, slash, _ = place.room.name.partition("/")
-        return self._access.may("write", place.room.name), bool(slash) and class_name in self._rooms.class_names
+        return self._access.may("write", place.room.name), is_of_actor(place.room.name, self._rooms.class_names)
 
     async def _until(self, is_done: Callable[[], bool]) -> None:
         """Send events until `is_done()`, or until the reader ends. What is queued at the start is sent in any case."""

@@ -71,14 +71,16 @@ def compare(index: int, bucket: int, tags: Mapping[str, int]) -> BucketDifferenc
     difference = reduce(xor, tags.values(), bucket)
     if not difference:
         return BucketDifference((), None)
-    for session, tag in tags.items():
-        if tag == difference:
-            return BucketDifference([session], None)
+    sessions = {tag: session for session, tag in tags.items()}
+    if difference in sessions:
+        return BucketDifference([sessions[difference]], None)
     if _is_tag(difference):
         return BucketDifference((), {"bucket": index, "hash": difference >> 32})
     for session, tag in tags.items():
-        if _is_tag(stored := difference ^ tag):  # That may also be the tag of another room, which the member has lost.
-            return BucketDifference([session], {"bucket": index, "hash": stored >> 32})
+        if (other := difference ^ tag) in sessions:  # The device lacks both rooms.
+            return BucketDifference([session, sessions[other]], None)
+        if _is_tag(other):  # It is this room's earlier tag, or that of a room which the member has lost.
+            return BucketDifference([session], {"bucket": index, "hash": other >> 32})
     return BucketDifference([*tags], {"bucket": index})
 
 

@@ -51,7 +51,7 @@ class SyncView:
                 self.rows[row["session"]] = {**row}
         elif name == "removed":
             del self.rows[value["session"]]
-        elif name not in ("hello", "problem", "polled"):
+        elif name not in ("hello", "problem", "polled", "outdated"):
             _change(self.rows[value["session"]], name, value)
 
 

@@ -14,6 +14,7 @@ import { IndexedDbStorage } from "./indexeddb_storage.js"
 import { MemoryStorage } from "./memory_storage.js"
 import { publicMessage } from "./messages.js"
 import * as outbox from "./outbox.js"
+import { sendBeforeLeaving } from "./positions.js"
 import * as rooms from "./rooms.js"
 import { Tokens } from "./tokens.js"
 
@@ -182,6 +183,7 @@ class Client {
   async leave(room) {
     const left = Promise.resolve(this.#leaves.get(checkName(room))).then(async () => {
       const drop = () => this.#database.write(tx => rooms.dropPosition(tx, room))
+      await sendBeforeLeaving(this.#gateway, this.#database, room)
       if (this.#gateway.isOlder) await drop()  // There, a queued position would join again.
       await this.#gateway.ask("POST", "v1/read", { value: { [room]: null } })
       await drop()

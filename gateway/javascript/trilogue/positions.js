@@ -29,6 +29,18 @@ export async function positions(gateway, database) {
   return pending.length ? CONFIRM_MAX_MS : undefined
 }
 
+/**
+ * Sends a room's queued read position at once. After a leave, the gateway would ignore it, and the room would be unread.
+ * @param {Gateway} gateway @param {Database} database @param {string} name
+ */
+export async function sendBeforeLeaving(gateway, database, name) {
+  const record = await database.read(tx => pendingPosition(tx, name))
+  if (!record?.position || record.isSent) return
+  await post(gateway, database, [record], gateway.isOlder).catch(error => {
+    if (!isRefusal(error)) throw error
+  })
+}
+
 /** @param {Gateway} gateway @param {Database} database @param {PositionRecord[]} records */
 async function send(gateway, database, records) {
   /** @type {Problem | undefined} */

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import subprocess
 import sys
@@ -11,7 +12,7 @@ from pathlib import Path
 import pytest
 from playwright.sync_api import sync_playwright
 
-from local_system.bare import serving
+from local_system.bare import BareSystem, serving
 from local_system.browser import chromium
 from local_system.gateway import SECRET, LocalGateway, token_of
 from node_tests import NODE, run_node_tests
@@ -29,16 +30,30 @@ SEND_AND_READ = """async ([url, token, text]) => {
 
 
 @pytest.fixture(scope="module")
-def gateway(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalGateway]:
-    with (
-        serving(tmp_path_factory.mktemp("javascript"), stores=1) as system,
-        LocalGateway(system, "--origin", "*", has_key=True) as gateway,
-    ):
+def system(tmp_path_factory: pytest.TempPathFactory) -> Iterator[BareSystem]:
+    with serving(tmp_path_factory.mktemp("javascript"), stores=1) as system:
+        yield system
+
+
+@pytest.fixture(scope="module")
+def gateway(system: BareSystem) -> Iterator[LocalGateway]:
+    with LocalGateway(system, "--origin", "*", has_key=True) as gateway:
         yield gateway
 
 
 def test_the_client_works_in_node(gateway: LocalGateway, tmp_path: Path) -> None:
     run_node_tests(HERE / "gateway.test.mjs", GATEWAY_URL=gateway.url, SECRET=SECRET, SCRATCH=str(tmp_path))
+
+
+def test_a_member_with_thousands_of_rooms_transfers_only_what_has_changed(system: BareSystem, gateway: LocalGateway) -> None:
+    async def fill() -> None:
+        async with system.client("host") as client:
+            for number in range(3000):
+                client.post(f"crowd/ü {number}", b'{"text": "See you tomorrow at the usual place."}')
+            await client.flush()
+
+    asyncio.run(fill())
+    run_node_tests(HERE / "many_rooms.test.mjs", GATEWAY_URL=gateway.url, SECRET=SECRET, ROOMS="3000")
 
 
 @pytest.mark.parametrize("offset", [0, *(pytest.param(k, marks=pytest.mark.long) for k in range(1, 6))])

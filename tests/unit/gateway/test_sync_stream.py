@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import base64
 import contextlib
+import hashlib
 import json
 import random
 import tempfile
@@ -19,9 +20,13 @@ from in_process_system import TOKEN, System, in_system
 from local_system.gateway import SECRET, token_of
 from sizes import sizes
 from sync_events import SyncView
+from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.ids import CATALOGUE
+from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation
 from trilogue.client import DEFAULT_LIMITS
 from trilogue.client.client import parts_of
+from trilogue.client.commits.commits import pack
 from trilogue.cluster import locate
 from trilogue.cluster.gateway import Gateway
 from trilogue.gateway.sync import rooms
@@ -426,3 +431,96 @@ async def test_bytes_in_a_session_without_a_type_arrive_intact(system: System, b
         await system.client.send("voice", body)
         await chat.read("ann", voice=0)
         assert base64.b64decode((await chat.open("ann")).rows["voice"]["last"]["base64"]) == body
+
+
+def summary_of(system: str, rows: list[dict[str, Any]], count: int) -> str:
+    """Follow the reference."""
+
+    def hash_of(text: str) -> int:
+        return int(hashlib.sha256(text.encode()).hexdigest()[:8], 16)
+
+    fields = "first_seq last_seq revision life position unread unread_capped closed deleted actor write"
+    buckets = [0] * count
+    for row in rows:
+        number = hash_of("".join(f"{int(row.get(field, 0))} " for field in fields.split()) + row["session"])
+        buckets[hash_of(row["session"]) * count // 2**32] ^= number * 2**32 + hash_of(str(number))
+    return f"{system}.{base64.b64encode(b''.join(bucket.to_bytes(8) for bucket in buckets)).decode()}"
+
+
+@in_system
+async def test_a_summary_spares_the_unchanged_rows_on_any_gateway(system: System) -> None:
+    async def resume(summary: str, query: str = "") -> Stream:
+        stream = Stream(AsgiRequest(other.gateway, "GET", f"sync{query}", trilogue_rooms=summary, **bearer("ann")))
+        return await stream.until(lambda: stream.is_ready or stream.of("polled"))
+
+    async with chatting(system) as chat, chatting(system) as other:
+        await chat.say("bob", "a")
+        await chat.read("ann", a=0, b=0, c=0)
+        first = await chat.open("ann")
+        name = first.of("hello")[0]["system"]
+        stored = summary_of(name, [*first.rows.values()], 1)
+        assert (await resume(stored)).events[1:] == [("ready", {"resumed": True})]
+        restored = await resume(summary_of("another", [*first.rows.values()], 1))
+        assert (restored.rows, restored.of("ready")) == (first.rows, [{}])
+        assert (await resume("none", "?cursor=outdated")).events[1:] == [("polled", {"cursor": ""})]
+        await system.client.trim("a", before=2)
+        assert (await resume(stored)).field("first_seq") == {"a": 2}
+        await chat.read("ann", b=None)
+        both = await resume(stored, "?cursor=")
+        assert ({*both.rows}, both.of("outdated")) == ({"a", "c"}, [[{"bucket": 0}]])
+        for bad in "", "none.", f"{name}.AAAA", f"{name}.\u00fc", summary_of(name, [], 513):
+            assert (await AsgiRequest(chat.gateway, "GET", "sync", trilogue_rooms=bad, **bearer("ann"))).status == 400
+
+
+@in_system
+async def test_a_back_end_gets_the_counts_that_a_device_shows(system: System) -> None:
+    client, rights = system.client, {"read": ["open*"], "grants": True}
+    async with chatting(system) as chat:
+        for room in "granted", "open", "open-trimmed", "open-deleted", "revoked", "Tea/1":
+            for member in "bob", "ann", "bob", "bob":
+                await chat.say(member, room)
+        for _ in range(1_010):
+            client.post("long", b"{}", sender="bob")
+        await client.flush()
+        await parts_of(client).mutations.once(Mutation(CATALOGUE, APPEND, body=pack({"Tea": ["app", b""]})), "worker")
+        await parts_of(client).grants.change("ann", dict.fromkeys(["granted", "long", "empty", "Tea/1"], "read"))
+        await chat.read("ann", **{"open": 1, "open-trimmed": 0, "open-deleted": 0, "revoked": 0})
+        await chat.do("bob", "DELETE", "message/granted/3")
+        await chat.do("bob", "DELETE", "stream/open-deleted")
+        await client.trim("open-trimmed", before=4)
+        counts = {"granted": 2, "long": 1_000, "empty": 0, "open": 2, "open-trimmed": 1, "open-deleted": 0}
+        assert (await chat.open("ann", **rights)).field("unread") == counts | {"Tea/1": 3}
+        assert await client.badges("ann", read=["open*"]) == counts
+        assert (await chat.request("ann", "GET", "badges", **rights)).json == counts
+        for room, one in ("granted", {"granted": 2}), ("Tea/1", {"Tea/1": 3}), ("revoked", {}):
+            assert await client.badges("ann", read=[], session=room) == one
+            assert (await chat.request("ann", "GET", f"badges?session={room}", **rights)).json == one
+        assert await client.unread("ann") == {"open": 3, "open-trimmed": 4, "open-deleted": 0, "revoked": 4}
+        for query in "session=", "session=a&session=b", "member=bob":
+            assert (await chat.request("ann", "GET", f"badges?{query}")).status == 400
+        with pytest.raises(UsageError, match="patterns"):
+            await client.badges("ann", read="open*")
+
+
+@in_system
+async def test_leaving_makes_nothing_unread_also_after_a_compaction(system: System) -> None:
+    client, names = system.client, ["granted", "python", "plain", "queued"]
+    async with chatting(system, limits=replace(DEFAULT_LIMITS, positions_messages_max=4)) as chat:
+        await client.grant("ann", "granted")
+        for room in names * 3:
+            await chat.say("bob", room)
+        await chat.read("ann", **dict.fromkeys(names, 2))
+        stream = await chat.open("ann", grants=True)
+        await client.read("python", None, member="ann")
+        await chat.read("ann", granted=None, plain=None, queued=None)
+        await stream.shows("unread", granted=1)
+        for _ in range(10):
+            await chat.read("ann", other=None)
+        assert await client.unread("ann") == {}
+        await client.read("python", 0, member="ann")
+        await chat.do("ann", "POST", "read", {"plain": 0, "queued": {"seq": 0, "joined_at": 2**50}})
+        await stream.shows("unread", **dict.fromkeys(names, 1))
+        assert await client.badges("ann", read=["*"]) == dict.fromkeys(names, 1)
+        assert stream.of("read") == []
+        await client.forget("~read/ann")
+        await stream.shows("unread", granted=3)

@@ -1,0 +1,52 @@
+"""Selects the rooms that a member's devices list, and counts their unread messages (``direct.unread_counts``)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Container, Sequence
+from typing import NamedTuple
+
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.ids import CATALOGUE, HIDDEN, check_session
+from trilogue.actors.protocol.rights import Rights
+from trilogue.client.commits.commits import unpack
+from trilogue.client.connection.queries import START
+from trilogue.client.direct.unread_counts import count_unread, depth_for
+from trilogue.client.parts import ClientParts
+
+
+class BadgeScope(NamedTuple):
+    """What decides which sessions a member's devices list, besides its read positions."""
+
+    member: str
+    granted: Collection[str]
+    may_read: Callable[[str], object]  # Whether the member may read a session that is not granted.
+    class_names: Container[str]  # Of the actors.
+
+
+def is_of_actor(session: str, class_names: Container[str]) -> bool:
+    """Return whether the session is that of an actor of one of these classes."""
+    class_name, slash, _ = session.partition("/")
+    return bool(slash) and class_name in class_names
+
+
+async def badges_in(parts: ClientParts, scope: BadgeScope, session: str | None) -> tuple[dict[str, int], int]:
+    """Return the counts of the member's rooms, or of one, and the number of messages that were read for them."""
+    known = await parts.positions.load(scope.member)
+    rooms = {name for name in (*scope.granted, *filter(scope.may_read, known.sessions())) if not name.startswith(HIDDEN)}
+    if session is None:
+        listed = sorted(name for name in rooms if not is_of_actor(name, scope.class_names))
+    else:
+        listed = [session] if check_session(session) in rooms else []
+    return await count_unread(parts.history, scope.member, {name: known.of(name) for name in listed}, depth_for(len(rooms)))
+
+
+async def badges(parts: ClientParts, member: str, read: Sequence[str], session: str | None) -> dict[str, int]:
+    """Implement `Client.badges`."""
+    if isinstance(read, str) or not isinstance(read, Collection) or not all(isinstance(one, str) for one in read):
+        raise UsageError('read= takes the patterns in the member\'s token: write read=["*"], or read=[] if it has only grants')
+    granted = await parts.grants.of(member)
+    catalogue = await parts.history.history(CATALOGUE, START, 1, last=1) if session is None else []
+    class_names = unpack(catalogue[0].body) if catalogue and catalogue[0].body else ()
+    scope = BadgeScope(member, granted, Rights(member, read=[*read]).may("read"), class_names)
+    counts, _ = await badges_in(parts, scope, session)
+    return counts

@@ -62,6 +62,7 @@ function link(t, { cutAfterBytes = Infinity, alter = () => {} } = {}) {
 async function roomsAfterSync(t, storage, options) {
   const seen = link(t, options)
   const client = await connect({ url, getToken: () => tokenOf("crowded", { grants: true }), storage })
+  t.after(() => client.close())
   seen.onCut = () => client.reconnect()
   await client.synced()
   const rooms = JSON.parse(JSON.stringify(await client.rooms()))

@@ -37,7 +37,11 @@ def import_(
     ],
     column: Annotated[
         list[str] | None,
-        option("FIELD=NAME", "The column that holds a field, as in sender=author.name. FIELD= ignores a field; repeatable."),
+        option(
+            "FIELD=NAME",
+            "The column that holds a field, as in sender=author.name. The fields headers.KEY and body.KEY keep further columns."
+            " FIELD= ignores a field; repeatable.",
+        ),
     ] = None,
     exclude: Annotated[list[str] | None, option("PATTERN", "Leave out the matching sessions; repeatable.")] = None,
     encoding: Annotated[str | None, option("NAME", "The encoding of a text file that is not Unicode, such as cp1252.")] = None,

@@ -58,7 +58,9 @@ def arrow_records(file: Any, kind: str, reading: Reading, expected_rows: int | N
             return
         reading.fraction = lambda: number / table.rows if table.rows else 0
         wanted = reading.wanted(tuple(table.schema.names))
-        readers = [_reader(table.schema.field(name), reading) for name in wanted]
+        places = reading.columns.layout(reading.names(tuple(table.schema.names))).places
+        uses = {name: [field for field, place in places.items() if place.column == name] for name in wanted}
+        readers = [_reader(table.schema.field(name), uses[name], reading) for name in wanted]
         unread = dict.fromkeys(table.schema.names)
         for number, scalars in enumerate(table.scalars(wanted), 1):
             record = unread.copy()
@@ -76,8 +78,12 @@ def arrow_records(file: Any, kind: str, reading: Reading, expected_rows: int | N
         raise Unreadable(reading.at(), error) from None
 
 
-def _reader(field: pa.Field, reading: Reading) -> Callable[[pa.Scalar], Any]:
+def _reader(field: pa.Field, uses: list[str], reading: Reading) -> Callable[[pa.Scalar], Any]:
+    """Return the reader of a column that holds the fields `uses`."""
     read = ValueReader(field).read
+    are_kept = [one in reading.columns.kept for one in uses]
+    if all(are_kept):
+        return read
     is_encoded = pa.types.is_dictionary(field.type)
     kind = field.type.value_type if is_encoded else field.type
     if pa.types.is_map(kind):
@@ -89,9 +95,13 @@ def _reader(field: pa.Field, reading: Reading) -> Callable[[pa.Scalar], Any]:
     def read_time(scalar: pa.Scalar) -> Microseconds | None:
         if not has_zone:
             reading.findings.note(NO_ZONE, 1)
-        if is_encoded and scalar.is_valid:
-            scalar = scalar.value
-        return Microseconds(scalar.value * unit_ns // 1000) if scalar.is_valid else None
+        decoded = scalar.value if is_encoded and scalar.is_valid else scalar
+        if not decoded.is_valid:
+            return None
+        time_us = Microseconds(decoded.value * unit_ns // 1000)
+        if any(are_kept):
+            time_us.exact = read(scalar)
+        return time_us
 
     return read_time
 

@@ -28,6 +28,7 @@ from trilogue.actors.protocol.messages import Ack
 from trilogue.client.client import Client
 from trilogue.cluster.importing.arrow_values import ValueReader
 from trilogue.cluster.importing.findings import short
+from trilogue.cluster.importing.kept import has_members, kept_body, kept_headers
 from trilogue.cluster.importing.requests import OUTAGE_S_MAX
 from trilogue.cluster.importing.values import body_of, is_null, name_of
 
@@ -35,6 +36,8 @@ SLICE_ROWS: Final = 8_192
 SLICE_BYTES: Final = 32 * MIB
 """The rows that are Python objects at one time are limited in number and in size."""
 SESSIONS_AT_ONCE: Final = 1_024
+Kept = tuple[tuple[str, str], ...]
+"""(field, column) for each kept column (``kept``). It is not among the `Fields`, which earlier releases must unpickle."""
 
 
 class Fields(NamedTuple):
@@ -44,14 +47,16 @@ class Fields(NamedTuple):
     order: str | None = None
     sender: str | None = None
 
-    def select(self, table: pa.Table) -> pa.Table:
-        """Return the columns that are written. Raises `UsageError` if one is missing."""
-        needed = ["session", "body", self.key, *([self.order] if self.order else ()), *(() if self.sender else ["sender"])]
+    def select(self, table: pa.Table, kept: Kept = ()) -> pa.Table:
+        """Return the columns that are written. Raises `UsageError` if one is missing that every row needs."""
+        body = () if has_members(dict(kept)) else ["body"]
+        needed = ["session", *body, self.key, *([self.order] if self.order else ()), *(() if self.sender else ["sender"])]
         for name in needed:
             if name not in table.column_names:
                 fix = "add it, or pass sender=" if name == "sender" else "add it, or use `rename_columns`"
                 raise UsageError(f"the dataset has no column {name!r} (found: {short(table.column_names)}): {fix}")
-        return table.select([name for name in table.column_names if name in (*needed, "sender", "headers")])
+        wanted = (*needed, "sender", "headers", *dict(kept).values())
+        return table.select([name for name in table.column_names if name in wanted])
 
 
 @dataclass(slots=True)
@@ -70,12 +75,12 @@ class _Row(NamedTuple):
     headers: dict[str, str] | None
 
 
-async def write_table(client: Client, table: pa.Table, fields: Fields) -> Written:
+async def write_table(client: Client, table: pa.Table, fields: Fields, kept: Kept = ()) -> Written:
     """Send the rows through an open client. Raises `UsageError` for a bad row, `Unavailable`, and the errors of `post`."""
-    table = fields.select(table)
+    table = fields.select(table, kept)
     places = _sorted(table, fields.order, fields.key) if fields.order else range(table.num_rows)
     written = Written()
-    for sessions in _slices(table, places, fields):
+    for sessions in _slices(table, places, fields, kept):
         try:
             await _Sending(client, written).send(sessions)
         except TimeoutError:
@@ -85,14 +90,14 @@ async def write_table(client: Client, table: pa.Table, fields: Fields) -> Writte
     return written
 
 
-def _slices(table: pa.Table, places: Iterable[int], fields: Fields) -> Iterator[dict[str, list[_Row]]]:
+def _slices(table: pa.Table, places: Iterable[int], fields: Fields, kept: Kept) -> Iterator[dict[str, list[_Row]]]:
     """Yield the rows at these places in portions, each grouped by session."""
     sessions: defaultdict[str, list[_Row]] = defaultdict(list)
     rows = size_bytes = 0
     try:
         columns = [(one.name, ValueReader(one), column) for one, column in zip(table.schema, table.columns, strict=True)]
         for place in places:
-            row = _row_of({name: reader.read(column[place]) for name, reader, column in columns}, fields)
+            row = _row_of({name: reader.read(column[place]) for name, reader, column in columns}, fields, kept)
             sessions[row.session].append(row)
             rows += 1
             size_bytes += sum(reader.size_bytes for _, reader, _ in columns)
@@ -130,13 +135,14 @@ def _sortable(column: pa.ChunkedArray) -> pa.ChunkedArray:
     return pa.chunked_array([column.to_pylist()], pa.large_binary() if is_view else kind) if encoded or is_view else column
 
 
-def _row_of(record: Mapping[str, Any], fields: Fields) -> _Row:
+def _row_of(record: Mapping[str, Any], fields: Fields, kept: Kept) -> _Row:
+    values = {field: record[column] for field, column in kept if column in record}
     sender = fields.sender if is_null(record.get("sender")) else record["sender"]
     try:
-        if (body := body_of(record["body"], None)) is None:
+        if (body := body_of(kept_body(values) if has_members(dict(kept)) else record["body"], None)) is None:
             raise ValueError("the body is null: filter such rows out, or give them a body")
         names = _name("session", record["session"]), _name("sender", sender), _name("key", record[fields.key])
-        return _Row(*names, body, _headers(record.get("headers")))
+        return _Row(*names, body, _headers(record.get("headers")) | kept_headers(values) or None)
     except ValueError as error:
         raise UsageError(f"{_where(record['session'], record[fields.key])}: {error}") from None
 
@@ -148,10 +154,10 @@ def _name(what: str, value: Any) -> str:
         raise ValueError(f"the {what} is {short(value)}: it must be text, an integer or a UUID") from None
 
 
-def _headers(value: Any) -> dict[str, str] | None:
+def _headers(value: Any) -> dict[str, str]:
     """Convert a map or a struct. A struct has nulls for the headers of other rows."""
     if is_null(value):
-        return None
+        return {}
     try:
         return {name: text for name, text in dict(value).items() if text is not None}
     except (TypeError, ValueError):

@@ -3,6 +3,7 @@
 1. Names match regardless of case and surrounding spaces; for example, "Sent At" matches `sent_at`.
 2. A name with dots is a column of that name, or else a path into a nested value, such as `author.name` or `parts.0`.
 3. A record may lack an optional field, or one with a default. But every column that the user names must occur somewhere.
+4. A column that is kept (``kept``) may hold another field as well.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.cluster.importing.findings import InputFindings, short
+from trilogue.cluster.importing.kept import MEMBER, has_members, kept_among
 
 FIELDS: Final = ("session", "sender", "body", "body_base64", "headers", "seq", "sent_at", "sent_at_us", "sender_id", "edit")
 ORDER: Final = "order"
@@ -48,6 +50,12 @@ class FieldLocation(NamedTuple):
         return keys
 
 
+class SpelledRecord(dict[str, Any]):
+    """A record from JSON. `spelled` has the values of the fields that parsing would change."""
+
+    spelled: dict[str, Any]
+
+
 class RecordLayout(NamedTuple):
     """The fields of the records that have certain columns. `is_exported` is true if those are the columns of an export."""
 
@@ -59,9 +67,16 @@ class Columns:
     """`named` maps a field to its column, or to "" if it is to be ignored. `defaults` has the values of missing fields."""
 
     def __init__(self, named: Mapping[str, str], defaults: Mapping[str, str], findings: InputFindings) -> None:
+        self.kept = kept_among(named)
+        self.members = [field for field in self.kept if field.startswith(MEMBER)]
         for field in named:
-            if field not in (*FIELDS, ORDER):
-                raise UsageError(f"there is no field {field!r}: the fields are {', '.join((*FIELDS, ORDER))}")
+            if field not in (*FIELDS, ORDER, *self.kept):
+                fields = f"the fields are {', '.join((*FIELDS, ORDER))}"
+                raise UsageError(f"there is no field {field!r}: {fields}; or keep a column as headers.{field} or body.{field}")
+        if self.members and (named.get("body") or named.get("body_base64") or "body" in defaults):
+            raise UsageError(
+                f"{self.members[0]} makes the body a JSON object: name the text as a member too, such as body.text"
+            )
         for field, value in defaults.items():
             if field not in REQUIRED or not isinstance(value, str):
                 raise UsageError(f"{field!r} cannot have the default {short(value)}: give text for {', '.join(REQUIRED)}")
@@ -77,7 +92,12 @@ class Columns:
     def missing(self, names: Iterable[str]) -> list[str]:
         """Return the required fields that are missing from these columns, even if they have defaults."""
         found = self._match(names)
-        return [field for field in REQUIRED if field not in found and (field != "body" or "body_base64" not in found)]
+        has_body = "body_base64" in found or has_members(found)
+        return [field for field in REQUIRED if field not in found and (field != "body" or not has_body)]
+
+    def has_whole_body(self, names: Iterable[str]) -> bool:
+        """Return whether these columns have the body, with all its members."""
+        return self._match(names).keys() >= {*self.members} if self.members else "body" not in self.missing(names)
 
     def named_in(self, outer: Mapping[str, Any]) -> dict[str, Any]:
         """Return the part of an object that the user has named for the session or the sender."""
@@ -87,9 +107,11 @@ class Columns:
 
     def _match(self, names: Iterable[str]) -> dict[str, FieldLocation]:
         present = {_normal(name): name for name in names if name.strip()}
-        taken = {*map(_normal, self.named.values())}
+        taken = {_normal(name) for field, name in self.named.items() if field not in self.kept}
         wanted = {field: field for field in FIELDS if field not in taken} | self.named
-        if "body" not in self.named and TEXT not in taken:
+        if self.members:
+            wanted |= {"body": "", "body_base64": ""}
+        elif "body" not in self.named and TEXT not in taken:
             wanted[TEXT if "body" in present else "body"] = TEXT
         found = {}
         for field, name in wanted.items():
@@ -108,16 +130,16 @@ class Columns:
             found.pop(TEXT, None)
         for field in self.missing(names):
             # Some programs omit a null from a JSON object, such as the body of an erased message.
-            if field not in self.defaults and not (field == "body" and is_exported):
+            if field not in self.defaults and not (field == "body" and (is_exported or self.members)):
                 raise ValueError(self._no_column(field, names))
         used = {place.column for place in found.values()}
         for name in used:
             if normal.count(_normal(name)) > 1:
                 raise ValueError(f"there are several columns named {name!r}: rename all but one")
         for name in names:
-            if name not in used and _normal(name) not in _DERIVED:
+            if name not in used and not (is_exported and _normal(name) in _DERIVED):
                 self._findings.note(f"the column {short(name)} is not imported")
-        self._has_seen_body |= "body" in found or "body_base64" in found
+        self._has_seen_body |= "body" in found or "body_base64" in found or bool(self.members)
         self._unseen -= {field for field, place in found.items() if not place.path}
         return RecordLayout(found, is_exported)
 
@@ -140,7 +162,7 @@ class Columns:
             elif field in REQUIRED and field not in self.defaults:
                 what = f"{place.column} is {short(record[place.column])}, which has no field {'.'.join(place.path)!r}"
                 raise ValueError(f"{what}: correct --column {field}, or add --default {field}=VALUE")
-        return values
+        return values | record.spelled if isinstance(record, SpelledRecord) else values
 
     def unseen(self) -> str:
         """Describe a column that must occur somewhere, and that no record has had so far. Return "" if there is none."""

@@ -6,14 +6,14 @@ import ast
 import json
 import re
 import warnings
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import InvalidHeaders
 from trilogue.actors.protocol.format.headers import HEADERS_BYTES_MAX, pack_headers
 from trilogue.cluster.importing.findings import InputFindings, short
-from trilogue.cluster.importing.json_text import former_json_of, json_of
+from trilogue.cluster.importing.json_text import SpelledFloat, former_json_of, json_of
 from trilogue.cluster.importing.values import is_null
 
 LITERAL_CHARACTERS_MAX: Final = 8 * HEADERS_BYTES_MAX
@@ -21,15 +21,16 @@ _DUCKDB_WORD: Final = r"'(?:[^'\\]|\\.)*'|[^\s'\"{}\[\](),=:][^'\"{}\[\](),=:]*"
 _DUCKDB_PAIR: Final = re.compile(rf"({_DUCKDB_WORD})(?:=|: )({_DUCKDB_WORD})(?:, |\}}\Z)", re.DOTALL)
 
 
-def packed_headers(value: Any, findings: InputFindings) -> tuple[bytes, bytes | None]:
+def packed_headers(value: Any, kept: Mapping[str, str], findings: InputFindings) -> tuple[bytes, bytes | None]:
     """Return the packed headers, and their former form (``json_text``) if it differs. A null value is no header.
 
-    Raises `ValueError` or `InvalidHeaders`.
+    `kept` has the headers from other columns. Raises `ValueError` or `InvalidHeaders`.
     """
     if is_null(value):
-        return b"", None
+        return pack_headers(kept or None), None
     try:
         given = [(name, one) for name, one in _pairs(_parsed(value)) if not is_null(one)]
+        given += kept.items()
         pairs = [(_text(name, json_of), _text(one, json_of)) for name, one in given]
         former = [(_text(name, former_json_of), _text(one, former_json_of)) for name, one in given]
     except UnicodeDecodeError:
@@ -52,7 +53,7 @@ def _parsed(value: Any) -> Any:
         return value
     text = value.strip()
     with suppress(json.JSONDecodeError):
-        return json.loads(text or "null")
+        return json.loads(text or "null", parse_float=SpelledFloat)
     if len(text) > LITERAL_CHARACTERS_MAX:
         raise ValueError
     with suppress(SyntaxError, ValueError, MemoryError), warnings.catch_warnings(action="ignore"):
@@ -99,6 +100,8 @@ def _pair(item: Any) -> tuple[Any, Any]:
 def _text(value: Any, to_json: Callable[[Any], str]) -> str:
     if value is None:
         raise ValueError
+    if isinstance(value, SpelledFloat) and to_json is json_of:
+        return value.text
     if isinstance(value, float):
         return json.dumps(value)  # A header is text, so an infinity needs no quotes.
     return value.decode() if isinstance(value, bytes) else value if isinstance(value, str) else to_json(value)

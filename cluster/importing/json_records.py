@@ -2,7 +2,7 @@
 
 1. A document is a series of records, arrays of records, and *wrappers*. A wrapper is an object without a body that has an array
    of records, such as ``{"name": "general", "messages": […]}``. Its other members may name the session and the sender.
-2. A body is never changed: a JSON value keeps its exact text, because parsing and serializing it could round its numbers.
+2. A body or a kept column is never changed: a JSON value keeps its exact text, because parsing could round its numbers.
 """
 
 from __future__ import annotations
@@ -11,13 +11,16 @@ import json
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from functools import reduce
 from itertools import chain
 from typing import Any, Final
 
-from trilogue.cluster.importing.columns import value_at
-from trilogue.cluster.importing.findings import Unreadable
+from trilogue.cluster.importing.columns import SpelledRecord, value_at
+from trilogue.cluster.importing.findings import Unreadable, short
+from trilogue.cluster.importing.json_text import JsonText, SpelledFloat
 from trilogue.cluster.importing.reading import EMPTY, FileRecords, Reading, Records
 from trilogue.cluster.importing.text_lines import LINE_CHARACTERS_MAX, lines_of
+from trilogue.cluster.importing.values import is_null
 
 START: Final = re.compile(r"\s*(\{|\[\s*([{\]]|$))")
 """Matches the first line of a JSON text, but not a title such as `[chat]`."""
@@ -62,7 +65,7 @@ def _array_in(value: Mapping[str, Any], reading: Reading, *, is_outermost: bool)
     """Return the key of a wrapper's array of records, or None if the object is no wrapper."""
     missing = reading.columns.missing
     arrays = [key for key, one in value.items() if isinstance(one, list)]
-    if not arrays or "body" not in missing(value):
+    if not arrays or reading.columns.has_whole_body(value):
         return None
     if MESSAGES in arrays:
         return MESSAGES
@@ -77,7 +80,7 @@ def _line_records(lines: Iterator[str], reading: Reading) -> Records:
             reading.findings.note(EMPTY, 1)
             continue
         try:
-            record = _record(_decode(line), line, reading)
+            record = _record(_decode(line), line, {}, reading)
         except (ValueError, RecursionError) as error:
             reading.findings.problem(reading.at(f"line {number}"), _cause(error))
         else:
@@ -90,16 +93,33 @@ def _cause(error: Exception) -> str:
     )
 
 
-def _record(value: Any, text: str, reading: Reading) -> dict[str, Any]:
-    """Return a parsed object as a record, whose body is its source `text` (rule 2). Raises `ValueError`."""
+def _record(value: Any, text: str, outer: Mapping[str, Any], reading: Reading) -> dict[str, Any]:
+    """Return a parsed object as a record, with values from its source `text` (rule 2) and its wrapper. Raises `ValueError`."""
     if not isinstance(value, dict):
         raise ValueError("it is not a JSON object")
-    place = reading.columns.layout(tuple(reading.completed(value))).places.get("body")
-    if place is not None and (keys := place.keys_in(value)) and not isinstance(value_at(value, keys), str | None):
-        for key in keys:
-            text = _spelling(text, key)
-        value_at(value, keys[:-1])[keys[-1]] = text
-    return value
+    record = reading.completed({**outer, **value} if outer else value)
+    places = reading.columns.layout(tuple(record)).places
+    spelled: dict[str, Any] = {}
+    for field in ("body", "headers", *reading.columns.kept):
+        if (place := places.get(field)) is None or place.column not in value or not (keys := place.keys_in(value)):
+            continue
+        found = value_at(value, keys)
+        if field == "headers":
+            if _has_float(found):
+                spelled[field] = json.loads(reduce(_spelling, keys, text), parse_float=SpelledFloat)
+        elif not isinstance(found, str | None) and (field == "body" or not is_null(found)):
+            source = reduce(_spelling, keys, text)
+            spelled[field] = source if field == "body" else JsonText(source)
+    if spelled:
+        record = SpelledRecord(record)
+        record.spelled = spelled
+    return record
+
+
+def _has_float(value: Any) -> bool:
+    if isinstance(value, dict | list):
+        return any(map(_has_float, value.values() if isinstance(value, dict) else value))
+    return isinstance(value, float)
 
 
 def _spelling(text: str, key: str | int) -> str:
@@ -184,11 +204,16 @@ class _Document:
                 raise _TooLong(f"an object has more than {LINE_CHARACTERS_MAX:,} characters, and no array of messages")
         if chosen is None:
             yield from self._found(known, f"{{{','.join(texts)}}}", outer)
+            return
+        used = self._reading.columns.named_in(known)
+        for key in known:
+            if key != chosen and key not in used:
+                self._reading.findings.note(f"the member {short(key)} of the outer object is not imported")
 
     def _found(self, value: Any, text: str, outer: Mapping[str, Any]) -> Records:
         self._count += 1
         try:
-            record = _record({**outer, **value} if outer and isinstance(value, dict) else value, text, self._reading)
+            record = _record(value, text, outer, self._reading)
         except ValueError as error:
             problem = error
         else:

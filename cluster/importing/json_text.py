@@ -23,6 +23,19 @@ class RepeatedKeys(list[tuple[Any, Any]]):
     """The pairs of a map, whose former text is an object with the last value of each key."""
 
 
+class JsonText(str):
+    """The source text of a JSON value that is neither a string nor null."""
+
+    __slots__ = ()
+
+
+class SpelledFloat(float):
+    """A number from JSON, with its source text. Its former text is that of the rounded number."""
+
+    def __init__(self, text: str) -> None:
+        self.text = text
+
+
 @dataclass(frozen=True, slots=True)
 class NanosecondTime:
     """A timestamp or a time of day that is finer than Python's microseconds."""
@@ -43,7 +56,12 @@ def json_of(value: Any) -> str:
 
     JSON has only finite numbers, so NaN becomes null, and an infinity becomes the string "Infinity" or "-Infinity".
     """
-    return _text_of(value) if isinstance(value, _TEXTUAL) else _encode(_plain(value))
+    return _text_of(value) if isinstance(value, _TEXTUAL) else json_value_of(value)
+
+
+def json_value_of(value: Any) -> str:
+    """Like `json_of`, but the result is always JSON."""
+    return _encode(_plain(value))
 
 
 def former_json_of(value: Any) -> str:

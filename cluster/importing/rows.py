@@ -15,6 +15,7 @@ from trilogue.cluster.importing.columns import ORDER, TEXT, Columns, RecordLayou
 from trilogue.cluster.importing.findings import InputFindings, short
 from trilogue.cluster.importing.headers import packed_headers
 from trilogue.cluster.importing.json_text import former_json_of
+from trilogue.cluster.importing.kept import kept_body, kept_headers
 from trilogue.cluster.importing.times import TimeReader
 from trilogue.cluster.importing.values import body_of, is_null, name_of, number_of, seq_of, unescaped
 
@@ -104,7 +105,8 @@ class RowParser:
         if body and body[:1] == EXPORTED:
             body, value = split_exported(body)
             large_arguments = None if value is None else b"".join(value.parts)
-        headers, former_headers = packed_headers(None if body is None else values.get("headers"), self._findings)
+        kept = kept_headers(values, is_typed=is_typed) if self._columns.kept and body is not None else {}
+        headers, former_headers = packed_headers(None if body is None else values.get("headers"), kept, self._findings)
         if (size_bytes := len(body or b"") + len(headers)) > self._body_bytes_max:
             what = "the body, with its headers," if headers else "the body"
             raise ValueError(f"{what} has {size_bytes:,} bytes, but may have {self._body_bytes_max:,} at most")
@@ -128,6 +130,8 @@ class RowParser:
         return name
 
     def _body(self, values: Mapping[str, Any], layout: RecordLayout, is_typed: bool) -> bytes | None:
+        if self._columns.members:
+            return body_of(kept_body(values), None)
         body = body_of(values.get("body"), values.get("body_base64"))
         if layout.is_exported:
             body = self._exported_body(values, layout, body, is_typed)

@@ -34,6 +34,9 @@ _ROUNDED: Final = re.compile(r"[0-9](\.[0-9]{1,5})?E\+[0-9]+")
 class Microseconds(int):
     """A time since 1970 whose unit is known, because it comes from a typed column."""
 
+    exact: object = None
+    """The column's own value, if that column is also kept (``kept``)."""
+
 
 class Rounded(float):
     """A 16-bit or 32-bit float that is too large to be an exact id or time."""

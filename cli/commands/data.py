@@ -53,6 +53,18 @@ def export(
 
 
 def _print_exported(report: dict[str, Any]) -> None:
+    from trilogue.cluster.export.left_behind import left_behind_lines
+
+    _print_exported_messages(report)
+    if report["left_behind"] is None:
+        print_lines("  not exported: grants and all other internal data, which a restricted token cannot see or count")
+        return
+    if report["grants"]:
+        print_lines(f"the export has {counted(report['grants'], 'grant')}")
+    print_lines(*left_behind_lines(report["left_behind"], "exported"))
+
+
+def _print_exported_messages(report: dict[str, Any]) -> None:
     in_all = counted(report["messages_in_all"], "message")
     if report["edited"]:
         print_lines(f"{counted(report['edited'], 'message')} of earlier exports: replaced or erased")

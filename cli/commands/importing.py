@@ -92,17 +92,22 @@ def _print_line(line: str) -> None:
 
 
 def _print_imported(report: dict[str, Any]) -> None:
+    from trilogue.cluster.export.left_behind import left_behind_lines
+
     stored = f"{report['stored']:,} stored"
     if report["dry_run"]:
         stored = f"dry run, {report['messages'] - report['already_present']:,} would be stored"
     outcome = f"{stored}, {report['already_present']:,} already present"
     if report["edited"]:
         outcome += f", {report['edited']:,} of these replaced or erased"
+    if report["grants"]:
+        outcome += f", {counted(report['grants'], 'grant')} {'would be ' * report['dry_run']}given, changed or revoked"
     print_lines(
         *map(_previewed, report["preview"]),
         f"{counted(report['messages'], 'message')} of {counted(report['sessions'], 'session')}: {outcome}, "
         f"{report['seconds']:.1f} s",
         *(f"  note: {note}" for note in report["notes"]),
+        *(left_behind_lines(report["left_behind"], "imported") if report["left_behind"] is not None else ()),
     )
 
 

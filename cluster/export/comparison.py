@@ -12,6 +12,7 @@ Every message of every file in the manifest is compared with the stores, column 
    dictionary-encoded ones, because other software may write them. A damaged file is reported, and never aborts the comparison.
 4. Memory holds one page from the stores, a few row groups, and the seq ranges of one partition.
 5. A file that several partitions share is read once for each of them. A division makes the comparison start again.
+6. A grant that was revoked or lowered since the export is a problem. Newer grants are only counted.
 """
 
 from __future__ import annotations
@@ -30,10 +31,12 @@ from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.actors.protocol.format.marks import NO_MARK
 from trilogue.actors.protocol.layout import Layout
 from trilogue.client.client import parts_of
+from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import PartitionStores, SeqRange
 from trilogue.client.reading.tables import SCHEMA, RowCollector, Tables, headers_column
 from trilogue.cluster.export.columns import FILE_SCHEMA, text_of
 from trilogue.cluster.export.formats import DAMAGED, read_manifest, read_ranges
+from trilogue.cluster.export.grants import MemberGrants, current_grants, read_grants
 from trilogue.cluster.export.history_checks import SET_BACK, HistoryChecks
 from trilogue.cluster.export.large_calls import EXPORTED, split_exported
 from trilogue.cluster.export.manifest import (
@@ -81,6 +84,7 @@ async def compare(system: LocatedSystem, where: str, bars: Bars) -> dict[str, An
             comparison = _Comparison(target, current, parts.tables, HistoryChecks(parts, parts.tables, target, layout), bars)
             for partition in range(layout.partitions):
                 await comparison.partition(partition)
+            await _compare_grants(parts, layout, target, manifest, comparison.findings)
             return comparison
 
         comparison = await parts.links.across(compared_in)
@@ -95,6 +99,33 @@ async def compare(system: LocatedSystem, where: str, bars: Bars) -> dict[str, An
         trimmed=comparison.trimmed,
         newer=comparison.newer,
     )
+
+
+async def _compare_grants(
+    parts: ClientParts, layout: Layout, target: ExportTarget, manifest: ExportManifest, findings: Findings
+) -> None:
+    """Apply rule 6."""
+    exported: dict[str, MemberGrants] = {}
+    for path in manifest.grant_files:
+        try:
+            exported |= {one.member: one for one in await asyncio.to_thread(read_grants, target, path)}
+        except DAMAGED as error:
+            kind = "missing" if isinstance(error, FileNotFoundError) else "damaged"
+            findings.add(kind, path, f"it has the grants, but {one_line(error)}: export again")
+    if parts.links.routes.trust.rights is not None:
+        if exported:
+            findings.notes.append("the grants are not compared, because the token is restricted")
+        return
+    covers = manifest.survey.scope.predicate() if manifest.survey is not None else lambda _: True
+    newer = 0
+    for member, _, levels, _ in await current_grants(parts, layout, covers, exported, is_same_scope=False):
+        old = exported[member].levels if member in exported else {}
+        newer += sum(old.get(session) not in (level, "write") for session, level in levels.items())
+        if lost := [session for session, level in old.items() if levels.get(session) not in (level, "write")]:
+            text = f"it has {counted(len(lost), 'grant')} that the system has revoked or lowered, such as {lost[0]!r}"
+            findings.add("revoked", f"member {member!r}", f"{text}: export again")
+    if newer:
+        findings.notes.append(f"not exported (yet): {counted(newer, 'grant')}")
 
 
 def _report_unlisted_files(target: ExportTarget, findings: Findings) -> None:

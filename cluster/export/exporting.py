@@ -18,6 +18,7 @@
    new mark, after checking the mark from before the read. So a restore during an export is noticed too.
 9. If a partition is unavailable, its export starts again after the last finished file, for a bounded time.
 10. If the partitions are divided meanwhile, the whole export starts again after its finished files (``manifest``).
+11. A run ends by replacing the grants, and the counts of what is left behind (``survey``). A restricted token sees neither.
 """
 
 from __future__ import annotations
@@ -50,6 +51,7 @@ from trilogue.client.reading.bulk import SeqRange, each
 from trilogue.cluster.export.editing import Bodies, delete_rows, edit_file
 from trilogue.cluster.export.file_writer import FileWriter
 from trilogue.cluster.export.formats import migrate, read_manifest, read_ranges, write_ranges
+from trilogue.cluster.export.grants import packed_files
 from trilogue.cluster.export.history_checks import SET_BACK, HistoryChecks
 from trilogue.cluster.export.large_calls import with_large_arguments
 from trilogue.cluster.export.manifest import (
@@ -58,6 +60,7 @@ from trilogue.cluster.export.manifest import (
     DataFile,
     Exported,
     ExportManifest,
+    Survey,
     deleted_among,
     is_ours,
     messages_in,
@@ -65,6 +68,7 @@ from trilogue.cluster.export.manifest import (
     without_deleted,
 )
 from trilogue.cluster.export.selection import ExportSelection, Selector
+from trilogue.cluster.export.survey import Surveyed, take_survey
 from trilogue.cluster.export.target import MARKER, ExportTarget
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.file_trees import UNFINISHED
@@ -120,15 +124,21 @@ async def export(
                 progress(f"partition {partition}")
                 one = _PartitionExport(work, parts, checks, partition, mark, limits)
                 await one.run(selector, partial(_report_share, on_fraction, done, len(marks)))
+            if parts.links.routes.trust.rights is None:
+                take = partial(take_survey, parts, checks, target, work.manifest, selector.scope)
+                await asyncio.to_thread(work.save, await retry_until(_outage_deadline(), take))
 
         with target.lock() as is_alone:
             await parts.links.across(export_in)
-    return work.report() | {"warnings": selector.warnings, "seconds": round(time.monotonic() - started, 3)}
+    return work.report() | {"warnings": selector.warnings + work.warnings, "seconds": round(time.monotonic() - started, 3)}
+
+
+def _outage_deadline() -> float:
+    return asyncio.get_running_loop().time() + OUTAGE_RETRIES_S + DEFAULT_LIMITS.answer_s
 
 
 async def _checked_mark(checks: HistoryChecks, target: ExportTarget, manifest: ExportManifest, partition: int) -> Mark:
-    deadline = asyncio.get_running_loop().time() + OUTAGE_RETRIES_S + DEFAULT_LIMITS.answer_s
-    if (mark := await retry_until(deadline, partial(checks.current_mark, manifest, partition))) is None:
+    if (mark := await retry_until(_outage_deadline(), partial(checks.current_mark, manifest, partition))) is None:
         raise _set_back(target, partition)
     return mark
 
@@ -189,6 +199,8 @@ class _ExportRun:
         self.body_bytes = 0
         self.edited = 0
         self.deleted = 0
+        self.warnings: list[str] = []
+        self._survey: Survey | None = None
 
     def report(self) -> dict[str, Any]:
         """Return the counters for the `--json` report."""
@@ -204,7 +216,22 @@ class _ExportRun:
             "messages_in_all": sum(file.rows for file in self.manifest.files),
             "edited": self.edited,
             "deleted": self.deleted,
+            "grants": self._survey.grants if self._survey else None,
+            "left_behind": self._survey.left_behind if self._survey else None,
         }
+
+    def save(self, surveyed: Surveyed) -> None:
+        """Replace the export's survey, and remove the files of its earlier grants."""
+        paths = []
+        for number, data in enumerate(packed_files(surveyed.members or ())):
+            paths.append(self.manifest.new_grant_file(number))
+            self.target.write(paths[-1], data)
+        earlier = self.manifest.grant_files
+        self._survey = replace(surveyed.survey, files=(*surveyed.survey.files, *paths))
+        self.list_files(replace(self.manifest, survey=self._survey), *paths)
+        for path in {*earlier} - {*self._survey.files}:
+            self.target.remove(path)
+        self.warnings += surveyed.warnings
 
     async def remove_leftovers(self) -> None:
         """Remove the files left by interrupted exports, so that no row appears twice. For destinations without locks."""

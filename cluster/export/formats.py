@@ -76,7 +76,7 @@ def migrate(target: ExportTarget, progress: Progress) -> None:
         stored = _stored_manifest(target)
         return (asdict(stored.manifest), stored.format) if stored is not None else None
 
-    if target.has_folder(EARLIER_FOLDER) or ((stored := _stored_manifest(target)) is not None and stored.format != FORMAT):
+    if target.has_folder(EARLIER_FOLDER) or ((stored := _stored_manifest(target)) is not None and stored.format < FORMAT):
         from trilogue.actors.migrations import export as earlier
 
         earlier.migrate(

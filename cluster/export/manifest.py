@@ -12,14 +12,16 @@
 5. Ranges are read sorted by session name, and converted to Python objects in small batches.
 6. A division changes no file. A file that was written before it is *shared* by the partitions that descend from its own. Each
    of them has its ancestor's mark, and applies the edits and deletions of its own sessions.
+7. An export with grants has the format `GRANTS_FORMAT`, so that a release that would drop them refuses it. Any other export
+   keeps `FORMAT`. The data files are the same in both.
 """
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict, astuple, dataclass, field, replace
 from itertools import groupby
 from operator import itemgetter
 from typing import Any, Final, NamedTuple, TypeVar
@@ -31,14 +33,17 @@ from pydantic import TypeAdapter, ValidationError
 from trilogue.actors.protocol.errors import NewerFormat, UsageError, WrongCluster
 from trilogue.actors.protocol.format.marks import Mark
 from trilogue.actors.protocol.format.records import Run
-from trilogue.actors.protocol.ids import partition_of
+from trilogue.actors.protocol.globs import matches
+from trilogue.actors.protocol.ids import HIDDEN, partition_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.cluster.file_trees import UNFINISHED
 
 FORMAT: Final = 3
+GRANTS_FORMAT: Final = 4
 MANIFEST: Final = "partition=00000/_trilogue.parquet"
 _NAMES: Final = re.compile(
-    rf"partition=[0-9]{{5,}}/({UNFINISHED}[^/]*|_?part-[0-9]{{6,}}-([0-9a-f]{{8}}-)?[0-9]{{5,}}\.parquet)", re.ASCII
+    rf"partition=[0-9]{{5,}}/({UNFINISHED}[^/]*|(_?part|_grants)-[0-9]{{6,}}-([0-9a-f]{{8}}-)?[0-9]{{5,}}\.parquet)",
+    re.ASCII,
 )
 RANGES: Final = pa.schema([("session", pa.string()), ("first_seq", pa.int64()), ("last_seq", pa.int64())])
 _DELETED: Final = b"deleted"
@@ -77,6 +82,40 @@ class DataFile:
 
 
 @dataclass(frozen=True, slots=True)
+class Scope:
+    """The sessions that runs of an export have selected, whether they have messages or not."""
+
+    names: tuple[str, ...] = ()
+    patterns: tuple[str, ...] = ()
+    partitions: tuple[tuple[int, int], ...] = ()
+    """(partition, number of partitions). The pair (0, 1) selects all sessions."""
+
+    def including(self, other: Scope) -> Scope:
+        """Return the union of both scopes."""
+        return Scope(*((*sorted({*ours, *theirs}),) for ours, theirs in zip(astuple(self), astuple(other), strict=True)))
+
+    def predicate(self) -> Callable[[str], bool]:
+        """Return a function that tests whether a session is in the scope."""
+        names = {*self.names}
+        return lambda session: (
+            session in names
+            or any(partition_of(session, count) == partition for partition, count in self.partitions)
+            or (not session.startswith(HIDDEN) and any(matches(session, pattern) for pattern in self.patterns))
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Survey:
+    """What the run with the number `run` has found besides messages (``survey``). `files` hold the grants."""
+
+    run: int = 0
+    scope: Scope = Scope()
+    files: tuple[str, ...] = ()
+    grants: int = 0
+    left_behind: dict[str, int] = field(default_factory=dict)
+
+
+@dataclass(frozen=True, slots=True)
 class ExportManifest:
     """The list of an export's files. `run` is the number of the latest execution of `trilogue export`."""
 
@@ -92,6 +131,7 @@ class ExportManifest:
     """For each partition, a `Mark` that vouches for all messages, edits and deletions in its files."""
     shared_upto: dict[int, int] = field(default_factory=dict)
     """For each partition, a frame up to which the shared files include the edits of its sessions."""
+    survey: Survey | None = None
 
     def as_json(self) -> bytes:
         """Serialize the manifest. The inverse of `of_json`."""
@@ -100,7 +140,9 @@ class ExportManifest:
             del value["shared_upto"]
             for file in value["files"]:
                 del file["partitions"]
-        return json.dumps({"trilogue_export": FORMAT, **value}, indent=1).encode()
+        if self.survey is None:
+            del value["survey"]
+        return json.dumps({"trilogue_export": GRANTS_FORMAT if self.grant_files else FORMAT, **value}, indent=1).encode()
 
     @classmethod
     def of_json(cls, data: bytes, where: str, path: str = MANIFEST) -> ExportManifest:
@@ -108,8 +150,8 @@ class ExportManifest:
         try:
             value: dict[str, Any] = json.loads(data)
             version = value.pop("trilogue_export")
-            if version not in range(1, FORMAT + 1):
-                raise NewerFormat(f"{where} is an export of format {version}, this program knows {FORMAT}: upgrade it")
+            if version not in range(1, GRANTS_FORMAT + 1):
+                raise NewerFormat(f"{where} is an export of format {version}, this program knows {GRANTS_FORMAT}: upgrade it")
             return _SHAPE.validate_python(value)
         except ValidationError as error:
             first = error.errors()[0]
@@ -172,9 +214,18 @@ class ExportManifest:
         return replace(self, marks={**self.marks, partition: (mark.frame, mark.crc)})
 
     @property
+    def grant_files(self) -> tuple[str, ...]:
+        """The paths of the files that hold the grants."""
+        return self.survey.files if self.survey is not None else ()
+
+    @property
     def names(self) -> set[str]:
-        """The paths of all data files and their sidecar files in the manifest."""
-        return {name for file in self.files for name in (file.path, file.ranges)}
+        """The paths of all files in the manifest."""
+        return {name for file in self.files for name in (file.path, file.ranges)} | {*self.grant_files}
+
+    def new_grant_file(self, number: int) -> str:
+        """Return the path of a file with grants, for the export in progress."""
+        return f"partition=00000/_grants-{self.run:06d}-{self.run_id}-{number:05d}.parquet"
 
     def of_partition(self, partition: int) -> list[DataFile]:
         """Return the partition's files, including shared ones, oldest first."""

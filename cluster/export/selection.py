@@ -22,7 +22,7 @@ from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SessionBounds
 from trilogue.client.reading.listing import sessions_in
 from trilogue.client.reading.tables import Tables
-from trilogue.cluster.export.manifest import RANGES, Exported, ranges_table, rows_of
+from trilogue.cluster.export.manifest import RANGES, Exported, Scope, ranges_table, rows_of
 
 BATCH_SESSIONS: Final = 8192
 
@@ -62,6 +62,14 @@ class Selector:
             return not (await self._tables.heads([text]))[text]
         except Forbidden:
             return True
+
+    @property
+    def scope(self) -> Scope:
+        """The selected sessions."""
+        if self._chosen.sessions:
+            return Scope((*self._names,), (*self._patterns,))
+        partition = self._chosen.partition
+        return Scope(partitions=((0, 1) if partition is None else (partition, self._first_layout.partitions),))
 
     def partitions(self, layout: Layout) -> list[int]:
         """Return the partitions that may have selected sessions."""

@@ -19,6 +19,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.client.client import Client, parts_of
 from trilogue.cluster.importing.columns import ORDER, Columns
 from trilogue.cluster.importing.findings import InputFindings, Unreadable
+from trilogue.cluster.importing.grants import GrantImport
 from trilogue.cluster.importing.handled import warn_about_workers
 from trilogue.cluster.importing.loading import Loader
 from trilogue.cluster.importing.meter import Meter
@@ -48,6 +49,9 @@ class ImportReport:
         notes: Everything that was left out or assumed, such as unused columns and title rows.
         seconds: The duration of the call.
         preview: In a dry run, the first ten rows that would be stored, with the keys of `trilogue tail --json`.
+        grants: The number of an export's grants that this call gave, changed or revoked. A dry run only counts them.
+        left_behind: For an export, the counts by kind of what its system has and the import does not bring, such as "states".
+            It is None for other input, and for an export without these counts.
     """
 
     messages: int
@@ -58,6 +62,8 @@ class ImportReport:
     notes: tuple[str, ...]
     seconds: float
     preview: tuple[dict[str, Any], ...] = field(default=(), hash=False)
+    grants: int = 0
+    left_behind: dict[str, int] | None = field(default=None, hash=False)
 
 
 def import_messages(
@@ -82,6 +88,7 @@ def import_messages(
     Each message keeps the seq that it has in the input. If the input has no seqs, each session's messages are numbered in
     order. The whole input and all its sessions are checked before anything is stored. The call may be repeated at any time, and
     stores only the messages that are missing, and none that were deleted. It waits for up to two minutes for a failover.
+    An export also brings its grants, but never undoes a later change of a grant in this system.
 
     Args:
         source: The path or URL of an export, a folder or a file, or "-" for standard input.
@@ -140,6 +147,7 @@ class ImportJob:
         self._parser = RowParser(self._columns, times, _patterns("exclude", options.exclude), limits.body_bytes_max, findings)
         self._source = InputSource(options.source, options.encoding, options.dialect, self._columns, findings)
         self._rows_read = 0
+        self._grants: GrantImport | None = None
 
     def run(self, new_client: Callable[[], Client]) -> ImportReport:
         """Run all steps. Raises the errors of `import_messages`."""
@@ -167,6 +175,8 @@ class ImportJob:
             notes=tuple(self._findings.notes),
             seconds=round(time.monotonic() - started_s, 3),
             preview=tuple(_previewed(*row) for row in first_rows),
+            grants=self._grants.changed if self._grants else 0,
+            left_behind=self._grants.left_behind if self._grants else None,
         )
 
     def _read(self, staging: Staging) -> None:
@@ -215,6 +225,9 @@ class ImportJob:
             loader = Loader(
                 client, staging, findings, is_export=self._source.is_export, is_copy=self._parser.is_copy, revived=self._revived
             )
+            if (export := self._source.export) is not None:
+                self._grants = GrantImport(client, *export, findings, self._parser.is_wanted, dry_run=self._options.dry_run)
+                await self._grants.check()
             try:
                 meter.begin("checking", *_share(lambda: loader.checked, staging.session_count, "session"))
                 await loader.check(meter.tick)
@@ -224,6 +237,8 @@ class ImportJob:
                 if not self._options.dry_run:
                     meter.begin("storing", *_share(lambda: loader.present + loader.stored, staging.message_count, "message"))
                     await loader.store(meter.tick)
+                if self._grants is not None:
+                    await self._grants.merge(meter.tick)
             except Unavailable as error:
                 raise Unavailable(f"{error}; a repeated import stores only what is missing") from None
         return loader

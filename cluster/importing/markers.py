@@ -26,6 +26,11 @@ def reached(message: StagedMessage, seq: int) -> str:
     return _derived(b"reached %d " % seq + message.fingerprint)
 
 
+def granted(cluster: str, session: str) -> str:
+    """A member's grant to this session was imported from that system (``grants``)."""
+    return _derived(f"granted {cluster} {session}".encode())
+
+
 def _derived(data: bytes) -> str:
     return _marker(hashlib.blake2b(data, digest_size=FINGERPRINT_BYTES).digest())
 

@@ -12,7 +12,7 @@ from trilogue.actors.protocol.errors import HistoryTrimmed, Unavailable, Version
 from trilogue.actors.protocol.format.records import Properties, messages_of
 from trilogue.actors.protocol.format.wire_messages import LARGE_VALUES_SINCE, MessageType
 from trilogue.actors.protocol.messages import Message
-from trilogue.actors.protocol.sequencing.mutations import DELETE, Mutation, MutationOutcome, MutationResult
+from trilogue.actors.protocol.sequencing.mutations import APPEND, DELETE, Mutation, MutationOutcome, MutationResult
 from trilogue.actors.protocol.sequencing.placements import Placement
 from trilogue.client.calls.large_values import LargeValue, ValueRef
 from trilogue.client.client import Client, parts_of
@@ -37,21 +37,21 @@ class Requests:
         """Send a placement."""
         ask = partial(self._parts.links.ask, placement.session, _read_result, MessageType.PLACE, placement, check=_NEEDS_PLACE)
         try:
-            return await _patiently(ask)
+            return await patiently(ask)
         except VersionMismatch as error:  # Waiting would not help.
             raise Unavailable(str(error)) from None
 
     async def write_arguments(self, session: str, value: LargeValue) -> None:
         """Store the large arguments of a call that is about to be placed. Raises `VersionMismatch`."""
         links = self._parts.links
-        status = await _patiently(partial(links.ask, session, dict, MessageType.STATUS))
+        status = await patiently(partial(links.ask, session, dict, MessageType.STATUS))
         if status.get("version", 0) < LARGE_VALUES_SINCE:
             raise VersionMismatch(f"session {session!r} has a call with large arguments: upgrade all machines first")
-        await _patiently(partial(self._parts.values.write_arguments, session, value))
+        await patiently(partial(self._parts.values.write_arguments, session, value))
 
     async def note_use(self, session: str, ref: ValueRef, seq: int) -> None:
         """Keep large arguments for as long as their placed call, even if no worker ever runs it."""
-        await _patiently(partial(self._parts.values.note_use, session, ref, seq))
+        await patiently(partial(self._parts.values.note_use, session, ref, seq))
 
     async def probe(self, session: str, marker: str) -> MutationResult:
         """Return the session's state. The outcome is DONE if it has the marker."""
@@ -64,7 +64,7 @@ class Requests:
     async def messages(self, session: str, after: int, upto: int) -> AsyncIterator[Message]:
         """Yield the stored messages of this seq range. Raises `HistoryTrimmed`."""
         while after < upto:
-            runs, _ = await _patiently(partial(self._parts.history.page, session, after, min(upto - after, PAGE_MESSAGES_MAX)))
+            runs, _ = await patiently(partial(self._parts.history.page, session, after, min(upto - after, PAGE_MESSAGES_MAX)))
             for run in runs:
                 for message in messages_of(run):
                     after = message.seq
@@ -73,24 +73,35 @@ class Requests:
     async def has_upto(self, session: str, seq: int) -> bool:
         """Return whether the session has a readable message with at most this seq."""
         try:
-            return bool(await _patiently(partial(self._client.history, session, after=0, limit=1)))
+            return bool(await patiently(partial(self._client.history, session, after=0, limit=1)))
         except HistoryTrimmed as trimmed:
-            head = (await _patiently(partial(self._client.heads, [session])))[session]
+            head = (await patiently(partial(self._client.heads, [session])))[session]
             return trimmed.first_available <= min(seq, head)
 
     async def edit(self, session: str, seq: int, body: bytes | None) -> None:
         """Replace a message, or erase it if `body` is None."""
         if body is None:
-            await _patiently(partial(self._client.erase, session, seq, sender=IMPORT_SENDER))
+            await patiently(partial(self._client.erase, session, seq, sender=IMPORT_SENDER))
         else:
-            await _patiently(partial(self._client.replace, session, seq, body, sender=IMPORT_SENDER))
+            await patiently(partial(self._client.replace, session, seq, body, sender=IMPORT_SENDER))
 
     async def delete(self, session: str, if_head: int) -> None:
         """Delete the session, unless it has a later message than the seq `if_head`."""
-        await _patiently(partial(self._parts.mutations.once, Mutation(session, DELETE, if_head=if_head), IMPORT_SENDER))
+        await patiently(partial(self._parts.mutations.once, Mutation(session, DELETE, if_head=if_head), IMPORT_SENDER))
+
+    async def last_number(self, session: str, sender_id: str) -> int:
+        """Return the last number that `append` has used, or 0."""
+        return await patiently(partial(self._parts.mutations.last_number, session, sender_id))
+
+    async def append(self, session: str, sender_id: str, n: int, body: bytes) -> int:
+        """Append a message unless its number is used, and return the `MutationOutcome`."""
+        return (
+            await patiently(partial(self._parts.mutations.numbered, Mutation(session, APPEND, body=body), sender_id, n))
+        ).outcome
 
 
-async def _patiently(once: Callable[[], Awaitable[T]]) -> T:
+async def patiently(once: Callable[[], Awaitable[T]]) -> T:
+    """Repeat a request for as long as a failover can take."""
     return await retry_until(asyncio.get_running_loop().time() + OUTAGE_S_MAX, once)
 
 

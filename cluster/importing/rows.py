@@ -82,6 +82,10 @@ class RowParser:
         """The fields in which every id is the text of a whole float, as pandas writes a column of numbers with a null."""
         return [field for field, are_floats in self._are_floats.items() if are_floats]
 
+    def is_wanted(self, session: str) -> bool:
+        """Return whether the session is not excluded."""
+        return not any(fnmatchcase(session, pattern) for pattern in self._excluded)
+
     def parse(self, record: Mapping[str, Any], *, is_typed: bool) -> Row | None:
         """Return the record as a row, or None if it is excluded. Raises `ValueError` or `UsageError`, which name the cause.
 
@@ -90,7 +94,7 @@ class RowParser:
         layout = self._columns.layout(tuple(record))
         values = self._columns.values(record, layout)
         session = self._name(values, "session", is_typed)
-        if self._excluded and any(fnmatchcase(session, pattern) for pattern in self._excluded):
+        if self._excluded and not self.is_wanted(session):
             self._findings.note("excluded sessions were left out", 1)
             return None
         check_writable(session)

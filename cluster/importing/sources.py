@@ -66,12 +66,12 @@ class InputSource:
         self._reading: Reading | None = None
         self._file_count = 1
         self._files_begun = 0
-        self._export: tuple[ExportTarget, ExportManifest] | None = None
+        self.export: tuple[ExportTarget, ExportManifest] | None = None
 
     @property
     def is_export(self) -> bool:
         """True once `files` has found an export's manifest."""
-        return self._export is not None
+        return self.export is not None
 
     @property
     def fraction(self) -> float:
@@ -91,16 +91,16 @@ class InputSource:
             with io.BufferedReader(target.system.open_input_file(target.root)) as file:
                 yield from self._file(file, self._begin(target.root, is_alone=True))
         elif (manifest := read_manifest(target)) is not None:
-            self._export = target, manifest
+            self.export = target, manifest
             yield from self._export_files(target, manifest)
         else:
             yield from self._folder_files(target)
 
     def deletions(self) -> Iterator[tuple[str, int]]:
         """Yield (session, last deleted seq) for the deletions that have removed rows from the export. Call `files` first."""
-        if self._export is None:
+        if self.export is None:
             return
-        target, manifest = self._export
+        target, manifest = self.export
         for entry in manifest.files:
             try:
                 yield from deletions_in(read_ranges(target, entry)).items()

@@ -300,6 +300,10 @@ class FakeSessionActor:
                 return [[1, 7], self.epoch]
             case MessageType.DELETED, [_, _, sessions]:
                 return [0] * len(sessions)
+            case MessageType.STATES, [_, upto, asked]:
+                return [0, upto, [[self._head(session), {}, False, {}, False] for session, _, _ in asked], []]
+            case MessageType.STATUS, _:
+                return {"keep_s": 0, "keep_bytes": 0}
             case MessageType.EDITS, _:
                 return [[], None]
             case MessageType.SESSIONS, [_, _, above]:

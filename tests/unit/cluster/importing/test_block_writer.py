@@ -37,6 +37,17 @@ async def test_rows_are_ordered_by_their_column_and_then_by_their_key(system: Sy
 
 
 @in_system
+async def test_further_columns_become_headers_and_members(system: System):
+    kept = (("headers.thread", "thread"), ("headers.other", "absent"), ("body.text", "body"), ("body.n", "n"))
+    rows = table({"thread": "1.100", "n": 2**63 - 1}, {"id": 2, "thread": None, "n": None})
+    await write_table(system.client, rows, Fields("id"), kept)
+    assert [(one.body, one.headers) for one in await system.client.history("s")] == [
+        (b'{"text":"x","n":9223372036854775807}', {"thread": "1.100"}),
+        (b'{"text":"x","n":null}', {}),
+    ]
+
+
+@in_system
 async def test_a_key_belongs_to_its_session_and_a_conflict_stops_no_later_row(system: System):
     await system.client.send("s", b"first", key="1")
     written = await write_table(system.client, table({}, {"id": 2}, {"id": 2}, {"session": "t"}), Fields("id"))

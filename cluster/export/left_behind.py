@@ -1,0 +1,118 @@
+"""Counts what a system has besides the messages and the grants of an export.
+
+An internal session that no rule here describes is counted as "other", so a new kind is reported even if it is not added here.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from typing import Any, Final
+
+from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.format.grants import GRANTS
+from trilogue.actors.protocol.format.handler_sessions import (
+    ALARMS,
+    CHECKPOINTS,
+    CLASS_NAMES,
+    COMMITS,
+    PARKED,
+    RESULTS,
+    STATES,
+    TAKEOVERS,
+    VALUES,
+    WORKERS,
+    LogKind,
+    described_by,
+)
+from trilogue.actors.protocol.format.records import Properties
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.ids import POSITIONS, RESERVED
+from trilogue.actors.protocol.layout import Layout
+from trilogue.client.parts import ClientParts
+from trilogue.cluster.export.grants import sessions_under
+from trilogue.durable.catalogue.entries import CATALOGUE
+
+KINDS: Final = {
+    "states": "states of actors and handlers, with their schedules, signals, steps and latest results",
+    "state_parts": "logs of large states and of steps",
+    "timers": "lists of timers and scheduled calls",
+    "results": "archives of results",
+    "call_events": "actors' call events",
+    "failed_calls": "records of failed calls",
+    "large_values": "large values, except as arguments of exported calls",
+    "bookkeeping": "records of groups' progress, parked sessions, workers and classes",
+    "other": "other internal sessions",
+    "grants": "grants",
+    "read_positions": "members' read positions",
+    "content_types": "sessions' content types and creators",
+    "closed": "sessions' closed states",
+    "retention_rules": "retention rules and limits",
+}
+"""The keys are part of the reports."""
+UNCOUNTED: Final = "settings, tokens, cursors, idempotency keys, and the revisions of edits"
+_PREFIXES: Final = {
+    "states": (COMMITS,),
+    "results": (RESULTS,),
+    "large_values": (VALUES,),
+    "timers": (ALARMS,),
+    "bookkeeping": (CHECKPOINTS, PARKED, TAKEOVERS, WORKERS, CLASS_NAMES, CATALOGUE),
+}
+_LOGS: Final = {
+    LogKind.STATE: "state_parts",
+    LogKind.JOURNAL: "state_parts",
+    LogKind.TIMERS: "timers",
+    LogKind.EVENTS: "call_events",
+    ":awaited": "results",
+    ":kept": "failed_calls",
+}
+
+
+def kind_of(session: str) -> str:
+    """Return the key in `KINDS` of an internal session."""
+    for kind, prefixes in _PREFIXES.items():
+        if session.startswith(prefixes):
+            return kind
+    if not session.startswith(STATES):
+        return "other"
+    _, colon, log = session.removeprefix(STATES).partition("/")[0].partition(":")
+    return _LOGS.get(colon + log.partition("-")[0], "other")
+
+
+async def count_internal(parts: ClientParts, layout: Layout, covers: Callable[[str], bool]) -> Counter[str]:
+    """Count the internal sessions by kind, except those that belong to one session that `covers` rejects."""
+    counts = Counter[str]()
+    async for session, _, _ in sessions_under(parts, layout, RESERVED):
+        if session.startswith(GRANTS) and session.endswith("~"):
+            continue
+        owner = described_by(session)
+        # A long name is replaced by a digest, which does not lead to its session.
+        if not session.startswith((COMMITS, RESULTS, STATES)) or owner.startswith("$") or covers(owner):
+            counts[kind_of(session)] += 1
+    async for session, _, _ in sessions_under(parts, layout, POSITIONS):
+        counts["read_positions"] += not covers(session)
+    return counts
+
+
+async def count_properties(parts: ClientParts, log: int, sessions: list[str]) -> Counter[str]:
+    """Count the content types and closed states of these sessions of one log."""
+
+    def read(response: Any) -> list[Properties]:
+        _, _, states, *_ = response
+        if not states:
+            raise ProtocolError("the response to STATES is empty")
+        return [Properties(*more[0]) if more else Properties() for _, _, _, _, _, *more in states]
+
+    stores = parts.tables.stores_of(log)
+    found: list[Properties] = []
+    while rest := sessions[len(found) : len(found) + parts.links.limits.records_sessions_max]:
+        found += await stores.ask(read, MessageType.STATES, [[session, [], []] for session in rest])
+    return Counter(content_types=sum(bool(one.content_type) for one in found), closed=sum(one.closed for one in found))
+
+
+def left_behind_lines(counts: Mapping[str, int], verb: str) -> list[str]:
+    """Describe the counts, and what cannot be counted. A kind from a later release is shown by its key."""
+    return [
+        *(f"  not {verb}: {KINDS.get(kind, kind)} ({count:,})" for kind, count in counts.items()),
+        f"  never {verb}: {UNCOUNTED}",
+    ]

@@ -439,7 +439,7 @@ async def test_verifying_an_export_does_not_report_a_concurrent_trim_as_damage(
         def trimmed_then(connection: Any, message_type: int, items: list[Any]) -> Any:
             """Trim messages just after the stores have listed them."""
             answer = answered(connection, message_type, items)
-            if message_type == MessageType.SESSIONS and later:
+            if message_type == MessageType.SESSIONS and later and not items[-1].startswith("$trilogue/"):
                 gone["a"] = later.pop(0)
             return answer
 

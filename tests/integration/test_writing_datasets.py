@@ -106,3 +106,18 @@ def test_errors_are_not_wrapped_or_ignored_and_an_empty_dataset_is_no_error(syst
         write_sessions([], key="id")
     with pytest.raises(UsageError, match="one column"):
         write_sessions(dataset, key=["room", "id"])
+
+
+@pytest.mark.long
+def test_a_column_that_only_a_later_block_has_is_kept(system: Any) -> None:
+    import pyarrow as pa
+    import ray.data
+
+    row = {"session": "threads", "sender": "ann", "id": 1, "text": "é"}
+    dataset = ray.data.from_arrow([pa.Table.from_pylist([one]) for one in (row, row | {"id": 2, "thread": "1.100"})])
+    with pytest.raises(UsageError, match="no column 'typo'"):
+        write_sessions(dataset, key="id", columns={"body.text": "text", "headers.thread": "typo"})
+    assert write_sessions(dataset, key="id", columns={"body.text": "text", "headers.thread": "thread"})["stored"] == 2
+    with SyncClient() as client:
+        stored = {(one.body.decode(), one.headers.get("thread")) for one in client.history("threads")}
+    assert stored == {('{"text":"é"}', None), ('{"text":"é"}', "1.100")}

@@ -22,7 +22,7 @@ from trilogue.actors.protocol.format.grants import Level, change_bodies, grants_
 from trilogue.actors.protocol.sequencing.mutations import MutationOutcome, number_of, split_number
 from trilogue.client.client import Client, parts_of
 from trilogue.cluster.export.formats import DAMAGED
-from trilogue.cluster.export.grants import MemberGrants, concurrently, grants_of, members_in, read_grants
+from trilogue.cluster.export.grants import REQUESTS_AT_ONCE, MemberGrants, concurrently, grants_of, members_in, read_grants
 from trilogue.cluster.export.manifest import ExportManifest, Survey
 from trilogue.cluster.export.target import ExportTarget
 from trilogue.cluster.importing import markers
@@ -73,6 +73,7 @@ class GrantImport:
         self._dry_run = dry_run
         self._in_scope = self._survey.scope.predicate()
         self._is_own = manifest.cluster == self._parts.tables.cluster
+        self._turns = asyncio.Semaphore(REQUESTS_AT_ONCE)  # Both members and their grants are taken concurrently.
         self.changed = 0
         self._left_out = self._survey.grants if self._is_own else 0
 
@@ -121,7 +122,8 @@ class GrantImport:
     async def _base(self, here: MemberGrants, session: str) -> _Base:
         n = 0
         if here.version:  # Otherwise the member has never had a grant here.
-            n = await self._requests.last_number(grants_session(here.member), self._sender_id(session))
+            async with self._turns:
+                n = await self._requests.last_number(grants_session(here.member), self._sender_id(session))
         version, rank = divmod(split_number(n)[0] if n else 0, len(_RANKS))
         return _Base(version, _RANKS[rank])
 
@@ -150,7 +152,8 @@ class GrantImport:
 
     async def _append(self, member: str, session: str, n: int, body: bytes) -> bool:
         """Return False if a concurrent import was first."""
-        outcome = await self._requests.append(grants_session(member), self._sender_id(session), n, body)
+        async with self._turns:
+            outcome = await self._requests.append(grants_session(member), self._sender_id(session), n, body)
         if outcome in (MutationOutcome.STALE, MutationOutcome.OTHER_BODY):
             return False
         if outcome not in (MutationOutcome.DONE, MutationOutcome.DUPLICATE):

@@ -118,7 +118,7 @@ class RowParser:
         order = self._order(values.get(ORDER)) if self._columns.named.get(ORDER) else None
         former_body = None if body is None else _former_body(values.get("body"), body)
         sent_at_us = self._sent_at_us(values)
-        is_text = body is not None and _is_text_like_json(body, values, layout)
+        is_text = body is not None and not self._columns.members and _is_text_like_json(body, values, layout)
         return Row(
             session, seq, sender, is_written, sent_at_us, body, headers, order, former_body, former_headers, large_arguments,
             is_text,

@@ -41,7 +41,7 @@ async def take_survey(
         try:
             known |= {one.member: one for one in await asyncio.to_thread(read_grants, target, path)}
         except DAMAGED as error:
-            warnings.append(f"{path} is unreadable ({error}), so the grants are exported anew")
+            warnings.append(f"{path} is unreadable ({error}), so the grants are exported again")
     members = await current_grants(parts, checks.layout, covers, known, is_same_scope=scope == before.scope)
     counts = await _counts(parts, checks, target, manifest, covers)
     counts["grants"] = sum(one.unselected for one in members)

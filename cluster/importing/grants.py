@@ -34,7 +34,7 @@ _RANKS: Final[tuple[Level | None, ...]] = None, "read", "write"
 _NO_CHANGE: Final = b"{}"
 _NONE: Final = (
     "the export has no grants, because an earlier release, a restricted token or an interrupted run wrote it: export again, or "
-    "grant the members their sessions anew"
+    "grant the members their sessions again"
 )
 _OUTDATED: Final = "the export's last run was interrupted or had a restricted token, so its grants may be outdated"
 _OWN: Final = "the export's grants are not imported, because they come from this system and may have been revoked since"

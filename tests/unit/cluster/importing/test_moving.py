@@ -161,7 +161,7 @@ def test_verify_finds_revocations_and_a_lost_file_which_the_next_run_repairs(old
     with pytest.raises(InvalidImport, match="has the grants"):
         load(new, tmp_path)
     assert new.client.history("tea") == []
-    assert "exported anew" in export_to(old, tmp_path)["warnings"][0]
+    assert "exported again" in export_to(old, tmp_path)["warnings"][0]
     assert problems() == []
 
 

@@ -109,7 +109,7 @@ def _record(value: Any, text: str, outer: Mapping[str, Any], reading: Reading) -
                 spelled[field] = json.loads(reduce(_spelling, keys, text), parse_float=SpelledFloat)
         elif not isinstance(found, str | None) and (field == "body" or not is_null(found)):
             source = reduce(_spelling, keys, text)
-            spelled[field] = source if field == "body" else JsonText(source)
+            spelled[field] = JsonText(source)
     if spelled:
         record = SpelledRecord(record)
         record.spelled = spelled

@@ -57,7 +57,7 @@ def _is_text_like_json(body: bytes, values: Mapping[str, Any], layout: RecordLay
         return False
     if _SENDER_ID.fullmatch(sender_id := str(values.get("sender_id"))):  # A copy is read as its original was.
         return not values.get("edit") and json_values(text, sender_id) is None
-    if layout.is_exported or not isinstance(values.get("body"), str) or (place := layout.places.get("body")) is None:
+    if layout.is_exported or type(values.get("body")) is not str or (place := layout.places.get("body")) is None:
         return False
     return (place.column, *place.path)[-1].strip().lower() == TEXT or not are_structures(parsed)
 

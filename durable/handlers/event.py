@@ -48,7 +48,7 @@ class EventWithHeaders(WithHeaders, Event):
     def sent_at_us(self) -> int:
         return self.at_us if self.imported_time_us is None else self.imported_time_us
 
-    def _replace(self, /, **changes: Any) -> Self:  # type: ignore[override]
+    def _replace(self, /, **changes: Any) -> Self:
         made = super()._replace(**changes)
         vars(made).update(vars(self))
         return made

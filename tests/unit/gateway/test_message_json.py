@@ -57,7 +57,7 @@ def test_an_imported_text_is_text(text: str) -> None:
 
 @pytest.mark.parametrize("options", [{}, {"separators": (",", ":")}, {"ensure_ascii": False}])
 def test_ordinary_objects_are_sent_once(options: dict[str, Any]) -> None:
-    for value in ({}, {"text": "hi :)", "n": 7}, {"text": 'é "\n', "at": 1_800_000_000_000_000, "more": [0.1, {"a": None}]}):
+    for value in ({}, {"text": ":)", "n": 7}, {"text": 'é "\n', "at": 1_800_000_000_000_000, "more": [0.1, {"a": None}]}):
         assert content(message(json.dumps(value, **options), PYTHON)) == ([value], None)
 
 

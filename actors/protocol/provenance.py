@@ -2,7 +2,7 @@
 
 1. A body has no type. It is text unless it parses as a list of JSON values without its brackets, which is how a gateway stores
    JSON. What an import has marked as text is always text.
-2. JSON objects are JSON, whoever has sent them. So is one array.
+2. JSON objects from any sender are JSON. So is one array.
 3. Gateways and Python's batches share their kind of sender id, an edit has none, and an import may copy any message. Such a
    body may have been posted as JSON, so it is JSON, unless it has surrounding white space, which a gateway strips.
 4. Any other body is JSON only if it is one scalar as `json.dumps` writes it, and no integer that a browser would round.

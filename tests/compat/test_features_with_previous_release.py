@@ -138,3 +138,40 @@ def test_new_features_are_refused_until_the_actors_are_upgraded(tmp_path: Path) 
         use(lambda client: client.send("upgraded", b""))  # The ack shows that the writer has reached the upgraded store.
         use(with_an_old_reader, system, released)
     assert system.parse_errors() == []
+
+
+@pytest.mark.guarantee("G17", "G20")
+def test_changes_are_refused_until_the_upgrade_and_then_reported_from_an_older_cursor(tmp_path: Path) -> None:
+    async def read(cursor: str | None, *, changes: bool) -> tuple[list[str], str]:
+        async with asyncio.timeout(PATIENCE_S), system.client("ann") as client:
+            await client.send("other", b"")  # The ack shows that the writer has reached its store.
+            async with client.follow("room", cursor, live=False, changes=changes) as messages:
+                return [message.edit async for message in messages], messages.cursor
+
+    async def send_and_erase() -> str:
+        async with asyncio.timeout(PATIENCE_S), system.client("ann") as client:
+            await client.send("room", b"secret")
+            _, cursor = await read(None, changes=False)
+            await client.erase("room", 1)
+            return cursor
+
+    def check_refused() -> None:
+        with pytest.raises(VersionMismatch, match="too old to report changes"):
+            asyncio.run(read(cursor, changes=True))
+        assert asyncio.run(read(cursor, changes=False))[0] == []
+
+    released = releases.install(releases.V0_6, tmp_path / "released")
+    with BareSystem(tmp_path, stores=1, sessions=2, record=NEW._replace(copies=1, min_copies=1)) as system:
+        system.start("store-1", "session-0", code=released)
+        system.start("session-1")
+        system.take("session-0")
+        system.until("session-0", state="open")
+        cursor = asyncio.run(send_and_erase())
+        check_refused()
+        system.kill("session-0")
+        system.take("session-1", epoch=1)
+        system.until("session-1", state="open")
+        check_refused()
+        system.restart("store-1")
+        assert asyncio.run(read(cursor, changes=True))[0] == ["erased"]
+    assert system.parse_errors() == []

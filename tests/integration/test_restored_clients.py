@@ -243,6 +243,24 @@ async def pattern_follower(site: Site, name: str) -> Party:
         await anext((await site.client()).follow(name, messages.cursor))
 
 
+async def follower_of_changes(site: Site, name: str) -> Party:
+    """Its position lies before the lost edit, but it has got the edited text."""
+    client = await site.client()
+    await client.send(name, b"kept")
+    messages = client.follow(name, live=False, changes=True)
+    await anext(messages)
+    start = messages.cursor
+    await client.send(name, b"kept")
+    await client.send(name, b"kept")
+    yield
+    await client.replace(name, 2, b"lost")
+    async with client.follow(name, start, changes=True) as messages:
+        assert (await anext(messages)).body == b"lost"
+    yield
+    with pytest.raises(InvalidRange, match="restore"):
+        await anext((await site.client()).follow(name, messages.cursor, changes=True))
+
+
 def reader(read: Callable[[Client, str], Awaitable[object]], title: str) -> Callable[[Site, str], Party]:
     async def party(site: Site, name: str) -> Party:
         client = await site.client()
@@ -393,6 +411,7 @@ PARTIES = [
     subscription,
     named_cursor,
     pattern_follower,
+    follower_of_changes,
     reader(lambda client, name: client.history(name, after=1), "history_reader"),
     reader(lambda client, name: client.table(name), "table_reader"),
     reader(lambda client, name: client.read(name, 1), "read_position"),

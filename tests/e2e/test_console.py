@@ -711,7 +711,7 @@ def test_a_session_is_found_read_and_followed(page, gateway, client, order_id):
     expect(rows.first).to_contain_text("line 60")
 
     client.send(name, f'{{"big":{BIG},"price":10.0}}'.encode())
-    expect(rows.first.locator("pre")).to_have_text(f'{{"big": {BIG}, "price": 10.0}}')
+    expect(rows.first.locator(".text")).to_have_text(f'{{"big":{BIG},"price":10.0}}')
     link(page, "Older").click()
     expect(rows.locator(".text")).to_have_text([f"line {k}" for k in range(10, 0, -1)])
 

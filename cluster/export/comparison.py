@@ -36,7 +36,7 @@ from trilogue.client.reading.bulk import PartitionStores, SeqRange
 from trilogue.client.reading.tables import SCHEMA, RowCollector, Tables, headers_column
 from trilogue.cluster.export.columns import FILE_SCHEMA, text_of
 from trilogue.cluster.export.formats import DAMAGED, read_manifest, read_ranges
-from trilogue.cluster.export.grants import MemberGrants, current_grants, read_grants
+from trilogue.cluster.export.grants import GrantsOfMember, current_grants, read_grants
 from trilogue.cluster.export.history_checks import SET_BACK, HistoryChecks
 from trilogue.cluster.export.large_calls import EXPORTED, split_exported
 from trilogue.cluster.export.manifest import (
@@ -105,7 +105,7 @@ async def _compare_grants(
     parts: ClientParts, layout: Layout, target: ExportTarget, manifest: ExportManifest, findings: Findings
 ) -> None:
     """Apply rule 6."""
-    exported: dict[str, MemberGrants] = {}
+    exported: dict[str, GrantsOfMember] = {}
     for path in manifest.grant_files:
         try:
             exported |= {one.member: one for one in await asyncio.to_thread(read_grants, target, path)}

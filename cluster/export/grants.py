@@ -1,10 +1,10 @@
 """The grants of an export. They are a state and not a history, so each run replaces them. Rules:
 
-1. The export has each member's current grants to the sessions that any of its runs has selected (`Scope`).
+1. The export has each member's current grants to the sessions that any of its runs has selected (`ExportScope`).
 2. A member stays in the export after losing all grants, so that an import can repeat the revocations. The names of revoked
    sessions do not stay.
 3. A member's *version* is the last seq of its grants session, so versions from different exports of a system are comparable.
-4. The grants are in notes (``manifest``, rule 4), as compressed msgpack arrays of `MemberGrants`.
+4. The grants are in notes (``manifest``, rule 4), as compressed msgpack arrays of `GrantsOfMember`.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ Item = TypeVar("Item")
 Result = TypeVar("Result")
 
 
-class MemberGrants(NamedTuple):
+class GrantsOfMember(NamedTuple):
     """One member's grants. The order of the fields is the stored format."""
 
     member: str
@@ -42,7 +42,7 @@ class MemberGrants(NamedTuple):
     unselected: int = 0  # The number of its grants that are outside the export's scope.
 
 
-_SHAPE: Final = TypeAdapter(list[MemberGrants])
+_SHAPE: Final = TypeAdapter(list[GrantsOfMember])
 
 
 async def concurrently(work: Callable[[Item], Awaitable[Result]], items: Iterable[Item]) -> list[Result]:
@@ -75,20 +75,25 @@ async def members_in(parts: ClientParts, layout: Layout) -> dict[str, int]:
     return {one.session[len(GRANTS) : -1]: one.last_seq async for one in listed if one.session.endswith("~")}
 
 
-async def grants_of(parts: ClientParts, member: str, covers: Callable[[str], bool]) -> MemberGrants:
+async def grants_of(parts: ClientParts, member: str, covers: Callable[[str], bool]) -> GrantsOfMember:
     """Read the member's current grants to the sessions that `covers` accepts."""
     table, _ = await parts.grants.read(grants_session(member), GrantTable())
     levels = {session: level for session, level in sorted(table.levels.items()) if covers(session)}
-    return MemberGrants(member, table.upto, levels, len(table.levels) - len(levels))
+    return GrantsOfMember(member, table.upto, levels, len(table.levels) - len(levels))
 
 
 async def current_grants(
-    parts: ClientParts, layout: Layout, covers: Callable[[str], bool], known: Mapping[str, MemberGrants], *, is_same_scope: bool
-) -> list[MemberGrants]:
+    parts: ClientParts,
+    layout: Layout,
+    covers: Callable[[str], bool],
+    known: Mapping[str, GrantsOfMember],
+    *,
+    is_same_scope: bool,
+) -> list[GrantsOfMember]:
     """Return the grants of the system's members, and of the `known` ones from the previous run."""
     heads = await members_in(parts, layout)
 
-    async def read(member: str) -> MemberGrants:
+    async def read(member: str) -> GrantsOfMember:
         if is_same_scope and member in known and heads.get(member) == known[member].version:
             return known[member]
         return await grants_of(parts, member, covers)
@@ -96,9 +101,9 @@ async def current_grants(
     return await concurrently(read, sorted({*heads, *known}))
 
 
-def packed_files(members: Iterable[MemberGrants]) -> Iterator[bytes]:
+def packed_files(members: Iterable[GrantsOfMember]) -> Iterator[bytes]:
     """Yield the contents of the files that hold these grants."""
-    some: list[MemberGrants] = []
+    some: list[GrantsOfMember] = []
     size = 0
     for one in members:
         some.append(one)
@@ -110,7 +115,7 @@ def packed_files(members: Iterable[MemberGrants]) -> Iterator[bytes]:
         yield zlib.compress(msgpack.packb(some))
 
 
-def read_grants(target: ExportTarget, path: str) -> list[MemberGrants]:
+def read_grants(target: ExportTarget, path: str) -> list[GrantsOfMember]:
     """Read one file. Raises `FileNotFoundError`, or `pyarrow.ArrowInvalid` if it is damaged."""
     if (data := target.read(path)) is None:
         raise FileNotFoundError("it is missing")

@@ -82,7 +82,7 @@ class DataFile:
 
 
 @dataclass(frozen=True, slots=True)
-class Scope:
+class ExportScope:
     """The sessions that runs of an export have selected, whether they have messages or not."""
 
     names: tuple[str, ...] = ()
@@ -90,9 +90,9 @@ class Scope:
     partitions: tuple[tuple[int, int], ...] = ()
     """(partition, number of partitions). The pair (0, 1) selects all sessions."""
 
-    def including(self, other: Scope) -> Scope:
+    def including(self, other: ExportScope) -> ExportScope:
         """Return the union of both scopes."""
-        return Scope(*((*sorted({*ours, *theirs}),) for ours, theirs in zip(astuple(self), astuple(other), strict=True)))
+        return ExportScope(*((*sorted({*ours, *theirs}),) for ours, theirs in zip(astuple(self), astuple(other), strict=True)))
 
     def predicate(self) -> Callable[[str], bool]:
         """Return a function that tests whether a session is in the scope."""
@@ -109,7 +109,7 @@ class Survey:
     """What the run with the number `run` has found besides messages (``survey``). `files` hold the grants."""
 
     run: int = 0
-    scope: Scope = Scope()
+    scope: ExportScope = ExportScope()
     files: tuple[str, ...] = ()
     grants: int = 0
     left_behind: dict[str, int] = field(default_factory=dict)

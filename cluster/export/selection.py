@@ -22,7 +22,7 @@ from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SessionBounds
 from trilogue.client.reading.listing import sessions_in
 from trilogue.client.reading.tables import Tables
-from trilogue.cluster.export.manifest import RANGES, Exported, Scope, ranges_table, rows_of
+from trilogue.cluster.export.manifest import RANGES, Exported, ExportScope, ranges_table, rows_of
 
 BATCH_SESSIONS: Final = 8192
 
@@ -64,12 +64,12 @@ class Selector:
             return True
 
     @property
-    def scope(self) -> Scope:
+    def scope(self) -> ExportScope:
         """The selected sessions."""
         if self._chosen.sessions:
-            return Scope((*self._names,), (*self._patterns,))
+            return ExportScope((*self._names,), (*self._patterns,))
         partition = self._chosen.partition
-        return Scope(partitions=((0, 1) if partition is None else (partition, self._first_layout.partitions),))
+        return ExportScope(partitions=((0, 1) if partition is None else (partition, self._first_layout.partitions),))
 
     def partitions(self, layout: Layout) -> list[int]:
         """Return the partitions that may have selected sessions."""

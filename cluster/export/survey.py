@@ -13,10 +13,10 @@ import pyarrow as pa
 from trilogue.actors.protocol.retention_policy import policy_in
 from trilogue.client.parts import ClientParts
 from trilogue.cluster.export.formats import DAMAGED, read_ranges
-from trilogue.cluster.export.grants import MemberGrants, current_grants, read_grants
+from trilogue.cluster.export.grants import GrantsOfMember, current_grants, read_grants
 from trilogue.cluster.export.history_checks import HistoryChecks
 from trilogue.cluster.export.left_behind import KINDS, count_internal, count_properties
-from trilogue.cluster.export.manifest import RANGES, ExportManifest, Scope, Survey
+from trilogue.cluster.export.manifest import RANGES, ExportManifest, ExportScope, Survey
 from trilogue.cluster.export.target import ExportTarget
 
 
@@ -24,18 +24,18 @@ class Surveyed(NamedTuple):
     """`members` is None if the files that `survey` names are still right. Otherwise it names none yet."""
 
     survey: Survey
-    members: list[MemberGrants] | None
+    members: list[GrantsOfMember] | None
     warnings: list[str]
 
 
 async def take_survey(
-    parts: ClientParts, checks: HistoryChecks, target: ExportTarget, manifest: ExportManifest, selected: Scope
+    parts: ClientParts, checks: HistoryChecks, target: ExportTarget, manifest: ExportManifest, selected: ExportScope
 ) -> Surveyed:
     """Survey the system for a run that has selected these sessions. It changes nothing, and needs an unrestricted token."""
     before = manifest.survey or Survey()
     scope = before.scope.including(selected)
     covers = scope.predicate()
-    known: dict[str, MemberGrants] = {}
+    known: dict[str, GrantsOfMember] = {}
     warnings = []
     for path in before.files:
         try:

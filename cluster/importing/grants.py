@@ -22,7 +22,7 @@ from trilogue.actors.protocol.format.grants import Level, change_bodies, grants_
 from trilogue.actors.protocol.sequencing.mutations import MutationOutcome, number_of, split_number
 from trilogue.client.client import Client, parts_of
 from trilogue.cluster.export.formats import DAMAGED
-from trilogue.cluster.export.grants import REQUESTS_AT_ONCE, MemberGrants, concurrently, grants_of, members_in, read_grants
+from trilogue.cluster.export.grants import REQUESTS_AT_ONCE, GrantsOfMember, concurrently, grants_of, members_in, read_grants
 from trilogue.cluster.export.manifest import ExportManifest, Survey
 from trilogue.cluster.export.target import ExportTarget
 from trilogue.cluster.importing import markers
@@ -107,19 +107,19 @@ class GrantImport:
                 others.pop(one.member, None)
         await concurrently(self._warn_if_imported, others)
 
-    async def _read(self, path: str) -> list[MemberGrants]:
+    async def _read(self, path: str) -> list[GrantsOfMember]:
         try:
             return await asyncio.to_thread(read_grants, self._target, path)
         except DAMAGED as error:
             raise InvalidImport(f"{self._target.name}: {path} has the grants, but {error}: export again") from None
 
-    async def _here(self, member: str) -> MemberGrants:
+    async def _here(self, member: str) -> GrantsOfMember:
         return await patiently(partial(grants_of, self._parts, member, self._covers))
 
     def _covers(self, session: str) -> bool:
         return self._in_scope(session) and self._is_wanted(session)
 
-    async def _base(self, here: MemberGrants, session: str) -> _Base:
+    async def _base(self, here: GrantsOfMember, session: str) -> _Base:
         n = 0
         if here.version:  # Otherwise the member has never had a grant here.
             async with self._turns:
@@ -130,14 +130,14 @@ class GrantImport:
     def _sender_id(self, session: str) -> str:
         return markers.granted(self._manifest.cluster, session)
 
-    async def _merge_member(self, on_step: Callable[[], object], exported: MemberGrants) -> None:
+    async def _merge_member(self, on_step: Callable[[], object], exported: GrantsOfMember) -> None:
         wanted = {*filter(self._is_wanted, exported.levels)}
         self._left_out += len(exported.levels) - len(wanted)
         here = await self._here(exported.member)
         await concurrently(partial(self._merge_grant, exported, here), sorted({*wanted, *here.levels}))
         on_step()
 
-    async def _merge_grant(self, exported: MemberGrants, here: MemberGrants, session: str) -> None:
+    async def _merge_grant(self, exported: GrantsOfMember, here: GrantsOfMember, session: str) -> None:
         theirs, ours = exported.levels.get(session), here.levels.get(session)
         base = await self._base(here, session)
         level = ours

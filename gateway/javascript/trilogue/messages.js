@@ -34,7 +34,8 @@ function exactText({ text, edit, values, shortened }) {
 
 /** @param {string} room @param {MessageRecord} record @returns {Message} */
 export function publicMessage(room, record) {
-  const { sentAs, isProvisional: _, sent_at: sentAt = record.at, text: __, headers: { [ID_HEADER]: id = sentAs, ...headers } = {}, ...fields } = record
+  const { sentAs, isProvisional: _, sent_at: sentAt = record.at, text: __, headers: allHeaders = {}, ...fields } = record
+  const { [ID_HEADER]: id = sentAs, ...headers } = allHeaders
   const hasHeaders = Object.keys(headers).length > 0 && record.edit !== "erased"
   const text = exactText(record)
   return { room, ...fields, sentAt, value: fields.values[0], ...(text && { text }), ...(id && { id }), ...(hasHeaders && { headers }) }

@@ -10,7 +10,7 @@
 /** @import { RoomRecord, WireEdit, WireMessage, WireRow, WireUnread } from "./records.js" */
 /** @import { StreamEvent } from "./sse.js" */
 
-import { failure, hasType, isRefusal, problemOf, SilenceError, TrilogueError } from "./errors.js"
+import { BrokenError, failure, hasType, isRefusal, problemOf, SilenceError, TrilogueError } from "./errors.js"
 import { newId } from "./ids.js"
 import { keepEdits, keepMessage } from "./messages.js"
 import { ForeignError, streamError } from "./responses.js"
@@ -26,6 +26,7 @@ const POLLING_FIRST_MS = 60_000
 const POLLING_MAX_MS = 3_600_000
 const ROW_DELAY_MAX_MS = 10_000
 const LARGE_HEADER_STATUSES = [400, 413, 431, 494]
+const HEADER_ATTEMPTS_MAX = 3
 
 /** One connection of the stream, or one series of polls. */
 class Connection {
@@ -37,6 +38,8 @@ class Connection {
   /** When the current request began, and whether it has listed all rooms. */
   beganAt = 0
   isListed = false
+  /** Whether the current request has the summary's header, and no response yet. */
+  mayBeBlocked = false
   /** What the next poll continues. */
   cursor = ""
   /** What the current request has told the gateway. @type {Summary | undefined} */
@@ -171,8 +174,10 @@ export class Stream {
   #pollingMs = 0
   /** It is kept until a gateway answers, so that attempts without a network are cheap. @type {Summary | undefined} */
   #summary
-  /** Whether a proxy has refused the last request, perhaps for the size of its summary. */
+  /** Whether a proxy seems to refuse the summary's header. The next failure ends that, because a weak link needs the header. */
   #mustOmitSummary = false
+  /** How many requests with that header have broken in a row, while the gateway answered in between. */
+  #blockedAttempts = 0
 
   /**
    * @param {Gateway} gateway @param {Database} database @param {(state: State, problem?: Problem) => void} setState
@@ -220,8 +225,10 @@ export class Stream {
     } catch (error) {
       const isSilent = error instanceof SilenceError
       if (signal.aborted) return false
-      this.#mustOmitSummary = error instanceof ForeignError && LARGE_HEADER_STATUSES.includes(error.foreignStatus)
       if (hasType(error, "offline") && !isSilent && wasSteady()) return true
+      this.#mustOmitSummary = error instanceof ForeignError && LARGE_HEADER_STATUSES.includes(error.foreignStatus)
+      if (await this.#suspectsHeader(connection, error, signal)) return true
+      if (signal.aborted) return false
       if (polls && isRefusal(error)) this.#pollUntil = this.#pollingMs = 0  // The gateway may be too old for polls.
       const hasTimedOut = isSilent || (error instanceof ForeignError && error.foreignStatus === 504)
       const mayBeBuffered = hasTimedOut && !polls && !this.#isLive
@@ -231,6 +238,18 @@ export class Stream {
       this.#pollUntil = Date.now() + this.#pollingMs
       return true
     }
+  }
+
+  /**
+   * Resolves to whether the summary's header may have caused a failure. A server in front may not allow that header from other
+   * origins, or may close the connection because of its size. Both look like a broken connection, but other requests work.
+   * @param {Connection} connection @param {unknown} error @param {AbortSignal} signal
+   */
+  async #suspectsHeader(connection, error, signal) {
+    const isSuspect = connection.mayBeBlocked && error instanceof BrokenError && await this.#gateway.isReachable(signal)
+    this.#blockedAttempts = isSuspect ? this.#blockedAttempts + 1 : 0
+    this.#mustOmitSummary ||= this.#blockedAttempts >= HEADER_ATTEMPTS_MAX
+    return isSuspect
   }
 
   /** @param {Connection} connection @param {AbortSignal} signal */
@@ -254,13 +273,15 @@ export class Stream {
   async #follow(connection, path, request) {
     const hasSummary = !connection.cursor && !this.#mustOmitSummary
     const summary = hasSummary ? this.#summary ??= new Summary(await this.#database.read(storedRows)) : undefined
-    const headers = { [SUMMARY_HEADER]: summary?.header ?? NO_SUMMARY }
-    Object.assign(connection, { beganAt: Date.now(), isListed: false, summary })
+    const headers = this.#mustOmitSummary ? undefined : { [SUMMARY_HEADER]: summary?.header ?? NO_SUMMARY }
+    Object.assign(connection, { beganAt: Date.now(), isListed: false, mayBeBlocked: Boolean(headers), summary })
     this.#isLive = false
     /** @type {StreamEvent | undefined} */
     let last
     for await (const events of eventsOf(this.#gateway.follow(path, { ...request, headers }))) {
       this.#summary = undefined
+      this.#blockedAttempts = 0
+      connection.mayBeBlocked = false
       this.#gateway.tokens.renewIfDue()
       if (!last && !events.length) continue
       if (!last && events[0].name === "problem") throw streamError(events[0].data)

@@ -5,7 +5,7 @@ import { createHash } from "node:crypto"
 import { test } from "node:test"
 
 import { hashOf } from "../../../../gateway/javascript/trilogue/sha256.js"
-import { sharedStorage, worldOf } from "../../../support/javascript/world.mjs"
+import { sharedStorage, unreachable, worldOf } from "../../../support/javascript/world.mjs"
 
 test("the hash is the beginning of SHA-256", () => {
   for (let length = 0; length < 300; length++) {
@@ -28,6 +28,23 @@ test("a connection starts again if the storage has changed since its summary", a
   await within(3000, client.synced())
   const summaries = gateway.requested("GET", "sync").map(({ headers }) => headers["trilogue-rooms"].split(".")[0])
   assert.deepEqual(summaries, ["none", "first", "none"])
+})
+
+test("a client gets online if a server in front does not allow the header", async t => {
+  const { gateway, within, open } = worldOf(t)
+  gateway.append("a", 1)
+  gateway.intercept = ({ headers, serve }) => "trilogue-rooms" in headers ? unreachable() : serve()
+  const client = await open()
+  await within(2000, client.synced())
+  assert.deepEqual((await client.rooms()).map(room => room.name), ["a"])
+})
+
+test("a link that loses requests does not make the client give up the header", async t => {
+  const { gateway, within, open } = worldOf(t)
+  const lost = [true, false, true, false, true, true, true, false]
+  gateway.intercept = ({ route, serve }) => route && lost.shift() ? unreachable() : serve()
+  await within(10_000, (await open()).synced())
+  assert.deepEqual(gateway.requested("GET", "sync").map(({ headers }) => headers["trilogue-rooms"]), Array(5).fill("none"))
 })
 
 test("a leave sends the queued read position first", async t => {

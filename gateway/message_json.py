@@ -4,6 +4,7 @@
 2. JSON may have been meant as text, so the exact body is also in `text`.
 3. `text` is left out for what the JavaScript client has sent, and for objects that are large or *regular*: they are spaced
    as an encoder does it, and a browser keeps their numbers' digits. An object without nested ones must also repeat no key.
+   Several objects always have `text`, unless they may be a posted array, because a page shows only the first value.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
+from trilogue.actors.protocol.ids import has_epochs
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.provenance import shown_time_us
 
@@ -26,10 +28,12 @@ _COMPACT, _SPACED = (
 _KEY_OR_STRING: Final = re.compile(rf"{_STRING}(:?)")
 
 
-def needs_text(text: str, values: list[Any]) -> bool:
+def needs_text(text: str, values: list[Any], sender_id: str) -> bool:
     """Return whether a body with these JSON values needs its exact text beside them (rules 2 and 3)."""
     first = values[0]
     if type(first) is not dict or type(values[-1]) is not dict:
+        return True
+    if len(values) > 1 and not has_epochs(sender_id):
         return True
     if len(text) > CHECKED_CHARACTERS_MAX:
         return False

@@ -443,7 +443,7 @@ def _content(kind: str, body: bytes, sender_id: str, *, is_from_client: bool = F
         replaced = json_of(body.decode(errors="replace")) if kind == JSON else b""
         return b'"values":[%b],"base64":"%b"' % (replaced, base64.b64encode(body))
     if (values := json_values(text, sender_id)) is not None:
-        if (is_from_client and may_be_posted(sender_id)) or not needs_text(text, values):
+        if (is_from_client and may_be_posted(sender_id)) or not needs_text(text, values, sender_id):
             return b'"values":[%b]' % body
         return b'"values":[%b],"text":%b' % (body, json_of(text))
     if not kind and (body.isspace() or _CONTROL_BYTE.search(body)):  # It may be text, or bytes that happen to decode.

@@ -143,7 +143,8 @@ def _content(message: Message, bytes_max: int) -> dict[str, Any]:
     with contextlib.suppress(UnicodeDecodeError):
         text = body.decode()
         value = value_of(text, bytes_max) if len(body) <= bytes_max and text.lstrip().startswith(("{", "[", '"')) else {}
-        if "json" in value and (values := json_values(text, message.sender_id)) and not needs_text(text, values):
+        values = json_values(text, message.sender_id) if "json" in value else None
+        if values and not needs_text(text, values, message.sender_id):
             return value
         return {**(value if "json" in value else {}), "text": body[:bytes_max].decode(errors="ignore")}
     return {"base64": base64.b64encode(body[:bytes_max]).decode()}

@@ -37,7 +37,9 @@ export function publicMessage(room, record) {
   const { sentAs, isProvisional: _, sent_at: sentAt = record.at, text: __, headers: allHeaders = {}, ...fields } = record
   const { [ID_HEADER]: id = sentAs, ...headers } = allHeaders
   const hasHeaders = Object.keys(headers).length > 0 && record.edit !== "erased"
-  const text = exactText(record)
+  // The gateway cannot tell who made an edit, so it also gives a `text`, with quotes, to a string from `client.edit`.
+  const isOwnString = id && record.edit && record.values.length === 1 && typeof record.values[0] === "string"
+  const text = isOwnString ? undefined : exactText(record)
   return { room, ...fields, sentAt, value: fields.values[0], ...(text && { text }), ...(id && { id }), ...(hasHeaders && { headers }) }
 }
 

@@ -66,6 +66,13 @@ def test_other_objects_have_their_text(text: str) -> None:
     assert content(message(text, PYTHON)) == ([json.loads(text)], text)
 
 
+def test_several_objects_have_their_text_unless_a_gateway_may_have_stored_them() -> None:
+    text, values = '{"a":1},{"b":2}', [{"a": 1}, {"b": 2}]
+    for one in (message(text, PYTHON), message(text, IMPORTED), message(text, PYTHON, edit="replaced")):
+        assert content(one) == (values, text)
+    assert content(message(text, RELAYED)) == (values, None)
+
+
 def test_a_value_of_the_javascript_client_has_no_text() -> None:
     one = MessageWithHeaders.of(message('"hello"', RELAYED), msgpack.packb({"trilogue-id": "a"}))
     assert content(one) == (["hello"], None)

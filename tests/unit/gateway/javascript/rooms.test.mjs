@@ -58,6 +58,19 @@ test("erased text leaves the storage in every room, whether the client was onlin
   assert.doesNotMatch(await dump(storage), /secret|public/)
 })
 
+test("a string that this library has sent gets no quotes from an edit", async t => {
+  const { gateway, online, pass, within } = worldOf(t)
+  gateway.append("a", "draft")
+  const client = await online()
+  await client.send("a", "draft")
+  await within(1000, client.synced())
+  const edits = [1, 2].map(seq => ({ seq, edit: "replaced", values: ["done"], text: '"done"' }))
+  gateway.push("edits", { session: "a", since: 0, revision: 2, edits })
+  await pass(100)
+  const shown = [...await client.messages("a"), (await client.room("a")).last].map(({ text, value }) => text ?? value)
+  assert.deepEqual(shown, ['"done"', "done", "done"])
+})
+
 test("a late response does not bring back erased text", async t => {
   const { gateway, online, pass, within } = worldOf(t)
   const storage = sharedStorage()

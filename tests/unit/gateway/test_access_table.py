@@ -77,6 +77,7 @@ TABLE = [
     Row("GET", "sync", FILTERED, shows=ROOM),
     Row("POST", "read", (204, 204, 403, 403), {ROOM: 1}),
     Row("GET", "unread", FILTERED, shows=ROOM),
+    Row("GET", "badges", FILTERED, shows=ROOM),
     Row("GET", "retention", NOBODY),
     Row("GET", "me", FILTERED),
     Row("GET", "grants/NAME", FILTERED, shows=ROOM),

@@ -28,7 +28,6 @@ DEFAULT_SEED = 1
 PICTURES = (".png", ".svg")
 CHAT_WORKLOADS = ("lone", "callers", "new-sessions", "history", "open-loop")
 NEIGHBOURS = "neighbours"
-CHAT_PARTITIONS = 4
 CHAT_SECONDS = 6
 NEIGHBOURS_SECONDS = 8
 COUNTER_WORKLOADS = ("lone", "callers", "read-only", "new-actors")
@@ -39,9 +38,9 @@ GROWING_CHAT_TURNS = 100_000
 MEMBERS = 5_000
 SCALE_WORKLOADS = ("sends", "calls", "pipelined")
 SCALE_SECONDS = 4
-SCALE_REPEATS = 3
+ROUNDS = 6
 SCALE_PARTITIONS = "1,2,4,8"
-SCALE_MESSAGES = 300_000
+SCALE_MESSAGES = 600_000
 SCALE_SESSIONS = 256
 ON_THIS_MACHINE = ("failover", "handlers", "idle", "peers", "sessions")  # They signal or watch the actors' processes.
 PEERS = ("trilogue", "nats", "kafka", "redis")
@@ -96,7 +95,11 @@ def _duration(what: str) -> Any:
     return seconds_option(what, least=1, most=limits.WORKLOAD_S_MAX, whole=True)
 
 
-WorkloadSeconds = Annotated[int, _duration("Duration of each workload.")]
+TotalSeconds = Annotated[
+    int, _duration(f"Duration of each workload, divided among the rounds in turns of at least {limits.TURN_S_MIN} s.")
+]
+ROUNDS_HELP = "Number of rounds. In each, every system has one turn at each workload."
+RoundCount = Annotated[int, _count(ROUNDS_HELP, limits.ROUNDS_MAX)]
 Messages = Annotated[int, _count("Number of messages to measure.", limits.MESSAGES_MAX)]
 Sessions = Annotated[int, _count("Number of sessions to send to.", limits.SESSIONS_MAX)]
 BodyBytes = Annotated[int, bytes_option("Size of each body.", least=limits.BODY_BYTES_MIN, most=limits.BODY_BYTES_MAX)]
@@ -180,7 +183,7 @@ def chat(
     processes: Annotated[
         int | None, _count("Client processes that share the callers (default: one per machine).", limits.CALLER_PROCESSES_MAX)
     ] = None,
-    partitions: Annotated[int | None, _count(f"Number of partitions (default: {CHAT_PARTITIONS}).", PARTITIONS_MAX)] = None,
+    partitions: Partitions = None,
     seed: Seed = DEFAULT_SEED,
     address: Address = None,
 ) -> Overrides:
@@ -202,7 +205,6 @@ def chat(
         "workloads": [name for name in chosen if name != NEIGHBOURS],
         "seconds": seconds or CHAT_SECONDS,
         "neighbours_seconds": (seconds or NEIGHBOURS_SECONDS) if NEIGHBOURS in chosen else None,
-        "partitions": partitions or (CHAT_PARTITIONS if address is None else None),
     }
 
 
@@ -211,12 +213,15 @@ def peers(
     peers: Annotated[str | None, _names("Run only these systems", PEERS)] = None,
     configurations: Annotated[str | None, _names("Run only these configurations of the peers", PEER_CONFIGURATIONS)] = None,
     workloads: Annotated[str | None, _names("Run only these workloads", PEER_WORKLOADS)] = None,
-    seconds: WorkloadSeconds = 6,
+    seconds: TotalSeconds = 6,
     warm_up: Annotated[int | None, _duration("Warm-up time (default: a third of --seconds; Kafka: at least 45 s).")] = None,
+    rounds: RoundCount = ROUNDS,
 ) -> Overrides:
     """Run the same verified workloads on trilogue and on NATS, Kafka and Redis, if installed.
 
     Each system is started on loopback with three copies, once in its default configuration and once configured to sync to disk.
+    All run at once, and take turns in rounds. A ratio is the median of the rounds, and is a tie if their range includes 1.
+
     Servers are found on the PATH, or through NATS_SERVER, KAFKA_HOME and REDIS_SERVER. If a server is missing, its install
     command is printed.
     """
@@ -231,12 +236,13 @@ def peers(
 def calls(
     restate: Annotated[Path | None, _file("Also run the workloads on one node of this restate-server binary.")] = None,
     workloads: Annotated[str | None, _names("Run only these workloads", (*CALL_WORKLOADS, GROWING_CHAT))] = None,
-    seconds: WorkloadSeconds = 6,
+    seconds: TotalSeconds = 6,
     processes: Annotated[int, _count("Client processes that share the callers.", limits.CALLER_PROCESSES_MAX)] = 1,
-    partitions: Annotated[int, _count("Number of partitions.", PARTITIONS_MAX)] = CHAT_PARTITIONS,
+    partitions: Annotated[int, _count("Number of partitions.", PARTITIONS_MAX)] = 1,
     turns: Annotated[
         int | None, _count(f"Turns that fill the chat of {GROWING_CHAT} (default: {GROWING_CHAT_TURNS:,}).", limits.TURNS_MAX)
     ] = None,
+    rounds: RoundCount = ROUNDS,
 ) -> Overrides:
     """Measure the rate and latency of calls to durable actors, and of their steps and child calls. Every result is checked.
 
@@ -246,6 +252,7 @@ def calls(
     Six more call a new actor each time. With 64 callers, a call has one step, five steps, or three children in a row. With one
     caller, it has 500 steps, 200 children in a row, or a fan-out of 1,000 children, which also runs as plain Ray tasks.
 
+    The systems take turns in rounds. A ratio is the median of the rounds, and is a tie if their range includes 1.
     Restate runs in a network namespace that has only loopback, because it checks for updates when it starts.
 
     The workload `growing-chat` runs only if --workloads names it, and takes several minutes. It compares calls to an almost
@@ -266,13 +273,17 @@ def scale(
         float | None, typer.Option(metavar="N", help="Cores of each simulated machine, or 0 for no cap (default: what fits).")
     ] = None,
     workloads: Annotated[str | None, _names("Run only these workloads", SCALE_WORKLOADS)] = None,
-    seconds: Annotated[int | None, _duration(f"Duration of each run (default: {SCALE_SECONDS}).")] = None,
-    repeats: Annotated[int | None, _count(f"Runs of each workload (default: {SCALE_REPEATS}).", limits.REPEATS_MAX)] = None,
+    seconds: Annotated[int | None, _duration(f"Duration of each turn (default: {SCALE_SECONDS}).")] = None,
+    repeats: Annotated[
+        int, typer.Option("--repeats", "--rounds", metavar="N", min=1, max=limits.ROUNDS_MAX, help=ROUNDS_HELP)
+    ] = ROUNDS,
     partitions: Annotated[
         str | None, typer.Option(metavar="N,…", help=f"Compare these partition counts instead (default: {SCALE_PARTITIONS}).")
     ] = None,
     nodes: Annotated[int | None, _count("Nodes of a simulated Ray cluster on this machine.", limits.NODES_MAX)] = None,
-    messages: Annotated[int | None, _count(f"Messages to measure (default: {SCALE_MESSAGES:,}).", limits.MESSAGES_MAX)] = None,
+    messages: Annotated[
+        int | None, _count(f"Messages in all rounds (default: {SCALE_MESSAGES:,}).", limits.MESSAGES_MAX)
+    ] = None,
     sessions: Annotated[int | None, _count(f"Sessions to send to (default: {SCALE_SESSIONS}).", limits.SESSIONS_MAX)] = None,
     processes: Annotated[
         int | None, _count("Client processes that share the load (default: one per machine).", limits.CALLER_PROCESSES_MAX)
@@ -281,20 +292,19 @@ def scale(
         bool, typer.Option("--control", help="Also run separate small systems at once, and report the efficiency beside them.")
     ] = False,
 ) -> Overrides:
-    """Measure what more machines gain for waiting sends, actor calls and pipelined sends. This takes about five minutes.
+    """Measure what more machines gain for waiting sends, actor calls and pipelined sends. This takes about ten minutes.
 
     Each machine has a partition, a store, a worker and a client. If RAY_ADDRESS is set, as in a Ray job, the machines are those
     of that Ray cluster. On one host they are simulated: control groups cap the processor time of the benchmark's processes.
+    The systems take turns in rounds. A ratio is the median of the rounds, and is a tie if their range includes 1.
 
     Simulated machines slow each other down. With --control, separate systems of the smallest size then run at the same time, on
     as many machines as the largest system. The efficiency is the largest system's rate, divided by their total.
 
     With --partitions, --nodes, --messages, --sessions or --processes, it measures CPU time per message by partition count
-    instead, with the same pipelined load on a fresh system for each count.
+    instead, with the same pipelined load on a system for each count.
     """
-    by_machines = _first_given(
-        machines=machines, cores=cores, workloads=workloads, seconds=seconds, repeats=repeats, control=control or None
-    )
+    by_machines = _first_given(machines=machines, cores=cores, workloads=workloads, seconds=seconds, control=control or None)
     by_partitions = _first_given(partitions=partitions, nodes=nodes, messages=messages, sessions=sessions, processes=processes)
     if by_machines and by_partitions:
         raise UsageError(
@@ -310,7 +320,6 @@ def scale(
         "machines": None if machines is None else sorted({*_counts("--machines", machines, limits.MACHINES_MAX, "3,6,12")}),
         "workloads": _chosen("--workloads", workloads, SCALE_WORKLOADS),
         "seconds": seconds or SCALE_SECONDS,
-        "repeats": repeats or SCALE_REPEATS,
         "counts": counts if by_partitions else None,
         "partitions": None,
         "nodes": nodes or 1,

@@ -17,7 +17,7 @@ KILLS_MAX: Final = 500
 NODES_MAX: Final = 16
 MACHINES_MAX: Final = STORES_MAX
 MACHINE_CORES_MIN: Final = 0.05  # the kernel's smallest quota is 1 ms per period
-REPEATS_MAX: Final = 100
+ROUNDS_MAX: Final = 100
 REPLICAS_MAX: Final = 4
 TURNS_MAX: Final = 1_000_000  # they fit the 256 MiB of one actor
 
@@ -133,6 +133,13 @@ WORKLOAD_S_MAX: Final = 600
 START_NOTICE_NS: Final = 5_000_000  # client processes are told their common start time this long in advance
 OPEN_LOOP_REQUESTS_MAX: Final = 16_384  # limit on requests in flight; further requests wait, which adds to their latency
 PEER_POLL_S: Final = 0.25  # interval between readiness checks while a compared system is starting
+
+# comparisons in rounds (`peers`, `calls`, `scale`)
+TURN_S_MIN: Final = 0.5
+SETTLING_S_MAX: Final = 5.0  # the longest wait for a system's background work after its turn
+SETTLING_WINDOW_S: Final = 0.25
+SETTLED_CORES: Final = 0.2  # a system below this CPU use has finished that work
+SETTLED_CORES_PER_MACHINE: Final = 0.03  # what an idle machine of `scale` adds to that
 
 # the neighbours (`chat`)
 HEAVY_BYTES_MAX: Final = 4096 * MIB  # a heavy user stops once it has sent this much, which takes three times the disk space

@@ -57,6 +57,10 @@ class LocalClients:
         self._launcher = launcher
         self.started: list[int] = []  # the PIDs of the client processes
 
+    def another(self) -> LocalClients:
+        """Return the place for another load on the same system."""
+        return LocalClients(self._pids, self._launcher)
+
     def start(self, stack: ExitStack, work: ClientWork, *arguments: object) -> ClientProcess:
         process = stack.enter_context(BenchSubprocess(work, *arguments, launcher=self._launcher))
         self.started.append(process.pid)

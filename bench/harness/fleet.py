@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import Unavailable, UsageError, counted
 from trilogue.bench import limits
@@ -13,6 +13,13 @@ from trilogue.bench.harness.cpu_caps import CpuController, cpu_controller
 
 SIMULATED_COUNTS: Final = (3, 6, 12)
 CAPPED_SHARE: Final = 0.75  # of the host's cores; the rest is for Ray, the Supervisors and the kernel
+
+
+class SystemProcesses(NamedTuple):
+    """A system's PIDs for each role, which are dealt to its `machines` in turn."""
+
+    machines: int
+    roles: Sequence[Sequence[int]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,14 +52,11 @@ class Fleet:
         """Return the description as `--json` writes it."""
         return {"simulated": self.is_simulated, "cores_each": self.cores or None, "why_uncapped": self.why_uncapped}
 
-    def capped(self, count: int, *systems: Sequence[Sequence[int]]) -> contextlib.AbstractContextManager[None]:
-        """Give each system `count` machines, and cap those during the `with` block, if this fleet has caps.
-
-        A system is a list of PIDs for each role, which are dealt to its machines in turn.
-        """
+    def capped(self, *systems: SystemProcesses) -> contextlib.AbstractContextManager[None]:
+        """Give each system its own machines, and cap those during the `with` block, if this fleet has caps."""
         if self.controller is None:
             return contextlib.nullcontext()
-        machines = [[pid for pids in roles for pid in pids[k::count]] for roles in systems for k in range(count)]
+        machines = [[pid for pids in roles for pid in pids[k::count]] for count, roles in systems for k in range(count)]
         return self.controller.capped(machines, self.cores)
 
     def control_systems(self) -> int:

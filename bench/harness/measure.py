@@ -98,15 +98,9 @@ class Bench:
         self, system: MeasuredSystem, settings: Mapping[str, Any], work: Work[ReportType], *arguments: Any, **options: Any
     ) -> MeasuredRun[ReportType]:
         """Run `work` on `system.target` between two baseline measurements. Raises `Unavailable` if the work fails."""
-        return self.between_baselines(system, settings, lambda: self.run(work, system.target, *arguments, **options))
-
-    def between_baselines(
-        self, system: MeasuredSystem, settings: Mapping[str, Any], load: Callable[[], ReportType]
-    ) -> MeasuredRun[ReportType]:
-        """Call `load` between two baseline measurements."""
         floor = self.baseline(system.scratch)
         before = system.status().get("failovers")
-        report = load()
+        report = self.run(work, system.target, *arguments, **options)
         system.check_replicas()
         after = system.status().get("failovers")
         floor = floor.merged_with(self.baseline(system.scratch))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -17,7 +18,8 @@ from trilogue.bench.harness.clients import Clients, ClientWork
 from trilogue.bench.harness.measure import MeasuredRun, next_reports
 from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.driver import CallerJob, Report, Shape
-from trilogue.bench.load.machine import machine_facts, us_each
+from trilogue.bench.load.machine import SPAN_S_MIN, machine_facts, us_each
+from trilogue.bench.output.ratios import RoundRatio
 from trilogue.bench.output.report import Latency, Progress, figure, table_of, verdict_cell
 
 WARM_UP: Final = Shape("warm-up", "warming up", "send", 8, 8)
@@ -33,6 +35,21 @@ class Measurement(Report):
     """The report of one workload, whose `messages` are its operations. `Trial.verify` fills in `verdict`."""
 
     shape: Shape
+    turns: Sequence[Measurement] = ()  # by round, if this is their total
+
+    @classmethod
+    def of_turns(cls, turns: Sequence[Measurement]) -> Measurement:
+        """Return the total of one system's turns at one workload. Call this after `Trial.verify`."""
+        return cls.total(turns, shape=turns[0].shape, turns=turns)
+
+    @property
+    def rates(self) -> list[float]:
+        """Each turn's operations per second."""
+        return [turn.per_s for turn in self.turns]
+
+    def beside(self, other: Measurement) -> RoundRatio:
+        """Return this system's rate divided by that of another in the same rounds."""
+        return RoundRatio.of(self.rates, other.rates)
 
     @property
     def per_s(self) -> float:
@@ -64,6 +81,7 @@ class Measurement(Report):
             "lost": verdict.lost,
             "duplicated": verdict.duplicated,
             "reordered": verdict.reordered,
+            **({"operations_per_s_by_round": [round(rate, 1) for rate in self.rates]} if self.turns else {}),
         }
 
 
@@ -94,15 +112,34 @@ class Trial:
         """Run a workload on new sessions. Raises `Unavailable` if a request fails or a client stops responding."""
         self._progress.phase(shape.title)
         prefix = f"{self._prefix}w{len(self._measurements)}-"
-        stop_meter = self._clients.start_meter()
+        stop_meter, metered_s = self._clients.start_meter(), time.monotonic()
         for worker, start_ns in zip(self._workers, self._clients.common_start_ns(), strict=True):
             worker.send(CallerJob(shape, prefix, start_ns, seconds, victims))
         reports: list[Report] = next_reports(self._workers, self._progress, seconds + limits.STUCK_S)
+        time.sleep(
+            max(0.0, metered_s + SPAN_S_MIN - time.monotonic())
+        )  # A short turn counts too: its error evens out in the total.
         cpu_s = stop_meter() | {"client": sum(report.cpu_s["client"] or 0.0 for report in reports)}
         self._proceed(limits.STUCK_S)
         longest_s = max(report.seconds for report in reports)
         self._measurements[prefix] = Measurement.total(reports, shape=shape, seconds=longest_s, cpu_s=cpu_s)
         return self._measurements[prefix]
+
+    def turn(self, shape: Shape, seconds: float) -> Measurement:
+        """Run a workload, and `settle`."""
+        measurement = self.run(shape, seconds)
+        self.settle()
+        return measurement
+
+    def settle(self, machines: int = 0) -> None:
+        """Wait for the background work of the last workload, which would slow down the next system's turn."""
+        settled_s = limits.SETTLING_WINDOW_S * (limits.SETTLED_CORES + limits.SETTLED_CORES_PER_MACHINE * machines)
+        deadline = time.monotonic() + limits.SETTLING_S_MAX
+        while time.monotonic() < deadline:
+            stop_meter = self._clients.start_meter()
+            time.sleep(limits.SETTLING_WINDOW_S)
+            if sum(filter(None, stop_meter().values())) < settled_s:
+                return
 
     def verify(self) -> Anomalies:
         """Read back everything that was sent, warm-ups included, and return the anomalies. No workload may run afterwards."""

@@ -87,7 +87,7 @@ async def serve(parent: Parent, *, connect: CounterEndpoint, process: int, proce
         async with connect() as counters:
             async for job in jobs_of(parent):
                 reuses = job.shape.reuses_actors or job.shape.kind == "read-only"
-                prefix = next(reversed(tallies)) if reuses else job.prefix
+                prefix = next(reversed(tallies), job.prefix) if reuses else job.prefix
                 tally = ExpectedCounts(tallies.setdefault(prefix, ExpectedCounts()).expected)
                 verdicts[job.prefix] = tally.verdict
                 parent.send(await CounterShare(counters, tally, replace(job, prefix=prefix), process, processes).run())

@@ -56,7 +56,7 @@ class Shape:
     callers: int
     sessions: int
     per_s: float = 0.0  # requests per second that an open-loop workload schedules
-    reuses_actors: bool = False  # whether calls go to the actors of the preceding workload instead of new ones
+    reuses_actors: bool = False  # whether calls go to the actors of the preceding job, if any, instead of new ones
 
 
 @dataclass(frozen=True, slots=True)

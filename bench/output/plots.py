@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import warnings
 from collections.abc import Callable, Mapping, Sequence
-from itertools import accumulate
+from itertools import accumulate, zip_longest
 from pathlib import Path
 from typing import Any, Final
 
@@ -228,19 +228,25 @@ def bars(title: str, unit: str, values: Mapping[str, float], colours: Sequence[s
     return draw
 
 
-def ranking(title: str, values: Mapping[str, float | None], colours: Sequence[str] = (BLUE,)) -> Panel:
-    """Draw labelled horizontal bars that fill the panel. The title carries the unit. None is shown as "n/a"."""
+def ranking(
+    title: str, values: Mapping[str, float | None], colours: Sequence[str] = (BLUE,), ratios: Sequence[str] = ()
+) -> Panel:
+    """Draw labelled horizontal bars that fill the panel. The title carries the unit. None is shown as "n/a".
+
+    `ratios` has a text to follow each bar's value.
+    """
 
     def draw(axes: Axes) -> None:
         drawn = axes.barh(list(values), [value or 0 for value in values.values()], color=list(colours), height=0.7)
         labels = ["n/a" if value is None else format_figure(value) for value in values.values()]
+        labels = [f"{label}   {ratio}".strip() for label, ratio in zip_longest(labels, ratios, fillvalue="")]
         axes.bar_label(drawn, labels, padding=4, fontsize=8, color=INK)
         axes.invert_yaxis()
         axes.tick_params(axis="y", labelsize=8, length=0)
         axes.grid(visible=False)
         axes.spines["bottom"].set_visible(False)
         axes.set_title(title, fontsize=9.5)
-        axes.set(xticks=[], xlim=(0, 1.25 * max(value or 1e-9 for value in values.values())))
+        axes.set(xticks=[], xlim=(0, (2.4 if any(ratios) else 1.25) * max(value or 1e-9 for value in values.values())))
 
     return draw
 
@@ -256,8 +262,8 @@ def rate_by_machines(title: str, axis: str, rates: Mapping[int, Sequence[float]]
 
     def draw(axes: Axes) -> None:
         axes.plot([0, counts[-1]], [0, ideal], color=QUIET, linestyle="--", linewidth=1.2, label="ideal")
-        repeats = len(rates[counts[0]])
-        label = f"median and range of {repeats} runs" if repeats > 1 else "one run"
+        rounds = len(rates[counts[0]])
+        label = f"median and range of {rounds} rounds" if rounds > 1 else "one round"
         axes.errorbar(counts, middle, (middle - low, high - middle), color=BLUE, marker="o", ms=4, capsize=4, label=label)
         if control is not None:
             axes.plot(counts[-1], control, "D", color=AMBER, ms=6, label=f"{counts[-1] // counts[0]} separate systems")

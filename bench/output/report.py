@@ -181,7 +181,7 @@ def show(outcome: BenchOutcome, console: Console) -> None:
         console.print(table)
         console.print()
     if not outcome.tables:
-        console.print(_scale_table(result.rows) if result.rows else _single_run_table(outcome))
+        console.print(_single_run_table(outcome))
     names = (name.replace("_per_s", "/s").replace("_", " ") for name in result.settings)
     values = (", ".join(value) if isinstance(value, list) else value for value in result.settings.values())
     settings = " · ".join(f"{name} {value}" for name, value in zip(names, values, strict=True))
@@ -211,17 +211,29 @@ def _single_run_table(outcome: BenchOutcome) -> Table:
     return table
 
 
-def _scale_table(rows: Sequence[BenchResult]) -> Table:
+def partitions_table(rows: Sequence[BenchResult], ratios: Sequence[str]) -> Table:
+    """Return a table of the results by partition count. `ratios` compare their CPU times with that of the first."""
     table = Table(box=None, pad_edge=False, padding=(0, 2, 0, 0))
-    for heading in ("partitions", "messages/s", "× floor", "client", "session", "store", "sum µs", "lost/dup/reord"):
+    for heading in (
+        "parti-\ntions",
+        "per s",
+        "×\nfloor",
+        "client",
+        "session",
+        "store",
+        "sum\nµs",
+        "÷ first",
+        "lost/dup\n/reord",
+    ):
         table.add_column(heading, justify="right", no_wrap=True)
-    for row in rows:
+    for row, ratio in zip(rows, ratios, strict=True):
         cpu = row.cpu_us_per_message
         table.add_row(
             str(row.own["partitions"]),
             f"{row.messages_per_s:,.0f}",
             f"{row.baseline_ratio:.2f}",
             *("–" if used is None else f"{used:.2f}" for used in (cpu.client, cpu.session, cpu.store, cpu.total)),
+            ratio,
             verdict_cell(row),
         )
     return table

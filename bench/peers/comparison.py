@@ -1,17 +1,18 @@
-"""Runs the chosen workloads on each installed system, one system at a time."""
+"""Runs the chosen workloads on each installed system. All systems run at once, and take turns."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import replace
-from typing import Final
+from functools import partial
+from typing import Final, TypeVar
 
 from trilogue.actors.protocol.errors import LaunchError, Unavailable
 from trilogue.bench.harness.clients import LocalClients
 from trilogue.bench.harness.measure import Bench
+from trilogue.bench.harness.rounds import Rounds, turn_seconds
 from trilogue.bench.harness.system import scratch_directory
-from trilogue.bench.harness.trial import CLOSED_LOOPS, WARM_UP, Trial, combined, shares_of
+from trilogue.bench.harness.trial import CLOSED_LOOPS, WARM_UP, Measurement, Trial, combined, shares_of
 from trilogue.bench.limits import BODY_BYTES
 from trilogue.bench.load import callers
 from trilogue.bench.load.checker import Anomalies
@@ -30,9 +31,14 @@ PIPELINED: Final = Shape("pipelined", "pipelined, 64 sessions", "pipelined", 1, 
 FAILOVER: Final = Shape("failover", "leader killed, 64 callers", "failover", 64, 64)
 COLD_READS: Final = Shape("cold-reads", "send and read the last 20, 256 callers, 10,000 new sessions", "history", 256, 10_000)
 SHAPES: Final = (*CLOSED_LOOPS, PIPELINED, FAILOVER, COLD_READS)  # the order of the results, which programs may rely on
-# The pipelined load leaves background work that would slow down the reads, and the failover leaves a server dead.
-RUNNING_ORDER: Final = (*CLOSED_LOOPS, COLD_READS, PIPELINED, FAILOVER)
+RUNNING_ORDER: Final = (
+    *CLOSED_LOOPS,
+    COLD_READS,
+    PIPELINED,
+)  # The failover follows the rounds, because it leaves a server dead.
 BEFORE_KILL_S: Final = 1.0
+
+Value = TypeVar("Value")
 
 
 def peers(
@@ -43,6 +49,7 @@ def peers(
     workloads: Collection[str],
     seconds: int,
     warm_up: int | None,
+    rounds: int,
 ) -> BenchOutcome:
     """Compare the named systems, or all that are installed. Raises `Unavailable` if a named one is not installed."""
     chosen = [peer for peer in PEERS if peers is None or peer.name in peers]
@@ -50,18 +57,18 @@ def peers(
     if missing and peers is not None:
         raise Unavailable("; ".join(line for advice in missing.values() for line in advice))
     shapes = [shape for shape in SHAPES if shape.name in workloads]
-    results, failures = list[SystemResult](), dict[str, str]()
+    # A system that has only one configuration always runs it, whichever configurations were chosen.
+    entrants = [
+        _Entrant(bench, peer, configuration, shapes, warm_up or max(seconds / 3, peer.warm_up_s_min))
+        for peer in chosen
+        if peer.name not in missing
+        for configuration in [one for one in peer.acks if one in configurations] or peer.acks
+    ]
+    bench.progress.print_lines()
     with scratch_directory(bench.options) as scratch:
         floor = bench.baseline(scratch)
-        for peer in chosen:
-            # A system that has only one configuration always runs it, whichever configurations were chosen.
-            for configuration in [] if peer.name in missing else [c for c in peer.acks if c in configurations] or peer.acks:
-                warm_up_s = warm_up or max(seconds / 3, peer.warm_up_s_min)
-                try:
-                    results.append(_measure(bench, peer, configuration, shapes, seconds, warm_up_s))
-                except (Unavailable, LaunchError) as error:  # the other systems' results are still worth having
-                    failures[f"{peer.name}, {configuration}"] = str(error)
-        bench.progress.about = ""
+        results = _compare(bench, entrants, rounds, turn_seconds(seconds, rounds))
+        failures = {one.name: one.failure for one in entrants if one.failure is not None}
         measurements = [one for result in results for one in result.measurements.values()]
         if not measurements:
             reasons = [f"{name}: {why}" for name, why in failures.items()] or ["these systems cannot run these workloads"]
@@ -69,26 +76,71 @@ def peers(
         verdict = Anomalies.total(result.verdict for result in results)
         settings = {"seconds_each": seconds, "body_bytes": BODY_BYTES, "partitions": PARTITIONS, "seed": bench.seed}
         run = combined(measurements, verdict, floor.merged_with(bench.baseline(scratch)), scratch, settings)
-    return output.outcome(run, shapes, results, missing, failures)
+    return output.outcome(run, shapes, results, missing, failures, rounds)
 
 
-def _measure(
-    bench: Bench, peer: Peer, configuration: str, shapes: Sequence[Shape], seconds: int, warm_up_s: float
-) -> SystemResult:
-    bench.progress.about = f"{peer.name}, {configuration}: "
-    bench.progress.phase("starting the system")
-    supported = [shape for shape in shapes if shape.name not in peer.unsupported]
-    measured = {}
+def _compare(bench: Bench, entrants: Sequence[_Entrant], rounds: int, turn_s: float) -> list[SystemResult]:
     with ExitStack() as stack:
-        directory = stack.enter_context(scratch_directory(bench.options))
-        deployment = stack.enter_context(peer.deploy(directory, configuration, bench.progress))
-        loads = shares_of(callers.serve, 1, endpoint=deployment.endpoint, seed=bench.seed)
-        trial = Trial(stack, loads, LocalClients(deployment.pids), bench.progress)
-        trial.run(WARM_UP, warm_up_s)
-        for shape in sorted(supported, key=RUNNING_ORDER.index):
-            if shape is PIPELINED:
-                trial.run(replace(shape, title=WARM_UP.title), min(warm_up_s / 2, seconds))
-            duration_s, victims = (BEFORE_KILL_S, deployment.leader()) if shape is FAILOVER else (seconds, ())
-            measured[shape] = trial.run(shape, duration_s, victims)
-        measurements = {shape.name: measured[shape] for shape in supported}
-        return SystemResult(peer, configuration, deployment.version, warm_up_s, measurements, trial.verify())
+        for one in entrants:
+            stack.enter_context(one.stack)
+            one.attempt(one.start)
+        turns = {
+            shape: {one.name: partial(one.attempt, partial(one.turn, shape, turn_s)) for one in entrants if shape in one.shapes}
+            for shape in RUNNING_ORDER
+        }
+        measured = Rounds(rounds, sum(map(len, turns.values())), bench.progress).run(turns)
+        results = [one.attempt(partial(one.finish, measured)) for one in entrants]
+    bench.progress.about = ""
+    return [result for result in results if result is not None]
+
+
+class _Entrant:
+    """One system in one configuration. If it fails, it is stopped, because the others' results are still worth having."""
+
+    def __init__(self, bench: Bench, peer: Peer, configuration: str, shapes: Sequence[Shape], warm_up_s: float) -> None:
+        self.name = f"{peer.name}, {configuration}"
+        self.shapes = [shape for shape in shapes if shape.name not in peer.unsupported]
+        self.failure: str | None = None
+        self.stack = ExitStack()
+        self._bench = bench
+        self._peer = peer
+        self._configuration = configuration
+        self._warm_up_s = warm_up_s
+
+    def attempt(self, work: Callable[[], Value]) -> Value | None:
+        """Return the result of `work`, or None if the system has failed."""
+        try:
+            return work() if self.failure is None else None
+        except (Unavailable, LaunchError) as error:
+            self.failure = str(error)
+            self.stack.close()
+            return None
+
+    def start(self) -> None:
+        """Start the system and its client, and warm them up."""
+        bench = self._bench
+        bench.progress.about = f"{self.name}: "
+        bench.progress.phase("starting the system")
+        directory = self.stack.enter_context(scratch_directory(bench.options))
+        self._deployment = self.stack.enter_context(self._peer.deploy(directory, self._configuration, bench.progress))
+        loads = shares_of(callers.serve, 1, endpoint=self._deployment.endpoint, seed=bench.seed)
+        self._trial = Trial(self.stack, loads, LocalClients(self._deployment.pids), bench.progress)
+        self._trial.turn(WARM_UP, self._warm_up_s)
+
+    def turn(self, shape: Shape, seconds: float) -> Measurement:
+        """Run one turn."""
+        return self._trial.turn(shape, seconds)
+
+    def finish(self, measured: Mapping[Shape, Mapping[str, Sequence[Measurement | None]]]) -> SystemResult:
+        """Measure the failover, verify everything, and stop the system."""
+        self._bench.progress.about = f"{self.name}: "
+        with self.stack:
+            killed = self._trial.run(FAILOVER, BEFORE_KILL_S, self._deployment.leader()) if FAILOVER in self.shapes else None
+            verdict = self._trial.verify()
+        measurements = {
+            shape.name: killed
+            if killed and shape is FAILOVER
+            else Measurement.of_turns([*filter(None, measured[shape][self.name])])
+            for shape in self.shapes
+        }
+        return SystemResult(self._peer, self._configuration, self._deployment.version, self._warm_up_s, measurements, verdict)

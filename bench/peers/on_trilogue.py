@@ -1,4 +1,4 @@
-"""Runs trilogue for the comparison, with the defaults of `trilogue up`: four partitions and three copies."""
+"""Runs trilogue for the comparison, with the defaults of `trilogue up`: one partition and three copies."""
 
 from __future__ import annotations
 

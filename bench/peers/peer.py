@@ -21,7 +21,7 @@ from trilogue.bench.output.report import Progress
 from trilogue.client.extras import install_advice
 from trilogue.cluster.config.ports import PORTS, free_port
 
-PARTITIONS: Final = 4
+PARTITIONS: Final = 1  # the default of trilogue, and of a topic in Kafka
 READING_WORKLOADS: Final = ("history", "cold-reads")  # They need a request that returns a session's last messages.
 
 Value = TypeVar("Value")

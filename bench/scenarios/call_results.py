@@ -17,7 +17,8 @@ from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.driver import Report, Shape
 from trilogue.bench.load.workflows import WorkflowShape
 from trilogue.bench.output import plots
-from trilogue.bench.output.report import BenchOutcome, figure, table_of
+from trilogue.bench.output.ratios import RATIO_NOTE, RoundRatio, Steadiness
+from trilogue.bench.output.report import BenchOutcome, table_of
 from trilogue.bench.scenarios.call_shapes import CALLERS, COUNTER_SHAPES
 from trilogue.bench.scenarios.growing_chat import ChatResults, chat_panel, chat_table
 
@@ -25,8 +26,9 @@ COLOURS: Final = {"trilogue": plots.BLUE, "Restate": plots.QUIET, "Ray actor": p
 PLOT_INCHES_MIN: Final = 5.4
 BAR_INCHES: Final = 0.38
 UNITS_NOTE: Final = "A row that begins with steps or children counts those, but its latencies are of whole calls."
+RATE: Final = "operations_per_s"
 
-Ratios = Mapping[Shape, Mapping[str, float]]
+Ratios = Mapping[Shape, Mapping[str, RoundRatio]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,10 +52,15 @@ class CallFigures:
         of_chat = [] if self.chat is None else [self.chat.as_report()]
         return of_counters or [*self.measurements.values()] or of_chat
 
-    def as_json(self) -> dict[str, Any]:
-        """Return the results as `--json` writes them."""
-        workloads = [_workload_json(one) for one in self.measurements.values()]
-        return {"system": self.system, "version": self.version, "result_means": self.result_means, "workloads": workloads}
+    def as_json(self, ratios: Mapping[str, Ratios]) -> dict[str, Any]:
+        """Return the results as `--json` writes them. `ratios` are trilogue's to each other system."""
+        return {
+            "system": self.system,
+            "version": self.version,
+            "result_means": self.result_means,
+            "workloads": [_workload_json(one) for one in self.measurements.values()],
+            "trilogue_ratios": {shape.name: one[RATE].as_json() for shape, one in ratios.get(self.system, {}).items()},
+        }
 
 
 class ComparedSystems(NamedTuple):
@@ -65,7 +72,7 @@ class ComparedSystems(NamedTuple):
     ray_tasks: CallFigures | None
 
 
-def outcome(run: MeasuredRun[Report], compared: ComparedSystems) -> BenchOutcome:
+def outcome(run: MeasuredRun[Report], compared: ComparedSystems, rounds: int) -> BenchOutcome:
     """Add the anomalies of all systems to the verdict of `run`, and build the outcome."""
     ours, restate = compared.trilogue, compared.restate
     systems = [one for one in compared if one is not None]
@@ -78,24 +85,26 @@ def outcome(run: MeasuredRun[Report], compared: ComparedSystems) -> BenchOutcome
     }
 
     def plain(one: CallFigures | None) -> dict[str, Any] | None:
-        return None if one is None else one.as_json() | {"ratios": _by_name(ratios[one.system])}
+        return None if one is None else one.as_json(ratios) | {"ratios": _by_name(ratios[one.system])}
 
+    measurements = [each for one in systems for each in one.measurements.values()]
+    steadiness = Steadiness.of(rounds, (one.rates for one in measurements))
     result = run.result(
         "calls",
-        systems=[one.as_json() for one in (ours, restate) if one is not None],
+        systems=[one.as_json(ratios) for one in (ours, restate) if one is not None],
         ratios={} if restate is None else _by_name(ratios[restate.system]),
         ray_actor=plain(compared.ray_actor),
         growing_chat=[{"system": name, **chat.as_json()} for name, chat in grown.items()],
         ray_tasks=plain(compared.ray_tasks),
+        **steadiness.as_json(),
     )
-    measurements = [each for one in systems for each in one.measurements.values()]
     checked = sum(len(each.waits_ns) for each in measurements) + sum(chat.sample.checked for chat in grown.values())
     return run.outcome(
         result,
-        _summary(ours, ratios),
+        steadiness.headline(_summary(ours, ratios)),
         read=f"{counted(checked, 'result')} checked",
-        tables=[*_tables(systems, ratios), *([chat_table(grown)] if grown else [])],
-        panels=[*(_panels(systems) if measurements else []), *([chat_panel(grown)] if grown else [])],
+        tables=[*_tables(systems, ratios), *([chat_table(grown)] if grown else []), *steadiness.notes],
+        panels=[*(_panels(systems, ratios) if measurements else []), *([chat_panel(grown)] if grown else [])],
         widths=(1, 1, 1),
         height=max(PLOT_INCHES_MIN, BAR_INCHES * len(measurements)),
     )
@@ -116,18 +125,22 @@ def _summary(ours: CallFigures, ratios: Mapping[str, Ratios]) -> str:
         return ours.chat.summary
     first = CALLERS if CALLERS in ours.measurements else next(iter(ours.measurements))
     summary = f"{ours.measurements[first].per_s:,.0f} {_unit(first)}/s ({first.title})"
-    return summary + "".join(f", {one[first]['operations_per_s']:.1f} × {name}" for name, one in ratios.items() if first in one)
+    beside = {name: one[first][RATE] for name, one in ratios.items() if first in one}
+    return summary + "".join(
+        f", a tie with {name}" if one.is_tie else f", {one.median:.1f} × {name}" for name, one in beside.items()
+    )
 
 
 def _by_name(ratios: Ratios) -> dict[str, Mapping[str, float]]:
-    return {shape.name: one for shape, one in ratios.items()}
+    return {shape.name: {key: ratio.median for key, ratio in one.items()} for shape, one in ratios.items()}
 
 
-def _ratios(ours: Measurement, theirs: Measurement) -> dict[str, float]:
+def _ratios(ours: Measurement, theirs: Measurement) -> dict[str, RoundRatio]:
+    own, other = ([turn.latency_ms for turn in one.turns] for one in (ours, theirs))
     return {
-        "operations_per_s": round(ours.per_s / theirs.per_s, 3),
-        "p50": round(ours.latency_ms.p50 / theirs.latency_ms.p50, 3),
-        "p99": round(ours.latency_ms.p99 / theirs.latency_ms.p99, 3),
+        RATE: ours.beside(theirs),
+        "p50": RoundRatio.of([one.p50 for one in own], [one.p50 for one in other]),
+        "p99": RoundRatio.of([one.p99 for one in own], [one.p99 for one in other]),
     }
 
 
@@ -137,6 +150,8 @@ def _tables(systems: Sequence[CallFigures], ratios: Mapping[str, Ratios]) -> lis
         if one.measurements:
             tables += [_heading(one), measurement_table([*one.measurements.values()])]
     tables += [_ratio_table(name, one) for name, one in ratios.items() if one]
+    if any(ratios.values()):
+        tables.append(Text(RATIO_NOTE, "dim"))
     if any(_unit(shape) != "calls" for shape in systems[0].measurements):
         tables.append(Text(UNITS_NOTE, "dim"))
     return tables
@@ -149,16 +164,21 @@ def _heading(results: CallFigures) -> Text:
 def _ratio_table(other: str, ratios: Ratios) -> Table:
     table = table_of(f"trilogue ÷ {other}", "per s", "p50", "p99")
     for shape, one in ratios.items():
-        table.add_row(shape.title, *(f"{figure(ratio)} ×" for ratio in one.values()))
+        table.add_row(shape.title, *(ratio.text for ratio in one.values()))
     return table
 
 
-def _panels(systems: Sequence[CallFigures]) -> list[plots.Panel]:
+def _panels(systems: Sequence[CallFigures], ratios: Mapping[str, Ratios]) -> list[plots.Panel]:
     pairs = [(shape, one) for shape in systems[0].measurements for one in systems if shape in one.measurements]
     bars = {f"{shape.title}:\n{one.system}": one.measurements[shape] for shape, one in pairs}
     colours = [COLOURS[one.system] for _, one in pairs]
-    units = ", ".join(dict.fromkeys(map(_unit, systems[0].measurements)))
+    units = ", ".join(dict.fromkeys(map(_unit, systems[0].measurements))).capitalize()
+
+    def panel(title: str, key: str, values: Mapping[str, float]) -> plots.Panel:
+        texts = [ratios[one.system][shape][key].text if one.system in ratios else "" for shape, one in pairs]
+        return plots.ranking(f"{title},\nand trilogue's ratio with its range", values, colours, texts)
+
     return [
-        plots.ranking(f"{units.capitalize()} per second", {label: one.per_s for label, one in bars.items()}, colours),
-        plots.ranking("p50 of a call in ms", {label: one.latency_ms.p50 for label, one in bars.items()}, colours),
+        panel(f"{units} per second", RATE, {label: one.per_s for label, one in bars.items()}),
+        panel("p50 of a call in ms", "p50", {label: one.latency_ms.p50 for label, one in bars.items()}),
     ]

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Collection, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from collections.abc import Collection, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -13,12 +12,13 @@ from typing import NamedTuple
 from trilogue.actors.release import RELEASE
 from trilogue.bench.harness.clients import ClientWork, LocalClients, start_workers
 from trilogue.bench.harness.measure import Bench
+from trilogue.bench.harness.rounds import Rounds, turn_seconds
 from trilogue.bench.harness.system import MeasuredSystem, scratch_directory
 from trilogue.bench.harness.trial import Measurement, Trial, combined, shares_of
 from trilogue.bench.load import chats, counters, workflows
 from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.counters import CounterEndpoint
-from trilogue.bench.load.driver import LoadTarget, Shape
+from trilogue.bench.load.driver import Shape
 from trilogue.bench.load.workflows import WorkflowEndpoint
 from trilogue.bench.output.report import BenchOutcome
 from trilogue.bench.peers import on_ray_actor, on_ray_tasks, on_restate
@@ -38,6 +38,17 @@ from trilogue.bench.scenarios.loads import growing_chat
 from trilogue.bench.scenarios.loads import workflows as workflow
 from trilogue.cluster.terminal import write_lines
 
+TRILOGUE, RESTATE, RAY_ACTOR, RAY_TASKS = "trilogue", "Restate", "Ray actor", "Ray tasks"
+
+
+class _Entry(NamedTuple):
+    """One system's clients for the counters or for the workflows."""
+
+    loads: Sequence[ClientWork]
+    clients: LocalClients
+    warm_up: Shape
+    shapes: Sequence[Shape]
+
 
 class _Measured(NamedTuple):
     measurements: dict[Shape, Measurement]
@@ -46,128 +57,135 @@ class _Measured(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Plan:
+    """The running systems, and what they are to do. `restate` is the place for Restate's clients."""
+
     bench: Bench
-    counter_shapes: Sequence[Shape]
-    workflow_shapes: Sequence[Shape]
-    seconds: int
+    system: MeasuredSystem
+    restate: LocalClients | None
+    tasks: on_ray_tasks.PlainTasks | None
+    rounds: Rounds
+    warm_up_s: float
+    turn_s: float
     processes: int
-    turns: int | None  # None if the growing chat is not measured
 
-    def on_trilogue(self, system: MeasuredSystem) -> CallFigures:
-        target, measured = system.target, list[_Measured]()
-        if self.counter_shapes:
-            with self._worker(counter.run_worker, target) as clients:
-                measured.append(self._call_counters(partial(counter.connect, target), clients))
-        if self.workflow_shapes:
-            with self._worker(workflow.run_worker, target) as clients:
-                measured.append(self._call_workflows(partial(workflow.connect, target), clients))
-        chat = self._grow(partial(growing_chat.connect, target))
-        return _figures("trilogue", RELEASE, _synced_on(target.copies), measured, chat)
+    def count(self, shapes: Sequence[Shape], actor: on_ray_actor.PlainActor) -> dict[str, _Measured]:
+        """Run the workloads of the counters."""
 
-    def on_ray_actor(self) -> CallFigures | None:
-        if not self.counter_shapes:
-            return None
-        self.bench.progress.about = "Ray actor: "
-        self.bench.progress.phase("starting the actor")
-        with on_ray_actor.deployed(is_own_ray=self.bench.options.ray_address is None) as actor:
-            measured = self._call_counters(actor.endpoint, LocalClients({"worker": [actor.pid]}))
-        self.bench.progress.about = ""
-        return _figures("Ray actor", actor.version, "the new state is in the memory of one process", [measured])
+        def entry(endpoint: CounterEndpoint, clients: LocalClients) -> _Entry:
+            return _Entry(shares_of(counters.serve, self.processes, connect=endpoint), clients, WARM_UP, shapes)
 
-    def on_ray_tasks(self) -> CallFigures | None:
-        if FAN_OUT not in self.workflow_shapes:
-            return None
-        if (tasks := on_ray_tasks.available(is_own_ray=self.bench.options.ray_address is None)) is None:
-            write_lines("trilogue: the fan-out does not run as plain Ray tasks, because Ray has no free CPU", stderr=True)
-            return None
-        self.bench.progress.about = "Ray tasks: "
-        loads = shares_of(workflows.serve, 1, connect=tasks.endpoint)
-        measured = self._measure(loads, LocalClients({}), replace(FAN_OUT, title=WARM_UP.title), [FAN_OUT])
-        self.bench.progress.about = ""
-        return _figures("Ray tasks", tasks.version, "the tasks have run, and nothing is stored", [measured])
+        with ExitStack() as stack:
+            entries = {
+                TRILOGUE: entry(partial(counter.connect, self.system.target), self._with_worker(stack, counter.run_worker)),
+                RAY_ACTOR: entry(actor.endpoint, LocalClients({"worker": [actor.pid]})),
+            }
+            if self.restate is not None:
+                entries[RESTATE] = entry(on_restate.connect, self.restate.another())
+            return self._compare(stack, entries, shapes)
 
-    def on_restate(self, restate: on_restate.Restate) -> CallFigures:
-        self.bench.progress.about = "Restate: "
-        self.bench.progress.phase("starting the system")
-        measured = list[_Measured]()
-        with scratch_directory(self.bench.options) as directory, restate.deployed(directory) as pids:
-            if self.counter_shapes:
-                measured.append(self._call_counters(on_restate.connect, LocalClients(pids, restate.launcher)))
-            if self.workflow_shapes:
-                measured.append(self._call_workflows(on_restate.connect_workflows, LocalClients(pids, restate.launcher)))
-            chat = self._grow(on_restate.connect_chats, restate.launcher)
-        return _figures("Restate", restate.version, _synced_on(1), measured, chat)
+    def run_workflows(self, shapes: Sequence[Shape]) -> dict[str, _Measured]:
+        """Run the workloads with steps and children."""
 
-    @contextmanager
-    def _worker(self, work: ClientWork, target: LoadTarget) -> Iterator[LocalClients]:
-        """Run one worker, and yield a place for clients that also measures the worker's processor time."""
+        def entry(endpoint: WorkflowEndpoint, clients: LocalClients) -> _Entry:
+            return _Entry(shares_of(workflows.serve, self.processes, connect=endpoint), clients, WORKFLOW_WARM_UP, shapes)
+
+        with ExitStack() as stack:
+            clients = self._with_worker(stack, workflow.run_worker)
+            entries = {TRILOGUE: entry(partial(workflow.connect, self.system.target), clients)}
+            if self.tasks is not None:
+                loads = shares_of(workflows.serve, 1, connect=self.tasks.endpoint)
+                entries[RAY_TASKS] = _Entry(loads, LocalClients({}), replace(FAN_OUT, title=WARM_UP.title), [FAN_OUT])
+            if self.restate is not None:
+                entries[RESTATE] = entry(on_restate.connect_workflows, self.restate.another())
+            return self._compare(stack, entries, shapes)
+
+    def _with_worker(self, stack: ExitStack, work: ClientWork) -> LocalClients:
+        """Run one worker, and return a place for clients that also measures the worker's processor time."""
         self.bench.progress.phase("starting the worker")
-        with ExitStack() as stack:
-            yield LocalClients({"worker": start_workers(stack, LocalClients({}), 1, work, target), **target.pids})
+        target = self.system.target
+        return LocalClients({"worker": start_workers(stack, LocalClients({}), 1, work, target), **target.pids})
 
-    def _grow(self, endpoint: chats.ChatEndpoint, launcher: Sequence[str] = ()) -> ChatResults | None:
-        if self.turns is None:
-            return None
-        return ChatResults(self.turns, self.bench.run(chats.measure, endpoint, self.turns, self.seconds, launcher=launcher))
-
-    def _call_counters(self, endpoint: CounterEndpoint, clients: LocalClients) -> _Measured:
-        loads = shares_of(counters.serve, self.processes, connect=endpoint)
-        return self._measure(loads, clients, WARM_UP, self.counter_shapes)
-
-    def _call_workflows(self, endpoint: WorkflowEndpoint, clients: LocalClients) -> _Measured:
-        loads = shares_of(workflows.serve, self.processes, connect=endpoint)
-        # The pause lets a system finish the background work that the previous workload's many new actors have caused.
-        return self._measure(loads, clients, WORKFLOW_WARM_UP, self.workflow_shapes, pause_s=self.seconds / 3)
-
-    def _measure(
-        self, loads: Sequence[ClientWork], clients: LocalClients, warm_up: Shape, shapes: Sequence[Shape], pause_s: float = 0.0
-    ) -> _Measured:
-        measurements = {}
-        with ExitStack() as stack:
-            trial = Trial(stack, loads, clients, self.bench.progress)
-            trial.run(warm_up, self.seconds / 3)
-            for shape in shapes:
-                time.sleep(pause_s)
-                measurements[shape] = trial.run(shape, self.seconds)
-            return _Measured(measurements, trial.verify())
+    def _compare(self, stack: ExitStack, entries: dict[str, _Entry], shapes: Sequence[Shape]) -> dict[str, _Measured]:
+        progress, trials = self.bench.progress, dict[str, Trial]()
+        for name, entry in entries.items():
+            progress.about = f"{name}: "
+            trials[name] = Trial(stack, entry.loads, entry.clients, progress)
+            trials[name].turn(entry.warm_up, self.warm_up_s)
+        turns = {
+            shape: {
+                name: partial(one.turn, shape, self.turn_s) for name, one in trials.items() if shape in entries[name].shapes
+            }
+            for shape in shapes
+        }
+        results, measured = self.rounds.run(turns), {}
+        for name, trial in trials.items():
+            verdict = trial.verify()
+            totals = {shape: Measurement.of_turns(results[shape][name]) for shape in entries[name].shapes}
+            measured[name] = _Measured(totals, verdict)
+        return measured
 
 
 def _synced_on(copies: int) -> str:
     return f"the call and the new state are synced on {copies} {'copy' if copies == 1 else 'copies'}"
 
 
-def _figures(
-    system: str, version: str, result_means: str, measured: Sequence[_Measured], chat: ChatResults | None = None
-) -> CallFigures:
-    measurements = {shape: one for part in measured for shape, one in part.measurements.items()}
-    return CallFigures(system, version, result_means, measurements, Anomalies.total(part.verdict for part in measured), chat)
+def _plain_tasks(bench: Bench, shapes: Sequence[Shape]) -> on_ray_tasks.PlainTasks | None:
+    if FAN_OUT not in shapes:
+        return None
+    if (tasks := on_ray_tasks.available(is_own_ray=bench.options.ray_address is None)) is None:
+        write_lines("trilogue: the fan-out does not run as plain Ray tasks, because Ray has no free CPU", stderr=True)
+    return tasks
 
 
 def calls(
-    bench: Bench, *, restate: Path | None, workloads: Collection[str], seconds: int, processes: int, turns: int
+    bench: Bench, *, restate: Path | None, workloads: Collection[str], seconds: int, processes: int, turns: int, rounds: int
 ) -> BenchOutcome:
-    """Run the named workloads on plain Ray, on trilogue, and then on the Restate binary if one is given.
+    """Run the named workloads on trilogue, on plain Ray, and on the Restate binary if one is given, in rounds.
 
     Choosing the workload `read-only` also runs the workload `callers`, whose counters it reads.
     """
     names = {*workloads, CALLERS.name} if READ_ONLY.name in workloads else workloads
-    plan = _Plan(
-        bench,
-        counter_shapes=[shape for shape in COUNTER_SHAPES if shape.name in names],
-        workflow_shapes=[shape for shape in WORKFLOW_SHAPES if shape.name in names],
-        seconds=seconds,
-        processes=processes,
-        turns=turns if GROWING_CHAT.name in names else None,
-    )
+    counter_shapes = [shape for shape in COUNTER_SHAPES if shape.name in names]
+    workflow_shapes = [shape for shape in WORKFLOW_SHAPES if shape.name in names]
+    parts = list[dict[str, _Measured]]()
+
+    def figures(name: str, version: str, result_means: str, chat: ChatResults | None = None) -> CallFigures:
+        own = [part[name] for part in parts if name in part]
+        measurements = {shape: one for part in own for shape, one in part.measurements.items()}
+        return CallFigures(name, version, result_means, measurements, Anomalies.total(part.verdict for part in own), chat)
+
+    def grow(endpoint: chats.ChatEndpoint, launcher: Sequence[str] = ()) -> ChatResults | None:
+        if GROWING_CHAT.name not in names:
+            return None
+        return ChatResults(turns, bench.run(chats.measure, endpoint, turns, seconds, launcher=launcher))
+
+    bench.progress.print_lines()
     with ExitStack() as stack:
         peer = None if restate is None else stack.enter_context(on_restate.isolated_restate(restate))
-        with bench.system() as system:
-            ray_actor = plan.on_ray_actor()  # Plain Ray runs first, while the stores have no background work.
-            ray_tasks = plan.on_ray_tasks()
-            floor = bench.baseline(system.scratch)
-            ours = plan.on_trilogue(system)
-            floor = floor.merged_with(bench.baseline(system.scratch))
-            settings = {"seconds_each": seconds, "processes": processes, "workers": 1, **system.settings}
-            run = combined(ours.totalled, Anomalies(), floor, system.scratch, settings)
-        theirs = None if peer is None else plan.on_restate(peer)
-    return outcome(run, ComparedSystems(ours, theirs, ray_actor, ray_tasks))
+        system, beside, plain = stack.enter_context(bench.system()), None, None
+        if peer is not None:
+            bench.progress.phase("starting Restate")
+            directory = stack.enter_context(scratch_directory(bench.options))
+            beside = LocalClients(stack.enter_context(peer.deployed(directory)), peer.launcher)
+        tasks, durable = _plain_tasks(bench, workflow_shapes), 1 if peer is None else 2
+        turn_count = (durable + 1) * len(counter_shapes) + durable * len(workflow_shapes) + (tasks is not None)
+        in_rounds = Rounds(rounds, turn_count, bench.progress)
+        plan = _Plan(bench, system, beside, tasks, in_rounds, seconds / 3, turn_seconds(seconds, rounds), processes)
+        floor = bench.baseline(system.scratch)
+        if counter_shapes:
+            with on_ray_actor.deployed(is_own_ray=bench.options.ray_address is None) as actor:
+                parts.append(plan.count(counter_shapes, actor))
+            plain = figures(RAY_ACTOR, actor.version, "the new state is in the memory of one process")
+        if workflow_shapes:
+            parts.append(plan.run_workflows(workflow_shapes))
+        ours = figures(TRILOGUE, RELEASE, _synced_on(system.target.copies), grow(partial(growing_chat.connect, system.target)))
+        theirs = (
+            None
+            if peer is None
+            else figures(RESTATE, peer.version, _synced_on(1), grow(on_restate.connect_chats, peer.launcher))
+        )
+        floor = floor.merged_with(bench.baseline(system.scratch))
+        settings = {"seconds_each": seconds, "processes": processes, "workers": 1, **system.settings}
+        run = combined(ours.totalled, Anomalies(), floor, system.scratch, settings)
+    of_tasks = None if tasks is None else figures(RAY_TASKS, tasks.version, "the tasks have run, and nothing is stored")
+    return outcome(run, ComparedSystems(ours, theirs, plain, of_tasks), rounds)

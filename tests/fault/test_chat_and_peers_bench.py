@@ -34,7 +34,7 @@ def test_the_chat_benchmark_runs_every_workload_in_two_processes():
     result = bench("chat --processes 2")
     lone, callers, *_ = result["workloads"]
     assert [one["workload"] for one in result["workloads"]] == ["lone", "callers", "new-sessions", "history"]
-    assert result["settings"]["partitions"] == 4
+    assert result["settings"]["partitions"] == 1
     assert [one["percent"] for one in result["open_loop"]] == [10, 50, 80]
     half = result["open_loop"][1]
     assert half["operations"] == pytest.approx(callers["operations_per_s"] / 2, abs=2)
@@ -62,7 +62,7 @@ def test_the_scale_benchmark_runs_every_workload_on_simulated_machines():
 
 
 def test_the_scale_benchmark_reports_the_efficiency_beside_separate_systems():
-    result = bench("scale --machines 1,2 --workloads calls --repeats 1 --control")
+    result = bench("scale --machines 1,2 --workloads calls --rounds 1 --control")
     large, control = result["scaling"]["calls"][-1], result["control"]["calls"]
     assert (control["systems"], control["machines"], large["machines"]) == (2, 2, 2)
     assert all(control["cpu_us_per_operation"].values())
@@ -73,7 +73,7 @@ def test_the_scale_benchmark_reports_the_efficiency_beside_separate_systems():
 def test_the_calls_benchmark_runs_every_workload():
     """If Restate is installed, the benchmark also compares trilogue with it."""
     restate = shutil.which("restate-server")
-    result = bench("calls --processes 2" + (f" --restate {restate}" if restate else ""))
+    result = bench("calls --processes 2 --rounds 1" + (f" --restate {restate}" if restate else ""))
     assert [one["system"] for one in result["systems"]] == ["trilogue", *(["Restate"] if restate else [])]
     ours, plain = (system["workloads"][1]["operations_per_s"] for system in (result["systems"][0], result["ray_actor"]))
     assert result["ray_actor"]["ratios"]["callers"]["operations_per_s"] == pytest.approx(ours / plain, rel=0.01)
@@ -97,7 +97,7 @@ def test_the_calls_benchmark_runs_every_workload():
 def test_the_calls_benchmark_grows_a_chat_and_loads_it_after_kills(others):
     restate = shutil.which("restate-server")
     workloads = ",".join([*others, "growing-chat"])
-    result = bench(f"calls --workloads {workloads} --turns 1100" + (f" --restate {restate}" if restate else ""))
+    result = bench(f"calls --workloads {workloads} --turns 1100 --rounds 1" + (f" --restate {restate}" if restate else ""))
     assert all([one["workload"] for one in system["workloads"]] == others for system in result["systems"])
     ours, *theirs = result["growing_chat"]
     assert [(one["system"], one["load_ms"]) for one in theirs] == ([("Restate", None)] if restate else [])
@@ -114,7 +114,7 @@ def test_the_calls_benchmark_grows_a_chat_and_loads_it_after_kills(others):
 def test_the_peers_benchmark_runs_every_supported_workload_in_each_configuration(peer):
     if advice := peer.missing():
         pytest.skip("; ".join(advice))
-    systems = bench(f"peers --peers {peer.name} --warm-up 1")["systems"]
+    systems = bench(f"peers --peers {peer.name} --warm-up 1 --rounds 2")["systems"]
     assert [one["configuration"] for one in systems] == (["default"] if peer.name == "trilogue" else ["default", "syncing"])
     names = ["lone", "callers", "new-sessions", "history", "pipelined", "failover", "cold-reads"]
     for system in systems:

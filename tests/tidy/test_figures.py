@@ -85,16 +85,30 @@ def test_a_named_run_rewrites_only_the_blocks_that_need_no_other_run(tmp_path, m
     assert "1234.5 s" in after["starting"]
 
 
-def test_the_readme_has_a_row_for_each_workload_and_marks_the_losses():
-    def system(name, **rates):
-        return {"system": name, "workloads": [{"workload": key, "operations_per_s": rate} for key, rate in rates.items()]}
+def test_the_readme_compares_with_the_fastest_peer_that_syncs_and_marks_losses_and_ties():
+    def system(name, configuration, **ranges):
+        ratios = {key: {"median": (low + high) / 2, "min": low, "max": high} for key, (low, high) in ranges.items()}
+        rates = [{"workload": key, "operations_per_s": 100} for key in ("lone", "callers")]
+        return {
+            "system": name,
+            "configuration": configuration,
+            "ack_means": name,
+            "workloads": rates,
+            "trilogue_ratios": ratios,
+        }
 
-    reads, fan_out = ({name: 100} for name in ("cold-reads", "fan-out"))
-    logs = [system("nats"), system("nats"), system("redis", **{"cold-reads": 200}), system("redis", **{"cold-reads": 50})]
-    calls = {"systems": [system("trilogue", **fan_out)], "ray_tasks": system("Ray tasks", **{"fan-out": 400})}
-    sends, actors = BLOCKS["ratios"]({"peers": {"systems": [system("trilogue", **reads), *logs]}, "calls": calls})
-    assert sends.endswith("10,000 sessions | – | **0.5** / 2 |")
-    assert actors.endswith("1,000 child calls, 1 caller | **0.25** |")
+    logs = [
+        system("trilogue", "default"),
+        system("nats", "syncing", lone=(0.7, 0.9), callers=(0.9, 1.5)),
+        system("redis", "default", lone=(0.1, 0.2), callers=(0.1, 0.2)),
+        system("redis", "syncing", lone=(0.4, 0.6), callers=(2, 3)),
+    ]
+    results = {"peers": {"systems": logs, "unsteady": False}, "calls": {"systems": logs[:1], "unsteady": False}}
+    table, *_ = BLOCKS["ratios"](results)
+    assert table.splitlines()[2:] == [
+        "| Sends, 1 caller | 100 | Redis | **loss: 0.50 (0.40–0.60)** |",
+        "| Sends, 64 callers | 100 | NATS | tie: 1.20 (0.90–1.50) |",
+    ]
 
 
 def test_a_peer_without_a_server_is_skipped_with_a_notice(monkeypatch, capsys):

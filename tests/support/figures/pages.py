@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import re
 import shutil
-import subprocess
-import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from figures import headlines
 from figures.runs import ROOT, NoResult, Results
 from figures.tables import BLOCKS
 
@@ -46,8 +45,7 @@ def write_pages(results: Results, target: Path) -> None:
     pictures = target / "docs" / "pictures"
     pictures.mkdir(parents=True, exist_ok=True)
     if results.has("peers") and results.has("calls"):
-        drawing = [ROOT / "docs/pictures/peers.py", results.path("peers"), results.path("calls"), pictures / "peers.png"]
-        subprocess.run([sys.executable, *drawing], check=True)
+        headlines.draw(results, pictures / "peers.png")
     for name, run in results.runs.items():
         if run.has_plot and results.has(name):
             shutil.copy(results.path(name, ".png"), pictures)

@@ -53,18 +53,18 @@ def _script(command: str, small: str = "") -> Run:
 
 
 RUNS = {
-    "peers": _bench("peers --seconds 3", "--seconds 1 --warm-up 1"),
-    "calls": _bench("calls --seconds 3", "--seconds 1"),
+    "peers": _bench("peers", "--seconds 1 --warm-up 1 --rounds 1"),
+    "calls": _bench("calls", "--seconds 1 --rounds 1"),
     "growing-chat": _bench("calls --workloads growing-chat --turns 20000", "--turns 100 --seconds 1"),
-    "chat": _bench("chat --seconds 3", "--seconds 1", has_plot=True),
+    "chat": _bench("chat --workloads open-loop --seconds 3", "--seconds 1"),
     "throughput": _bench("throughput", "--messages 5000"),
     "throughput-wide": _bench("throughput --sessions 10000", "--messages 5000"),
     "follow": _bench("throughput --sessions 10000 --follow", "--messages 5000"),
     "failover": _bench("failover --kills 10", "--kills 1", has_plot=True),
     "failover-store": _bench("failover --kills 10 --kill store", "--kills 1"),
     "neighbours": _bench("chat --workloads neighbours --seconds 4", "--seconds 1"),
-    "scale": _bench("scale --control --seconds 2", "--machines 1,2 --seconds 1 --repeats 1", has_plot=True),
-    "partitions": _bench("scale --nodes 3", "--partitions 1,2 --messages 5000"),
+    "scale": _bench("scale --control", "--machines 1,2 --seconds 1 --rounds 1", has_plot=True),
+    "partitions": _bench("scale --nodes 3", "--partitions 1,2 --messages 5000 --rounds 1"),
     "divide": _bench("divide --messages 100000", "--messages 1000"),
     "divide-large": _bench("divide --messages 1000000", "--messages 2000"),
     "sessions": _bench("sessions", "--sessions 100"),

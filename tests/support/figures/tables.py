@@ -5,14 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
+from figures.headlines import NAMES, headlines
 from figures.runs import Results
 from trilogue.actors.release import RELEASE
 from trilogue.bench.cli import COUNTER_WORKLOADS, WORKFLOW_WORKLOADS
+from trilogue.bench.output.ratios import RoundRatio
 
 Paragraphs = Iterator[str]
 Json = Mapping[str, Any]
 BLOCKS: dict[str, Callable[[Results], Paragraphs]] = {}
-NAMES = {"nats": "NATS", "kafka": "Kafka", "redis": "Redis"}
 SCALED = {"sends": "Waiting sends", "calls": "Actor calls", "pipelined": "Pipelined sends"}
 SCALED_COSTS = (
     "Processor µs per waiting send: client, SessionActors, stores",
@@ -22,34 +23,19 @@ SCALED_COSTS = (
 ROLES = {"client": "Client", "worker": "Worker", "session": "SessionActor", "store": "Store"}
 SEND_CPU = "Processor µs each: client, SessionActors, stores"
 CALL_CPU = "Processor µs each: client, worker, SessionActors, stores"
-PEER_RATES = {
-    "callers": "Sends/s, 64 callers",
-    "new-sessions": "Sends/s, 10,000 sessions",
-    "history": "Sends with a read/s, 64 sessions",
-    "cold-reads": "Sends with a read/s, 10,000 sessions",
-    "pipelined": "Sends/s, pipelined",
+PEER_COLUMNS = {
+    "lone": "1 caller",
+    "callers": "64 callers",
+    "new-sessions": "10,000 sessions",
+    "history": "With a read, 64 sessions",
+    "cold-reads": "With a read, 10,000 sessions",
+    "pipelined": "Pipelined",
 }
-COUNTER_ROWS = {
-    "lone": "1 caller, median latency",
+CALL_ROWS = {
+    "lone": "1 caller",
     "callers": "64 callers",
     "read-only": "64 callers of a read-only method",
     "new-actors": "256 callers of 10,000 actors",
-}
-CHAT_ROWS = {
-    "lone": "1 caller sends",
-    "callers": "64 callers send",
-    "new-sessions": "256 callers send to 10,000 sessions",
-    "history": "64 callers send, and read the last 20",
-}
-SEND_ROWS = {
-    "lone": "Send, 1 caller (median latency)",
-    "callers": "Send, 64 callers",
-    "pipelined": "Send, one pipelining client",
-    "cold-reads": "Cold reads: send and read the last 20, 256 callers on 10,000 sessions",
-}
-CALL_ROWS = {
-    "lone": "A counter, 1 caller (median latency)",
-    "callers": "A counter, 64 callers",
     "one-step": "One step, 64 callers",
     "five-steps": "Five steps, 64 callers",
     "three-children": "Three child calls in a row, 64 callers",
@@ -124,30 +110,67 @@ def setup(results: Results) -> Paragraphs:
     yield f"All figures are of trilogue {RELEASE}, on one machine: {machine}."
 
 
+def ranged(value: Json | None) -> str:
+    return "–" if value is None else RoundRatio.from_json(value).text
+
+
+def steadiness(result: Json) -> str:
+    remark = ", so **the machine was unsteady**" if result["unsteady"] else ""
+    return f"Among the {result['rounds']} rounds, the same work typically varied by a factor of {result['spread']:.1f}{remark}."
+
+
 @block
 def peers(results: Results) -> Paragraphs:
-    def row(system: Json) -> list[str]:
-        found = workloads(system)
-        name = f"{NAMES[system['system']]}, {system['configuration']}" if system["system"] in NAMES else system["system"]
-        rates = (found.get(one, {}).get("operations_per_s") for one in PEER_RATES)
-        return [name, number(found["lone"]["latency_ms"]["p50"], "ms"), *map(number, rates), number(system["stall_ms"], "ms")]
+    def name(system: Json) -> str:
+        return f"{NAMES[system['system']]}, {system['configuration']}" if system["system"] in NAMES else system["system"]
 
-    systems = results["peers"]["systems"]
+    def rates(system: Json) -> list[str]:
+        found = (workloads(system).get(one, {}).get("operations_per_s") for one in PEER_COLUMNS)
+        return [name(system), *map(number, found), number(system["stall_ms"], "ms")]
+
+    def costs(workload: str) -> list[str]:
+        one = workloads(ours)[workload]
+        return [f"{PEER_COLUMNS[workload]} (`{workload}`)", percentiles(one["latency_ms"]), cpu(one["cpu_us_per_operation"])]
+
+    ours, *others = systems = results["peers"]["systems"]
     yield commands(results, "peers", more=beside(systems))
-    yield table(("System", "One send, median", *PEER_RATES.values(), "Stall after a kill"), map(row, systems))
+    yield table(("Sends/s", *PEER_COLUMNS.values(), "Stall after one kill"), map(rates, systems))
+    rows = ([name(one), *(ranged(one["trilogue_ratios"].get(workload)) for workload in PEER_COLUMNS)] for one in others)
+    yield table(("trilogue's rate ÷ that of", *PEER_COLUMNS.values()), rows)
+    yield table(("trilogue", "Latency, p50 / p99", SEND_CPU), map(costs, PEER_COLUMNS))
+    yield steadiness(results["peers"])
+
+
+def calls_table(result: Json, plain: Json | None, names: Sequence[str]) -> str:
+    """Return trilogue's figures of these workloads, and its ratios to Restate and to plain Ray."""
+
+    def row(name: str) -> list[str]:
+        one = workloads(ours)[name]
+        rate = number(one["operations_per_s"], f"{one.get('unit', 'calls')}/s")
+        ratios = (ranged(other["trilogue_ratios"].get(name)) for other in others)
+        return [
+            f"{CALL_ROWS[name]} (`{name}`)",
+            rate,
+            *ratios,
+            percentiles(one["latency_ms"]),
+            cpu(one["cpu_us_per_operation"]),
+        ]
+
+    ours, *others = (one for one in (*result["systems"], plain) if one)
+    headings = (f"÷ {one['system']}" for one in others)
+    return table(("Workload", "trilogue", *headings, "A call's latency, p50 / p99", CALL_CPU), map(row, names))
 
 
 @block
 def calls(results: Results) -> Paragraphs:
-    def row(name: str) -> list[str]:
-        values = [one[name]["latency_ms"]["p50"] if name == "lone" else one[name]["operations_per_s"] for one in found]
-        label, unit = f"{COUNTER_ROWS[name]} (`{name}`)", "ms" if name == "lone" else "calls/s"
-        return [label, *(number(value, unit) for value in values), cpu(found[0][name]["cpu_us_per_operation"])]
+    result = results["calls"]
+    yield commands(results, "calls", more=beside(result["systems"]))
+    yield calls_table(result, result["ray_actor"], COUNTER_WORKLOADS)
+    yield steadiness(result)
 
-    systems = results["calls"]["systems"]
-    found = [*map(workloads, systems)]
-    yield commands(results, "calls", more=beside(systems))
-    yield table(("Workload", *(one["system"] for one in systems), CALL_CPU), map(row, COUNTER_WORKLOADS))
+
+@block
+def growing_chat(results: Results) -> Paragraphs:
     chats = results["growing-chat"]["growing_chat"]
     rows = [
         ("A call to an empty chat, p50 / p99", *(percentiles(one["empty_latency_ms"]) for one in chats)),
@@ -160,16 +183,9 @@ def calls(results: Results) -> Paragraphs:
 
 @block
 def workflows(results: Results) -> Paragraphs:
-    def row(name: str) -> list[str]:
-        ours = found[0][name]
-        rates = (number(one.get(name, {}).get("operations_per_s"), f"{ours['unit']}/s") for one in found)
-        return [f"{CALL_ROWS[name]} (`{name}`)", *rates, cpu(ours["cpu_us_per_operation"])]
-
     result = results["calls"]
-    systems = [one for one in (*result["systems"], result["ray_tasks"]) if one]
-    found = [*map(workloads, systems)]
     yield commands(results, "calls", more=beside(result["systems"]))
-    yield table(("Workload", *(one["system"] for one in systems), CALL_CPU), map(row, WORKFLOW_WORKLOADS))
+    yield calls_table(result, result["ray_tasks"], WORKFLOW_WORKLOADS)
 
 
 @block
@@ -201,15 +217,10 @@ def sleeping_calls(results: Results) -> Paragraphs:
 @block
 def chat(results: Results) -> Paragraphs:
     def row(one: Json) -> list[str]:
-        label = f"Open loop at {one['percent']} % of `callers`" if "percent" in one else CHAT_ROWS[one["workload"]]
-        name = f"{label} (`{one['workload']}`)"
-        return [name, number(one["operations_per_s"]), percentiles(one["latency_ms"]), cpu(one["cpu_us_per_operation"])]
+        return [f"{one['percent']} %", percentiles(one["latency_ms"]), cpu(one["cpu_us_per_operation"])]
 
-    result = results["chat"]
     yield commands(results, "chat")
-    yield table(
-        ("Workload", "Operations/s", "Latency, p50 / p99", SEND_CPU), map(row, result["workloads"] + result["open_loop"])
-    )
+    yield table(("Share of the rate of 64 callers", "Latency, p50 / p99", SEND_CPU), map(row, results["chat"]["open_loop"]))
 
 
 @block
@@ -249,24 +260,15 @@ def scale(results: Results) -> Paragraphs:
     control = [result["control"][name] for name in SCALED]
     by_size[f"{control[0]['systems']} systems of {min(by_size)}"] = control
     rates = [(size, *(number(one["operations_per_s"]["median"]) for one in points)) for size, points in by_size.items()]
-    rates.append(("Efficiency", *(f"{one['efficiency']:.2f}" for one in control)))
+    gains = (ranged(result["scaling"][name][-1]["speedup_ratio"]) for name in SCALED)
+    rates += [("Gain of the largest system", *gains), ("Efficiency", *(ranged(one["efficiency_ratio"]) for one in control))]
     costs = [(size, *(cpu(one["cpu_us_per_operation"]) for one in points)) for size, points in by_size.items()]
     failovers = [point["failovers"] for points in by_size.values() for point in points]
     cap = f"{result['cores_each']:g} cores for each machine" if result["cores_each"] else "machines that are **not capped**"
     yield commands(results, "scale", more=f", with {cap}, and {'unknown' if None in failovers else sum(failovers)} failovers")
     yield table(("Machines", *(f"{title}/s" for title in SCALED.values())), rates)
     yield table(("Machines", *SCALED_COSTS), costs)
-
-
-@block
-def efficiency(results: Results) -> Paragraphs:
-    scaling, control = (results["scale"][key] for key in ("scaling", "control"))
-    few, many, systems = scaling["sends"][0]["machines"], scaling["sends"][-1]["machines"], control["sends"]["systems"]
-    rows = [
-        (f"Gain over {few} machines", *(f"{scaling[name][-1]['speedup']:.1f} ×" for name in SCALED)),
-        (f"Efficiency beside {systems} separate systems of {few}", *(f"{control[name]['efficiency']:.2f}" for name in SCALED)),
-    ]
-    yield table((f"{many} machines", *SCALED.values()), rows)
+    yield steadiness(result)
 
 
 @block
@@ -279,10 +281,8 @@ def ceilings(results: Results) -> Paragraphs:
 @block
 def partitions(results: Results) -> Paragraphs:
     first, *_, last = results["partitions"]["rows"]
-    rates = numbers(one["messages_per_s"] for one in (first, last))
-    costs_us = numbers(sum(one["cpu_us_per_message"].values()) for one in (first, last))
-    counts = f"{first['partitions']} and {last['partitions']} partitions"
-    yield f"{commands(results, 'partitions')} with {counts}, the rate is {rates} messages/s, at {costs_us} processor µs each."
+    counts = f"with {last['partitions']} partitions instead of {first['partitions']}"
+    yield f"{commands(results, 'partitions')} {counts},\nthe ratio of the processor times is {ranged(last['cpu_ratio'])}."
 
 
 @block
@@ -476,37 +476,16 @@ def recipe(results: Results) -> Paragraphs:
     )
 
 
-def advantage(ours: Json, theirs: Json, workload: str) -> str:
-    """Return how many times as fast trilogue is, in bold if it loses. For one caller, compare the median latencies."""
-    own, other = (workloads(system).get(workload) for system in (ours, theirs))
-    if own is None or other is None:
-        return "–"
-    if workload == "lone":
-        text = ratio(other["latency_ms"]["p50"], own["latency_ms"]["p50"])
-    else:
-        text = ratio(own["operations_per_s"], other["operations_per_s"])
-    return f"**{text}**" if float(text) < 1 else text
-
-
-def advantages(heading: str, rows: Mapping[str, str], ours: Json, columns: Mapping[str, Sequence[Json]]) -> Paragraphs:
-    """Yield a table with a row for each workload. A column has a system's configurations, and is left out if it has none."""
-
-    def cell(workload: str, configurations: Sequence[Json]) -> str:
-        texts = [advantage(ours, one, workload) for one in configurations]
-        return "–" if set(texts) == {"–"} else " / ".join(texts)
-
-    measured = {title: configurations for title, configurations in columns.items() if configurations}
-    if measured:
-        body = [(label, *(cell(name, one) for one in measured.values())) for name, label in rows.items()]
-        yield table((heading, *measured), body)
-
-
 @block
 def ratios(results: Results) -> Paragraphs:
-    own_sends, *logs = results["peers"]["systems"]
-    by_log = {f"{title}, default / syncing": [one for one in logs if one["system"] == name] for name, title in NAMES.items()}
-    yield from advantages("Messages: trilogue's speed ÷ that of", SEND_ROWS, own_sends, by_log)
-    own_calls, *restate = results["calls"]["systems"]
-    tasks = results["calls"]["ray_tasks"]
-    by_system = {"Restate, which syncs one copy": restate, "Ray tasks, which store nothing": [tasks] if tasks else []}
-    yield from advantages("Actor calls: trilogue's speed ÷ that of", CALL_ROWS, own_calls, by_system)
+    def verdict(ratio: RoundRatio) -> str:
+        return f"**loss: {ratio.text}**" if ratio.high < 1 else ratio.text
+
+    found = [*headlines(results)]
+    rows = [(one.title, number(one.per_s), one.peer, verdict(one.ratio)) for one in found]
+    yield table(("Workload", "trilogue, per second", "Fastest peer that syncs", "trilogue ÷ that peer"), rows)
+    acks = {"trilogue": results["peers"]["systems"][0]["ack_means"]} | {one.peer: one.ack for one in found}
+    yield "An ack or a result means:"
+    yield "\n".join(f"- **{name}:** {ack}." for name, ack in acks.items())
+    if results["peers"]["unsteady"] or results["calls"]["unsteady"]:
+        yield "The machine's speed was unsteady during this run, so rely on the ratios rather than on the rates."

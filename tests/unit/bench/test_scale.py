@@ -13,7 +13,7 @@ from trilogue.bench.harness.cpu_caps import CpuController, cpu_controller
 from trilogue.bench.harness.trial import CALLERS, Measurement
 from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.output.plots import rate_by_machines
-from trilogue.bench.scenarios.scale_out import ScalePoint
+from trilogue.bench.scenarios.scale_results import ScalePoint
 
 
 def process_in(folder, memberships, *mounts):
@@ -60,7 +60,7 @@ def test_a_container_on_a_hybrid_host_uses_its_v1_group(tmp_path):
 def test_v2_machines_share_three_quarters_of_the_quota_and_are_removed(unified):
     machines = fleet.simulated_fleet(None, None)
     assert machines.as_json() == {"simulated": True, "cores_each": 0.125, "why_uncapped": None}
-    with machines.capped(2, [[11, 12]]):
+    with machines.capped(fleet.SystemProcesses(2, [[11, 12]])):
         groups = sorted(unified.glob("trilogue-*"))
         found = [[(group / name).read_text() for name in ("cgroup.type", "cpu.max", "cgroup.procs")] for group in groups]
         assert found == [["threaded", "2500 20000", "11"], ["threaded", "2500 20000", "12"]]
@@ -70,7 +70,7 @@ def test_v2_machines_share_three_quarters_of_the_quota_and_are_removed(unified):
 
 
 def test_separate_systems_share_no_machine(unified):
-    with fleet.simulated_fleet(None, None).capped(2, [[11, 12]], [[21, 22]]):
+    with fleet.simulated_fleet(None, None).capped(*(fleet.SystemProcesses(2, [pids]) for pids in ([11, 12], [21, 22]))):
         assert [(group / "cgroup.procs").read_text() for group in sorted(unified.glob("trilogue-*"))] == [
             "11",
             "12",
@@ -115,7 +115,7 @@ def test_an_interruption_returns_a_real_process_to_its_group():
         before = membership.read_text()
 
         def interrupted():
-            with machines.capped(1, [[process.pid]]):
+            with machines.capped(fleet.SystemProcesses(1, [[process.pid]])):
                 raise KeyboardInterrupt(membership.read_text())
 
         with pytest.raises(KeyboardInterrupt, match="trilogue-bench-"):
@@ -135,7 +135,7 @@ def test_a_cluster_refuses_what_it_cannot_provide(counts, cores, cause):
         fleet.real_fleet(4, counts, cores)
 
 
-def test_the_speedup_compares_medians():
+def test_the_speedup_is_the_median_of_the_rounds():
     def point(machines, *operations):
         runs = [
             Measurement(shape=CALLERS, messages=count, seconds=2.0, cpu_s={"client": 1.0}, verdict=Anomalies())
@@ -145,7 +145,7 @@ def test_the_speedup_compares_medians():
 
     found = point(12, 9000, 400, 500).as_json(point(3, 200, 20, 220))
     assert found["operations_per_s"] == {"median": 250, "min": 200, "max": 4500}
-    assert (found["speedup"], found["ideal_speedup"], found["cpu_us_per_operation"]["client"]) == (2.5, 4, 2000)
+    assert (found["speedup"], found["ideal_speedup"], found["cpu_us_per_operation"]["client"]) == (20, 4, 2000)
 
 
 def test_the_ideal_line_passes_through_the_first_median():

@@ -72,9 +72,9 @@ def test_each_call_goes_to_a_new_actor_and_counts_in_the_workloads_unit(shape, e
 def test_a_wrong_result_of_any_system_fails_the_benchmark(wrong_system, error, expected, tmp_path):
     def figures(system):
         measurement, _ = measure(FAN_OUT, error if system == wrong_system else 0)
-        return CallFigures(system, "1", "nothing", {FAN_OUT: measurement}, measurement.verdict, None)
+        return CallFigures(system, "1", "nothing", {FAN_OUT: Measurement.of_turns([measurement])}, measurement.verdict, None)
 
     systems = ComparedSystems(figures("trilogue"), figures("Restate"), None, figures("Ray tasks"))
-    found = outcome(combined(systems.trilogue.totalled, Anomalies(), HardwareBaseline([1], [1]), tmp_path, {}), systems)
+    found = outcome(combined(systems.trilogue.totalled, Anomalies(), HardwareBaseline([1], [1]), tmp_path, {}), systems, 1)
     assert found.failed
     assert (found.result.lost, found.result.duplicated) == expected

@@ -137,6 +137,7 @@ PEER_POLL_S: Final = 0.25  # interval between readiness checks while a compared 
 # comparisons in rounds (`peers`, `calls`, `scale`)
 TURN_S_MIN: Final = 0.5
 SETTLING_S_MAX: Final = 5.0  # the longest wait for a system's background work after its turn
+OWN_DEFERRAL_S: Final = 1.2  # after a burst of writes, our stores rest for up to a second before they index it
 SETTLING_WINDOW_S: Final = 0.25
 SETTLED_CORES: Final = 0.2  # a system below this CPU use has finished that work
 SETTLED_CORES_PER_MACHINE: Final = 0.03  # what an idle machine of `scale` adds to that

@@ -125,14 +125,18 @@ class Trial:
         self._measurements[prefix] = Measurement.total(reports, shape=shape, seconds=longest_s, cpu_s=cpu_s)
         return self._measurements[prefix]
 
-    def turn(self, shape: Shape, seconds: float) -> Measurement:
+    def turn(self, shape: Shape, seconds: float, deferral_s: float, machines: int = 0) -> Measurement:
         """Run a workload, and `settle`."""
         measurement = self.run(shape, seconds)
-        self.settle()
+        self.settle(deferral_s, machines)
         return measurement
 
-    def settle(self, machines: int = 0) -> None:
-        """Wait for the background work of the last workload, which would slow down the next system's turn."""
+    def settle(self, deferral_s: float, machines: int = 0) -> None:
+        """Wait for the background work of the last workload, which would slow down the next system's turn.
+
+        The system may rest for `deferral_s` before it begins that work.
+        """
+        time.sleep(deferral_s)
         settled_s = limits.SETTLING_WINDOW_S * (limits.SETTLED_CORES + limits.SETTLED_CORES_PER_MACHINE * machines)
         deadline = time.monotonic() + limits.SETTLING_S_MAX
         while time.monotonic() < deadline:

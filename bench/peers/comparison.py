@@ -125,11 +125,11 @@ class _Entrant:
         self._deployment = self.stack.enter_context(self._peer.deploy(directory, self._configuration, bench.progress))
         loads = shares_of(callers.serve, 1, endpoint=self._deployment.endpoint, seed=bench.seed)
         self._trial = Trial(self.stack, loads, LocalClients(self._deployment.pids), bench.progress)
-        self._trial.turn(WARM_UP, self._warm_up_s)
+        self.turn(WARM_UP, self._warm_up_s)
 
     def turn(self, shape: Shape, seconds: float) -> Measurement:
         """Run one turn."""
-        return self._trial.turn(shape, seconds)
+        return self._trial.turn(shape, seconds, self._peer.deferral_s)
 
     def finish(self, measured: Mapping[Shape, Mapping[str, Sequence[Measurement | None]]]) -> SystemResult:
         """Measure the failover, verify everything, and stop the system."""

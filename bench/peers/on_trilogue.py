@@ -9,6 +9,7 @@ from typing import Final
 
 from trilogue.actors.release import RELEASE
 from trilogue.bench.harness.system import SystemOptions, running_system
+from trilogue.bench.limits import OWN_DEFERRAL_S
 from trilogue.bench.load.endpoint import trilogue_endpoint
 from trilogue.bench.output.report import Progress
 from trilogue.bench.peers.peer import PARTITIONS, Peer, PeerDeployment
@@ -30,4 +31,6 @@ def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator
         yield PeerDeployment(trilogue_endpoint(system.target), RELEASE, system.target.pids, leader)
 
 
-TRILOGUE: Final = Peer("trilogue", acks={"default": "three copies, all synced"}, missing=list, deploy=_deploy)
+TRILOGUE: Final = Peer(
+    "trilogue", acks={"default": "three copies, all synced"}, missing=list, deploy=_deploy, deferral_s=OWN_DEFERRAL_S
+)

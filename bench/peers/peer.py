@@ -52,6 +52,7 @@ class Peer:
     deploy: Callable[[Path, str, Progress], AbstractContextManager[PeerDeployment]]
     unsupported: Mapping[str, str] = field(default_factory=dict)
     warm_up_s_min: int = 0
+    deferral_s: float = 0.0  # how long it may rest after a load, before its background work begins
 
 
 def is_program(path: Path | None) -> bool:

@@ -15,6 +15,7 @@ from trilogue.bench.harness.measure import Bench
 from trilogue.bench.harness.rounds import Rounds, turn_seconds
 from trilogue.bench.harness.system import MeasuredSystem, scratch_directory
 from trilogue.bench.harness.trial import Measurement, Trial, combined, shares_of
+from trilogue.bench.limits import OWN_DEFERRAL_S
 from trilogue.bench.load import chats, counters, workflows
 from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.counters import CounterEndpoint
@@ -107,14 +108,16 @@ class _Plan:
 
     def _compare(self, stack: ExitStack, entries: dict[str, _Entry], shapes: Sequence[Shape]) -> dict[str, _Measured]:
         progress, trials = self.bench.progress, dict[str, Trial]()
+
+        def turn(name: str, shape: Shape, seconds: float) -> Measurement:
+            return trials[name].turn(shape, seconds, OWN_DEFERRAL_S if name == TRILOGUE else 0.0)
+
         for name, entry in entries.items():
             progress.about = f"{name}: "
             trials[name] = Trial(stack, entry.loads, entry.clients, progress)
-            trials[name].turn(entry.warm_up, self.warm_up_s)
+            turn(name, entry.warm_up, self.warm_up_s)
         turns = {
-            shape: {
-                name: partial(one.turn, shape, self.turn_s) for name, one in trials.items() if shape in entries[name].shapes
-            }
+            shape: {name: partial(turn, name, shape, self.turn_s) for name in trials if shape in entries[name].shapes}
             for shape in shapes
         }
         results, measured = self.rounds.run(turns), {}

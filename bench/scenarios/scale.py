@@ -15,7 +15,7 @@ from trilogue.bench.harness.measure import Bench, MeasuredRun, merged_runs, warm
 from trilogue.bench.harness.rounds import Rounds
 from trilogue.bench.harness.system import MeasuredSystem, ray_nodes, running_system
 from trilogue.bench.harness.trial import Measurement, Trial, combined
-from trilogue.bench.limits import BODY_BYTES
+from trilogue.bench.limits import BODY_BYTES, OWN_DEFERRAL_S
 from trilogue.bench.load.driver import LoadTarget, Report, Shape, send_share
 from trilogue.bench.load.workload import at_random
 from trilogue.bench.output import plots
@@ -83,7 +83,7 @@ def _turns(bench: Bench, system: MeasuredSystem, sizes: Sequence[int], sessions:
             trial = Trial(stack, loads, system.clients(), bench.progress)
             measurement = trial.run(SENDING, seconds=0)
             trial.verify()
-            trial.settle(system.partitions)
+            trial.settle(OWN_DEFERRAL_S, system.partitions)
         yield measurement
 
 

@@ -93,9 +93,7 @@ class _Plan:
             return points
 
     def _turn(self, connected: _Connected, machines: int) -> Measurement:
-        measurement = connected.trial.run(connected.shape, self.seconds)
-        connected.trial.settle(machines)
-        return measurement
+        return connected.trial.turn(connected.shape, self.seconds, limits.OWN_DEFERRAL_S, machines)
 
     def _connect(self, stack: ExitStack, entrant: _Entrant, each: Shape) -> _Connected:
         progress, (systems, count) = self.bench.progress, entrant

@@ -107,7 +107,7 @@ def beside(systems: Sequence[Json]) -> str:
 def setup(results: Results) -> Paragraphs:
     results.require(*results.runs)  # The sentence is about all figures.
     machine = "{cpu}, {cores} cores, {memory_gib} GiB, {filesystem} and Python {python}".format_map(results.machine)
-    yield f"All figures are of trilogue {RELEASE}, on one machine: {machine}."
+    yield f"Unless a section says otherwise, the figures are of trilogue {RELEASE}, on one machine: {machine}."
 
 
 def ranged(value: Json | None) -> str:
@@ -116,7 +116,8 @@ def ranged(value: Json | None) -> str:
 
 def steadiness(result: Json) -> str:
     remark = ", so **the machine was unsteady**" if result["unsteady"] else ""
-    return f"Among the {result['rounds']} rounds, the same work typically varied by a factor of {result['spread']:.1f}{remark}."
+    varied = f"the same work typically varied by a factor of {result['spread']:.1f}{remark}"
+    return f"These figures are of trilogue {RELEASE}.\nAmong the {result['rounds']} rounds, {varied}."
 
 
 @block
@@ -186,6 +187,7 @@ def workflows(results: Results) -> Paragraphs:
     result = results["calls"]
     yield commands(results, "calls", more=beside(result["systems"]))
     yield calls_table(result, result["ray_tasks"], WORKFLOW_WORKLOADS)
+    yield steadiness(result)
 
 
 @block

@@ -400,7 +400,7 @@ def test_page_discards_the_messages_of_an_earlier_system_at_the_same_address(
             pool.submit(other.take, "session-0").result()
         with SyncClient(address=",".join(other.addresses), token=TOKEN) as client:
             for text in ("new", "newer", "newest"):
-                client.send(room.name, json.dumps(text).encode(), sender="carol")
+                client.send(room.name, json.dumps({"text": text}).encode(), sender="carol")
         later = LocalGateway(other, has_key=True)
         later.port = earlier.port
         with later:

@@ -131,7 +131,7 @@ def test_gaps_between_imported_seqs_become_erased_messages(system, tmp_path) -> 
     found = [(one.seq - first, one.body, one.edit) for one in system.client.history("room", last=5)]
     assert found == [(0, b"a", ""), (1, b"", "erased"), (2, b"c", "")]
     system.settle()
-    assert seen == [first, first + 1, first + 2]
+    assert seen == [first, first + 2]  # A handler skips an erased message.
 
 
 def test_log_of_an_import_passes_the_checks_of_verify(tmp_path) -> None:

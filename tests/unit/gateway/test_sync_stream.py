@@ -308,7 +308,8 @@ def shown_rows(stream: Stream) -> dict[str, Any]:
     }
 
 
-async def act(system: System, chat: Chat, chance: random.Random, member: str, positions: dict[str, int]) -> None:
+async def act(system: System, chat: Chat, chance: random.Random, member: str, positions: dict, read: dict) -> None:
+    """`positions` has the joined rooms, and `read` also those that the member has left, because a leave makes nothing unread."""
     room = chance.choice("abc")
     head = (await system.client.heads([room]))[room]
     seq, kind = chance.randint(max(head - 6, 0), head), chance.random()
@@ -318,7 +319,7 @@ async def act(system: System, chat: Chat, chance: random.Random, member: str, po
         await chat.request(member, "POST", f"stream/{room}", head)
     elif kind < 0.7:
         await chat.read(member, **{room: seq})
-        positions[room] = max(seq, positions.get(room, 0))
+        positions[room] = read[room] = max(seq, read.get(room, 0))
     elif kind < 0.73:
         await chat.read(member, **{room: None})
         positions.pop(room, None)
@@ -344,13 +345,14 @@ def test_random_changes_lost_connections_and_a_division_leave_each_stream_equal_
 async def check_random_run(system: System, seed: int) -> None:
     streams: list[tuple[str, Stream]] = []
     positions: dict[str, dict[str, int]] = {"alice": {}, "bob": {}, "cy": {}}
+    read = {member: {} for member in positions}
 
     async def live(member: str, one: Chat, other: Chat) -> None:
         chance = random.Random(f"{seed} {member}")
         for step in range(60):
             if step % 20 == 0:
                 streams.append((member, Stream(one.request(member, "GET", "sync"))))
-            await act(system, chance.choice([one, other]), chance, member, positions[member])
+            await act(system, chance.choice([one, other]), chance, member, positions[member], read[member])
 
     async with chatting(system) as one, chatting(system) as other:
         for partitions in 0, 4, 0:

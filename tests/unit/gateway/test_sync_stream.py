@@ -309,7 +309,7 @@ def shown_rows(stream: Stream) -> dict[str, Any]:
 
 
 async def act(system: System, chat: Chat, chance: random.Random, member: str, positions: dict, read: dict) -> None:
-    """`positions` has the joined rooms, and `read` also those that the member has left, because a leave makes nothing unread."""
+    """`positions` has the joined rooms, and `read` also the left ones, because a leave makes nothing unread."""
     room = chance.choice("abc")
     head = (await system.client.heads([room]))[room]
     seq, kind = chance.randint(max(head - 6, 0), head), chance.random()

@@ -10,6 +10,7 @@ busy-waiting also terminates.
    running thread. Everything else counts as work, including SQLite calls and waiting for a process.
 3. The network is a table of listeners, isolated from the real network in both directions. A connection is a Unix socket pair,
    so written data is readable immediately, which TCP does not guarantee on a busy kernel.
+4. Any other asyncio loop is refused. It would read the virtual clock without moving it, so its timers would never fire.
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ TESTS = str(Path(__file__).parents[1])
 TURN_S = 1e-5
 BEGIN_S = 1_000_000.0
 NO_SLEEP = "a unit test never sleeps: wait for a condition in an event loop, whose clock is virtual (see tests/README.md)"
+NO_REAL_LOOP = 'its timers would never fire on the virtual clock: add @pytest.mark.parametrize("clock", [None]) to the test'
 
 # Threads record what they wait for. Reading their stacks instead (`sys._current_frames`) can crash Python 3.11, when another
 # thread has released the GIL while it leaves a function.
@@ -228,6 +230,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 _clock: Clock | None = None
 _visited: set[str] = set()  # The modules that have the virtual clock. Skipping them saves time in every test.
 _sleep, _monotonic, _monotonic_ns, _SimpleQueue = time.sleep, time.monotonic, time.monotonic_ns, queue.SimpleQueue
+_init_loop = asyncio.BaseEventLoop.__init__
 
 
 def monotonic() -> float:
@@ -249,6 +252,14 @@ def sleep(seconds: float) -> None:
         _sleep(seconds)
     else:
         raise AssertionError(NO_SLEEP)
+
+
+def _init_virtual_loop(loop: asyncio.BaseEventLoop) -> None:
+    """Apply rule 4."""
+    _init_loop(loop)
+    if not isinstance(loop, VirtualLoop):
+        asyncio.BaseEventLoop.close(loop)
+        raise AssertionError(f"{type(loop).__name__} is a real event loop, and {NO_REAL_LOOP}")
 
 
 def give_modules(instead: Mapping[Callable[..., Any], Any], skipped: Set[str] = frozenset()) -> None:
@@ -277,6 +288,7 @@ def virtual_time(monkeypatch: pytest.MonkeyPatch) -> Iterator[Clock]:
         monkeypatch.setattr(place, "new_event_loop", new_loop)
     monkeypatch.setattr(asyncio, "SelectorEventLoop", new_loop)
     monkeypatch.setattr(uvloop, "Loop", new_loop)
+    monkeypatch.setattr(asyncio.BaseEventLoop, "__init__", _init_virtual_loop)
     _clock = clock
     try:
         yield clock

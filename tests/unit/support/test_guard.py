@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 import uvloop
 
+from trilogue.testing import TestSystem
 from virtual_time import Clock
 
 
@@ -32,6 +33,12 @@ def test_every_event_loop_has_the_virtual_clock(module: Any, name: str, clock: C
         before = time.monotonic()
         runner.run(asyncio.sleep(3600))
         assert 3600 <= time.monotonic() - before < 3601
+
+
+@pytest.mark.parametrize("make", [TestSystem, asyncio.SelectorEventLoop])
+def test_a_real_event_loop_is_refused_because_its_timers_would_never_fire(make: Any) -> None:
+    with pytest.raises(AssertionError, match="would never fire"):
+        make().close()
 
 
 def test_virtual_clock_does_not_advance_while_waiting_for_a_thread_or_subprocess() -> None:

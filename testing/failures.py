@@ -32,4 +32,4 @@ class HandlerFailed(AssertionError):
 
 
 class NotSettled(AssertionError):
-    """Handlers were still working at the timeout. The message names their sessions, and the lines at which they wait."""
+    """Handlers were still working at the timeout, or a start was stuck. The message says what waits, and at which lines."""

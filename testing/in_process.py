@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import os
+import threading
 import uuid
 from collections.abc import Callable, Iterator
+from concurrent.futures import wait
 from contextlib import closing
 from pathlib import Path
 from typing import Any, Final, NoReturn
@@ -21,6 +23,7 @@ from trilogue.actors.runtime.loop_thread import LoopThread
 from trilogue.actors.runtime.process import embed
 from trilogue.actors.session.actor import SessionActor
 from trilogue.actors.store.actor import StoreActor
+from trilogue.testing.failures import NotSettled
 from trilogue.testing.loops import ActorLoop
 from trilogue.testing.memory_medium import MemoryDisk, MemoryMedium
 
@@ -108,12 +111,12 @@ class InProcessActors:
 class MemoryBackend:
     """Runs `InProcessActors` in their own thread, on the clock `now_us`.
 
-    If an actor must exit, `failed` is called with the reason.
+    If an actor must exit, its reason is added to `errors`. Raises `NotSettled` if the actors do not start within `timeout_s`.
     """
 
-    def __init__(self, partitions: int, now_us: Callable[[], int], failed: Callable[[str], object]) -> None:
+    def __init__(self, partitions: int, now_us: Callable[[], int], errors: list[str], timeout_s: float) -> None:
         def end(reason: str) -> NoReturn:
-            failed(reason)
+            errors.append(reason)
             raise SystemExit(reason)
 
         def prepare() -> None:
@@ -124,7 +127,12 @@ class MemoryBackend:
         self._actors = InProcessActors(partitions, self.token, cluster=uuid.uuid4().hex)
         self._thread = LoopThread("trilogue-test-actors", ActorLoop(), prepare)
         try:
-            self._thread.submit(self._actors.start()).result()
+            starting = self._thread.submit(self._actors.start())
+            if not wait([starting], timeout_s if timeout_s < threading.TIMEOUT_MAX else None).done:
+                actors = self._actors
+                what = f"the SessionActor of partition {len(actors.addresses)}" if actors.store_address else "the store"
+                raise NotSettled("\n".join([f"{what} has not started within {timeout_s:g} s", *errors]))
+            starting.result()
         except BaseException:
             self.close()
             raise

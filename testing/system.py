@@ -58,7 +58,8 @@ class TestSystem:
         real: Start a real system on Ray, with its data in a temporary directory. The workers still run in this process, on the
             virtual clock. The stores keep the real time, so `advance` does not make idempotency keys expire.
         partitions: The number of partitions, at most 16.
-        timeout_s: The real time that each call of `settle` or `advance` may take. None means no limit.
+        timeout_s: The real time that each call of `settle` or `advance` may take. None means no limit. It also limits
+            the start of a worker, which gets at least 5 s, plus the time that its resources need.
         now: The time at which the clock starts, with a time zone. The default is the real time.
         resources: As in `start`.
         rates: Apply the rates of named limits on the virtual clock, so that a block waits until `advance` has made room for its
@@ -118,7 +119,7 @@ class TestSystem:
 
             self._backend, self._workers.seen.virtual_us = on_ray.RayBackend(self._partitions), {}
         else:
-            self._backend = MemoryBackend(self._partitions, self._clock, self._workers.errors.append)
+            self._backend = MemoryBackend(self._partitions, self._clock, self._workers.errors, self._workers.start_s_max)
         cleanup.callback(self._backend.close)
         found = discovery.DiscoveredSystem(self._backend.addresses, self.token, "trilogue.testing")
         discovery.test_systems.append(found)
@@ -145,7 +146,8 @@ class TestSystem:
         """Start a worker for each app, and return once all are running.
 
         A running worker of an app with the same name is replaced. `resources` maps functions that have `@app.resource` to the
-        values that the workers use instead of calling them. These values also apply to later starts.
+        values that the workers use instead of calling them. These values also apply to later starts. Raises `NotSettled` if
+        a start is stuck; see `timeout_s`.
         """
         known = [set_up for app in apps for set_up in _checked(app).group.resources]
         for set_up in resources or ():
@@ -365,6 +367,7 @@ class TestSystem:
         try:
             while not concurrent.futures.wait([future], BLOCKED_S).done:
                 self._check_responds()
+                self._thread.loop.call_soon_threadsafe(self._workers.note_wait, BLOCKED_S)
             result = future.result()
         except (HandlerFailed, NotSettled) as error:
             self._has_raised = True

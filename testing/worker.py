@@ -110,12 +110,19 @@ class ProbedWorker(HandlerWorker):
         self.seen = seen
         self.replaced_resources = resources
         self.partitions: list[ProbedPartition] = []
+        self.awaits_resources = False  # Whether it is setting up its resources, or tearing them down.
 
     def crash(self) -> None:
         """Stop at once: nothing more is committed or sent."""
         for partition in self.partitions:
             partition.end()
         self.stop(Crashed())
+
+    async def _set_up_resources(self, stack: contextlib.AsyncExitStack) -> None:
+        self.awaits_resources = True
+        await super()._set_up_resources(stack)
+        self.awaits_resources = False
+        stack.callback(setattr, self, "awaits_resources", True)
 
     def _new_outcomes(self, parts: ClientParts) -> CallOutcomes:
         return _ProbedOutcomes(parts, self.tasks, self.seen)

@@ -8,6 +8,8 @@
    The same holds for the timeout of an awaited call.
 5. After `vary_order`, held work is released whenever nothing else can happen, also while the workers are not settling.
 6. A test that blocks on a call which waits for the clock or for a signal gets a hint after `HINT_AFTER_S` without progress.
+7. A worker's start has a time limit, which does not count the time of its resources. The test's thread measures that time,
+   because no timer of this loop fires if the test has frozen `time.monotonic`.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ import math
 import time
 import traceback
 from collections.abc import AsyncIterator, Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Final
 
@@ -30,6 +32,7 @@ from trilogue.client.client import Client
 from trilogue.client.commits.failures.notes import KEPT_US
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.resources import Resources
+from trilogue.durable.handlers.tracebacks import stack_of
 from trilogue.testing.completion_order import CompletionOrder
 from trilogue.testing.crashes import Crashed
 from trilogue.testing.failures import Failure, HandlerFailed, NotSettled
@@ -52,6 +55,8 @@ SOCKET_HOLD_S_MAX: Final = 0.02
 """How long held work waits while a handler has a socket open. A pool's socket never closes."""
 SESSIONS_DESCRIBED_MAX: Final = 10
 HINT_AFTER_S: Final = 2.0
+START_S_MIN: Final = 5.0
+"""A start may take this long even if `timeout_s` is shorter, because a test chooses that for its handlers."""
 
 
 class VirtualClock:
@@ -65,6 +70,15 @@ class VirtualClock:
         return self.us
 
 
+@dataclass
+class _Start:
+    """The start of a worker. `began_s` is on the loop's clock."""
+
+    ready: asyncio.Future[None]
+    began_s: float
+    waited_s: float = 0.0
+
+
 class WorkerRunner:
     """Runs one worker for each app, and replaces it after a crash."""
 
@@ -76,6 +90,8 @@ class WorkerRunner:
         self._first_expiry_us = clock.us + KEPT_US  # No failed call expires earlier.
         self._new_client = new_client
         self._timeout_s = timeout_s
+        self.start_s_max = max(timeout_s, START_S_MIN)
+        self._starts: dict[str, _Start] = {}
         self._tasks = Tasks(self._died)
         self._running: dict[str, asyncio.Task[None]] = {}
         self._workers: dict[str, ProbedWorker] = {}
@@ -86,15 +102,41 @@ class WorkerRunner:
     # ------------------------------------------------------------------ starting and stopping
 
     async def start(self, group: Group, resources: Resources) -> None:
-        """Start the group's worker, and wait until it is ready. A running worker of a group with the same name is replaced."""
+        """Start the group's worker, and wait until it is ready. A running worker of a group with the same name is replaced.
+
+        Raises `NotSettled` if the start is stuck (rule 7).
+        """
         await self.stop(group.name)
         self.seen.warnings |= {text: text for text in group.warnings}
         ready = self._loop.create_future()
         task = self._running[group.name] = self._tasks.spawn(
             self._keep_running(group, resources, ready), f"the worker of {group.name}"
         )
-        await asyncio.wait([ready, task], return_when=asyncio.FIRST_COMPLETED)
+        self._starts[group.name] = _Start(ready, self._loop.time())
+        try:
+            await asyncio.wait([ready, task], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            self._starts.pop(group.name, None)
+        if ready.done():
+            ready.result()
         self._raise_errors()
+
+    def note_wait(self, waited_s: float) -> None:
+        """Note that the test has waited this much longer, and end the starts that have reached their limit (rule 7)."""
+        for name, start in self._starts.items():
+            if not start.ready.done() and (worker := self._workers.get(name)) is not None and not worker.awaits_resources:
+                start.waited_s += waited_s
+                if start.waited_s >= self.start_s_max:
+                    start.ready.set_exception(NotSettled(self._describe_start(name, start)))
+                    self._running[name].cancel()
+
+    def _describe_start(self, name: str, start: _Start) -> str:
+        lines = [f"the worker of {name} has not started within {self.start_s_max:g} s", *self.errors]
+        if self._loop.time() == start.began_s:
+            lines.append("time.monotonic() is frozen, so no timer fires: leave it alone, and use TestSystem(now=…) and advance")
+        if trouble := self._workers[name].client.trouble:
+            lines.append(f"its client reports: {trouble}")
+        return "\n".join([*lines, "it waits at", stack_of(self._running[name], hidden=())])
 
     async def stop(self, name: str) -> None:
         """Stop the group's worker gracefully, if it has one."""

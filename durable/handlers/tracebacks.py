@@ -72,9 +72,9 @@ def _without_inner_frames(frames: TracebackType | None) -> TracebackType | None:
     return frames
 
 
-def stack_of(task: asyncio.Task[Any]) -> str:
-    """Format the stack of a suspended task."""
-    frames = [(frame, frame.f_lineno) for frame in frames_of(task) if not _module_of(frame).startswith(_WORKER)]
+def stack_of(task: asyncio.Task[Any], hidden: tuple[str, ...] = _WORKER) -> str:
+    """Format the stack of a suspended task, without the modules whose names begin with one of `hidden`."""
+    frames = [(frame, frame.f_lineno) for frame in frames_of(task) if not _module_of(frame).startswith(hidden)]
     return "".join(traceback.StackSummary.extract(frames).format())
 
 

@@ -235,12 +235,16 @@ class HandlerWorker:
         client, group = self.client, self.group
         patiently = partial(retry_until, math.inf, failed=self.note_outage)
         await patiently(partial(check_class_names, client, group))  # Check first, so that a refused worker creates no group.
-        self.resources = await stack.enter_async_context(opened(group.resources, self.replaced_resources))
+        await self._set_up_resources(stack)
         await patiently(partial(begin_group, client, group))
         # Publish only after the group exists, because class names are freed only by removing their group.
         await patiently(partial(publish_classes, client, group))
         for warning in await patiently(partial(retention_warnings, client, group)):
             logger.warning("%s", warning)
+
+    async def _set_up_resources(self, stack: contextlib.AsyncExitStack) -> None:
+        """The worker of `trilogue.testing` overrides this."""
+        self.resources = await stack.enter_async_context(opened(self.group.resources, self.replaced_resources))
 
     def note_outage(self, problem: object) -> None:
         """Log, once, that the worker cannot start yet."""

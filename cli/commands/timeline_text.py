@@ -15,6 +15,7 @@ from trilogue.durable.workers.awaiting.sleeping_calls import WaitStatus
 
 VALUE_CHARACTERS_MAX: Final = 200
 _INDENT: Final = " " * 8
+_UNFINISHED: Final = ("waiting", "running", "hung", "suspended", "failing", "parked")
 _NEXT_COMMANDS: Final = {"parked": ("retry", "skip"), "failing": ("retry", "skip"), "hung": ("skip",), "paused": ("resume",)}
 
 
@@ -59,18 +60,21 @@ def _entry_lines(entry: TimelineEntry) -> Iterator[str]:
             tries = f" after attempt {step['attempts']}, the next at {local_time(1000 * step['retry_ms'])}"
         origin = f" (continues call {step['continues']})" if "continues" in step else ""
         origin += " (inherited)" if "is_inherited" in step else ""
-        yield f"{_INDENT}step {step['name']}{origin} {step['status']}{tries}{result}{error}"
+        status = "has no recorded outcome" if step["status"] == "done" and not error else step["status"]
+        yield f"{_INDENT}step {step['name']}{origin} {status}{tries}{result}{error}"
     if entry["failure"] is not None and entry["failure"]["is_too_large"]:
         advice = f": try --before {entry['seq'] + 1} --limit 1" if entry["seq"] else ""
         yield f"{_INDENT}its steps are too large for this page{advice}"
     if more := entry["steps_more"]:
         yield f"{_INDENT}omitted: {more:,} of {more + len(entry['steps']):,} steps"
-    if entry["awaited_calls"] > 1:
+    if entry["awaited_calls"] > 1 and entry["status"] in _UNFINISHED:  # Children may outlive a call, which records no more.
         yield f"{_INDENT}{entry['awaited_calls_ended']:,} of {entry['awaited_calls']:,} awaited calls have ended"
     for signal in entry["signals"]:
         yield f"{_INDENT}signal {signal['name']} is not received yet: {_text_of(signal['value'])}"
     yield _INDENT + _outcome_text(entry)
     if (failure := entry["error"]) is not None and entry["status"] not in ("cancelled", "stopped"):
+        if entry["status"] in ("succeeded", "running", "suspended"):
+            yield f"{_INDENT}earlier error:"
         text = failure["traceback"] or f"{failure['type']}: {failure['message']}"
         yield from (f"{_INDENT}| {line}" for line in text.split("\n"))
 

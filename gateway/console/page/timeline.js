@@ -26,8 +26,8 @@ const valuesOf = ({ result, arguments: given, steps, signals }) =>
 const awaitedBy = ({ sleeps, signals, actors }) => Object.entries({ sleep: sleeps, signal: signals, actor: actors })
   .flatMap(([kind, names]) => names.map(name => [kind, name]))
 
-const endedCalls = ({ awaited_calls: all, awaited_calls_ended: ended }) =>
-  all > 1 && `${count(ended)} of ${count(all)} awaited calls have ended`
+const endedCalls = ({ awaited_calls: all, awaited_calls_ended: ended, status }) =>
+  all > 1 && UNFINISHED.includes(status) && `${count(ended)} of ${count(all)} awaited calls have ended`
 
 function outcomeLine(entry) {
   if (entry.result) return `→ ${valueLine(entry.result)}`

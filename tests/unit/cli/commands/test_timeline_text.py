@@ -1,0 +1,63 @@
+"""`trilogue timeline` says of a call only what its records show."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from dataclasses import dataclass
+
+from in_process_system import System, in_system
+from trilogue.cli.commands.timeline_text import timeline_lines
+from trilogue.client.client import parts_of
+from trilogue.cluster import App, Context, RetryPolicy, TerminalError, retried
+from trilogue.durable.management.timeline.building import timeline_of
+from trilogue.durable.management.timeline.reading import read_past
+
+app = App("shop")
+outages: list[str] = []
+
+
+@app.actor
+@dataclass
+class Order:
+    async def place(self, ctx: Context) -> None:
+        await asyncio.gather(ctx.actor(Order, "lost").ship(), ctx.actor(Order, "slow").ship())
+
+    async def ship(self, ctx: Context) -> None:
+        if not await ctx.receive("picked up", bool):
+            raise TerminalError("the parcel is lost")
+
+    @retried(RetryPolicy(attempts=2, first_delay_s=10))
+    def pay(self) -> None:
+        if outages:
+            raise ConnectionError(outages.pop())
+
+
+async def printed(system: System, actor_id: str) -> list[str]:
+    await asyncio.sleep(1)  # The clock is virtual.
+    past = await read_past(parts_of(system.client), "shop", f"Order/{actor_id}", None, 20)
+    return [line.strip() for line in timeline_lines(timeline_of(past, math.inf), ())]
+
+
+@in_system
+async def test_a_child_that_outlives_its_parent_is_not_shown_as_ended(system: System) -> None:
+    async with system.working(app):
+        await system.client.actor(Order, "17").place.start()
+        assert "0 of 2 awaited calls have ended" in await printed(system, "17")
+        await (await system.client.actor(Order, "lost").ship.handle()).signal("picked up", False)
+        lines = await printed(system, "17")
+        assert not await (await system.client.actor(Order, "slow").ship.handle()).done()
+        assert {"failed", "step await Order/slow ship has no recorded outcome"} <= {*lines}
+        assert not [line for line in lines if "have ended" in line]
+
+
+@in_system
+async def test_the_error_of_a_call_that_has_recovered_is_marked_as_earlier(system: System) -> None:
+    outages[:] = ["the bank is down"]
+    async with system.working(app):
+        handle = await system.client.actor(Order, "17").pay.start()
+        lines = await printed(system, "17")
+        assert ("| ConnectionError: the bank is down" in lines, "earlier error:" in lines) == (True, False)
+        await handle.result()
+        lines = await printed(system, "17")
+        assert lines[lines.index("earlier error:") + 1] == "| Traceback (most recent call last):"

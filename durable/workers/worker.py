@@ -980,7 +980,7 @@ class _PartitionWorker:
                 text = "%s has failed at %s (see `trilogue handlers status`): %s"
                 logger.warning(text, handled.sender, what, failure.reason, extra=brief)
             elif result.error is not None and not is_expected(result.error):
-                text = "%s has failed at %s, whose caller gets the error (%s): %s"
+                text = "%s has failed at %s; if no retry follows, its caller gets the error (%s): %s"
                 logger.warning(text, handled.sender, what, HOW_TO_RESUME, failure.reason, extra=brief)
         dispatcher.call_reported(handled, result)
         if result is not None and result.error is not None:

@@ -44,7 +44,7 @@ with SyncClient(connect_timeout_s=300) as client:
 
 
 @pytest.mark.guarantee("G20")
-@pytest.mark.parametrize("release", [releases.V0_4, releases.V0_5, releases.LATEST])
+@pytest.mark.parametrize("release", releases.since(releases.V0_4))
 def test_waiting_and_stopped_calls_survive_a_rollback_and_the_next_deploy(release, tmp_path, monkeypatch):
     released = releases.install(release, tmp_path / "code")
     with BareSystem(tmp_path, stores=1, sessions=1, record=NEW._replace(copies=1, min_copies=1)) as system:

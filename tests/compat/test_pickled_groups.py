@@ -14,7 +14,7 @@ import pytest
 import releases
 from local_system.system import COMMAND_TIMEOUT_S
 
-RELEASES = (releases.V0_3, releases.V0_4, releases.V0_5, releases.LATEST)
+RELEASES = releases.since(releases.V0_3)
 DIRECTIONS = pytest.mark.parametrize("is_upgrade", [True, False], ids=["from the release", "to the release"])
 SHOP = {
     "result": "Basket/ann paid 1.10",
@@ -53,7 +53,7 @@ def test_a_pickled_group_with_actor_classes_runs_in_the_other_release(installed,
 
 
 @DIRECTIONS
-@pytest.mark.parametrize("release", [releases.V0_4, releases.V0_5, releases.LATEST])
+@pytest.mark.parametrize("release", releases.since(releases.V0_4))
 def test_each_public_name_in_a_pickle_is_the_same_name_in_the_other_release(installed, release, tmp_path, is_upgrade):
     """A pickle names a class or a function by the module that defines it, however the user's program has imported it."""
     writer, reader = (installed[release], None) if is_upgrade else (None, installed[release])

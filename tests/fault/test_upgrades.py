@@ -115,9 +115,7 @@ def kill(machines: Machines, machine: int, pids: list[int]) -> None:
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G5")
-@pytest.mark.parametrize(
-    "release", [releases.PREVIOUS, releases.V0_2, releases.V0_3, releases.V0_4, releases.V0_5, releases.LATEST]
-)
+@pytest.mark.parametrize("release", releases.UPGRADABLE)
 def test_a_cluster_of_an_earlier_release_is_upgraded_machine_by_machine_under_load(release: str) -> None:
     """Use both upgrade procedures. The sender keeps the release's code until the end, as do the actors' caller and worker."""
     with Machines(3) as machines:
@@ -180,7 +178,7 @@ def until_workers_and_gateway_run_installed_code(machines: Machines) -> set[str]
 
 
 @pytest.mark.guarantee("G1", "G2", "G3", "G5")
-@pytest.mark.parametrize("release", [releases.V0_4, releases.V0_5, releases.LATEST])
+@pytest.mark.parametrize("release", releases.since(releases.V0_4))
 def test_a_system_with_ray_workers_and_a_gateway_is_upgraded_machine_by_machine(release: str, tmp_path: Path) -> None:
     """Ray restarts each worker from the release's pickle. One app is a module, and the other is shipped from a main program."""
     released = releases.install(release, tmp_path)

@@ -135,7 +135,7 @@ FAULTS = {
 """The tests that inject each fault, by the first column of the table "What fails" in ARCHITECTURE.md."""
 
 UPGRADE = "test_a_system_with_ray_workers_and_a_gateway_is_upgraded_machine_by_machine"
-UPGRADES = in_file("fault/test_upgrades", *(f"{UPGRADE}[{one}]" for one in (releases.V0_4, releases.V0_5, releases.LATEST)))
+UPGRADES = in_file("fault/test_upgrades", *(f"{UPGRADE}[{one}]" for one in releases.since(releases.V0_4)))
 """The rolling upgrades of a cluster."""
 
 FIRST_STEPS = (

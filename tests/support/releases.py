@@ -24,8 +24,8 @@ V0_5 = "da7c7e2"
 """Version 0.5.0, with index format 10."""
 V0_6 = "e8dc598"
 """Version 0.6.0."""
-LATEST = V0_6
-"""The newest release before the current code, from which the upgrade tests start."""
+UPGRADABLE = (PREVIOUS, V0_2, V0_3, V0_4, V0_5, V0_6)
+"""The releases that can run beside the current code, the oldest first."""
 PROGRAMS = {
     FIRST: ("golden_scenario", "make_eventful_stores"),
     PREVIOUS: ("golden_scenario", "golden_app", "make_agent_threads", "local_system.bare_actor", "local_system.steady_sender"),
@@ -69,6 +69,11 @@ PROGRAMS = {
 """
 PROGRAMS[V0_5] = PROGRAMS[V0_5_WITHOUT_BUNDLES] = (*PROGRAMS[V0_4], "golden_payments")
 PROGRAMS[V0_6] = (*PROGRAMS[V0_5], "golden_report_scenario")
+
+
+def since(first: str) -> tuple[str, ...]:
+    """Return this release and all later ones. A test of these guards each new release too, and keeps the earlier ones."""
+    return UPGRADABLE[UPGRADABLE.index(first) :]
 
 
 def git(*arguments: str) -> bytes:

@@ -10,7 +10,7 @@ import socket
 import sqlite3
 import subprocess
 import sys
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import islice
 from pathlib import Path
 
@@ -20,7 +20,7 @@ import trilogue.client
 import trilogue.cluster
 from golden import PARTITIONS, TOKEN
 from local_system.waiting import eventually
-from trilogue.client import SyncClient
+from trilogue.client import HistoryTrimmed, SyncClient
 
 DEADLINE_S = 600
 MIB = 1 << 20
@@ -34,7 +34,9 @@ HAS_LONG_CALLS = hasattr(getattr(trilogue.cluster, "Context", None), "receive")
 HAS_LIMITS = HAS_HANDLERS and hasattr(trilogue.cluster.App, "limit")
 HAS_BUNDLES = (Path(trilogue.client.__file__).parents[1] / "actors/index/bundles.py").exists()
 HAS_LARGE_VALUES = (Path(trilogue.client.__file__).parent / "calls/large_calls.py").exists()
+HAS_KEPT_FAILURES = hasattr(SyncClient, "badges")
 FOLDED_WRITES = 2_000
+POSITION_UPDATES = 260
 SMALL_SESSIONS = 120
 
 
@@ -278,6 +280,44 @@ class Scenario:
         for part in ("run_workers", "call_offline"):
             python(Path(__file__).with_name("golden_report_scenario.py"), part, self.root, GOLDEN_WRITING="1")
 
+    def orders(self):
+        """Kept failures, continuations, a failing step, values with names, and a table that is written as a window."""
+        for part in ("run_workers", "without_workers"):
+            python(Path(__file__).with_name("golden_order_scenario.py"), part, self.root, GOLDEN_WRITING="1")
+
+    def imported_grants(self):
+        """One grant is left out of the import, and one is revoked after it."""
+        python(Path(__file__).with_name("golden_order_scenario.py"), "export_grants", self.root)
+        command(self.root, "import", self.root / "grants-export", "--exclude", "lounge-late")
+        self.client.revoke("gus", "lounge-revoked")
+
+    def imported_text(self):
+        row = {"session": "imported-text", "sender": "ann", "text": '{"quoted": 1}'}
+        (path := self.root / "rows.jsonl").write_text(json.dumps(row) + "\n")
+        command(self.root, "import", path)
+
+    def changes_cursor(self):
+        """One edit precedes the cursor. An erasure, a trim and a message follow it."""
+        for session in ("memo-1", "memo-2"):
+            self.client.send_batch(session, [b"first", b"second"], sender="alice")
+        self.client.replace("memo-1", 1, b"seen", sender="alice")
+        with self.client.follow("memo-*", live=False, changes=True) as messages:
+            assert b"seen" in [one.body for one in messages]
+            self.facts["changes cursor"] = messages.cursor
+        self.client.erase("memo-1", 2, sender="alice")
+        self.client.trim("memo-2", before=2)
+        self.client.send("memo-2", b"third", sender="alice")
+
+    def left_position(self):
+        """Only a snapshot has the position, because the later updates get the earlier ones trimmed."""
+        self.client.read("chat", 4, member="hal")
+        self.client.read("chat", None, member="hal")
+        for _ in range(POSITION_UPDATES):
+            self.client.read("room-0", 1, member="hal")
+        with suppress(HistoryTrimmed):
+            self.client.history("~read/hal", after=1)
+            raise AssertionError("there is no snapshot")
+
     def earlier_state(self):
         """The place keeps this state when `backup` adds to it."""
         self.facts["earlier state"] = json.loads(self.backup("--json"))["states"][-1]
@@ -401,6 +441,8 @@ def store(root):
                 scenario.add("earlier_state", "payments")
             if HAS_LARGE_VALUES:
                 scenario.add("reports")
+            if HAS_KEPT_FAILURES:
+                scenario.add("orders", "imported_grants", "imported_text", "changes_cursor", "left_position")
             if HAS_BUNDLES:
                 scenario.until_bundled()
             if HAS_HANDLERS:

@@ -10,6 +10,7 @@ import os
 import shutil
 import subprocess
 import sys
+from dataclasses import FrozenInstanceError
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from types import SimpleNamespace
@@ -22,12 +23,14 @@ import golden
 import golden_actors
 import golden_app
 import golden_library
+import golden_orders
 import golden_reports
 import golden_travels
 import golden_values
 from golden_actors import Account, Alarm, Checkout, Overdrawn, Printer, Till, alarms, retired
 from golden_app import Basket, Invoice
 from golden_library import Card, Desk, Errand, Guestbook, Index, Shelf, Tally, Vault, books
+from golden_orders import Cart, Declined, Order, Stage, Stock, named, samples, window
 from golden_payments import Payment
 from golden_reports import Report, large, tables
 from golden_system import started
@@ -36,6 +39,7 @@ from golden_values import DECLARED, UNDECLARED, Line, ValueBox, exactly
 from local_system.gateway import LocalGateway
 from local_system.system import COMMAND_TIMEOUT_S
 from local_system.waiting import eventually
+from trilogue.actors.protocol.provenance import json_values
 from trilogue.cli.operations.verifying import verify_directory
 from trilogue.client import (
     CallFailed,
@@ -923,3 +927,119 @@ def test_an_outbox_file_sends_a_call_with_its_large_arguments(reports):
     with reports.connect("fay", outbox=reports.files.outbox.with_name("fay.db")) as fay:
         fay.flush()
     assert report_of(reports, "offline", 1).documents == [large("offline")]
+
+
+# ------------------------------------------------------------------ failed calls, names, windows, changes and imported grants
+
+
+@pytest.fixture
+def orders(opened):
+    opened.keep_running("golden_orders:app")
+    return opened
+
+
+def payment(opened, id, seq=1):
+    return method_of(opened, Order, id, "pay").options(timeout_s=COMMAND_TIMEOUT_S).handle(seq)
+
+
+def paid_once(id):
+    """Return the result of a payment that has kept the release's step, and the key of its first call."""
+    return [f"orders/Order/{id}/1", RELEASE, f"orders/Order/{id}/1"]
+
+
+def stock_of(opened, id):
+    return opened.state(golden_orders.app, f"Stock/{id}").things
+
+
+@stored("orders")
+def test_only_the_open_failures_are_listed_and_they_are_resumed_with_their_steps_and_keys(orders):
+    listed = sorted((one.id, one.seq) for one in golden_orders.app.calls(orders.client, status="failed"))
+    assert listed == [("declined", 1), ("failed", 1)]
+    for id, error in (("declined", Declined), ("failed", KeyError)):
+        assert payment(orders, id).resume().result() == paid_once(id)
+        with pytest.raises(error):
+            payment(orders, id).result()
+
+
+@stored("orders")
+@pytest.mark.parametrize("id", ["queued", "continuing", "settled"])
+def test_a_continuation_ends_with_the_steps_and_the_key_of_the_first_call_and_is_not_repeated(orders, id):
+    continuation = payment(orders, id).resume()
+    if id == "continuing":
+        assert continuation.signal("go")
+    assert (continuation.seq, continuation.result()) == (2, paid_once(id))
+
+
+@stored("orders")
+def test_a_retried_parent_gets_the_results_of_its_continued_child_and_of_its_outstanding_one(orders):
+    assert payment(orders, "sibling").signal("go")
+    assert payment(orders, "child", 2).signal("go")
+    assert result(orders, Cart, "retried", "buy", 1) == [paid_once("sibling"), paid_once("child")]
+    assert orders.client.heads(["Order/sibling", "Order/child"]) == {"Order/sibling": 1, "Order/child": 2}
+
+
+@stored("orders")
+def test_a_failing_step_runs_again(orders):
+    assert result(orders, Order, "failing", "ship", 1) == TODAY
+
+
+@stored("orders")
+def test_members_of_enums_and_fields_of_named_tuples_are_found_by_their_names(opened):
+    assert stock_of(opened, "named") == named()
+
+
+@stored("orders")
+def test_arrays_of_objects_and_instances_of_classes_that_a_function_has_made_are_restored(opened):
+    found = stock_of(opened, "samples")
+    assert (found["row"]._asdict(), found["made"].code) == ({"item": "tea", "price": 3}, "TEA")
+    with pytest.raises(FrozenInstanceError):
+        found["made"].code = "CUP"
+    assert (found["objects"].tolist(), found["texts"].tolist()) == ([Stage.PAID, None, "ü"], ["tea", "ü"])
+    expected = samples()
+    assert found["texts"].dtype == expected["texts"].dtype
+    assert [name for name in ("pandas array", "cells") if not expected[name].equals(found[name])] == []
+
+
+@stored("orders")
+def test_a_window_is_loaded_from_its_shifted_ranges_and_continues(orders):
+    pd.testing.assert_frame_equal(stock_of(orders, "window")["window"], window(8))
+    call(orders, Stock, "window", "slide", 13)
+    pd.testing.assert_frame_equal(stock_of(orders, "window")["window"], window(13))
+
+
+@stored("imported_grants")
+def test_a_repeated_import_adds_an_omitted_grant_and_undoes_no_revocation(opened, tmp_path):
+    golden.unpack(opened.files.release, tmp_path, ("grants-export",))
+    assert opened.client.grants("gus") == {"lounge": "write"}
+    opened.command("import", tmp_path / "grants-export")
+    assert opened.client.grants("gus") == {"lounge": "write", "lounge-late": "read"}
+    assert [one.body for one in opened.client.history("lounge")] == [b"welcome"]
+
+
+@stored("imported_text")
+def test_an_imported_text_that_looks_like_json_stays_text(opened):
+    [message] = opened.client.history("imported-text")
+    assert (message.sender, message.body) == ("ann", b'{"quoted": 1}')
+    assert json_values(message.body.decode(), message.sender_id) is None
+
+
+@stored("changes_cursor")
+def test_following_from_a_cursor_of_changes_yields_exactly_the_later_changes(opened):
+    cursor, found, gone = opened.files.facts["changes cursor"], [], {}
+    assert cursor.startswith("c3")
+    with opened.client.follow("memo-*", cursor=cursor, live=False, changes=True) as messages:
+        while True:
+            try:
+                if (one := next(messages, None)) is None:
+                    break
+                found.append((one.session, one.seq, one.body, one.edit))
+            except HistoryTrimmed as trimmed:
+                gone |= trimmed.gone
+    assert (sorted(found), gone) == ([("memo-1", 2, b"", "erased"), ("memo-2", 3, b"third", "")], {"memo-2": 2})
+
+
+@stored("left_position")
+def test_a_member_who_joins_again_has_the_position_at_which_it_left(opened):
+    assert [*opened.client.unread("hal")] == ["room-0"]
+    opened.client.read("chat", 0, member="hal")
+    assert opened.client.unread("hal")["chat"] == opened.client.heads(["chat"])["chat"] - 4

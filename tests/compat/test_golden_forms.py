@@ -24,6 +24,8 @@ from trilogue.client.calls.schedules import schedule_of
 from trilogue.client.commits.chunked_log import manifest_of
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.event_log import record_of
+from trilogue.client.commits.failing_steps import failing_steps_of
+from trilogue.client.commits.failures.notes import note_in, unpack_listed, unpack_note
 from trilogue.client.commits.signals import stop_of, token_of
 from trilogue.client.values.value_format import split
 from trilogue.durable.bookkeeping.checkpoints import checkpoint_of
@@ -304,3 +306,55 @@ def test_grants_and_a_commit_that_sends_one_are_read_in_the_stored_form(log):
     assert any("upto" in change and "chat" in change["write"] for change in changes), "there is no snapshot"
     [(target, _, first_n, [body])] = newest_commit(log, "travels", "Party/over").sends
     assert (target, first_n, json.loads(body)) == ("$trilogue/grants/ann~", 1, {"write": ["party-over"]})
+
+
+# ------------------------------------------------------------------ failed calls, names, windows and the CRC of large values
+
+with_orders = pytest.mark.parametrize("frames", golden.releases_with("orders"), indirect=True)
+
+
+@with_orders
+def test_notes_and_lists_of_failures_are_read_in_the_stored_form(log):
+    [bodies] = internal_sessions(log, "states/orders:kept-e/Order/settled")
+    notes = {note.kind: note for note in map(unpack_note, bodies.values())}
+    assert_fields(notes[1], seq=1, method="pay", error_type="KeyError", attempts=1, may_continue=True, has_begun=True)
+    assert_fields(notes[3], next_seq=2)
+    [commits] = internal_sessions(log, "commits/orders/Order/declined")
+    [note] = filter(None, (note_in(commit_of(body)) for body in commits.values()))
+    assert_fields(note, kind=1, error_type="Declined", is_refusal=True)
+    [refusals] = [bodies for name, bodies in log.items() if name.startswith("$trilogue/parked/orders:kept-r:")]
+    assert_fields(unpack_listed(refusals[1]), session="Order/declined", method="pay", error_type="Declined", seq=1)
+
+
+@with_orders
+def test_the_journal_of_a_parent_that_has_continued_a_child_is_read_in_the_stored_form(log):
+    journal = journal_of(newest_commit(log, "orders", "Cart/retried").steps)
+    assert [one.session for one in journal.calls] == ["Order/sibling", "Order/child", "Order/child"]
+    assert (journal.get(Kind(28), 2).value, journal.get(Kind(29), "").value) == (1, {"Order": "orders"})
+    assert journal.get(Kind(6), 1).value == unpack_call(log["Order/child"][2]).arguments["<continued call: upgrade trilogue>"]
+
+
+@with_orders
+def test_a_claim_with_a_failing_step_is_read_in_the_stored_form(log):
+    [step] = failing_steps_of(newest_commit(log, "orders", "Order/failing").claim.failing).steps
+    assert_fields(step, name="deliver", attempts=1, error_type="ConnectionError", message="nobody is at home")
+    assert WRITTEN_AT_US < step.since_us < step.due_us
+
+
+@with_orders
+def test_the_change_log_of_a_window_has_each_kind_of_shift(log):
+    """Otherwise the test of windows in `test_golden.py` would not cover them."""
+    manifest = manifest_of(newest_commit(log, "orders", "Stock/window").state)
+    [chunks] = internal_sessions(log, "states/orders/Stock/window")
+    stream = b"".join(chunks[seq] for first, last in manifest.ranges for seq in range(first, last + 1)) + manifest.tail
+    parts = [part for number, change in msgpack.Unpacker(io.BytesIO(stream)) if number == -1 for part in change]
+    assert {part[2] for part in parts if isinstance(part, list) and len(part) > 2} >= {0, -1, 8}
+
+
+@with_orders
+def test_the_header_of_a_large_value_has_its_crc(log):
+    values = [bodies for name, bodies in log.items() if name.startswith("$trilogue/states/:values:") and "/finished~" in name]
+    assert values
+    for bodies in values:
+        _, _, size, piece_size, crc = msgpack.unpackb(bodies[1])
+        assert zlib.crc32(b"".join(bodies[2 + k] for k in range(-(-size // piece_size)))) == crc

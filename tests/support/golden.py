@@ -46,6 +46,7 @@ class Keyed(NamedTuple):
 class Golden(NamedTuple):
     """One release's unpacked files, and what they must contain."""
 
+    release: str
     root: Path
     sessions: dict[str, list[Sent]]
     """The messages that were not trimmed. The first seq is the first available one, and the last seq is the head."""
@@ -105,7 +106,7 @@ def unpack(release: str, root: Path, parts: Iterable[str] = ("data", "outbox", "
     record["sessions"] = {name: [Sent(*one) for one in messages] for name, messages in record["sessions"].items()}
     record["keys"] = [Keyed(*one) for one in record["keys"]]
     record["unsent"] = [tuple(one) for one in record["unsent"]]
-    return Golden(root, **record)
+    return Golden(release, root, **record)
 
 
 def clock(directory: Path, now_s: int = SOON_AFTER_S) -> Path:

@@ -52,7 +52,7 @@ def window(first):
     """Return rows with a bitmap, offsets and codes, all of which shift when `first` grows by a few rows."""
     rows = range(first, first + WINDOW_ROWS)
     texts = pd.array([None if k * k % 1009 % 3 == 0 else "x" * (k * k % 1013 % 7) + str(k) for k in rows], "string[pyarrow]")
-    kinds = ["abcde"[k * k % 1019 % 5] if k else "bb" for k in rows]  # Without row 0, only the later codes are renumbered.
+    kinds = ["bb" if k == 5 else "abcde"[k * k % 1019 % 5] for k in rows]  # Dropping row 5 renumbers only the later codes.
     return pd.DataFrame({"text": texts, "kind": pd.Categorical(kinds)})
 
 

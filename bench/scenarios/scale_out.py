@@ -14,6 +14,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, NamedTuple
 
+import psutil
+
 from trilogue.actors.protocol.errors import counted
 from trilogue.bench import limits
 from trilogue.bench.harness.clients import ClientWork, LocalClients, start_workers
@@ -33,6 +35,7 @@ from trilogue.bench.scenarios.scale_results import ScalePoint, outcome
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import write_lines
 
+IDLE_SAMPLE_S: Final = 1.0
 # These are the loads of one machine. Pipelining runs last, because the stores continue indexing after it.
 SHAPES: Final = (
     Shape("sends", "waiting sends", "send", 64, 64),
@@ -163,6 +166,9 @@ def scale_out(
             entrants.append(_Entrant([started(fleet.counts[0], f"control-{k}") for k in range(systems)], fleet.counts[0]))
         scratch = entrants[0].systems[0].scratch
         floor = bench.baseline(scratch)
+        used = psutil.cpu_percent(IDLE_SAMPLE_S, percpu=True)
+        if warning := fleet.overload_warning(sum(one.machines for one in entrants), sum(used) / 100, len(used)):
+            write_lines(warning, stderr=True)
         plan = _Plan(bench, fleet, entrants, Rounds(rounds, len(entrants) * len(shapes), bench.progress), seconds)
         points = {shape: plan.measure(shape) for shape in shapes}
         floor = floor.merged_with(bench.baseline(scratch))

@@ -130,7 +130,7 @@ def verify(weights: int, updates: int, kills: int) -> None:
         backup = str(system.root / "backup")
         with working(system) as workers:
             # On a busy machine, the workers may need longer to start than retention keeps the first call.
-            eventually(lambda: app.name in system.run("handlers", "status").stdout, PATIENCE_S, "a worker has started")
+            eventually(lambda: app.group.name in system.run("handlers", "status").stdout, PATIENCE_S, "a worker has started")
             with SyncClient() as client:
                 client.actor(ParameterServer, "model").prepare(weights)
             run_updates(system, workers, updates, kills)

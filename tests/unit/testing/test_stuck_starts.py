@@ -18,16 +18,16 @@ from trilogue.testing import HandlerFailed, NotSettled, TestSystem, in_process, 
 LIMIT_S = 3600
 
 
+@dataclass
+class Counter:
+    def one(self) -> int:
+        return 1
+
+
 @pytest.fixture
 def app():
     app = App("counting")
-
-    @app.actor
-    @dataclass
-    class Counter:
-        def one(self) -> int:
-            return 1
-
+    app.actor(Counter)
     return app
 
 
@@ -63,7 +63,7 @@ def test_a_stuck_worker_names_its_wait_and_can_be_started_again(app, hurry, monk
             with pytest.raises(NotSettled, match=r"(?s)^the worker of counting has not started within 3600 s.*in stuck_here"):
                 opened.start(app)
         opened.start(app)
-        opened.settle()
+        assert opened.client.actor(Counter, "a").one() == 1
 
 
 def test_a_start_that_needs_a_timer_names_a_frozen_clock(app, monkeypatch):
@@ -83,7 +83,7 @@ def test_the_set_up_of_a_resource_may_take_any_time(app, hurry):
         await hurry()
 
     with TestSystem(app, timeout_s=LIMIT_S) as opened:
-        opened.settle()
+        assert opened.client.actor(Counter, "a").one() == 1
 
 
 def test_a_slow_tear_down_does_not_hide_why_a_start_has_failed(app, hurry, monkeypatch):
@@ -103,7 +103,7 @@ def test_a_slow_tear_down_does_not_hide_why_a_start_has_failed(app, hurry, monke
 def test_without_a_timeout_a_start_may_take_any_time(app, hurry, monkeypatch):
     monkeypatch.setattr(worker, "check_class_names", lambda *_: hurry())
     with TestSystem(app, timeout_s=None) as opened:
-        opened.settle()
+        assert opened.client.actor(Counter, "a").one() == 1
 
 
 @pytest.mark.parametrize(("actor", "name"), [(StoreActor, "the store"), (SessionActor, "the SessionActor of partition 0")])

@@ -59,21 +59,6 @@ class Fleet:
         machines = [[pid for pids in roles for pid in pids[k::count]] for count, roles in systems for k in range(count)]
         return self.controller.capped(machines, self.cores)
 
-    def overload_warning(self, running: int, busy_cores: float, host_cores: int) -> str | None:
-        """Return a warning if the host lacks the cores for the largest system beside those that wait for their turn.
-
-        `busy_cores` is what the host uses while all `running` machines are idle.
-        """
-        largest = max(self.counts)
-        waiting_cores = busy_cores * (running - largest) / running
-        if self.controller is None or waiting_cores + largest * self.cores <= host_cores:
-            return None
-        return (
-            f"The host is overloaded: without load, it uses {busy_cores:.1f} of its {host_cores} cores, and the largest "
-            f"system needs {largest * self.cores:g}. The rates will be too low, and a turn may time out. "
-            "Compare fewer --machines, leave out --control, or use a host with more cores."
-        )
-
     def control_systems(self) -> int:
         """Return how many of the smallest systems have as many machines as the largest. Raises `UsageError`."""
         if not self.is_simulated:

@@ -4,17 +4,16 @@ The load grows with the system. Each machine has one partition, one store, one c
 
 Simulated machines slow each other down, because they share a host. The control measures by how much: separate systems of the
 smallest size run at the same time, on as many machines as the largest system has. Their total is what perfect scaling gives.
+For the same reason, the systems that wait for their turn are suspended, together with their clients and workers.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final, NamedTuple
-
-import psutil
 
 from trilogue.actors.protocol.errors import counted
 from trilogue.bench import limits
@@ -23,6 +22,7 @@ from trilogue.bench.harness.cluster_machines import machine_count
 from trilogue.bench.harness.fleet import Fleet, SystemProcesses, real_fleet, simulated_fleet
 from trilogue.bench.harness.measure import Bench
 from trilogue.bench.harness.rounds import Rounds
+from trilogue.bench.harness.suspension import Suspension
 from trilogue.bench.harness.system import MeasuredSystem, pids_of, running_system
 from trilogue.bench.harness.trial import Measurement, Trial, combined, shares_of
 from trilogue.bench.load import callers, counters
@@ -35,7 +35,7 @@ from trilogue.bench.scenarios.scale_results import ScalePoint, outcome
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import write_lines
 
-IDLE_SAMPLE_S: Final = 1.0
+RESUMING_S: Final = 0.5  # for the timers that became due while a system was suspended
 # These are the loads of one machine. Pipelining runs last, because the stores continue indexing after it.
 SHAPES: Final = (
     Shape("sends", "waiting sends", "send", 64, 64),
@@ -49,6 +49,7 @@ class _Entrant(NamedTuple):
 
     systems: Sequence[MeasuredSystem]
     size: int
+    suspension: Suspension
 
     @property
     def machines(self) -> int:
@@ -62,11 +63,17 @@ class _Entrant(NamedTuple):
     def statuses(self) -> list[SystemStatus]:
         return [system.status() for system in self.systems]
 
+    def suspend_later(self, statuses: Sequence[SystemStatus], others: Iterable[int] = ()) -> None:
+        """Add all actors and the `others` to the suspension, except on an existing Ray cluster, which gets no signals."""
+        if self.systems[0].machines is None:
+            self.suspension.add([*others, *(actor["pid"] for status in statuses for actor in status["actors"].values())])
+
 
 class _Connected(NamedTuple):
     """An entrant's clients. `failovers` is the count so far."""
 
     trial: Trial
+    stack: ExitStack
     shape: Shape
     processes: Sequence[SystemProcesses]
     failovers: int | None
@@ -83,23 +90,29 @@ class _Plan:
     def measure(self, each: Shape) -> list[ScalePoint]:
         """Run a workload on all entrants in rounds, and return their points in the same order."""
         with ExitStack() as stack:
-            connected = {entrant.name: self._connect(stack, entrant, each) for entrant in self.entrants}
-            turns = {one.name: partial(self._turn, connected[one.name], one.machines) for one in self.entrants}
+            connected = {}
+            for entrant in self.entrants:
+                with entrant.suspension.lifted():
+                    connected[entrant.name] = self._connect(stack.enter_context(ExitStack()), entrant, each)
+            turns = {one.name: partial(self._turn, one, connected[one.name]) for one in self.entrants}
             with self.fleet.capped(*(system for one in connected.values() for system in one.processes)):
                 runs = self.rounds.run({each: turns})[each]
             points = []
             for entrant in self.entrants:
                 own = connected[entrant.name]
-                verdict, last = own.trial.verify(), _failovers(entrant.statuses())
+                with entrant.suspension.lifted(), own.stack:
+                    verdict, last = own.trial.verify(), _failovers(entrant.statuses())
                 failovers = None if own.failovers is None or last is None else last - own.failovers
                 points.append(ScalePoint(entrant.machines, runs[entrant.name], verdict, failovers))
             return points
 
-    def _turn(self, connected: _Connected, machines: int) -> Measurement:
-        return connected.trial.turn(connected.shape, self.seconds, limits.OWN_DEFERRAL_S, machines)
+    def _turn(self, entrant: _Entrant, connected: _Connected) -> Measurement:
+        with entrant.suspension.lifted():
+            connected.trial.settle(RESUMING_S, entrant.machines)
+            return connected.trial.turn(connected.shape, self.seconds, limits.OWN_DEFERRAL_S, entrant.machines)
 
     def _connect(self, stack: ExitStack, entrant: _Entrant, each: Shape) -> _Connected:
-        progress, (systems, count) = self.bench.progress, entrant
+        progress, systems, count = self.bench.progress, entrant.systems, entrant.size
         shape = replace(each, callers=each.callers * count, sessions=each.sessions * count)
         progress.about = f"{entrant.name}: "
         progress.phase("connecting")
@@ -111,7 +124,8 @@ class _Plan:
         statuses = entrant.statuses()
         client_pids = clients.started if isinstance(clients, LocalClients) else []
         roles = [[client_pids[k * count : (k + 1) * count], workers[k], *_actor_pids(one)] for k, one in enumerate(statuses)]
-        return _Connected(trial, shape, [SystemProcesses(count, own) for own in roles], _failovers(statuses))
+        entrant.suspend_later(statuses, [*client_pids, *(pid for own in workers for pid in own)])
+        return _Connected(trial, stack, shape, [SystemProcesses(count, own) for own in roles], _failovers(statuses))
 
     def _loads(self, system: MeasuredSystem, shape: Shape, count: int) -> list[ClientWork]:
         if shape.kind == "call":
@@ -155,20 +169,11 @@ def scale_out(
     bench.progress.print_lines()
     shapes = [shape for shape in SHAPES if shape.name in workloads]
     with ExitStack() as stack:
-
-        def started(count: int, name: str) -> MeasuredSystem:
-            bench.progress.about = f"{counted(count, 'machine')}: "
-            options = replace(bench.options, partitions=count, machines=count, name=name)
-            return stack.enter_context(running_system(options, bench.progress))
-
-        entrants = [_Entrant([started(count, f"machines-{count}")], count) for count in fleet.counts]
+        entrants = [_started(stack, bench, count, [f"machines-{count}"]) for count in fleet.counts]
         if control:
-            entrants.append(_Entrant([started(fleet.counts[0], f"control-{k}") for k in range(systems)], fleet.counts[0]))
+            entrants.append(_started(stack, bench, fleet.counts[0], [f"control-{k}" for k in range(systems)]))
         scratch = entrants[0].systems[0].scratch
         floor = bench.baseline(scratch)
-        used = psutil.cpu_percent(IDLE_SAMPLE_S, percpu=True)
-        if warning := fleet.overload_warning(sum(one.machines for one in entrants), sum(used) / 100, len(used)):
-            write_lines(warning, stderr=True)
         plan = _Plan(bench, fleet, entrants, Rounds(rounds, len(entrants) * len(shapes), bench.progress), seconds)
         points = {shape: plan.measure(shape) for shape in shapes}
         floor = floor.merged_with(bench.baseline(scratch))
@@ -179,6 +184,17 @@ def scale_out(
             runs.append(combined(points[shapes[-1]][k].runs, verdict, floor, scratch, settings))
     curves = {shape: each[: len(fleet.counts)] for shape, each in points.items()}
     return outcome(fleet, runs, curves, {shape: each[-1] for shape, each in points.items() if control})
+
+
+def _started(stack: ExitStack, bench: Bench, size: int, names: Sequence[str]) -> _Entrant:
+    """Start a system of `size` machines for each name, and suspend them. They are stopped when `stack` closes."""
+    bench.progress.about = f"{counted(size, 'machine')}: "
+    options = [replace(bench.options, partitions=size, machines=size, name=name) for name in names]
+    entrant = _Entrant([stack.enter_context(running_system(one, bench.progress)) for one in options], size, Suspension())
+    stack.callback(entrant.suspension.resume)
+    entrant.suspend_later(entrant.statuses())
+    entrant.suspension.suspend()
+    return entrant
 
 
 def _settings(bench: Bench, shape: Shape, count: int, seconds: int, rounds: int) -> dict[str, object]:

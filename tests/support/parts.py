@@ -6,6 +6,8 @@ it is in ``fixed_list``. The parts that test other versions of Python and of the
 
 from __future__ import annotations
 
+import releases
+
 GATE = "gate"
 
 
@@ -41,7 +43,7 @@ PARTS = {
         *files("simulation", "calls_simulation growth_simulation handlers_simulation long_calls_simulation"),
         *files("integration", "agent_streams agents durable_agents blocking_actor cancelling_blocked_calls stuck_sessions"),
         *files("integration", "failed_calls_commands operating_sleeping_calls timeline_command stop_signal test_system"),
-        *files("integration", "recipe_bench catchup_bench bench_timer rolling_deploys"),
+        *files("integration", "recipe_bench catchup_bench bench_timer bench_suspension rolling_deploys"),
         *files(
             "integration", "call_errors_in_ray handlers_on_ray launch manual_job ray_errors ray_jobs ray_start shipped_hints"
         ),
@@ -63,6 +65,12 @@ PARTS = {
     ),
 }
 
+MIDDLE_RELEASES = (releases.V0_3, releases.V0_4, releases.V0_4_GOLDEN, releases.V0_5_WITHOUT_BUNDLES, releases.V0_5)
+"""The gate would grow with each release, so `programs` has these releases' cases of `WITH_A_SYSTEM_PER_RELEASE`."""
+WITH_A_SYSTEM_PER_RELEASE = files("compat", "golden golden_division long_calls_with_latest_release")
+FOR_EVERY_RELEASE = "compat/test_golden.py::test_every_message_is_read_as_it_was_sent"
+"""The gate keeps all cases of this test."""
+
 _PART_OF_ENTRY = {entry: part for part, entries in PARTS.items() for entry in entries}
 _LONGEST_FIRST = sorted(_PART_OF_ENTRY, key=len, reverse=True)
 
@@ -70,9 +78,13 @@ _LONGEST_FIRST = sorted(_PART_OF_ENTRY, key=len, reverse=True)
 def part_of(test_id: str) -> str:
     """Return the part of a test. One that no entry matches is in the gate."""
     test_id = test_id.removeprefix("tests/")
+    is_of_middle_release = any(release in test_id.partition("[")[2] for release in MIDDLE_RELEASES)
+    if is_of_middle_release and test_id.startswith(WITH_A_SYSTEM_PER_RELEASE) and not test_id.startswith(FOR_EVERY_RELEASE):
+        return "programs"
     return next((_PART_OF_ENTRY[entry] for entry in _LONGEST_FIRST if test_id.startswith(entry)), GATE)
 
 
 def may_have_tests(part: str, file: str) -> bool:
     """Return whether the part needs this file. Importing all others would take a quarter of a minute in each process."""
-    return part_of(f"{file}::") == part or any(entry.startswith(f"{file}::") for entry in PARTS[part])
+    parts = {part_of(f"{file}::"), part_of(f"{file}::[{MIDDLE_RELEASES[0]}]")}
+    return part in parts or any(entry.startswith(f"{file}::") for entry in PARTS[part])

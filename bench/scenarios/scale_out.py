@@ -4,7 +4,7 @@ The load grows with the system. Each machine has one partition, one store, one c
 
 Simulated machines slow each other down, because they share a host. The control measures by how much: separate systems of the
 smallest size run at the same time, on as many machines as the largest system has. Their total is what perfect scaling gives.
-For the same reason, the systems that wait for their turn are suspended, together with their clients and workers.
+For the same reason, the systems that wait for their turn are frozen, together with their clients and workers.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from trilogue.bench import limits
 from trilogue.bench.harness.clients import ClientWork, LocalClients, start_workers
 from trilogue.bench.harness.cluster_machines import machine_count
 from trilogue.bench.harness.fleet import Fleet, SystemProcesses, real_fleet, simulated_fleet
+from trilogue.bench.harness.freezer import Freezer
 from trilogue.bench.harness.measure import Bench
 from trilogue.bench.harness.rounds import Rounds
-from trilogue.bench.harness.suspension import Suspension
 from trilogue.bench.harness.system import MeasuredSystem, pids_of, running_system
 from trilogue.bench.harness.trial import Measurement, Trial, combined, shares_of
 from trilogue.bench.load import callers, counters
@@ -35,7 +35,7 @@ from trilogue.bench.scenarios.scale_results import ScalePoint, outcome
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import write_lines
 
-RESUMING_S: Final = 0.5  # for the timers that became due while a system was suspended
+THAWING_S: Final = 0.5  # for the timers that became due while a system was frozen
 # These are the loads of one machine. Pipelining runs last, because the stores continue indexing after it.
 SHAPES: Final = (
     Shape("sends", "waiting sends", "send", 64, 64),
@@ -49,7 +49,7 @@ class _Entrant(NamedTuple):
 
     systems: Sequence[MeasuredSystem]
     size: int
-    suspension: Suspension
+    freezer: Freezer
 
     @property
     def machines(self) -> int:
@@ -63,10 +63,10 @@ class _Entrant(NamedTuple):
     def statuses(self) -> list[SystemStatus]:
         return [system.status() for system in self.systems]
 
-    def suspend_later(self, statuses: Sequence[SystemStatus], others: Iterable[int] = ()) -> None:
-        """Add all actors and the `others` to the suspension, except on an existing Ray cluster, which gets no signals."""
+    def freeze_later(self, statuses: Sequence[SystemStatus], others: Iterable[int] = ()) -> None:
+        """Add all actors and the `others` to the freezer, except on an existing Ray cluster, which gets no signals."""
         if self.systems[0].machines is None:
-            self.suspension.add([*others, *(actor["pid"] for status in statuses for actor in status["actors"].values())])
+            self.freezer.add([*others, *(actor["pid"] for status in statuses for actor in status["actors"].values())])
 
 
 class _Connected(NamedTuple):
@@ -92,7 +92,7 @@ class _Plan:
         with ExitStack() as stack:
             connected = {}
             for entrant in self.entrants:
-                with entrant.suspension.lifted():
+                with entrant.freezer.thawed():
                     connected[entrant.name] = self._connect(stack.enter_context(ExitStack()), entrant, each)
             turns = {one.name: partial(self._turn, one, connected[one.name]) for one in self.entrants}
             with self.fleet.capped(*(system for one in connected.values() for system in one.processes)):
@@ -100,15 +100,15 @@ class _Plan:
             points = []
             for entrant in self.entrants:
                 own = connected[entrant.name]
-                with entrant.suspension.lifted(), own.stack:
+                with entrant.freezer.thawed(), own.stack:
                     verdict, last = own.trial.verify(), _failovers(entrant.statuses())
                 failovers = None if own.failovers is None or last is None else last - own.failovers
                 points.append(ScalePoint(entrant.machines, runs[entrant.name], verdict, failovers))
             return points
 
     def _turn(self, entrant: _Entrant, connected: _Connected) -> Measurement:
-        with entrant.suspension.lifted():
-            connected.trial.settle(RESUMING_S, entrant.machines)
+        with entrant.freezer.thawed():
+            connected.trial.settle(THAWING_S, entrant.machines)
             return connected.trial.turn(connected.shape, self.seconds, limits.OWN_DEFERRAL_S, entrant.machines)
 
     def _connect(self, stack: ExitStack, entrant: _Entrant, each: Shape) -> _Connected:
@@ -124,7 +124,7 @@ class _Plan:
         statuses = entrant.statuses()
         client_pids = clients.started if isinstance(clients, LocalClients) else []
         roles = [[client_pids[k * count : (k + 1) * count], workers[k], *_actor_pids(one)] for k, one in enumerate(statuses)]
-        entrant.suspend_later(statuses, [*client_pids, *(pid for own in workers for pid in own)])
+        entrant.freeze_later(statuses, [*client_pids, *(pid for own in workers for pid in own)])
         return _Connected(trial, stack, shape, [SystemProcesses(count, own) for own in roles], _failovers(statuses))
 
     def _loads(self, system: MeasuredSystem, shape: Shape, count: int) -> list[ClientWork]:
@@ -187,13 +187,13 @@ def scale_out(
 
 
 def _started(stack: ExitStack, bench: Bench, size: int, names: Sequence[str]) -> _Entrant:
-    """Start a system of `size` machines for each name, and suspend them. They are stopped when `stack` closes."""
+    """Start a system of `size` machines for each name, and freeze them. They are stopped when `stack` closes."""
     bench.progress.about = f"{counted(size, 'machine')}: "
     options = [replace(bench.options, partitions=size, machines=size, name=name) for name in names]
-    entrant = _Entrant([stack.enter_context(running_system(one, bench.progress)) for one in options], size, Suspension())
-    stack.callback(entrant.suspension.resume)
-    entrant.suspend_later(entrant.statuses())
-    entrant.suspension.suspend()
+    entrant = _Entrant([stack.enter_context(running_system(one, bench.progress)) for one in options], size, Freezer())
+    stack.callback(entrant.freezer.thaw)
+    entrant.freeze_later(entrant.statuses())
+    entrant.freezer.freeze()
     return entrant
 
 

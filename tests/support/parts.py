@@ -43,7 +43,7 @@ PARTS = {
         *files("simulation", "calls_simulation growth_simulation handlers_simulation long_calls_simulation"),
         *files("integration", "agent_streams agents durable_agents blocking_actor cancelling_blocked_calls stuck_sessions"),
         *files("integration", "failed_calls_commands operating_sleeping_calls timeline_command stop_signal test_system"),
-        *files("integration", "recipe_bench catchup_bench bench_timer bench_suspension rolling_deploys"),
+        *files("integration", "recipe_bench catchup_bench bench_timer bench_freezer rolling_deploys"),
         *files(
             "integration", "call_errors_in_ray handlers_on_ray launch manual_job ray_errors ray_jobs ray_start shipped_hints"
         ),

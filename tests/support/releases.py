@@ -26,7 +26,9 @@ V0_5 = "da7c7e2"
 """Version 0.5.0, with index format 10."""
 V0_6 = "e8dc598"
 """Version 0.6.0."""
-UPGRADABLE = (PREVIOUS, V0_2, V0_3, V0_4, V0_5, V0_6)
+V0_7 = "04bdfd5"
+"""Version 0.7.0."""
+UPGRADABLE = (PREVIOUS, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7)
 """The releases that can run beside the current code, the oldest first."""
 PROGRAMS = {
     FIRST: ("golden_scenario", "make_eventful_stores"),
@@ -71,6 +73,7 @@ PROGRAMS = {
 """
 PROGRAMS[V0_5] = PROGRAMS[V0_5_WITHOUT_BUNDLES] = (*PROGRAMS[V0_4], "golden_payments")
 PROGRAMS[V0_6] = (*PROGRAMS[V0_5], "golden_report_scenario")
+PROGRAMS[V0_7] = (*PROGRAMS[V0_6], "golden_order_scenario")
 
 
 def since(first: str) -> tuple[str, ...]:

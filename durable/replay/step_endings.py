@@ -2,7 +2,7 @@
 
 1. A *queued* step is cancelled at once, so it never begins. It waits for a permit, a thread, its first named limit, an earlier
    run or its own next retry. A step that comes to such a wait later is cancelled then.
-2. The other steps are cancelled once the handler has ended. Before a retry, the handler's call first waits for their results.
+2. The other steps are cancelled once the handler has ended. After a failure, the handler's call first waits for their results.
 3. A step is cancelled through its task. If that is already being cancelled, it is left to clean up.
 4. A handler or a step may ignore its cancellation. So whatever still runs `CLEAN_UP_S_MAX` after the close is cancelled again.
 """

@@ -12,7 +12,7 @@ A *call* runs a handler on one timer, or on the pending messages in order. It do
    that has sends or results. It also ends before a message that was stored after a timer was due, when the session is
    forgotten, and after an event that has changed a context variable (``call_variables``). A continuation or a message with
    large arguments begins a new call. An event that has used a large value or has left a task ends its call.
-6. Before a failed event is retried, its running steps get `LAST_STEPS_S_MAX` to end, so that the retry does not repeat them.
+6. The running steps of a failed event get `LAST_STEPS_S_MAX` to end, so that a retry or a resumption does not repeat them.
 7. An event is *stopped* if its handler has got a stop, and raises `CancelledError`. It may also return, or fail as usual. It
    fails too if a branch has ended with the error of a request after the stop, and nothing has awaited that branch.
 8. If this code cannot continue an event that has begun, the event is parked with its journal, whoever waits for it. A stop that
@@ -261,24 +261,21 @@ class HandlerCall(CallServices):
                     return self._stopped()
                 error, is_undoing = failure
         if requests is not None and requests.attempt.working and isinstance(error, Exception):
-            await self._await_last_steps(requests.attempt, error)
+            await self._await_last_steps(requests.attempt)
         if self.machine.phase is CallPhase.STOP_DUE and self._obstacle(error) is None:
             may_retry = bool(self.stored_steps) if requests is None else requests.may_reach_stop
             if isinstance(error, _StopMissed) or not may_retry:
                 return self.end() if requests is not None and requests.move_stop() else self._stopped()
         return replace(self.result_of_failure(error), is_undoing=is_undoing)
 
-    async def _await_last_steps(self, attempt: Attempt, error: Exception) -> None:
+    async def _await_last_steps(self, attempt: Attempt) -> None:
         """Apply rule 6."""
         attempt.close()
         if attempt.ending is None or self.is_over or self._effect.claiming is Claiming.NEVER:
             return
-        policy = self.handled.handler.retry if self.runner is None else self.runner.retry_of(self._stored_event())
-        is_retried = all(most is None or self.attempt < most for most in (policy.attempts, attempts_allowed_by(error)))
-        if is_retried or self._obstacle(error) is not None:
-            with suppress(TimeoutError, asyncio.CancelledError):
-                async with asyncio.timeout(LAST_STEPS_S_MAX):
-                    await attempt.ending.finished.wait()
+        with suppress(TimeoutError, asyncio.CancelledError):
+            async with asyncio.timeout(LAST_STEPS_S_MAX):
+                await attempt.ending.finished.wait()
 
     def _stopped(self) -> CallResult:
         if self.unstarted is not None:

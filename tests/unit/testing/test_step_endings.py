@@ -111,6 +111,17 @@ class Job:
     async def fail_once(self, ctx: Context, step: str) -> None:
         await asyncio.gather(ctx.once("work", RUNNING[step]), fail(ctx))
 
+    async def fail_beside_thread(self, ctx: Context) -> None:
+        async def fail_first():
+            await asyncio.to_thread(has_begun.wait, DEADLINE_S)
+            if not may_end.is_set():
+                raise ConnectionError
+
+        try:
+            await asyncio.gather(ctx.once("work", block), fail_first())
+        finally:
+            may_end.set()
+
     @retried(AT_ONCE)
     async def fail_and_retry(self, ctx: Context, step: str) -> None:
         await asyncio.gather(ctx.once("work", RUNNING[step]), fail(ctx))
@@ -248,7 +259,16 @@ def result_of(system, handle):
     return handle.result()
 
 
-def test_a_call_that_fails_cancels_its_running_step(job):
+def test_a_resumed_call_does_not_repeat_a_step_that_was_running_when_it_failed(job):
+    handle = job.fail_beside_thread.start()
+    with pytest.raises(ConnectionError):
+        handle.result()
+    handle.resume().result()
+    assert ran == ["begin", "end"]
+
+
+def test_a_call_that_fails_cancels_its_running_step(job, monkeypatch):
+    monkeypatch.setattr(handler_call, "LAST_STEPS_S_MAX", 0)
     with pytest.raises(ConnectionError):
         job.fail_once("async")
     assert has_ended.wait(DEADLINE_S)
@@ -313,7 +333,8 @@ def test_the_retries_of_a_hung_thread_time_out_without_running_and_say_why(job, 
     assert "endings: step 'work' of 'Job/a' cannot run again" in caplog.text
 
 
-def test_a_hung_thread_does_not_hold_up_the_same_step_of_the_next_call(job):
+def test_a_hung_thread_does_not_hold_up_the_same_step_of_the_next_call(job, monkeypatch):
+    monkeypatch.setattr(handler_call, "LAST_STEPS_S_MAX", 0)
     for _ in range(2):
         has_begun.clear()
         with pytest.raises(ConnectionError):
@@ -322,6 +343,7 @@ def test_a_hung_thread_does_not_hold_up_the_same_step_of_the_next_call(job):
 
 
 def test_a_step_that_ignores_its_cancellation_gets_another(job, monkeypatch):
+    monkeypatch.setattr(handler_call, "LAST_STEPS_S_MAX", 0)
     monkeypatch.setattr(step_endings, "CLEAN_UP_S_MAX", 0.3)
     with pytest.raises(ConnectionError):
         job.fail_once("stubborn")

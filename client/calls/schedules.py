@@ -71,8 +71,7 @@ def new_schedule(
         raise UsageError(
             "a schedule needs one of after=, at=, every= and cron=; with every=, after= or at= sets the first time"
         )
-    if at is not None and (not isinstance(at, datetime) or at.utcoffset() is None):
-        raise InvalidRange(f"at={at!r}: pass a datetime with a time zone, such as datetime(2030, 1, 1, tzinfo=UTC)")
+    at_us = UNSET if at is None else unix_time_us("at", at)
     if cron is None and timezone != "UTC":
         raise UsageError(f"timezone={timezone!r} applies only to cron=")
     if cron is not None:
@@ -81,7 +80,7 @@ def new_schedule(
     return Schedule(
         "" if name is None else check_schedule_name(name),
         UNSET if after is None else microseconds_in("after", after, -math.inf),
-        UNSET if at is None else max(0, (at - _EPOCH) // _MICROSECOND),
+        at_us,
         0 if every is None else microseconds_in("every", every, INTERVAL_S_MIN),
         cron or "",
         timezone,
@@ -123,6 +122,13 @@ def microseconds_in(name: str, duration: object, least_s: float) -> int:
         least = f"at least {least_s:g} s and " if least_s > 0 else ""
         raise InvalidRange(f"{name}={duration!r}: pass seconds or a timedelta, of {least}at most 100 years")
     return math.ceil(1e6 * max(0, seconds))
+
+
+def unix_time_us(name: str, time: object) -> int:
+    """Convert the `datetime` that the argument `name` has. One before 1970 counts as 0. Raises `InvalidRange`."""
+    if not isinstance(time, datetime) or time.utcoffset() is None:
+        raise InvalidRange(f"{name}={time!r}: pass a datetime with a time zone, such as datetime(2030, 1, 1, tzinfo=UTC)")
+    return max(0, (time - _EPOCH) // _MICROSECOND)
 
 
 def _zone(name: str) -> Any:

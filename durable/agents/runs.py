@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from datetime import datetime
 from functools import wraps
 from typing import Any, Concatenate, Final, NamedTuple, ParamSpec, TypeVar
 from weakref import WeakKeyDictionary
@@ -155,7 +156,7 @@ class _PartContext(Context):
     def once(self, name: str, work: Callable[..., Any], /, *arguments: Any, **options: Any) -> Awaitable[Any]:
         return super().once(self._own(check_name("step", name)), work, *arguments, **options)
 
-    def sleep(self, name: str, duration: Duration) -> Awaitable[None]:
+    def sleep(self, name: str, duration: Duration | datetime) -> Awaitable[None]:
         return super().sleep(self._own(check_name("sleep", name)), duration)
 
     def _own(self, name: str) -> str:

@@ -6,7 +6,7 @@ import contextlib
 import math
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 from functools import partial
 from hashlib import sha256
 from random import Random
@@ -27,7 +27,7 @@ from trilogue.client.calls.child_handle import HandleRequests
 from trilogue.client.calls.interface import ActorInterface
 from trilogue.client.calls.one_way import ActorCall
 from trilogue.client.calls.references import OneWayRef
-from trilogue.client.calls.schedules import Duration, microseconds_in
+from trilogue.client.calls.schedules import Duration, microseconds_in, unix_time_us
 from trilogue.client.calls.unfinished import Expression
 from trilogue.client.connection.queries import LIMIT_MAX, check_count
 from trilogue.client.outbox.outbox import as_bytes, with_headers
@@ -270,14 +270,21 @@ class Context:
         if (emitter := call.emitter()) is not None:
             emitter.emit(encoded, sys._getframe(1))
 
-    def sleep(self, name: str, duration: Duration) -> Awaitable[None]:
-        """Sleep durably, for seconds or a `timedelta`: ``await ctx.sleep("cooling off", timedelta(days=1))``.
+    def sleep(self, name: str, duration: Duration | datetime) -> Awaitable[None]:
+        """Sleep durably, for seconds or a `timedelta`, or until a `datetime`: ``await ctx.sleep("trial", timedelta(days=14))``.
 
         The due time is recorded under the name, so a crash or a deploy does not change it. A loop may repeat a name. While a
         call only waits, it has no task, and later runs again from its start with its recorded steps. The actor stays occupied.
+
+        A sleep until a past date ends at once. Raises `InvalidRange` if a date has no time zone, or beyond 100 years.
         """
-        delay_us = microseconds_in("duration", duration, -math.inf)
-        return self._waits("sleep").wait(check_name("sleep", name), delay_us)
+        if isinstance(duration, date):
+            delay_us, until_us = 0, unix_time_us("duration", duration)
+            if until_us > self._call.event_us + 1_000_000 * LATER_S_MAX:
+                raise InvalidRange(f"duration={duration!r}: pass a date that is at most 100 years away")
+        else:
+            delay_us, until_us = microseconds_in("duration", duration, -math.inf), 0
+        return self._waits("sleep").wait(check_name("sleep", name), delay_us, until_us=until_us)
 
     @overload
     def receive(self, name: str, type: type[T], /) -> Awaitable[T]: ...

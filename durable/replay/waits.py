@@ -55,8 +55,8 @@ class WaitRunner:
         self._pending: set[Branch] = set()
         self._woken: dict[OpenWait, asyncio.Future[None]] = {}
 
-    async def wait(self, name: str, delay_us: int | None, codec: Parameter | None = None) -> Any:
-        """Sleep, or with a `codec` return the next signal's value. Return None once the delay has passed."""
+    async def wait(self, name: str, delay_us: int | None, codec: Parameter | None = None, *, until_us: int = 0) -> Any:
+        """Sleep, or with a `codec` return the next signal's value. Return None once the delay and `until_us` have passed."""
         attempt, wait = self._attempt, OpenWait(name, is_sleep=codec is None)
         label = f"the sleep {name!r}" if codec is None else f"the wait for signal {name!r}"
         with attempt.request() as request:
@@ -68,7 +68,7 @@ class WaitRunner:
                 value = None if codec is None else self._loaded(name, woken, codec)
             else:
                 await attempt.defer(request)
-                self._begin(request, subject, wait, delay_us)
+                self._begin(request, subject, wait, delay_us, until_us)
                 woken, value = await self._outcome(request, wait, codec)
             self.woken_us = max(self.woken_us, woken.at_us)
             return value
@@ -94,7 +94,7 @@ class WaitRunner:
         attempt.identify(request, subject)
         return subject
 
-    def _begin(self, request: BranchRequest, subject: bytes, wait: OpenWait, delay_us: int | None) -> None:
+    def _begin(self, request: BranchRequest, subject: bytes, wait: OpenWait, delay_us: int | None, until_us: int) -> None:
         attempt = self._attempt
         if (entry := attempt.journal.get(Kind.WAITING, subject)) is None:
             if attempt.reviews:
@@ -103,7 +103,7 @@ class WaitRunner:
                 attempt.recorder.check_room(len(subject), requests=1)
             except MessageTooLarge as error:
                 raise attempt.lacks_room(f"the wait {wait.name!r} cannot begin", error) from None
-            due_us = 0 if delay_us is None else attempt.host.now_us() + delay_us
+            due_us = 0 if delay_us is None else max(attempt.host.now_us() + delay_us, until_us)
             entry = attempt.recorder.add(JournalEntry(Kind.WAITING, subject, 0, due_us))
             attempt.commit_soon()
         attempt.begin(request)

@@ -2,12 +2,12 @@
 
 import asyncio
 from dataclasses import dataclass, field
-from datetime import timedelta
+from datetime import UTC, date, datetime, timedelta, timezone
 from decimal import Decimal
 
 import pytest
 
-from trilogue.client import InvalidArguments, MessageTooLarge, Overloaded, UsageError
+from trilogue.client import InvalidArguments, InvalidRange, MessageTooLarge, Overloaded, UsageError
 from trilogue.cluster import App, Context, read_only
 from trilogue.testing import TestSystem
 
@@ -76,6 +76,11 @@ class Order:
             await ctx.sleep("poll", 3600)
             self.log.append(str(ctx.now - began))
 
+    async def remind(self, ctx: Context, at: date | datetime) -> datetime:
+        await ctx.actor(Order, "child").poll(4)
+        await ctx.sleep("reminder", at)
+        return ctx.now
+
     async def in_step(self, ctx: Context) -> None:
         await ctx.once("outer", nap, ctx)
 
@@ -104,6 +109,28 @@ def test_an_approved_call_sleeps_and_runs_each_step_once(system):
     system.advance(hours=1)
     assert handle.result() == "paid after 3"
     assert ran == ["ask", "close", "paid after 3"]
+
+
+@pytest.mark.parametrize(("due_h", "woken_h"), [(10, 10), (2, 4), (-1_000_000, 4)])
+def test_a_sleep_ends_on_its_date_however_long_the_call_has_run_or_at_once_if_that_is_past(system, due_h, woken_h):
+    began = system.now
+    at = (began + timedelta(hours=due_h)).astimezone(timezone(timedelta(hours=-7)))
+    handle = system.client.actor(Order, "1").remind.start(at)
+    system.advance(hours=5)
+    system.crash()
+    system.advance(hours=20)
+    assert handle.result() - began == pytest.approx(timedelta(hours=woken_h), abs=timedelta(seconds=1))
+
+
+@pytest.mark.parametrize(
+    ("at", "advice"),
+    [(datetime(2030, 1, 1), "time zone"), (date(2030, 1, 1), "time zone"), (datetime(9999, 1, 1, tzinfo=UTC), "100 years")],
+)
+def test_a_sleep_refuses_a_date_that_is_ambiguous_or_too_far_away(system, at, advice):
+    handle = system.client.actor(Order, "1").remind.start(at)
+    system.advance(hours=4)
+    with pytest.raises(InvalidRange, match=advice):
+        handle.result()
 
 
 def test_a_timeout_returns_none_and_a_later_signal_is_refused(system):

@@ -102,6 +102,8 @@ class NoteKind(IntEnum):
     RESUMED = 2  # The call `next_seq` continues that call.
     SETTLED = 3  # The call `next_seq` has ended the chain: it has returned, or was stopped.
     CANCELLED = 4  # The call `next_seq` was cancelled before it began, so it continues nothing.
+    CLOSED = 5  # The failed call was cancelled or stopped.
+    HANDLED = 6  # The failed call's parent has acted on its failure.
 
 
 class FailureNote(NamedTuple):
@@ -258,6 +260,7 @@ class ActorFailures:
         self._last: dict[Hashable, FailureNote] = {}  # See `last_end`.
         self._next_seqs: dict[Hashable, set[int]] = {}  # The calls of each chain.
         self._cancelled: set[int] = set()
+        self._closed: set[tuple[int, int]] = set()  # As in `by_time`.
         self._chains: dict[Hashable, Continuation] = {}
         self._failures: dict[Hashable, dict[int, FailureNote]] = {}  # Those of each chain, by their seqs.
 
@@ -269,6 +272,8 @@ class ActorFailures:
             self._chains[origin] = note.continuation
             if note.kind == NoteKind.CANCELLED:
                 self._cancelled.add(note.seq)
+            if note.kind in (NoteKind.CLOSED, NoteKind.HANDLED):
+                self._closed.add((note.continuation.failed_seq, note.continuation.failed_us))
             if note.kind == NoteKind.FAILED:
                 self.by_time[note.seq, note.continuation.failed_us] = self._by_seq[note.seq] = note
                 self._failures.setdefault(origin, {})[note.seq] = note
@@ -278,6 +283,10 @@ class ActorFailures:
     def failure_of(self, seq: int) -> FailureNote | None:
         """Return the failure of the call with this seq."""
         return self._by_seq.get(seq) if seq else None
+
+    def is_closed(self, failure: FailureNote) -> bool:
+        """Return whether the failed call was cancelled or stopped, or its parent has acted on the failure."""
+        return (failure.seq, failure.continuation.failed_us) in self._closed
 
     def next_seq(self, failure: FailureNote) -> int | None:
         """Return the seq of the call that continues a failure, or None while that is open."""

@@ -29,7 +29,7 @@ from typing import Final
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.client import Client
-from trilogue.client.commits.failures.notes import KEPT_US
+from trilogue.client.commits.failures.notes import Shelf
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.handlers.tracebacks import stack_of
@@ -87,7 +87,7 @@ class WorkerRunner:
         self.errors: list[str] = []  # Why workers or actors have stopped.
         self._loop = loop
         self._clock = clock
-        self._first_expiry_us = clock.us + KEPT_US  # No failed call expires earlier.
+        self._first_expiry_us = clock.us + min(shelf.kept_us for shelf in Shelf)  # No failed call expires earlier.
         self._new_client = new_client
         self._timeout_s = timeout_s
         self.start_s_max = max(timeout_s, START_S_MIN)

@@ -292,7 +292,7 @@ class CallHandle(Generic[R]):
         The new call takes its turn on the actor's present state, with this call's arguments, finished steps and `Context.key`.
         This seq keeps its error. Resuming it again returns the same new call, so repeat this after `Unavailable`.
 
-        Raises `NoResult` if the call has not failed, or has failed more than seven days ago. Raises `Forbidden` for a token
+        Raises `NoResult` if the call has not failed, or if its failure has expired. Raises `Forbidden` for a token
         with rights, and `VersionMismatch` while a worker or the SessionActor runs an earlier release.
         """
         method = self._method

@@ -20,7 +20,7 @@ from trilogue.actors.protocol.format.handler_sessions import described_by
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.commits.failures.kept import read_published
-from trilogue.client.commits.failures.notes import GRACE_US, KEPT_US, ActorFailures, all_kept, all_lists
+from trilogue.client.commits.failures.notes import GRACE_US, ActorFailures, Shelf, all_kept, all_lists, shelf_of
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.durable.bookkeeping.failure_eviction import Warn, evict_failures
 from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of
@@ -31,6 +31,7 @@ logger = logging.getLogger("trilogue.client.handlers.worker")
 
 FIRST_PAUSE_S: Final = 15.0
 PAUSE_S: Final = 600.0
+EXPIRY_AGES: Final = {shelf: timedelta(microseconds=shelf.kept_us + GRACE_US) for shelf in Shelf}
 
 
 async def keep_reviewing(
@@ -66,8 +67,11 @@ async def review_failures(access: PartitionAccess, names: GroupSessionNames) -> 
 
 
 async def _expire(access: PartitionAccess, names: GroupSessionNames, sessions: Sequence[str]) -> None:
-    young = await access.history.seek(sessions, timedelta(microseconds=KEPT_US + GRACE_US))
-    due = {name: one.seq for name, one in young.items() if one.seq > one.first_available}
+    due: dict[str, int] = {}
+    for shelf, age in EXPIRY_AGES.items():
+        shelved = [name for name in sessions if shelf_of(names, name) is shelf]
+        young = await access.history.seek(shelved, age)
+        due |= {name: one.seq for name, one in young.items() if one.seq > one.first_available}
     actors = {name: described_by(name) for name in due if name.startswith(all_kept(names))}
     held = await _awaiting_continuations(access, names, {one for one in actors.values() if not one.startswith(RESERVED)})
     await trim_each(access, {name: seq for name, seq in due.items() if actors.get(name) not in held})

@@ -20,11 +20,11 @@ from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.commits.failures.kept import log_time_us, read_failures, read_published, runs_in
 from trilogue.client.commits.failures.notes import (
-    KEPT_US,
     ActorFailures,
     FailureNote,
     ListedFailure,
     all_lists,
+    shelf_of,
     unpack_listed,
 )
 from trilogue.client.commits.failures.resuming import resume_calls
@@ -132,7 +132,8 @@ class PartitionFailures:
         self._access = access
         self._names = names
         self._query = query
-        self._since_us = max(now_us - KEPT_US + 1, 0 if query.since is None else _microseconds(query.since, now_us))
+        self._now_us = now_us
+        self._since_us = 0 if query.since is None else _microseconds(query.since, now_us)
         self._until_us = None if query.until is None else _microseconds(query.until, now_us)
         self._actors: dict[str, ActorFailures] = {}
 
@@ -150,12 +151,13 @@ class PartitionFailures:
     async def _pages(self, bounds: SessionBounds) -> AsyncGenerator[list[ListedFailure], None]:
         """Yield the selected entries of a list, the newest pages first."""
         name, first_seq, upto = bounds
+        expired_us = self._now_us - shelf_of(self._names, name).kept_us
         while upto >= first_seq:
             span = SeqRange(name, max(first_seq - 1, upto - PAGE_ENTRIES), upto)
             entries = [unpack_listed(body) async for run in runs_in(self._access, [span]) for body in run.bodies if body]
             if not entries or not self._selects_kind(entries[0]):
                 return
-            yield [*filter(self._selects, entries)]
+            yield [one for one in entries if one.failed_us > expired_us and self._selects(one)]
             upto = span.after
 
     def _selects_kind(self, entry: ListedFailure) -> bool:

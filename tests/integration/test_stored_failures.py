@@ -6,6 +6,7 @@ import shutil
 import threading
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from datetime import timedelta
 
 import pytest
 
@@ -20,7 +21,7 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.retention_policy import RetentionRule
 from trilogue.client import HistoryTrimmed, Unavailable
 from trilogue.client.client import parts_of
-from trilogue.client.commits.failures.notes import KEPT_US
+from trilogue.client.commits.failures.notes import Shelf
 from trilogue.client.commits.partition_io import all_partitions
 from trilogue.client.sync import with_client
 from trilogue.durable.bookkeeping import failure_review
@@ -181,7 +182,7 @@ def test_a_full_disk_lists_failures_refuses_to_resume_them_and_is_freed_by_their
         assert (len(charges), len(failed(operator))) == (80, 79)
 
         fill()
-        monkeypatch.setattr(failure_review, "GRACE_US", -KEPT_US)
+        monkeypatch.setattr(failure_review, "EXPIRY_AGES", dict.fromkeys(Shelf, timedelta(0)))
         with_client(operator, review)
         assert client.send("room", b"again", deadline_s=PATIENCE_S).seq == 1
         assert failed(operator) == []

@@ -21,6 +21,7 @@ import tempfile
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass
+from datetime import timedelta
 from pathlib import Path
 
 from figures import report_figures
@@ -28,6 +29,7 @@ from local_system.bare import NEW, BareSystem
 from local_system.working import working
 from trilogue import App, Client, Context
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
+from trilogue.client.commits.failures.notes import Shelf
 from trilogue.durable.bookkeeping import failure_review
 
 app = App("shop")
@@ -112,7 +114,7 @@ async def under_load(system: BareSystem, fails: bool, seconds: int, rate: int) -
 
 
 async def disk(systems: list[BareSystem], seconds: int, rate: int) -> bool:
-    failure_review.KEPT_US, failure_review.GRACE_US = KEPT_S * 1_000_000, 0
+    failure_review.EXPIRY_AGES = dict.fromkeys(Shelf, timedelta(seconds=KEPT_S))
     failure_review.FIRST_PAUSE_S = failure_review.PAUSE_S = 1
     sizes_mb = await asyncio.gather(*(under_load(*one, seconds, rate) for one in zip(systems, (True, False), strict=True)))
     print(f"{'mean MB until':>14}{'failing':>10}{'succeeding':>12}{'all steps':>12}")

@@ -10,7 +10,7 @@ S is a `Shelf`. No release expires these prefixes. A division moves the first tw
 2. That commit has the failure's note, which alone says that the call has failed. The note is then *published*: copied to the
    actor's notes. No later commit drops it before that. So a reader that reads the commit first misses no note.
 3. The notes of a chain (``continuations``) mean the same in any order, and may repeat.
-4. A failure is *open* until a note shows a later call of its chain that was not cancelled. It is kept for `KEPT_US`.
+4. A failure is *open* until a note shows a later call of its chain that was not cancelled. Its shelf says how long it is kept.
 """
 
 from __future__ import annotations
@@ -34,7 +34,8 @@ from trilogue.client.commits.chunked_log import packed_in_parts
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, Parked, pack, unpack
 from trilogue.client.commits.signals import STOP, CallSignal
 
-KEPT_US: Final = 7 * 86_400 * 1_000_000
+ERRORS_KEPT_DAYS: Final = 30
+REFUSALS_KEPT_DAYS: Final = 7
 GRACE_US: Final = 3_600 * 1_000_000
 """An expired failure stays this much longer, for a continuation that was stored just before."""
 NAME_CHARACTERS_MAX: Final = 255
@@ -47,6 +48,16 @@ class Shelf(StrEnum):
 
     ERRORS = "e"
     REFUSALS = "r"  # The error was meant for the caller, like a `TerminalError`.
+
+    @property
+    def kept_days(self) -> int:
+        """How long a failure on this shelf can be resumed."""
+        return ERRORS_KEPT_DAYS if self is Shelf.ERRORS else REFUSALS_KEPT_DAYS
+
+    @property
+    def kept_us(self) -> int:
+        """The same in microseconds."""
+        return self.kept_days * 86_400 * 1_000_000
 
 
 def all_kept(names: GroupSessionNames) -> str:
@@ -72,6 +83,12 @@ def kept_sessions(names: GroupSessionNames, session: str) -> list[str]:
 def all_lists(names: GroupSessionNames, shelf: Shelf | None = None) -> str:
     """Return the prefix of a group's lists of failures."""
     return f"{PARKED}{names.group}:kept-{shelf or ''}"
+
+
+def shelf_of(names: GroupSessionNames, name: str) -> Shelf:
+    """Return the shelf of a session that holds notes, work or a list."""
+    of_refusals = all_kept(names) + Shelf.REFUSALS, all_lists(names, Shelf.REFUSALS)
+    return Shelf.REFUSALS if name.startswith(of_refusals) else Shelf.ERRORS
 
 
 class ListedFailure(NamedTuple):
@@ -138,7 +155,7 @@ class FailureNote(NamedTuple):
 
     def is_kept(self, now_us: int) -> bool:
         """Return whether a failure has not expired."""
-        return now_us < self.continuation.failed_us + KEPT_US
+        return now_us < self.continuation.failed_us + self.shelf.kept_us
 
     def resumed_by(self, seq: int) -> FailureNote:
         """Return the note that this failure has a continuation."""

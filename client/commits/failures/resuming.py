@@ -25,7 +25,7 @@ from trilogue.client.calls.large_values import detach_arguments
 from trilogue.client.commits.commits import GroupSessionNames, pack
 from trilogue.client.commits.failures.erasing import erase, erase_withdrawn, is_withdrawn, removals_of
 from trilogue.client.commits.failures.kept import failures_of, log_time_us, publish, read_failures, read_work
-from trilogue.client.commits.failures.notes import ActorFailures, FailureNote
+from trilogue.client.commits.failures.notes import ActorFailures, FailureNote, Shelf
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.parts import ClientParts
 
@@ -78,7 +78,8 @@ async def _resume(
     if failure is not None and (seq := actor.next_seq(failure)) is not None:
         return seq
     if failure is None or not failure.is_kept(await log_time_us(access, names)):
-        return NoResult(f"{session!r} keeps no such failed call: it has not failed, was cancelled, or failed over 7 days ago")
+        periods = f"errors are kept for {Shelf.ERRORS.kept_days} days, and refusals for {Shelf.REFUSALS.kept_days}"
+        return NoResult(f"{session!r} keeps no such failed call: it has not failed, was cancelled, or has expired ({periods})")
     work = await read_work(access, names, session, failure)
     is_gone = await is_withdrawn(access, names, actor, failure.continuation, await removals_of(access, session))
     if is_gone or work is None or (call := unpack_call(work.body)) is None:

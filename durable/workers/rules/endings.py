@@ -22,7 +22,7 @@ from trilogue.client.calls.continuations import NOT_CONTINUABLE, Continuation, c
 from trilogue.client.calls.outcomes import describe_error
 from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.commits.commits import NO_LOGS, HandlerCommit, pack
-from trilogue.client.commits.failures.notes import KEPT_US, FailureNote, NoteKind
+from trilogue.client.commits.failures.notes import FailureNote, NoteKind, Shelf
 from trilogue.client.commits.signals import CallSignal
 
 REFUSALS_IN_BURST_MAX: Final = 1_000
@@ -80,7 +80,8 @@ def without_chain(session: str, sender_id: str, continuation: Continuation, now_
     if is_imported_id(sender_id):
         text = f"an imported continuation of a call to {session!r} does not run, because that call has not failed here"
         return TerminalError(f"{text}: it has taken effect when it ran again, or was not imported")
-    if not continuation.has_journal and now_us < continuation.failed_us + KEPT_US:
+    # Within the shorter period, no release has expired the note that would say that the chain has ended.
+    if not continuation.has_journal and now_us < continuation.failed_us + Shelf.REFUSALS.kept_us:
         return InheritedWork()
     return lost_chain(session, continuation)
 

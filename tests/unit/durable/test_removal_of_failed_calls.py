@@ -6,6 +6,7 @@ import asyncio
 import random
 import tempfile
 from dataclasses import dataclass, field
+from datetime import timedelta
 
 import pytest
 
@@ -462,7 +463,7 @@ async def values_after_retention(system) -> int:
 
 async def values_after_expiry(system) -> int:
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(failure_review, "KEPT_US", -notes.GRACE_US)
+        patch.setattr(failure_review, "EXPIRY_AGES", dict.fromkeys(notes.Shelf, timedelta(0)))
         await asyncio.sleep(1)
         for partition in await all_partitions(parts_of(system.client), "kept"):
             await failure_review.review_failures(*partition)

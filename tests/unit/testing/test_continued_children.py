@@ -242,11 +242,11 @@ def test_a_call_that_leaves_with_its_parents_failure_is_not_made_again(system):
 def test_a_child_whose_journal_has_expired_fails_loudly_before_it_is_made_again(system):
     async def scenario(ctx):
         child = asyncio.ensure_future(payment(ctx).collect(5))
-        await ctx.sleep("rest", 6 * 86_400)
+        await ctx.sleep("rest", 29 * 86_400)
         return await child
 
     handle = fail(system, scenario, "a")
-    system.advance(days=8)
+    system.advance(days=31)
     second = handle.resume()
     with pytest.warns(RuntimeWarning, match="cannot be continued"):
         system.settle()
@@ -330,7 +330,7 @@ def test_a_child_that_an_operator_has_resumed_long_ago_is_never_made_again(syste
 
     handle = fail(system, scenario, "a")
     app.resume(system.client, app.calls(system.client, status="failed"))
-    system.advance(days=11)
+    system.advance(days=34)
     for _ in range(2):
         handle = handle.resume()
         with pytest.raises(TerminalError, match="may have taken effect"):

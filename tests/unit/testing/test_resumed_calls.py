@@ -311,11 +311,11 @@ def test_a_wrong_selection_is_refused(system, selection, text):
         app.calls(system.client, **selection)
 
 
-def test_only_a_failure_of_the_last_seven_days_can_be_resumed(system):
+def test_only_a_failure_of_the_last_thirty_days_can_be_resumed(system):
     system.start(app)
     handle, succeeded = fail(system), system.client.actor(Order, "1").add.start(1)
     listed = failed(system)
-    system.advance(days=7, seconds=1)
+    system.advance(days=30, seconds=1)
     for one in (handle, succeeded):
         with pytest.raises(NoResult, match="keeps no such failed call"):
             one.resume()
@@ -326,7 +326,7 @@ def test_only_a_failure_of_the_last_seven_days_can_be_resumed(system):
 def test_a_continuation_that_was_stored_in_time_runs_however_long_it_waits(system):
     system.start(app)
     handle = fail(system)
-    system.advance(days=6)
+    system.advance(days=29)
     blocker = system.client.actor(Order, "1").approve.start()
     resumed = handle.resume()
     system.advance(days=3)

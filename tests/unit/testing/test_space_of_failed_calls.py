@@ -1,4 +1,4 @@
-"""What is kept of failed calls is freed after seven days, and a flood of them is bounded."""
+"""What is kept of failed calls is freed when they expire, and a flood of them is bounded."""
 
 from collections import Counter
 from dataclasses import dataclass, field
@@ -74,7 +74,7 @@ def stored(system):
 
 
 @pytest.mark.parametrize("id", ["1", "long" * 50])
-def test_notes_work_and_lists_are_freed_after_seven_days_and_younger_ones_stay(system, id):
+def test_notes_work_and_lists_are_freed_after_the_period_of_their_shelf_and_younger_ones_stay(system, id):
     system.start(app)
     order = system.client.actor(Order, id)
     order.pay.start()
@@ -84,10 +84,17 @@ def test_notes_work_and_lists_are_freed_after_seven_days_and_younger_ones_stay(s
     system.advance(days=1, minutes=30)
     assert stored(system) == {"e": 2, "ed": 2, "e:": 2, "r": 1, "rd": 1, "r:": 1}
     system.advance(hours=1)
+    assert stored(system) == {"e": 2, "ed": 2, "e:": 2}
+    system.advance(days=22, hours=22)
+    assert [one.error_type for one in failed(system)] == ["KeyError", "KeyError"]
+    system.advance(hours=1)
+    assert [one.seq for one in failed(system)] == [young.seq]
+    assert stored(system) == {"e": 2, "ed": 2, "e:": 2}
+    system.advance(hours=1)
     assert stored(system) == {"e": 1, "ed": 1, "e:": 1}
     world.is_broken = False
     assert young.resume().result() == world.charges[-1]
-    system.advance(days=8)
+    system.advance(days=31)
     assert stored(system) == {}
 
 
@@ -102,7 +109,7 @@ def test_work_whose_commit_was_never_written_is_freed_too(system, monkeypatch):
     assert stored(system) == {"e": 1, "ed": 2, "e:": 2}
     assert len(failed(system)) == 1
     system.stop(app)
-    system.advance(days=8)
+    system.advance(days=31)
     system.start(app)
     assert stored(system) == {}
 

@@ -9,7 +9,7 @@ in fields that it preserves:
 2. The commit has one more send, `GUARD`, which every SessionActor refuses because its number is too high. A worker runs nothing
    until a commit's sends are stored. It parks and lists the session instead, and a current worker resumes it from that list.
 3. Only `skip` drops a refused send. It compares the seqs of the cancelled calls, and so fails on `NO_SKIP` before it writes.
-   The signals and the suspension (``signals``) are stored as that key's value.
+   The signals and the suspension (``signals``) are stored as that key's value. A third item marks a suspension as verified.
 4. The numbers of the sends that change grants are stored one too high. That release sends them to an empty session
    (``grants``, rule 1), which refuses any number above 1. So it parks the session and keeps the sends, as in rule 2.
 """
@@ -22,7 +22,7 @@ from typing import Any, Final
 from trilogue.actors.protocol.format.grants import GRANTS
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.client.commits.commits import NO_LOGS, Claim, HandlerCommit, Parked, RecordLogs, Send, pack, unpack
-from trilogue.client.commits.signals import CallSignal, Suspension
+from trilogue.client.commits.signals import CallSignal, Suspension, UnverifiedSuspension
 from trilogue.client.commits.timers import UnreadTimers, first_due_us
 
 LOG_KEY: Final[Any] = 0
@@ -91,7 +91,8 @@ def _guarded(commit: HandlerCommit) -> HandlerCommit:
         fields["timers"] = {LOG_KEY: (first_due_us(commit.timers), logs.timers)}
     if logs.journal or logs.timers or commit.signals or commit.suspension:
         fields["sends"] = [*_without_guard(commit.sends), GUARD]
-        fields["cancelled"] = {**commit.cancelled, NO_SKIP: (commit.signals, commit.suspension)}
+        mark = (True,) if commit.suspension is not None and commit.suspension.is_verified else ()
+        fields["cancelled"] = {**commit.cancelled, NO_SKIP: (commit.signals, commit.suspension, *mark)}
     return commit._replace(**fields)
 
 
@@ -102,10 +103,11 @@ def _unguarded(stored: HandlerCommit) -> HandlerCommit:
     journal = steps.pop(LOG_KEY, b"")
     first_us, timer_log = stored.timers.get(LOG_KEY, (0, b""))
     waits: Any = stored.cancelled.get(NO_SKIP)
-    signals, suspension, *_ = waits or ((), None)
+    signals, suspension, *mark = waits or ((), None)
+    kind = Suspension if mark else UnverifiedSuspension
     return stored._replace(
         signals=[CallSignal(*one[: len(CallSignal._fields)]) for one in signals],
-        suspension=suspension and Suspension(*suspension[: len(Suspension._fields)]),
+        suspension=suspension and kind(*suspension[: len(Suspension._fields)]),
         timers=UnreadTimers(first_us) if timer_log else stored.timers,
         steps=steps,
         sends=_without_guard(stored.sends),

@@ -4,6 +4,7 @@
 2. The commit that records a signal in the call's journal removes it. A stop stays until its call ends, as do unwanted signals.
 3. Either way, the signal's token joins the commit's *taken* tokens, so that a repeated request adds nothing.
 4. A *suspended* call has no task. It runs again at its due time, or once it has a signal that it has not seen.
+5. Releases up to 0.7.0 could suspend a call that had been woken or cancelled. A call that they have suspended runs again once.
 """
 
 from __future__ import annotations
@@ -51,6 +52,17 @@ class Suspension(NamedTuple):
     seen: int  # How many of the commit's signals for this call it has seen.
     sleeps: Sequence[str]
     receives: Sequence[str]
+
+    @property
+    def is_verified(self) -> bool:
+        """Whether the call is known to have had nothing to do (rule 5)."""
+        return not isinstance(self, UnverifiedSuspension)
+
+
+class UnverifiedSuspension(Suspension):
+    """A suspension that an earlier release has written or rewritten (rule 5)."""
+
+    __slots__ = ()
 
 
 def token_of(seq: int, name: str, key: str) -> bytes:

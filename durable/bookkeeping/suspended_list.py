@@ -5,6 +5,8 @@
    again, and the list is trimmed. So its length follows the number of suspended actors.
 3. A worker of release 0.4.0 lists nothing, and drops `Checkpoint.listed_since`. The list is *complete* if that has never
    happened, or if a *scan* of all actors has begun since, and has listed the suspended ones. Until then, readers scan too.
+4. A review wakes the actors whose suspension is unverified (``commits.signals``, rule 5). It looks only at those that a scan
+   has found or an earlier release has listed, which did so under another sender's name.
 """
 
 from __future__ import annotations
@@ -19,7 +21,8 @@ from functools import partial
 from typing import Final
 
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
-from trilogue.actors.protocol.ids import sender_id_of
+from trilogue.actors.protocol.ids import sender_id_of, sender_of
+from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.commits.commits import GroupSessionNames, pack
 from trilogue.client.commits.partition_io import PartitionAccess, retry_forever
 from trilogue.client.reading.bulk import SeqRange
@@ -29,6 +32,8 @@ from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of
 SAMPLE_ENTRIES: Final = 16
 OBSOLETE_SHARE_MAX: Final = 0.25
 SCAN_INTERVAL_S_MIN: Final = 600.0  # While workers of both releases run, every scan is soon outdated.
+WAKE_INTERVAL_S_MIN: Final = 60.0  # A worker of an earlier release only lists a woken actor again.
+_SENDER: Final = "idle"
 _BEGINNING: Final = datetime.fromtimestamp(0, UTC)
 
 
@@ -54,7 +59,8 @@ class SuspendedList:
         self._sender: tuple[str, int] | None = None  # (id, next n). The stores remember every sender, so it is reused.
         self._reviewed_heads: dict[str, int] = {}
         self._distinct: int | None = None  # How many sessions the list had when it was last read.
-        self._scanned_s = -math.inf
+        self._scanned_s = self._woken_s = -math.inf
+        self._verified_before = 0  # Rule 4 has been applied to the entries before this seq.
 
     async def add(self, sessions: Sequence[str]) -> None:
         """Append the sessions. During an outage, wait for the system."""
@@ -63,26 +69,37 @@ class SuspendedList:
             await retry_forever(partial(self._append, [session.encode() for session in sessions[at : at + size]]))
 
     async def _append(self, bodies: list[bytes]) -> None:
-        sender_id, n = self._sender or (sender_id_of("suspended", secrets.token_hex(16)), 1)
+        sender_id, n = self._sender or (sender_id_of(_SENDER, secrets.token_hex(16)), 1)
         self._sender = None  # Its next number is unknown unless this write succeeds.
         if (await self._access.write_run(self._names.suspended, sender_id, n, bodies)).code:
             raise Unavailable(f"a write to {self._names.suspended} was refused")
         self._sender = sender_id, n + len(bodies)
 
     async def review(self) -> None:
-        """Apply rules 2 and 3, unless the group has been idle. What fails is left to the next review."""
+        """Apply rules 2 to 4, unless the group has been idle. What fails is left to the next review."""
+        if asyncio.get_running_loop().time() < self._woken_s + WAKE_INTERVAL_S_MIN:
+            return
         with suppress(TrilogueError):
             heads = await self._access.heads([self._names.checkpoints, self._names.suspended])
             if heads != self._reviewed_heads:
-                if heads[self._names.suspended]:
-                    await self._shorten()
+                if heads[self._names.suspended] and (entries := await _entries(self._access, self._names)):
+                    unread = range(max(entries.start, self._verified_before), entries.stop)
+                    await self._wake_unverified(await _sessions_in(self._access, self._names, unread, _SENDER))
+                    self._verified_before = entries.stop
+                    await self._shorten(entries)
                 if await self._complete():
                     self._reviewed_heads = heads
 
-    async def _shorten(self) -> None:
+    async def _wake_unverified(self, sessions: Sequence[str]) -> None:
         access, names = self._access, self._names
-        if not (entries := await _entries(access, names)):
-            return
+        for at in range(0, len(sessions), PAGE_SESSIONS):
+            commits = await commits_of(access, names, sessions[at : at + PAGE_SESSIONS])
+            if found := [key for key, one in commits.items() if one.suspension and not one.suspension.is_verified]:
+                await asyncio.gather(*(access.wake(names, session, wall_us()) for session in found))
+                self._woken_s = asyncio.get_running_loop().time()
+
+    async def _shorten(self, entries: range) -> None:
+        access, names = self._access, self._names
         if self._distinct is None:
             self._distinct = len(await _sessions_in(access, names, entries))
         if len(entries) > 2 * self._distinct or await self._obsolete_share(entries) > OBSOLETE_SHARE_MAX:
@@ -103,7 +120,9 @@ class SuspendedList:
         checkpoint, is_complete = await _completeness(access, names)
         if is_complete or not checkpoint.listed_since or clock() < self._scanned_s + SCAN_INTERVAL_S_MIN:
             return is_complete
-        await self.add(await _scanned(access, names, (one[:-1] for one in checkpoint.patterns if one.endswith("/*"))))
+        found = await _scanned(access, names, (one[:-1] for one in checkpoint.patterns if one.endswith("/*")))
+        await self._wake_unverified(found)
+        await self.add(found)
         await access.history.trim(names.scans, await access.note(names.scans, pack(checkpoint.listed_since)))
         self._scanned_s = clock()
         return True
@@ -122,11 +141,11 @@ async def _entries(access: PartitionAccess, names: GroupSessionNames) -> range:
     return range(position.first_available, position.last_seq + 1)
 
 
-async def _sessions_in(access: PartitionAccess, names: GroupSessionNames, entries: range) -> list[str]:
-    """Return this partition's distinct sessions in these entries."""
+async def _sessions_in(access: PartitionAccess, names: GroupSessionNames, entries: range, except_by: str = "") -> list[str]:
+    """Return this partition's distinct sessions in these entries, without the entries of the sender `except_by`."""
     bodies, after, upto = list[bytes](), entries.start - 1, entries.stop - 1
     while after < upto and (runs := (await access.read([SeqRange(names.suspended, after, upto)]))[0]):
-        bodies += (body for run in runs for body in run.bodies)
+        bodies += (body for run in runs if sender_of(run.sender_id) != except_by for body in run.bodies)
         after = runs[-1].first_seq + len(runs[-1].bodies) - 1
     return [*filter(names.has, map(bytes.decode, dict.fromkeys(bodies)))]
 

@@ -50,6 +50,11 @@ def awaited_by(branch: Branch) -> asyncio.Future[Any] | None:
     return getattr(branch.task, "_fut_waiter", None)
 
 
+def is_blocked(branch: Branch) -> bool:
+    """Return whether the branch is at a future that has neither ended nor been cancelled."""
+    return (future := awaited_by(branch)) is not None and not future.done()
+
+
 def waiting_of(branch: Branch, branches: Branches) -> Waiting:
     """Return what the branch waits for."""
     return _waiting(branch, branches, branch.timers, (one.cr_frame for one in _coroutines_of(branch.task)))
@@ -113,6 +118,12 @@ def _joined_by(future: Any) -> Iterable[Any] | None:
         if name == "wait_for" and asyncio.isfuture(inner := frame.f_locals.get("fut")):
             return [inner]
     return [awaited]
+
+
+def ended_joins(future: Any) -> list[Any]:
+    """Return the futures from `gather` and `shield` that have ended within what a task or such a future still waits for."""
+    inner = (one for one in _joined_by(future) or () if not isinstance(one, asyncio.Task))
+    return [ended for one in inner for ended in ([one] if one.done() else ended_joins(one))]
 
 
 def _behind_shield(future: Any) -> list[Any]:

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextvars import Context
 from typing import Final
 
-from trilogue.durable.replay.asyncio_internals import awaited_by, is_shielded, may_proceed
+from trilogue.durable.replay.asyncio_internals import is_blocked, is_shielded, may_proceed
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.branches import Branch
 
@@ -47,7 +47,7 @@ class Bystanders:
         """Whether rule 2 applies. A branch that is about to resume may only be passing from one task to the next."""
         branches = self._attempt.branches
         others = (one for one in branches.by_task.values() if not one.is_joining and one not in self)
-        return any(one.is_inside or (_is_suspended(one) and may_proceed(one, branches)) for one in others)
+        return any(one.is_inside or (is_blocked(one) and may_proceed(one, branches)) for one in others)
 
     async def pause(self, branch: Branch) -> None:
         """Wait until the branch may continue."""
@@ -81,8 +81,3 @@ class Bystanders:
             self._may_continue.clear()
         else:
             self._may_continue.set()
-
-
-def _is_suspended(branch: Branch) -> bool:
-    future = awaited_by(branch)
-    return future is not None and not future.done()

@@ -65,6 +65,7 @@ class ReplayOrder:
         self.recorded = set(self.line)  # The recorded entries that have not passed.
         self.replayed_s = branches.root.resumed_s  # When the last of them passed.
         self.on_stall: Callable[[], None] = lambda: None
+        self.has_waits = False  # If so, a suspension depends on `is_quiet`.
         self._journal = journal
         self._branches = branches
         self._on_fire = on_fire
@@ -198,8 +199,13 @@ class ReplayOrder:
     def stir(self) -> None:
         """Note that a branch has done something."""
         self._quiet = 0
-        if self.waiters or self.deferred or self.timers:
+        if self.waiters or self.deferred or self.timers or (self.has_waits and not self.recorded):
             self._start_ticking()
+
+    @property
+    def is_quiet(self) -> bool:
+        """Whether the branches have reacted to all that has happened."""
+        return self._quiet >= QUIET_ITERATIONS
 
     def give(self, entry: JournalEntry) -> None:
         """Pass an entry, and wake what waits for it."""
@@ -229,10 +235,9 @@ class ReplayOrder:
         self._on_fire = lambda *_: None
 
     def _start_ticking(self) -> None:
-        if not self._is_ticking and not self._is_closed:
+        if not (self._is_ticking or self._is_closed or (loop := self._branches.loop or asyncio.get_running_loop()).is_closed()):
             self._is_ticking = True
             self._quiet = self._iterations = 0
-            loop = asyncio.get_running_loop()
             loop.call_soon(self._tick, loop, context=Context())
 
     def _tick(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -244,6 +249,8 @@ class ReplayOrder:
         self._is_ticking = False
         if not self._is_closed:
             self._advance()
+        if self.has_waits and not self.is_quiet:
+            self.stir()
 
     def _advance(self) -> None:
         first = next(iter(self.line), None)

@@ -5,7 +5,8 @@
 3. The ``call_machine`` decides its outcome when its turn in the line has come, and that is recorded. So a wait that is
    cancelled first leaves its signal to the next one.
 4. A signal whose value does not fit the wait's type is refused, and the wait continues. A received value stays as it is.
-5. The attempt can be suspended once each branch is in a wait, or waits for other branches. These then raise `Superseded`.
+5. The attempt can be suspended once each branch is *idle*: it is in a wait, or waits for other branches, and nothing has woken
+   or cancelled it, or is on its way to do so. The branches then raise `Superseded`.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.durable.call_machine import OpenWait
-from trilogue.durable.replay.asyncio_internals import Waiting, fail_join, waiting_of
+from trilogue.durable.replay.asyncio_internals import Waiting, ended_joins, fail_join, is_blocked, waiting_of
 from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.branches import Branch
 from trilogue.durable.replay.journal import CallTooLong, JournalEntry, Kind
@@ -44,7 +45,10 @@ class Woken(NamedTuple):
 
 
 class WaitRunner:
-    """Runs and replays waits. `wait` waits until a future is done, or until a time unless that is 0. It may end early."""
+    """Runs and replays waits. `wait` waits until a future is done, or until a time unless that is 0. It may end early.
+
+    `wait` finishes that future before it waits for anything else, such as the call's permit.
+    """
 
     def __init__(self, attempt: Attempt, wait: Callable[[asyncio.Future[None], int], Awaitable[None]]) -> None:
         self.woken_us = 0  # When the last wait ended.
@@ -52,8 +56,10 @@ class WaitRunner:
         self._machine = attempt.machine
         self._wait = wait
         self._matcher = WaitMatcher(attempt.journal)
-        self._pending: set[Branch] = set()
+        self._pending: dict[Branch, asyncio.Future[None]] = {}
         self._woken: dict[OpenWait, asyncio.Future[None]] = {}
+        self._ended_joins: set[asyncio.Future[Any]] = set()
+        attempt.order.has_waits = attempt.branches.loop is not None
 
     async def wait(self, name: str, delay_us: int | None, codec: Parameter | None = None, *, until_us: int = 0) -> Any:
         """Sleep, or with a `codec` return the next signal's value. Return None once the delay and `until_us` have passed."""
@@ -128,11 +134,10 @@ class WaitRunner:
         return answer
 
     async def _until_ready(self, branch: Branch, wait: OpenWait) -> None:
-        self._pending.add(branch)
         try:
             is_ready = self._is_ready(wait)
             while True:
-                woken = self._woken[wait] = asyncio.get_running_loop().create_future()
+                woken = self._pending[branch] = self._woken[wait] = asyncio.get_running_loop().create_future()
                 if is_ready:
                     woken.set_result(None)
                 await self._wait(woken, 0 if wait.is_due else wait.due_us)
@@ -140,7 +145,7 @@ class WaitRunner:
                 if is_ready := self._is_ready(wait):
                     return
         finally:
-            self._pending.remove(branch)
+            self._pending.pop(branch, None)
             self._woken.pop(wait, None)
 
     def _is_ready(self, wait: OpenWait) -> bool:
@@ -181,13 +186,19 @@ class WaitRunner:
 
     @property
     def only_waits(self) -> bool:
-        """Whether each branch is in a wait, or waits for other branches (rule 5)."""
-        order = self._attempt.order
-        return not (order.line or order.deferred) and all(map(self._is_idle, self._attempt.branches.by_task.values()))
+        """Whether each branch is idle (rule 5)."""
+        order, branches = self._attempt.order, self._attempt.branches.by_task.values()
+        if order.line or order.deferred or not all(map(self._is_idle, branches)):
+            return False
+        known, self._ended_joins = self._ended_joins, {one for branch in branches for one in ended_joins(branch.task)}
+        if self._ended_joins - known:  # An end passes through nested joins one iteration at a time, and they give no notice.
+            order.stir()
+        return order.is_quiet
 
     def _is_idle(self, branch: Branch) -> bool:
-        if branch in self._pending or branch.is_joining:
-            return not branch.timers
+        woken = self._pending.get(branch)
+        if woken is not None or branch.is_joining:
+            return is_blocked(branch) and not branch.timers and not (woken and woken.done())
         return not branch.is_inside and waiting_of(branch, self._attempt.branches) is Waiting.BRANCHES
 
     def unwind(self) -> None:

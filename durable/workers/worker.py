@@ -1043,7 +1043,10 @@ class _PartitionWorker:
             self._now().call_awaits(handled)
             with self._calls.waits.sleeping(handled):
                 async with self._calls.waits.awaiting(handled):
-                    await self._until_woken(handled, woken, due_us)
+                    try:
+                        await self._until_woken(handled, woken, due_us)
+                    finally:
+                        woken.cancel()  # A branch that waits for its permit is not idle.
 
     async def _until_woken(self, handled: HandledSession, woken: asyncio.Future[None], due_us: int) -> None:
         await asyncio.wait([woken], timeout=max(0, due_us - self.now_us()) / 1e6 + 0.001 if due_us else None)

@@ -18,7 +18,7 @@ def files(folder: str, names: str) -> tuple[str, ...]:
 PARTS = {
     GATE: (
         *files("simulation", "table"),
-        *files("model", "call_machine data_lifecycle task_machine"),
+        *files("model", "call_machine data_lifecycle random_suspensions task_machine"),
         *files("compat", "golden golden_division golden_forms golden_index golden_javascript stored_states store_migration"),
         *files("compat", "surface released_surfaces deprecated former_paths long_calls_with_latest_release"),
         *files("integration", "batches finding headers_under_kills keys paused_worker ray_internals two_versions"),

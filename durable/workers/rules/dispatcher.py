@@ -466,7 +466,7 @@ class Dispatcher:
         if is_claimed and handled.number not in (handled.claims.dead, handled.claims.expired):
             self._block(handled, Phase.CHECKING, CheckCommitEffect(handled, claim))
             return True
-        if commit.suspension is not None and not is_due(commit, self.now_us):
+        if commit.suspension is not None and commit.suspension.is_verified and not is_due(commit, self.now_us):
             if handled.handler.runner is not None:
                 self.progress.suspended.add(handled.session)
             if commit.suspension.due_us and not commit.alarm_us:

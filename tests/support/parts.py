@@ -21,6 +21,7 @@ PARTS = {
         *files("model", "call_machine data_lifecycle random_suspensions task_machine"),
         *files("compat", "golden golden_division golden_forms golden_index golden_javascript stored_states store_migration"),
         *files("compat", "surface released_surfaces deprecated former_paths long_calls_with_latest_release"),
+        *files("compat", "calls_left_by_release"),
         *files("integration", "batches finding headers_under_kills keys paused_worker ray_internals two_versions"),
         *files("e2e", "readme tutorial examples guarded_system"),
         *files("fault", "kills lost_machine handlers_under_kills long_calls_under_kills"),
@@ -77,7 +78,7 @@ PARTS = {
 
 MIDDLE_RELEASES = (releases.V0_3, releases.V0_4, releases.V0_4_GOLDEN, releases.V0_5_WITHOUT_BUNDLES, releases.V0_5)
 """The gate would grow with each release, so `programs` has these releases' cases of `WITH_A_SYSTEM_PER_RELEASE`."""
-WITH_A_SYSTEM_PER_RELEASE = files("compat", "golden golden_division long_calls_with_latest_release")
+WITH_A_SYSTEM_PER_RELEASE = files("compat", "golden golden_division long_calls_with_latest_release calls_left_by_release")
 FOR_EVERY_RELEASE = "compat/test_golden.py::test_every_message_is_read_as_it_was_sent"
 """The gate keeps all cases of this test."""
 

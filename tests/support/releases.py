@@ -27,7 +27,7 @@ V0_5 = "da7c7e2"
 V0_6 = "e8dc598"
 """Version 0.6.0."""
 V0_7 = "04bdfd5"
-"""Version 0.7.0."""
+"""The ancestor of version 0.7.0 (e8dfdb2) that wrote its golden files. It has the same source and the same surface."""
 UPGRADABLE = (PREVIOUS, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7)
 """The releases that can run beside the current code, the oldest first."""
 PROGRAMS = {

@@ -1,0 +1,192 @@
+"""The failed and the waiting calls that a release's worker has left continue under this code, without an operator's choice."""
+
+import pytest
+
+import releases
+from evaluating import EVALUATE_LINES, program, until
+from local_system.bare import NEW, TOKEN, BareSystem
+
+PROGRAM = f"""
+import asyncio, json, sys, time, uuid
+from collections import defaultdict
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from trilogue import App, CallFailed, Context, SyncClient
+app, is_release, effects = App("hotel"), sys.argv[1] == "release", defaultdict(list)
+
+async def do(ctx, name, *arguments):
+    await ctx.once(name, lambda *_: effects[ctx.id].append(name), *arguments)
+
+def bug():
+    if is_release:
+        raise KeyError("floor")
+
+def fresh():
+    return datetime.now(UTC), time.time(), uuid.uuid4()
+
+@app.actor
+@dataclass
+class Room:
+    visits: int = 0
+
+    def visit(self) -> None:
+        self.visits += 1
+
+    async def hold(self, ctx: Context, at: datetime | None = None, at_s: float = 0, token: uuid.UUID | None = None) -> str:
+        await do(ctx, "hold", at, at_s, token)
+        return ctx.key
+
+    async def clean(self, ctx: Context, at: datetime | None = None, at_s: float = 0, token: uuid.UUID | None = None) -> str:
+        await do(ctx, "clean", at, at_s, token)
+        bug()
+        await do(ctx, "inspect")
+        return ctx.key
+
+    async def occupy(self, ctx: Context) -> str:
+        await do(ctx, "occupy")
+        return await ctx.receive("leave", str)
+
+@app.actor
+@dataclass
+class Stay:
+    visits: int = 0
+
+    def visit(self) -> None:
+        self.visits += 1
+
+    async def finish(self, ctx: Context) -> str:
+        word = await ctx.receive("go", str)
+        await do(ctx, "bill")
+        return word
+
+    async def after_failed_step(self, ctx: Context) -> str:
+        try:
+            await ctx.once("upgrade", bug)
+        except KeyError:
+            await do(ctx, "apologise")
+        return await self.finish(ctx)
+
+    async def after_failed_child(self, ctx: Context) -> str:
+        try:
+            await ctx.actor(Room, ctx.id).clean()
+        except CallFailed:
+            await do(ctx, "apologise")
+        return await self.finish(ctx)
+
+    async def while_handling(self, ctx: Context) -> str:
+        try:
+            raise LookupError("no room")
+        except LookupError:
+            await do(ctx, "apologise")
+            return await self.finish(ctx)
+
+    async def with_stamps(self, ctx: Context) -> str:
+        await do(ctx, "note", *fresh())
+        for _ in range(2):
+            await ctx.actor(Room, ctx.id).hold(*fresh())
+        return await self.finish(ctx)
+
+    async def with_handle(self, ctx: Context) -> str:
+        handle = await ctx.actor(Room, ctx.id).occupy.start()
+        await handle.signal("leave", await self.finish(ctx))
+        return await handle.result()
+
+    async def draw(self, ctx: Context, fails: bool) -> list[bool]:
+        drawn, recorded = [], []
+        for turn in range(3):
+            drawn.append([str(ctx.uuid()), ctx.random.random()])
+            recorded.append(await ctx.once(f"card {{turn}}", list, drawn[-1]))
+            if turn == 1:
+                drawn.append(str(ctx.uuid()))  # No record follows this one in the release.
+                bug() if fails else await self.finish(ctx)
+                recorded.append(await ctx.once("spare", str, drawn[-1]))
+        return [drawn == recorded, len({{*map(str, drawn)}}) == 4]
+
+    async def prepare(self, ctx: Context, has_stamps: bool) -> list[str]:
+        await do(ctx, "greet")
+        room, stamps = ctx.actor(Room, ctx.id), fresh if has_stamps else tuple
+        return [await room.hold(*stamps()), await room.clean(*stamps()), ctx.key]
+
+def listed(status):
+    return sorted(one.id for one in app.calls(client, Stay, status=status))
+
+def ending(handle):
+    while not handle.done():
+        if parked := [one.error for one in app.calls(client, status="parked") if one.id == handle.session.split("/")[1]]:
+            return parked
+        time.sleep(0.05)
+    return handle.result()
+
+with SyncClient(connect_timeout_s=300) as client:
+    stay, room = (lambda id: client.actor(Stay, id)), (lambda id: client.actor(Room, id))
+{EVALUATE_LINES}
+"""
+WAITING = {
+    "after_failed_step": ["apologise"],
+    "after_failed_child": ["clean", "apologise"],
+    "while_handling": ["apologise"],
+    "with_stamps": ["note", "hold", "hold"],
+    "with_handle": ["occupy"],
+}
+"""The methods that wait, with the steps that the release has run. Each actor has the name of its method."""
+PARENTS = ["plain", "plain-visited", "stamped", "stamped-visited"]
+"""The actors whose calls have failed with a child. Stamps are times and UUIDs, and a visit changes the states afterwards."""
+
+
+@pytest.fixture(scope="module", params=releases.since(releases.V0_7))
+def new(request, tmp_path_factory):
+    """Let the release make all calls. Return a program of this code, whose worker has replaced the release's."""
+    folder = tmp_path_factory.mktemp("left")
+    released = releases.install(request.param, folder / "code")
+    record = NEW._replace(copies=1, min_copies=1)
+    with BareSystem(folder, stores=1, sessions=1, record=record) as system, pytest.MonkeyPatch.context() as patch:
+        system.start("store-1", "session-0")
+        system.take("session-0")
+        system.until("session-0", state="open")
+        patch.setenv("TRILOGUE_ADDRESS", ",".join(system.addresses))
+        patch.setenv("TRILOGUE_TOKEN_FILE", str(folder / "token"))
+        (folder / "token").write_text(TOKEN)
+        with program(PROGRAM, None, "current") as new, program(PROGRAM, released, "release") as old:
+            leave_calls(old)
+            new("(workers := app.start())")
+            yield new
+
+
+def leave_calls(old):
+    old("(workers := app.start())")
+    for method in WAITING:
+        old(f"stay({method!r}).{method}.start()")
+    old("stay('waiting-draw').draw.start(False), stay('failed-draw').draw.start(True)")
+    for id in PARENTS:
+        old(f"stay({id!r}).prepare.start({'stamped' in id})")
+    until(old, f"listed('suspended') == {sorted([*WAITING, 'waiting-draw'])}")
+    until(old, f"listed('failed') == {sorted(['failed-draw', *PARENTS])}")
+    until(old, f"all(effects[method] == steps for method, steps in {WAITING}.items())")
+    for id in PARENTS:
+        if "visited" in id:
+            assert old(f"stay({id!r}).visit(), room({id!r}).visit()") == [None, None]
+    old("workers.stop()")
+
+
+@pytest.mark.parametrize("method", WAITING)
+def test_a_waiting_call_takes_the_same_path_and_repeats_nothing(new, method):
+    handle = f"stay({method!r}).{method}.handle(1)"
+    assert new(f"{handle}.signal('go', 'thanks'), ending({handle})") == [True, "thanks"]
+    assert new(f"effects[{method!r}]") == ["bill"]
+
+
+def test_a_waiting_call_draws_the_same_values_and_then_further_ones(new):
+    assert new("stay('waiting-draw').draw.handle(1).signal('go', '')") is True
+    assert new("ending(stay('waiting-draw').draw.handle(1))") == [True, True]
+
+
+def test_a_resumed_call_draws_the_same_values_and_then_further_ones(new):
+    assert new("ending(stay('failed-draw').draw.handle(1).resume())") == [True, True]
+
+
+@pytest.mark.parametrize("id", PARENTS)
+def test_a_resumed_parent_continues_its_failed_child_under_the_same_keys(new, id):
+    keys = [f"hotel/Room/{id}/1", f"hotel/Room/{id}/2", f"hotel/Stay/{id}/1"]
+    assert new(f"ending(stay({id!r}).prepare.handle(1).resume())") == keys
+    assert new(f"effects[{id!r}]") == ["inspect"]
+    until(new, f"{id!r} not in [one.id for one in app.calls(client, status='failed')]")

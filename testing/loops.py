@@ -22,6 +22,8 @@ from trilogue.testing.completion_order import CompletionOrder
 
 T = TypeVar("T")
 TIMERS_UNPRUNED_MAX: Final = 1_024
+BRIEF_DELAY_S: Final = 1.0
+"""A shorter delay before a step's retry counts as a sleep, because it would race with `settle` in real time."""
 _RELAYING_MODULES: Final = "trilogue.durable.replay.loop_hooks", "trilogue.durable.replay.branches"
 _HANDLER_MODULES: Final = "trilogue.durable.replay.", "trilogue.durable.handlers.method_runner"
 
@@ -58,7 +60,7 @@ class _HandlerTimer(NamedTuple):
 
 
 class _Deadline(NamedTuple):
-    """A handler's timeout, which also expires once the virtual clock has moved by its delay."""
+    """A handler's timeout or the delay of a step's retry, which also expires once the virtual clock has moved by its delay."""
 
     due_us: int
     handle: asyncio.TimerHandle
@@ -171,7 +173,6 @@ class WorkerLoop(asyncio.SelectorEventLoop):
             frame, is_sleep = frame.f_back, is_sleep or frame.f_code is asyncio.sleep.__code__
         module = frame.f_globals.get("__name__", "")
         is_step = is_sleep and frame.f_code.co_name == "_call_step"  # The step's function is `asyncio.sleep` itself.
-        is_sleep = is_sleep or frame.f_code is await_next_run.__code__
         if not is_step and not _belongs_to_handler(module):
             return super().call_at(when, callback, *args, context=context)
         if isinstance(owner := getattr(callback, "__self__", None), AttemptTimeout):
@@ -179,6 +180,7 @@ class WorkerLoop(asyncio.SelectorEventLoop):
         context = context or copy_context()
         # The caller has just added its delay to the time. A new reading would give another delay in each run.
         delay_s = round(when - self._last_read_s, 6)
+        is_sleep = is_sleep or (frame.f_code is await_next_run.__code__ and delay_s < BRIEF_DELAY_S)
         if len(self._timers) + len(self._deadlines) >= self._prune_at:
             self._prune()
         if self.order is not None:

@@ -7,7 +7,7 @@ import contextlib
 import heapq
 import math
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
@@ -86,6 +86,7 @@ class Observations:
     virtual_us: dict[int, int] | None = None
     waits: dict[asyncio.Timeout, AwaitedResult] = field(default_factory=dict)
     sleepers: dict[asyncio.Future[None], int] = field(default_factory=dict)  # The waits in memory, with their due times.
+    step_delays: Counter[HandledSession] = field(default_factory=Counter)  # How many steps wait for their retries.
     suspended: dict[str, Suspension] = field(default_factory=dict)  # By session.
     warnings: dict[str, str] = field(default_factory=dict)  # The probable mistakes, by their keys.
     effects: int = 0
@@ -97,8 +98,8 @@ class Observations:
 
     @property
     def limits_wait_for_clock(self) -> bool:
-        """Whether a wait for a named limit may last until the test moves the clock or sends a signal."""
-        return bool(self.limit_waits and (self.applies_rates or self.sleepers))
+        """Whether a wait for a permit or a named limit may last until the test moves the clock or sends a signal."""
+        return bool(self.step_delays or (self.limit_waits and (self.applies_rates or self.sleepers)))
 
 
 class ProbedWorker(HandlerWorker):
@@ -227,8 +228,9 @@ class ProbedPartition(_PartitionWorker):
 
     @property
     def only_waits(self) -> bool:
-        """Whether each busy session awaits a call, a signal, the end of a durable sleep, or a limit that waits for those."""
-        others = (one for one in self._dispatcher.busy.values() if not self._waits[one] and not self._sleeps[one])
+        """Whether each busy session awaits a call, a signal, a time on the virtual clock, or a limit that waits for those."""
+        waits = self._waits, self._sleeps, self._seen.step_delays
+        others = (one for one in self._dispatcher.busy.values() if not any(counts[one] for counts in waits))
         return self.waits_for_handlers and all(self._seen.limits_wait_for_clock and self._is_queued(one) for one in others)
 
     def _is_queued(self, handled: HandledSession) -> bool:
@@ -257,6 +259,11 @@ class ProbedPartition(_PartitionWorker):
         for one in [running[handled] for handled in self._sleeps if handled in running]:
             self._calls.suspensions.look(one, 0)
         return len(running) < count
+
+    def report_failing_steps(self) -> bool:
+        """Begin the reports of failing steps that would follow after some real time, and return whether there were any."""
+        calls = (one.call._requests for one in self._calls._table.running.values())
+        return sum(requests.failing.commit_now() for requests in calls if requests and requests.failing) > 0
 
     @property
     def waits(self) -> int:
@@ -438,6 +445,15 @@ class ProbedPartition(_PartitionWorker):
         finally:
             del seen.sleepers[woken]
             seen.effects += 1
+
+    @contextlib.asynccontextmanager
+    async def retrying(self, handled: HandledSession) -> AsyncIterator[None]:
+        async with super().retrying(handled):
+            try:
+                with _counted(self._seen.step_delays, handled):
+                    yield
+            finally:
+                self._seen.effects += 1
 
     async def use_limit(self, settings: LimitSettings, cost: int) -> GrantedUse:
         seen = self._seen

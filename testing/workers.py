@@ -2,7 +2,7 @@
 
 1. The clock is frozen. `advance` moves it to each alarm, end of a wait and timeout in turn, and lets the workers settle.
 2. The workers have *settled* when every dispatcher has seen all committed messages, and no session is busy. A session that only
-   awaits calls that cannot run yet, signals, the end of a durable sleep or an exhausted limit does not count as busy.
+   awaits calls that cannot run yet, signals, a durable sleep, a step's retry or an exhausted limit does not count as busy.
 3. While they are settling, a handler's sleep ends as soon as nothing else can happen. The sleep takes no virtual time.
 4. A retry also runs without `advance`: once its delay has passed in real time, the clock jumps to the retry's due time.
    The same holds for the timeout of an awaited call.
@@ -199,6 +199,8 @@ class WorkerRunner:
                 if self._loop.expire_timeout():
                     continue
                 if clock.us == end_us:
+                    if sum(partition.report_failing_steps() for partition in self._partitions()):
+                        continue
                     for partition in self._partitions() if clock.us > self._first_expiry_us else ():
                         await partition.review_failures()
                     return

@@ -44,7 +44,7 @@ async def run_with_retries(
 
 
 async def await_next_run(failed: FailedRun) -> None:
-    """Wait until the delay is over, or an operator has ended it. `trilogue.testing` skips this like a sleep."""
+    """Wait until the delay is over, or an operator has ended it. `trilogue.testing` recognises this timer."""
     timer = asyncio.get_running_loop().call_later(failed.delay_s, failed.is_due.set, context=Context())
     try:
         await failed.is_due.wait()

@@ -102,6 +102,14 @@ class StepFailures:
             self._failing[name] = one._replace(step=one.step._replace(due_us=min(one.step.due_us, now_us)))
             one.is_due.set()
 
+    def commit_now(self) -> bool:
+        """Begin the commit that waits for its time (rule 1), and return whether there was one. A test's clock needs this."""
+        if self._timer is None:
+            return False
+        self._timer.cancel()
+        self._begin_commit()
+        return True
+
     def report(self) -> FailingSteps | tuple[()]:
         """Return the `Claim.failing` of the commit that is being built."""
         self._reported = self.listed()

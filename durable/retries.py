@@ -22,6 +22,8 @@ LETTER_START: Final = b'{"app": '
 """How the body of a `DeadLetter` begins."""
 AWAITS_CODE: Final = "A fix or a rollback continues the call, because each worker that starts tries it again."
 """How the reason ends if an event waits for other code."""
+ASKS_CHOICE: Final = "If the code is right, `trilogue handlers retry` lets the call go on with --anyway, or start with --afresh"
+"""What the reason says before that if the call's recorded past does not fit its replay (``replay.premises``)."""
 _LACKS: Final = re.compile(
     rf"{re.escape(AWAITS_CODE)}$"
     r"|has no public method|got an unexpected (argument|field)"
@@ -111,6 +113,11 @@ def needs_newer_code(reason: str) -> bool:
     This reads the error's text, because that is all that a parked session keeps.
     """
     return _LACKS.search(reason.rpartition("\n")[2]) is not None
+
+
+def needs_choice(reason: str) -> bool:
+    """Return whether a parked call waits for an operator's `Choice`, unless other code comes first."""
+    return reason.endswith(f"{ASKS_CHOICE}. {AWAITS_CODE}")
 
 
 @keeps_former_path

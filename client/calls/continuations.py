@@ -22,6 +22,7 @@ import msgpack
 from trilogue.actors.protocol.ids import sender_of
 from trilogue.actors.protocol.sequencing.restricted_calls import is_restricted
 from trilogue.client.calls.call_messages import CALL, SEND, CallMessage, unpack_call
+from trilogue.client.calls.choices import Choice
 from trilogue.client.calls.large_values import LARGE_ARGUMENTS, REF_PADDING, ref_of_call
 from trilogue.client.calls.outcomes import ERROR, LARGE, Failure
 from trilogue.client.calls.parties import OWN, Party, StoredEvent, party_of_timer
@@ -49,9 +50,9 @@ class Continuation(NamedTuple):
         """What identifies the chain among those of its actor."""
         return self.seq or (self.timer, self.at_us)
 
-    def packed(self) -> bytes:
-        """Return the stored form."""
-        packed: bytes = msgpack.packb(self)
+    def packed(self, choice: Choice | None = None) -> bytes:
+        """Return the stored form. An operator's choice is a further item."""
+        packed: bytes = msgpack.packb(self if choice is None else (*self, choice))
         return packed
 
 
@@ -70,6 +71,12 @@ def continuation_of(event: StoredEvent) -> Continuation | None:
         return None
     call = unpack_call(event.body)
     return None if call is None or call.kind > SEND else unpack_continuation(call.arguments.get(CONTINUED))
+
+
+def choice_in(call: CallMessage) -> Choice | None:
+    """Return the operator's choice for a continuation."""
+    chosen = msgpack.unpackb(call.arguments[CONTINUED])[len(Continuation._fields) :]
+    return Choice(chosen[0]) if chosen and chosen[0] in [*Choice] else None
 
 
 def continuing(call: CallMessage, packed: bytes) -> CallMessage:

@@ -74,7 +74,9 @@ async def amend_commit(
         return Amendment(number, commit, has_changed=False)
     if has_signalled := signals and changed.signals is not commit.signals:
         await access.wake(names, session, wall_us() + BACKSTOP_US)
-    if changed.logs is not None and (changed.timers is not commit.timers or changed.steps != commit.steps):
+    if changed.logs is not None and (
+        changed.timers is not commit.timers or changed.steps != commit.steps or changed.logs.new_entries
+    ):
         write = LogsWrite(changed, access.limits)
         seqs = await write_chunks(access, names, session, number, write.appends)
         changed = None if seqs is None else write.stored(seqs)

@@ -126,6 +126,14 @@ def with_records(commit: HandlerCommit, kind: LogKind, records: Sequence[Any]) -
     return commit._replace(logs=(commit.logs or NO_LOGS)._replace(entries=records))
 
 
+def with_journal(commit: HandlerCommit, steps: Mapping[str, bytes], entries: Sequence[bytes]) -> HandlerCommit:
+    """Return a commit whose unfinished event has another journal. The chunks of the former one are spent."""
+    logs = commit.logs or NO_LOGS
+    former = manifest_of(logs.journal)
+    spent = {**logs.spent, LogKind.JOURNAL: former.last_seq + 1} if former.first_seq else logs.spent
+    return commit._replace(steps=steps, logs=logs._replace(journal=b"", spent=spent, entries=(), new_entries=entries))
+
+
 def without_records(commit: HandlerCommit) -> HandlerCommit:
     """Return a stored commit as it was before its logs were read."""
     logs = commit.logs or NO_LOGS

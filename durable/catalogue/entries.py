@@ -18,6 +18,7 @@ from trilogue.actors.protocol.ids import CATALOGUE as CATALOGUE
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commits import unpack
 from trilogue.client.commits.partition_io import PartitionAccess, access_to
+from trilogue.client.parts import ClientParts
 from trilogue.former_paths import keeps_former_path
 
 DEFINITIONS: Final = "#/$defs/"
@@ -160,7 +161,11 @@ class Catalogue:
 
 async def read_catalogue(client: Client, known: Catalogue | None = None) -> Catalogue:
     """Return the current catalogue, reusing `known` if it is up to date. Raises `Unavailable` or `Forbidden`."""
-    parts = parts_of(client)
+    return await catalogue_of(parts_of(client), known)
+
+
+async def catalogue_of(parts: ClientParts, known: Catalogue | None = None) -> Catalogue:
+    """Like `read_catalogue`, with the parts of a client."""
     return await parts.links.across(lambda _: _read_catalogue(access_to(parts, CATALOGUE), known))
 
 

@@ -16,6 +16,7 @@ from trilogue.actors.protocol.errors import HistoryTrimmed, SessionParked, Unava
 from trilogue.actors.protocol.format.handler_sessions import LogKind, values_of_class
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.runtime.clocks import wall_us
+from trilogue.client.calls.choices import Choice
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.amending import NumberedCommit, amend_commit
 from trilogue.client.commits.cancelling import cancel_call
@@ -38,6 +39,7 @@ from trilogue.durable.bookkeeping.trimming import trim_all
 from trilogue.durable.catalogue.entries import owner_of, read_catalogue
 from trilogue.durable.catalogue.publishing import free_class_names
 from trilogue.durable.handlers.group import Group
+from trilogue.durable.management.chosen_calls import with_choice
 from trilogue.durable.management.group_status import unfinished
 from trilogue.durable.management.skipped_calls import keeping_skipped
 from trilogue.durable.states import StateCodec
@@ -151,11 +153,14 @@ async def _later_commit_with(client: Client, name: str, number: int, seq: int) -
                 return commit
 
 
-async def order(client: Client, group: str, session: str, what: Order, seq: int | None = None) -> bool:
+async def order(
+    client: Client, group: str, session: str, what: Order, seq: int | None = None, choice: Choice | None = None
+) -> bool:
     """Retry, skip, pause or resume a session, and return whether it changed.
 
     With `seq`, nothing changes unless that message holds up the session, or something other than a message if `seq` is 0.
-    Raises `UsageError` if the command cannot be applied.
+    A retry applies the `choice` to a parked call, and leaves any other session as it is. Raises `UsageError` if the command
+    cannot be applied, and `VersionMismatch` if a worker would ignore the choice.
     """
     parts, seen = parts_of(client), list[tuple[object, ...]]()
     await parts.links.layout()
@@ -170,6 +175,8 @@ async def order(client: Client, group: str, session: str, what: Order, seq: int 
         if what == "skip" and changed is not None:
             with contextlib.suppress(VersionMismatch):  # An earlier release cannot keep the call.
                 changed = await keeping_skipped(client, access, names, session, commit, changed)
+        if choice is not None and changed is not None:
+            return await with_choice(access, names, session, commit, choice)
         return changed
 
     async def once(access: PartitionAccess, names: GroupSessionNames) -> bool:

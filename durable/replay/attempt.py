@@ -9,7 +9,8 @@
    cancellation does not, its cause was a failure that is now retried, so the work runs. In a branch that is not fully
    followed, the cause may also have been an unseen timeout, so the attempt fails instead.
 5. A step's function may absorb a cancellation. A replay, which skips the function, ignores that cancellation too.
-6. A request is committed with the next outcome. Only after a pause of `UNRECORDED_PAUSE_S_MAX` is it committed before its work.
+6. A request is committed with the next outcome. It is committed before its work only after a pause of
+   `UNRECORDED_PAUSE_S_MAX`, or if it handles an error.
 7. If a step fails after the stop, and its error ends the handler, it is retried even if a `finally` block has acted on that.
 8. If the journal is full, the event fails with that error and without a retry, whatever the handler makes of it.
 9. Work begins only once a commit or a check has shown that no other worker has taken over. A fresh ack counts (``last_ack``).
@@ -43,6 +44,7 @@ from trilogue.durable.replay.matching.matcher import Matcher
 from trilogue.durable.replay.matching.records import Record, Seeker
 from trilogue.durable.replay.matching.review import Occasion, Review
 from trilogue.durable.replay.matching.sends import CallMatchers
+from trilogue.durable.replay.premises import Premises
 from trilogue.durable.replay.recorder import Recorder
 from trilogue.durable.replay.replay_order import BranchRequest, ReplayOrder
 from trilogue.durable.replay.shared_work import SharedWork
@@ -122,6 +124,8 @@ class Attempt:
         self.branches = branches
         self.order = ReplayOrder(self.journal, branches, self._timer_fires)
         self.landmarks = Landmarks(self.journal, self.order.line)
+        self.has_past = bool(self.journal.requests)
+        self.premises = Premises(self.journal, branches, self.order, self.landmarks, self.cannot_continue)
         self.findings: MatchFindings | None = None  # Set once a request looks for its record by its arguments.
         self.reviews: list[Review] = []
         self.obstacle: CannotContinue | None = None  # rule 10
@@ -201,9 +205,14 @@ class Attempt:
             matcher.review.check_new(seeker)
         return record
 
-    def note_new_work(self, request: BranchRequest, what: str) -> None:
-        """Warn if the call has already been where this work begins. If it was only waiting there, that wait may be gone."""
-        later = self.landmarks.unrepeated_after(request.branch.passed)
+    def admit(self, request: BranchRequest, what: str) -> None:
+        """Let a step's or a call's work begin, or raise `CannotContinue` (``premises``).
+
+        Warn if the call has already been where new work begins. If it was only waiting there, that wait may be gone.
+        """
+        self.premises.check(request)
+        is_new = request.subject is None or self.journal.get(REQUESTED, request.subject) is None
+        later = self.landmarks.unrepeated_after(request.branch.passed) if is_new else None
         is_retry = request.is_retry or request.subject in self.expected_steps
         if later is not None and not (is_retry or request.follows_stop or self.landmarks.is_order_lost):
             self._new_work = self._new_work or what
@@ -250,6 +259,8 @@ class Attempt:
         self.close()
         if self._mistake is not None:
             raise self._mistake
+        if self.has_past and self.machine.phase is not CallPhase.STOPPING:
+            self.premises.check(None)
 
     def close(self) -> None:
         """End the attempt. Each request that remains raises `Superseded`."""
@@ -276,6 +287,7 @@ class Attempt:
         self._by_subject.clear()
         self._timeouts.clear()
         self.failures.clear()
+        self.premises.release()
 
     # ------------------------------------------------------------------ requests
 
@@ -290,6 +302,7 @@ class Attempt:
         while self._slept:
             self.recorder.add(self._slept.pop())
         request = BranchRequest(branch, self.branches.now_s(), follows_stop=self.machine.phase is CallPhase.STOPPING)
+        request.handles_error = self.branches.handles_error(branch)
         opened = _OpenRequest(self, request, inputs)
         branch.is_inside = True
         self._open_requests += 1
@@ -317,6 +330,8 @@ class Attempt:
         request.subject = subject
         request.is_retry = self.journal.get(Kind.RETRIED, subject) is not None
         request.branch.requests(subject)
+        if self.has_past:
+            self.premises.repeated(request, subject)
         if subject in self.landmarks.positions:
             self.branches.clock += 1
             self.landmarks.note_request(subject, self.branches.clock)
@@ -343,8 +358,16 @@ class Attempt:
                 self.order.resume_timeouts(request.branch)
                 await asyncio.sleep(2 * failure.value + PATIENCE_S)
                 error = TimeoutError(f"{label} was cancelled")
-            error.add_note(f"In an earlier attempt, {label} failed, and the handler continued with other work.")
+            revocation = JournalEntry(Kind.REVOKED, failure.subject, 0, failure.place)
+            self.recurs(error, label, failure, revocation if failure.kind == Kind.FAILED else None)
             raise error
+
+    def recurs(self, error: BaseException, label: str, recorded: JournalEntry, revocation: JournalEntry | None) -> None:
+        """Note that a branch gets the error of a recorded failure. The entry `revocation` would let its request run again."""
+        error.add_note(f"In an earlier attempt, {label} failed, and the handler continued with other work.")
+        if revocation is not None:
+            error.add_note("To run it again, let the call go on anyway, or start it afresh: see `trilogue handlers retry`.")
+            self.premises.recurs(error, recorded, revocation)
 
     async def _await_cancellation(self, request: BranchRequest, recorded_s: float, label: str) -> None:
         is_followed = request.is_nested or all(one.is_followed for one in request.branch.lineage())
@@ -377,12 +400,13 @@ class Attempt:
         assert request.subject is not None
         if self.journal.get(REQUESTED, request.subject) is None:
             waited_ms = max(0, round(1000 * (request.began_s - request.branch.resumed_s)))
-            origin: tuple[Any, ...] = request.branch.id, waited_ms
-            if self.landmarks.positions and self.landmarks.unrepeated_after(request.branch.passed) is not None:
-                origin = RequestOrigin(request.branch.id, waited_ms, is_inserted=True)
+            is_inserted = self.has_past and self.landmarks.unrepeated_after(request.branch.passed) is not None
+            if is_inserted:
                 self.landmarks.note_inserted(request.subject)
+            may_undo = request.handles_error and request.wait is None and not request.is_nested
+            origin = RequestOrigin(request.branch.id, waited_ms, is_inserted, may_undo, request.branch.draws, request.arguments)
             has_paused = not request.is_nested and request.began_s - self._active_s >= UNRECORDED_PAUSE_S_MAX
-            self.recorder.add(JournalEntry(REQUESTED, request.subject, place, origin), is_decisive=has_paused)
+            self.recorder.add(JournalEntry(REQUESTED, request.subject, place, origin), is_decisive=has_paused or may_undo)
 
     def arrive(self, request: BranchRequest, kind: Kind, value: Any) -> JournalEntry:
         """Give a new outcome its place, and record it unless it is a failure, a wait's or a start's."""

@@ -7,6 +7,7 @@ It is therefore equal in all attempts, however the branches interleave. The same
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -20,6 +21,7 @@ from trilogue.durable.replay.matching.landmarks import AT_START, Passed, SendOri
 
 ID_ANCESTORS_MAX: Final = 7  # An id begins with the ids of this many ancestors.
 SLEEPS_IN_A_ROW_MAX: Final = 16  # The further sleeps of a branch that makes no request, such as a heartbeat, are not followed.
+DRAWS_MASK: Final = 0xFFFF_FFFF
 _new = tuple.__new__  # Much faster than a `NamedTuple`'s constructor, but it needs all fields.
 
 
@@ -51,6 +53,8 @@ class Branch:
     is_held: bool = False  # True while its request waits for other branches.
     is_joining: bool = False  # True while it waits for other branches to compensate.
     is_overtaken: bool = False  # True if the replay has gone on without its next request. Its children may then be further on.
+    handles_error: bool = False  # True if its parent was handling an error when it created it.
+    inherited_draws: int = 0  # Its parent's `draws` at that time.
     passed: Passed = AT_START
     running: dict[Branch, None] = field(default_factory=dict)  # Its running children, and the orphans of its ended ones.
     timers: list[BranchTimer] = field(default_factory=list)  # The pending ones.
@@ -63,6 +67,14 @@ class Branch:
     spawned: int = 0
     fired: int = 0
     slept_s: float = 0
+
+    @property
+    def draws(self) -> int:
+        """A number that changes with each value that this branch draws, or that its ancestors drew before it began."""
+        if not self.series:
+            return self.inherited_draws
+        states = [one.getstate()[1] for one in self.series.values()]  # The generator's words, and then its position.
+        return (self.inherited_draws + sum(state[0] + state[-1] for state in states)) & DRAWS_MASK
 
     def lineage(self) -> Iterator[Branch]:
         """Yield this branch and its ancestors."""
@@ -162,7 +174,9 @@ class Listener(Protocol):
 class Branches:
     """The running branches. `task` is the handler's, or None if the handler runs without one."""
 
-    def __init__(self, task: asyncio.Task[Any] | None, began_s: float) -> None:
+    def __init__(self, task: asyncio.Task[Any] | None, began_s: float, outer_error: BaseException | None = None) -> None:
+        """`outer_error` is what the program was handling when it started the event loop."""
+        self._outer_error = outer_error
         self.root = Branch(b"", task, resumed_s=began_s, is_followed=True)
         self.by_task: dict[object, Branch] = {task: self.root}
         self.new_timers: dict[BranchTimer, None] = {}  # The pending timers that the listener has not taken from here.
@@ -188,6 +202,10 @@ class Branches:
             return self.root
         return self.by_task.get(task) or self.spawn(self.root, task, "")
 
+    def handles_error(self, running: Branch) -> bool:
+        """Return whether the running branch is handling an error, as in an `except` block, or was created in one."""
+        return running.handles_error or ((error := sys.exception()) is not None and error is not self._outer_error)
+
     def note_send(self, send: object) -> None:
         """Note where the running branch makes a send."""
         branch = self.current()
@@ -208,6 +226,8 @@ class Branches:
         id = parent.id[: ID_ANCESTORS_MAX * ID_PART_BYTES] + _digest(parent.id, name, parent.children[name])
         branch = self.by_task[task] = self._by_id[id] = Branch(id, task, parent, self.ticks, parent.resumed_s)
         branch.passed = parent.passed
+        branch.handles_error = self.handles_error(parent)
+        branch.inherited_draws = parent.draws
         parent.spawned += 1
         parent.running[branch] = None
         task.add_done_callback(self._ended)

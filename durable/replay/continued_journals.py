@@ -1,20 +1,27 @@
-"""Turns the journal of a failed call into that of its continuation (``continuations``). Pure. Rules:
+"""Turns the journal of a failed call into that of its continuation, and applies an operator's `Choice`. Pure. Rules:
 
 1. The copy of the former message is dropped, because the continuation has a message of its own.
 2. A parent may pass other arguments. What the journal has of the former ones is dropped too.
 3. The journal ends with an interruption (``children.continuing``), even if the call was skipped while it was waiting.
+4. It notes whether the actor's state has changed since the failure, and whether the call is to go on anyway (``premises``).
+5. A call that starts afresh keeps only the time of that choice, which gives it a new key. A stopped call never does.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
 
 from trilogue.client.calls.call_messages import Arguments
+from trilogue.client.calls.choices import Choice
 from trilogue.client.calls.large_values import LARGE_ARGUMENTS
+from trilogue.client.calls.outcomes import ERROR
+from trilogue.client.commits.commits import listed_seqs
 from trilogue.client.commits.failures.notes import FailedWork
 from trilogue.durable.replay.children.continuing import outstanding_calls
 from trilogue.durable.replay.inline_form import InlineForm, journal_of
 from trilogue.durable.replay.journal import CallJournal, JournalEntry, Kind
+from trilogue.durable.replay.recorder import LOGGED
 
 
 def awaited_calls(work: FailedWork) -> set[tuple[str, int | None]]:
@@ -22,13 +29,21 @@ def awaited_calls(work: FailedWork) -> set[tuple[str, int | None]]:
     return {(session, seq) for _, session, seq in outstanding_calls(journal_of(work.steps, work.entries), work.call_seqs)}
 
 
-def continued_journal(
-    steps: Mapping[str, bytes], logged: Sequence[bytes], former: Arguments, arguments: Arguments
-) -> tuple[Mapping[str, bytes], Sequence[bytes]]:
-    """Return the `steps` and the logged entries of the continuation, given the arguments of both calls."""
-    if not steps:
-        return {}, ()
-    journal = journal_of(steps, logged)
+def unsuccessful_calls(journal: CallJournal, call_seqs: Sequence[Any]) -> Iterator[tuple[str, int]]:
+    """Yield the session and the seq of each stored child, unless the journal has its result."""
+    first, listed = listed_seqs(call_seqs)
+    seqs = dict(enumerate(listed, first))
+    for index, call in enumerate(journal.calls):
+        returned, stored = journal.get(Kind.RETURNED, index), journal.get(Kind.STORED, index)
+        seq = seqs.get(index) if stored is None else stored.value
+        if isinstance(seq, int) and seq and (returned is None or (returned.value or ERROR).startswith(ERROR)):
+            yield call.session, seq
+
+
+def continued(
+    journal: CallJournal, former: Arguments, arguments: Arguments, has_state_changed: bool, choice: Choice | None
+) -> list[JournalEntry]:
+    """Return the entries of a continuation, given the arguments of both calls."""
     changed = {name for name in (*former, *arguments) if former.get(name) != arguments.get(name)}
     entries = [one for one in journal.entries if one.kind != Kind.MESSAGE]
     if changed and (start := journal.get(Kind.STARTED, "")) is not None:
@@ -36,9 +51,39 @@ def continued_journal(
         unchanged = {} if LARGE_ARGUMENTS in changed else {name: one for name, one in seen.items() if name not in changed}
         entries = [one for one in entries if one.kind != Kind.STARTED]
         entries.insert(0, JournalEntry(Kind.STARTED, "", 0, (state, unchanged, *rest)))
+    if entries and has_state_changed:
+        entries.append(JournalEntry(Kind.CHANGED, ""))
+    if entries and choice is Choice.ANYWAY:
+        entries.append(JournalEntry(Kind.CHOSEN, "", 0, choice))
     if journal.calls and entries[-1].kind != Kind.INTERRUPTED:
         earlier = journal.get(Kind.INTERRUPTED, "")
         entries.append(JournalEntry(Kind.INTERRUPTED, "", 0, {} if earlier is None else earlier.value))
-    if logged and entries:
-        return steps, [one.packed() for one in entries]
+    return entries
+
+
+def going_on(journal: CallJournal) -> list[JournalEntry]:
+    """Return the entries that let a parked call go on anyway. If its journal ends with an interruption, it still must."""
+    return [
+        JournalEntry(Kind.CHOSEN, "", 0, Choice.ANYWAY),
+        *(one for one in journal.entries[-1:] if one.kind == Kind.INTERRUPTED),
+    ]
+
+
+def may_start_afresh(journal: CallJournal) -> bool:
+    """Return whether the call has a past to drop, and has not got a stop (rule 5)."""
+    return bool(journal.entries) and journal.get(Kind.STOPPED, "") is None
+
+
+def afresh(journal: CallJournal, now_us: int, *, keeps_message: bool) -> list[JournalEntry]:
+    """Return the entries of a call that starts afresh (rule 5)."""
+    message = journal.get(Kind.MESSAGE, "") if keeps_message else None
+    return [JournalEntry(Kind.STARTED, "", 0, (b"", {}, now_us)), *filter(None, [message])]
+
+
+def stored_form(entries: Sequence[JournalEntry], *, is_logged: bool = False) -> tuple[Mapping[str, bytes], Sequence[bytes]]:
+    """Return a commit's `steps`, and the entries for its log."""
+    if not entries:
+        return {}, ()
+    if is_logged:
+        return LOGGED, [one.packed() for one in entries]
     return InlineForm(CallJournal(entries)).steps([None] * len(entries)), ()

@@ -12,10 +12,12 @@ from functools import partial
 from types import CodeType
 from typing import Any, Final, NamedTuple
 
+from trilogue.client.values.argument_digests import ITEMS_MAX, digest_of_arguments
 from trilogue.client.values.fingerprints import KEPT_BYTES_MAX, Fingerprint, Fingerprints, parts_of
 from trilogue.client.values.value_format import PRIMITIVES
 
 WHOLE_READINGS_STEPS_MAX: Final = 100
+LATER_ITEMS_MAX: Final = 128
 _IMMUTABLE: Final = PRIMITIVES | {CodeType}
 
 
@@ -45,6 +47,10 @@ class Inputs:
             value if type(value) in _IMMUTABLE and sys.getsizeof(value) <= KEPT_BYTES_MAX else self._observed(value)
             for value in parts_of(work)
         ]
+
+    def digest(self, work: partial[Any]) -> int:
+        """Return what later attempts can compare with the inputs of the step that was just observed."""
+        return digest_of_arguments(work, ITEMS_MAX if self._steps <= WHOLE_READINGS_STEPS_MAX else LATER_ITEMS_MAX)
 
     def _observed(self, value: Any) -> _Observed:
         fingerprint = self._fingerprints.of(value, is_whole=self._steps <= WHOLE_READINGS_STEPS_MAX)

@@ -66,6 +66,8 @@ class Kind(IntEnum):
     USED = 27  # A `CallRecord` that describes a use of a handle (``handle_uses``). Its subject is that use's step.
     CONTINUES = 28  # The index of the void call that this call continues.
     INTERRUPTED = 29  # {class: group} of the called actors. An attempt has failed while calls were outstanding.
+    CHANGED = 30  # None. The actor's state has changed since the entries before this one (``premises``).
+    CHOSEN = 31  # An operator's `Choice` about the entries before this one.
 
 
 FAILURES: Final = (Kind.FAILED, Kind.TIMED_OUT, Kind.CANCELLED)
@@ -76,11 +78,14 @@ _REPEATABLE: Final = frozenset({*FAILURES, Kind.CALLED, Kind.LEFT, Kind.REVOKED,
 
 
 class RequestOrigin(NamedTuple):
-    """The branch that made a request, and the time since that branch's previous outcome."""
+    """The branch that made a request, the time since that branch's previous outcome, and the request's ``premises``."""
 
     branch: bytes
     waited_ms: int
-    is_inserted: bool = False  # See ``landmarks``. It is stored only if it is true.
+    is_inserted: bool = False  # See ``landmarks``.
+    handles_error: bool = False  # True for a step or a call that began while the method handled an error.
+    draws: int | None = None  # `Branch.draws`.
+    arguments: int | None = None  # A step's `digest_of_arguments`.
 
 
 class Match(NamedTuple):

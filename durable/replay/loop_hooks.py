@@ -6,6 +6,7 @@ Neither a branch nor a task of trilogue starts eagerly, because it would run bef
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Callable, Iterator
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
@@ -35,7 +36,18 @@ _scope: Final = ContextVar["Scope | None"]("scope", default=None)
 class Scope:
     """The branches of a handler call's current event. They are created on first use, because most events need none."""
 
-    __slots__ = ("_began_s", "_ordered", "_ordering", "_seen", "_task", "branches", "context", "on_task", "unstarted")
+    __slots__ = (
+        "_began_s",
+        "_ordered",
+        "_ordering",
+        "_outer_error",
+        "_seen",
+        "_task",
+        "branches",
+        "context",
+        "on_task",
+        "unstarted",
+    )
 
     def __init__(
         self, task: asyncio.Task[Any] | None = None, on_task: Callable[[asyncio.Task[Any], str], bool] | None = None
@@ -46,6 +58,7 @@ class Scope:
         self.context: Any = None  # The handler's `Context`.
         self.on_task = on_task
         self._task = task
+        self._outer_error = sys.exception()
         self._began_s = 0.0 if task is None else task.get_loop().time()
         self._ordering: FrameType | None = None  # The frame of the `as_completed` that is creating tasks.
         self._ordered: Iterator[Any] = _NOTHING
@@ -68,7 +81,7 @@ class Scope:
     def own_branches(self) -> Branches:
         """Return the current event's branches."""
         if self.branches is None:
-            self.branches = Branches(self._task, self._began_s)
+            self.branches = Branches(self._task, self._began_s, self._outer_error)
         return self.branches
 
     def new_unstarted(self, warn: Callable[[str, str], None]) -> UnstartedCalls:

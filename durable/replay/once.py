@@ -5,7 +5,7 @@
 2. If a step has a result or is running, its name may be used again only for the same function with equal arguments.
 3. A step within another step's work is recorded like any other, but has no place in the order.
 4. A replay skips a step, so what the step does to its context variables does not reach the handler.
-5. A new step runs even where the call has already been, because a fix may rename a step. That gives a warning.
+5. A new step runs even where the call has already been, unless the ``premises`` forbid that. It gives a warning.
 6. A step ends with its attempt (``step_endings``). If it is cancelled for that reason, what it returns is not recorded.
 """
 
@@ -83,7 +83,7 @@ class Steps:
             text = f"step {name!r} needs a function, but got a value of type {type(function).__name__}"
             raise TypeError(f"{text}: write ctx.once({name!r}, work, argument), and not ctx.once({name!r}, work(argument))")
         work = partial(function, *arguments, **options)
-        return self._run(name, work, retry, self._inputs.observe(work))
+        return self._run(name, work, retry, self._inputs.observe(work), self._inputs.digest(work))
 
     def has_begun(self, name: str) -> bool:
         """Return whether this or an earlier attempt has begun the step."""
@@ -94,7 +94,7 @@ class Steps:
         """The names of the steps that the attempt has requested."""
         return self._uses
 
-    async def _run(self, name: str, work: partial[Any], retry: RetryPolicy | None, inputs: list[Input]) -> Any:
+    async def _run(self, name: str, work: partial[Any], retry: RetryPolicy | None, inputs: list[Input], digest: int) -> Any:
         attempt, use = self.attempt, self._use_of(name, inputs)
         try:
             while use.is_running:
@@ -106,6 +106,7 @@ class Steps:
         try:
             with attempt.request(name, inputs) as request:
                 request.is_nested = in_step.get()
+                request.arguments = digest
                 attempt.identify(request, name)
                 if not use.has_returned and name in attempt.journal.failures:
                     await attempt.replay_failure(request, f"step {name!r}")
@@ -151,10 +152,9 @@ class Steps:
         """Run the step. Return the entry of its result, and that result as a replay would load it, or `_NOT_LOADED`."""
         attempt = self.attempt
         await attempt.defer(request)
-        if attempt.landmarks.positions and not request.is_nested:
+        if attempt.has_past and not request.is_nested:
             attempt.review(Occasion.WORK)
-            if attempt.journal.get(REQUESTED, name) is None:
-                attempt.note_new_work(request, f"runs the new step {name!r}")
+            attempt.admit(request, f"runs the new step {name!r}")
         try:
             attempt.recorder.check_room(0, requests=attempt.journal.get(REQUESTED, name) is None)
         except MessageTooLarge as error:

@@ -19,7 +19,7 @@ INLINE_ENTRIES_MAX: Final = 256
 FORMER_RESULT_BYTES_MAX: Final = 8 << 20
 _INDECISIVE: Final = Kind.REQUESTED, Kind.SET, Kind.STORED, Kind.RETRIED, Kind.MESSAGE, Kind.STARTED, Kind.RUN
 _REPEATED: Final = Kind.FAILED, Kind.CALLED  # The commit's form has these twice.
-_LOGGED: Final = {NOTES: pack(({}, {}))}  # A commit's `steps` must not be empty while its event is unfinished.
+LOGGED: Final = {NOTES: pack(({}, {}))}  # A commit's `steps` must not be empty while its event is unfinished.
 
 
 class Recorder:
@@ -101,6 +101,6 @@ class Recorder:
                 self._steps = self._inline.steps(self._packed)
                 return self._steps, ()
             self.is_logged = True
-            self._steps = _LOGGED
+            self._steps = LOGGED
         packed, self._packed = self._packed, []
         return self._steps, [known or entry.packed() for entry, known in zip(entries[-len(packed) :], packed, strict=True)]

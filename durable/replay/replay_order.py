@@ -43,6 +43,8 @@ class BranchRequest:
     is_retry: bool = False  # True if it has failed in an earlier attempt, without being caught.
     is_inserted: bool = False
     follows_stop: bool = False
+    handles_error: bool = False
+    arguments: int | None = None  # A step's `digest_of_arguments`.
     is_nested: bool = False  # True within a step. A replay that skips that step does not repeat it, so it has no place.
 
 

@@ -105,6 +105,8 @@ class WaitRunner:
         if (entry := attempt.journal.get(Kind.WAITING, subject)) is None:
             if attempt.reviews:
                 attempt.review(Occasion.WAIT)
+            if attempt.has_past:
+                attempt.premises.check(request)
             try:
                 attempt.recorder.check_room(len(subject), requests=1)
             except MessageTooLarge as error:

@@ -482,6 +482,9 @@ WRITTEN_CALLS_SINCE: Final = 13
 CONTINUATIONS_SINCE: Final = 14
 """The first wire version whose workers continue failed calls, and whose SessionActors erase the kept copies of those."""
 
+CHOICES_SINCE: Final = 15
+"""The first wire version whose workers follow an operator's choice to go on anyway, or to start afresh."""
+
 SLOW_SYNCS_SINCE: Final = 10
 """The first wire version in which STORED may have `sync_us`, and ACKED `pace_us`."""
 

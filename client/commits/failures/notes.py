@@ -142,6 +142,7 @@ class FailureNote(NamedTuple):
     arguments_digest: bytes = b""  # Set if the arguments are a large value.
     has_large_outcomes: bool = False
     has_children: bool = False
+    state_digest: bytes = b""  # Of the state from which the call began. Earlier releases noted none.
 
     @property
     def shelf(self) -> Shelf:
@@ -256,10 +257,16 @@ def ended_call(
         has_begun=has_begun,
         arguments_digest=b"" if (ref := ref_of_call(call)) is None else ref.digest,
         has_children=bool(commit.call_seqs),
+        state_digest=state_digest_of(commit) if commit.steps else b"",
     )
     has_receivers = call.kind != CALL and (earlier is not None or is_handler_id(event.sender_id))
     body = pack_call(*without_continuation(call)._replace(detail=call.detail if has_receivers else None))
     return EndedCall(note, FailedWork(body, failure.reason, commit.steps, commit.call_seqs, signals), commit)
+
+
+def state_digest_of(commit: HandlerCommit) -> bytes:
+    """Return what changes with a commit's state. That of a state in a change log also changes when the log is rewritten."""
+    return blake2b(commit.state, digest_size=8).digest()
 
 
 def _bounded(text: str, characters_max: int) -> str:

@@ -16,10 +16,11 @@ from typing import Any, Final
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import NoResult, VersionMismatch
-from trilogue.actors.protocol.format.wire_messages import CONTINUATIONS_SINCE, MessageType
+from trilogue.actors.protocol.format.wire_messages import CHOICES_SINCE, CONTINUATIONS_SINCE, MessageType
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, partition_of, sender_id_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.client.calls.call_messages import pack_call, unpack_call
+from trilogue.client.calls.choices import Choice
 from trilogue.client.calls.continuations import Continuation, continuing
 from trilogue.client.calls.large_values import detach_arguments
 from trilogue.client.commits.commits import GroupSessionNames, pack
@@ -31,11 +32,13 @@ from trilogue.client.parts import ClientParts
 
 RESUMING_SENDER: Final = "operator"
 
-Choice = Callable[[ActorFailures], FailureNote | None]
+Picker = Callable[[ActorFailures], FailureNote | None]
 """Picks one of an actor's failures."""
 
 
-async def resume_calls(parts: ClientParts, group: str, session: str, choices: Sequence[Choice]) -> list[int | NoResult]:
+async def resume_calls(
+    parts: ClientParts, group: str, session: str, pickers: Sequence[Picker], choice: Choice | None = None
+) -> list[int | NoResult]:
     """Resume failures of one actor in this order. Return the seq of each continuation, or why it has none.
 
     Raises `Forbidden`, `VersionMismatch`, or `Unavailable`, after which the call can be repeated.
@@ -45,20 +48,24 @@ async def resume_calls(parts: ClientParts, group: str, session: str, choices: Se
     results: list[int | NoResult] = []
 
     async def once(access: PartitionAccess, names: GroupSessionNames) -> None:
-        _, actor = await asyncio.gather(_check_workers(access, group), failures_of(access, names, session))
-        while len(results) < len(choices):
-            results.append(await _resume(access, names, actor, choices[len(results)](actor)))
+        _, actor = await asyncio.gather(check_resuming(access, group, choice), failures_of(access, names, session))
+        while len(results) < len(pickers):
+            results.append(await _resume(access, names, actor, pickers[len(results)](actor), choice))
 
     await retry_until(parts.links.deadline(), partial(with_partition_for, parts, group, session, once))
     return results
 
 
-async def _check_workers(access: PartitionAccess, group: str) -> None:
-    def read(status: Any) -> int:
-        return int(status.get("worker_versions", {group: 0}).get(group, CONTINUATIONS_SINCE))
+async def check_resuming(access: PartitionAccess, group: str, choice: Choice | None) -> None:
+    """Raise `VersionMismatch` if an earlier release would refuse a continuation, or would ignore the choice."""
+    needed = CONTINUATIONS_SINCE if choice is None else CHOICES_SINCE
 
-    if await access.links.ask(access.log, read, MessageType.STATUS) < CONTINUATIONS_SINCE:
-        raise VersionMismatch(f"an earlier release cannot resume calls: upgrade all machines and {group}'s workers")
+    def read(status: Any) -> int:
+        return int(status.get("worker_versions", {group: 0}).get(group, needed))
+
+    if await access.links.ask(access.log, read, MessageType.STATUS) < needed:
+        what = "resume calls" if choice is None else "let a call go on anyway or start afresh"
+        raise VersionMismatch(f"an earlier release cannot {what}: upgrade all machines and {group}'s workers")
 
 
 def _outbox_id(names: GroupSessionNames, continuation: Continuation, cancelled: Collection[int] = ()) -> str:
@@ -72,7 +79,7 @@ async def was_resumed(access: PartitionAccess, names: GroupSessionNames, session
 
 
 async def _resume(
-    access: PartitionAccess, names: GroupSessionNames, actor: ActorFailures, failure: FailureNote | None
+    access: PartitionAccess, names: GroupSessionNames, actor: ActorFailures, failure: FailureNote | None, choice: Choice | None
 ) -> int | NoResult:
     session = actor.session
     if failure is not None and (seq := actor.next_seq(failure)) is not None:
@@ -84,7 +91,7 @@ async def _resume(
     is_gone = await is_withdrawn(access, names, actor, failure.continuation, await removals_of(access, session))
     if is_gone or work is None or (call := unpack_call(work.body)) is None:
         return NoResult(f"the arguments or the journal of the failed call of {failure.method} to {session!r} were deleted")
-    packed = failure.continuation.packed()
+    packed = failure.continuation.packed(choice)
     body = pack_call(*continuing(call, packed))
     if len(body) > access.limits.body_bytes_max:
         arguments, value = detach_arguments(call.arguments)

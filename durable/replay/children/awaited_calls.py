@@ -139,7 +139,9 @@ class AwaitedCalls:
             if is_new:
                 self._attempt.failed(OpenFailure(JournalEntry(Kind.CAUGHT, index), index, None, error), request.branch)
             elif outcome.startswith(ERROR) and not isinstance(error, CannotContinue):
-                error.add_note(f"In an earlier attempt, {label_of(call)} failed, and the handler continued with other work.")
+                caught = self._journal.get(Kind.CAUGHT, index)
+                assert caught is not None
+                self._attempt.recurs(error, label_of(call), caught, voiding(self._journal, index, outcome))
             raise
 
     def value_in(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from itertools import filterfalse
 from typing import Final
 
@@ -157,8 +157,6 @@ class CallIssuer:
         self._unstarted.leave_early(due)
         if self._matchers is not None:
             due = self._unsent(due, waits, self._matchers)
-        for wait in waits.values() if self._attempt.landmarks.positions else ():
-            self._attempt.note_new_work(wait.request, f"makes a new call of {wait.call.method} to {wait.call.session!r}")
         if self._void:
             for wait, index in zip(waits.values(), self._void.take([one.record for one in waits.values()]), strict=True):
                 wait.continues = index
@@ -166,8 +164,17 @@ class CallIssuer:
                 if self._void.has_alike(record):
                     text = f"a one-way call of {record.method} to {record.session!r} repeats the steps of one that has failed"
                     self._attempt.host.warn(f"not continued {record.method}", f"{text}: await it, so that it continues them")
+        if self._attempt.has_past:
+            self._admit(waits.values())
         self._host.sends = staying
         self._turns.add((Leaving(send, waits.get(id(send))) for send in due), len(waits))
+
+    def _admit(self, waits: Collection[PendingCall]) -> None:
+        for wait in waits:
+            if wait.continues is not None:
+                self._attempt.premises.repeated(wait.request, wait.continues)
+        for wait in waits:
+            self._attempt.admit(wait.request, f"makes a new call of {wait.call.method} to {wait.call.session!r}")
 
     # ------------------------------------------------------------------ the one-way sends that remain
 

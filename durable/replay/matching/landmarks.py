@@ -158,6 +158,11 @@ class Landmarks:
             ends.pop()
         return self.subject_at(ends[-1]) if ends and ends[-1] > passed.firm else None
 
+    def unrepeated_work_after(self, passed: Passed) -> list[Subject]:
+        """Like `unrepeated_after`, but return all such steps and calls."""
+        further = self._subjects[passed.firm // SPACING :] if self.unrepeated_after(passed) is not None else ()
+        return [one for one in further if not isinstance(one, bytes) and self.positions[one] not in self.repeated]
+
     @property
     def is_replayed(self) -> bool:
         """Whether the attempt has repeated the journal's last request, and has waited for each branch on the way."""

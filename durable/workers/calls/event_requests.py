@@ -116,6 +116,13 @@ class EventRequests:
         findings = self.attempt.findings
         return findings.bars if findings is not None and findings.must_restart else None
 
+    def revoke_failures(self, error: BaseException) -> bool:
+        """Return whether the next attempt runs a request again whose failure is behind this error (``premises``, rule 5)."""
+        revocations = self.attempt.premises.revocations_for(error)
+        for entry in revocations:
+            self.attempt.recorder.add(entry)
+        return bool(revocations)
+
     # ------------------------------------------------------------------ what the journal keeps beside the requests
 
     @property

@@ -292,6 +292,8 @@ class HandlerCall(CallServices):
         """End the call, whose current event has failed with this error."""
         if (obstacle := self._obstacle(error)) is not None:
             return self._blocked(obstacle)
+        if self._requests is not None and not self.is_over and self._requests.revoke_failures(error):
+            return replace(self.end(), bars={})  # The call restarts at once, which does not count as an attempt.
         if self.unreadable is UnreadablePart.NEWER_CALL and (is_handler_id(self.sender_id) or not self.is_answered):  # rule 9
             failed = self.end(f"{traceback_of(error)}. {AWAITS_CODE}")
             return replace(failed, is_outdated=True, must_park=self.is_answered)

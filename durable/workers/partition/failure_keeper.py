@@ -10,17 +10,20 @@ from trilogue.actors.protocol.errors import TerminalError
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.calls.call_messages import unpack_call
-from trilogue.client.calls.continuations import without_continuation
+from trilogue.client.calls.choices import Choice
+from trilogue.client.calls.continuations import choice_in, without_continuation
 from trilogue.client.calls.large_values import ref_of_outcome
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.commits.failures.erasing import check_published, check_written, is_withdrawn, removals_of
 from trilogue.client.commits.failures.kept import keep_work, publish, read_published, read_work
-from trilogue.client.commits.failures.notes import GRACE_US, ActorFailures, FailureNote, NoteKind, note_in
+from trilogue.client.commits.failures.notes import GRACE_US, ActorFailures, FailureNote, NoteKind, note_in, state_digest_of
 from trilogue.client.commits.failures.resuming import was_resumed
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.direct.value_store import ValueNote, ValueUse
 from trilogue.durable.bookkeeping.failure_eviction import FloodGuard, Warn
-from trilogue.durable.replay.continued_journals import continued_journal
+from trilogue.durable.replay.continued_journals import afresh, continued, may_start_afresh, stored_form
+from trilogue.durable.replay.inline_form import journal_of
+from trilogue.durable.workers.awaiting.abandoned_children import abandon_children
 from trilogue.durable.workers.rules.effects import FindChainEffect, KeepFailureEffect, PublishNoteEffect
 from trilogue.durable.workers.rules.endings import InheritedWork, ResumedLongAgo, lost_chain, without_chain
 
@@ -84,8 +87,14 @@ class FailureKeeper:
         former, call = unpack_call(work.body), unpack_call(effect.event.body)
         assert former is not None
         assert call is not None
-        steps, entries = continued_journal(work.steps, work.entries, former.arguments, without_continuation(call).arguments)
-        return InheritedWork(steps, entries, work.call_seqs, work.signals)
+        journal, choice = journal_of(work.steps, work.entries), choice_in(call)
+        if choice is Choice.AFRESH and may_start_afresh(journal):
+            await abandon_children(access.parts, journal, work.call_seqs)
+            return InheritedWork(*stored_form(afresh(journal, wall_us(), keeps_message=False)), (), work.signals)
+        assert effect.handled.commit is not None
+        has_changed = last.state_digest not in (b"", state_digest_of(effect.handled.commit))
+        entries = continued(journal, former.arguments, without_continuation(call).arguments, has_changed, choice)
+        return InheritedWork(*stored_form(entries, is_logged=bool(work.entries)), work.call_seqs, work.signals)
 
     def _notes_of(self, session: str) -> ActorFailures:
         cached, loop = self._cached, asyncio.get_running_loop()

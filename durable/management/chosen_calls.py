@@ -1,0 +1,43 @@
+"""Applies an operator's `Choice` to the commit of a parked call. The choice for a failed call is part of its continuation."""
+
+from __future__ import annotations
+
+from trilogue.actors.protocol.errors import Unavailable, UsageError
+from trilogue.actors.runtime.clocks import wall_us
+from trilogue.client.calls.choices import Choice
+from trilogue.client.commits import record_io
+from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerCommit
+from trilogue.client.commits.failures.resuming import check_resuming
+from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commits.record_logs import MISSING_JOURNAL, with_journal
+from trilogue.client.commits.signals import stop_of
+from trilogue.durable.replay.continued_journals import afresh, going_on, may_start_afresh, stored_form
+from trilogue.durable.replay.inline_form import journal_of
+from trilogue.durable.workers.awaiting.abandoned_children import abandon_children
+
+
+async def with_choice(
+    access: PartitionAccess, names: GroupSessionNames, session: str, commit: HandlerCommit, choice: Choice
+) -> HandlerCommit | None:
+    """Return the commit that retries the parked event with the choice, or None if no event has parked the session."""
+    parked = commit.parked
+    if parked is None or parked.is_paused or parked.refused:
+        return None
+    if not commit.steps:
+        return commit.retried()
+    if commit.claim is not None:
+        raise UsageError(f"{session!r} is running an attempt at its call: choose once that has ended")
+    await check_resuming(access, names.group, choice)
+    if (logged := await record_io.journal_of(access, names, session, commit)) is None:
+        raise Unavailable(MISSING_JOURNAL)
+    journal, retried = journal_of(commit.steps, logged), commit.retried()
+    if choice is Choice.ANYWAY and logged:
+        return retried._replace(logs=(commit.logs or NO_LOGS)._replace(new_entries=[one.packed() for one in going_on(journal)]))
+    if choice is Choice.ANYWAY:
+        steps, _ = stored_form([*journal.entries, *going_on(journal)])
+        return retried._replace(steps=steps)
+    if not may_start_afresh(journal) or (not parked.timer and stop_of(commit.cursor + 1) in commit.signals):
+        raise UsageError(f"the call of {session!r} was stopped, so it cannot start afresh: let it go on anyway, or skip it")
+    await abandon_children(access.parts, journal, commit.call_seqs)
+    steps, entries = stored_form(afresh(journal, wall_us(), keeps_message=True), is_logged=bool(logged))
+    return with_journal(retried._replace(call_seqs=()), steps, entries)

@@ -1,0 +1,35 @@
+"""Stops the children of a call that starts afresh, and so closes those that have failed. Nothing else would await them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Any, Final
+
+from trilogue.actors.protocol.format.handler_sessions import class_of
+from trilogue.client.commits.cancelling import cancel_call
+from trilogue.client.parts import ClientParts
+from trilogue.durable.catalogue.entries import catalogue_of, owner_of
+from trilogue.durable.replay.continued_journals import unsuccessful_calls
+from trilogue.durable.replay.journal import CallJournal
+
+ACTORS_AT_ONCE_MAX: Final = 64
+
+
+async def abandon_children(parts: ClientParts, journal: CallJournal, call_seqs: Sequence[Any]) -> None:
+    """`call_seqs` is as in the commit. Raises `Unavailable`, after which this can be repeated."""
+    by_actor: dict[str, list[int]] = {}
+    for session, seq in unsuccessful_calls(journal, call_seqs):
+        by_actor.setdefault(session, []).append(seq)
+    entries = (await catalogue_of(parts)).entries if by_actor else {}
+    remaining = iter(by_actor.items())
+
+    async def stop_some() -> None:
+        for session, seqs in remaining:
+            if (entry := entries.get(class_of(session))) is not None:
+                for seq in reversed(seqs):  # The end of one call must not let the next one begin.
+                    await cancel_call(parts, owner_of(entry), session, seq, running=True)
+
+    for ended in await asyncio.gather(*(stop_some() for _ in range(ACTORS_AT_ONCE_MAX)), return_exceptions=True):
+        if ended is not None:
+            raise ended

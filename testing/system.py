@@ -17,16 +17,20 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from trilogue.actors.protocol.errors import InvalidRange, UsageError
+from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.runtime.clocks import use_clock
 from trilogue.actors.runtime.green_threads import require_real_threads
 from trilogue.actors.runtime.loop_thread import LoopThread
 from trilogue.client import Client, SyncClient
+from trilogue.client.calls.choices import Choice, choice_of
 from trilogue.client.connection import discovery
 from trilogue.client.connection.queries import check_count
 from trilogue.cluster.app import App
 from trilogue.durable.handlers.context import LATER_S_MAX
+from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.resources import name_of, test_replacements
+from trilogue.durable.management import operator_commands
 from trilogue.testing.crashes import CrashPlan, CrashPoint, Moment, Order
 from trilogue.testing.failures import Failure, HandlerFailed, NotSettled
 from trilogue.testing.in_process import MemoryBackend
@@ -95,6 +99,7 @@ class TestSystem:
         self._resources: dict[Callable[[], Any], Any] = {}
         self._warned: set[str] = set()
         self._apps: dict[str, App] = {}
+        self._groups: dict[str, Group] = {}  # Also those of stopped apps.
         self._client: SyncClient | None = None
         self._async_clients: list[Client] = []
         self._allows_failures = False
@@ -161,6 +166,7 @@ class TestSystem:
                 raise UsageError(f"{app.group.name} has no handler: add one with @app.actor or @app.on")
             self._wait(self._workers.start(app.group.snapshot(), dict(self._resources)))
             self._apps[app.group.name] = app
+            self._groups[app.group.name] = app.group
 
     def stop(self, app: App) -> None:
         """Stop the app's worker after its running calls. Its messages and timers wait until `start`."""
@@ -278,6 +284,46 @@ class TestSystem:
     def failures(self) -> list[Failure]:
         """The sessions that are parked or wait for a retry, ordered by app and session. Call `settle` first."""
         return self._wait(self._workers.failures())
+
+    def retry(self, session: str, *, anyway: bool = False, afresh: bool = False) -> None:
+        """Try again now what holds up a session, as `trilogue handlers retry` does. Call `settle` before and after it.
+
+        That is a parked call or event, one that waits for its retry or a step's, or a suspended call, which is replayed. For a
+        call that has ended with an error, use `App.resume`. Raises `UsageError` if no app of this system handles the session,
+        or if it has nothing to retry.
+
+        Args:
+            session: The session's name, such as "Order/17".
+            anyway: Let a call go on that was parked because its recorded past no longer holds.
+            afresh: Drop the parked call's journal, and run it from its first line under a new `Context.key`.
+        """
+        __tracebackhide__ = True
+        if not self._operate(session, "retry", choice_of(anyway=anyway, afresh=afresh)):
+            advice = "`failures` lists the parked sessions after `settle`, and `app.resume` resumes a call that has failed"
+            raise UsageError(f"session {session!r} has nothing to retry: {advice}")
+
+    def skip(self, session: str) -> None:
+        """Skip the call or event that holds up a session, as `trilogue handlers skip` does. Call `settle` before and after it.
+
+        It must be parked, wait for its retry, be suspended, or have run for a second on the virtual clock. Raises `UsageError`
+        if no app of this system handles the session, or if it has nothing to skip.
+        """
+        __tracebackhide__ = True
+        if not self._operate(session, "skip"):
+            advice = "call `settle` first, or `advance` by a second if its call is still running"
+            raise UsageError(f"session {session!r} has nothing to skip: {advice}")
+
+    def _operate(self, session: str, what: operator_commands.Order, choice: Choice | None = None) -> bool:
+        """Give the order to each app that handles the session, and return whether it has changed anything."""
+        names = [name for name, group in self._groups.items() if group.handler_of(check_session(session)) is not None]
+        if not names:
+            raise UsageError(f'no app of this system handles session {session!r}: pass a name such as "Order/17"')
+
+        async def operate() -> bool:  # In the workers' loop, which has the virtual clock.
+            async with self._new_client() as client:
+                return any([await operator_commands.order(client, name, session, what, choice=choice) for name in names])
+
+        return self._wait(operate())
 
     def crash(self, at: Moment | None = None, *, session: str = "*", name: str = "*", nth: int = 1) -> None:
         """Crash a worker once, when it next reaches the point `at`. Without `at`, crash all workers now. New workers take over.

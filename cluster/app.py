@@ -19,6 +19,7 @@ from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.runtime.process import rare_collections
 from trilogue.client import Client, SyncClient
+from trilogue.client.calls.choices import choice_of
 from trilogue.client.calls.schedules import Duration
 from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.client.sync import with_client
@@ -29,8 +30,9 @@ from trilogue.durable.handlers.actor_classes import add_actor_class
 from trilogue.durable.handlers.group import Function, Group
 from trilogue.durable.handlers.limit import Limit, limit_settings
 from trilogue.durable.management import listing, operator_commands, rebuilding
-from trilogue.durable.management.failed_calls import resume_all, selected_calls
+from trilogue.durable.management.failed_calls import selected_calls
 from trilogue.durable.management.rebuilding import RebuildReport
+from trilogue.durable.management.resuming import Included, resume_all
 from trilogue.durable.management.unfinished_calls import CallQuery, UnfinishedCall, classes_of
 from trilogue.durable.retries import DEFAULT_RETRY, RetryPolicy
 from trilogue.durable.workers.worker_thread import WorkerThread
@@ -271,7 +273,7 @@ class App:
     ) -> Any:
         """Return the first unfinished call of each actor, sorted by class and id. With a `Client`, await it.
 
-        With ``status="failed"``, return instead the calls that have ended with an error or were skipped in the last seven days,
+        With ``status="failed"``, return instead the calls that have ended with an error or were skipped, that have not expired,
         and that nothing has continued. The result is not a snapshot. Raises `Forbidden` if the token is restricted.
 
         Args:
@@ -291,19 +293,59 @@ class App:
         return _call_with(client, partial(selected_calls, query=query))
 
     @overload
-    def resume(self, client: Client, calls: Iterable[UnfinishedCall]) -> Coroutine[Any, Any, list[int | None]]: ...
+    def resume(
+        self,
+        client: Client,
+        calls: Iterable[UnfinishedCall],
+        *,
+        anyway: bool = False,
+        afresh: bool = False,
+        include_closed: bool = False,
+        include_refusals: bool = False,
+    ) -> Coroutine[Any, Any, list[int | None]]: ...
 
     @overload
-    def resume(self, client: SyncClient, calls: Iterable[UnfinishedCall]) -> list[int | None]: ...
+    def resume(
+        self,
+        client: SyncClient,
+        calls: Iterable[UnfinishedCall],
+        *,
+        anyway: bool = False,
+        afresh: bool = False,
+        include_closed: bool = False,
+        include_refusals: bool = False,
+    ) -> list[int | None]: ...
 
-    def resume(self, client: Client | SyncClient, calls: Iterable[UnfinishedCall]) -> Any:
-        """Resume failed calls that `calls` has returned, as `CallHandle.resume` does. With a `Client`, await it.
+    def resume(
+        self,
+        client: Client | SyncClient,
+        calls: Iterable[UnfinishedCall],
+        *,
+        anyway: bool = False,
+        afresh: bool = False,
+        include_closed: bool = False,
+        include_refusals: bool = False,
+    ) -> Any:
+        """Resume failed or parked calls that `calls` has returned, as `CallHandle.resume` does. With a `Client`, await it.
 
-        Return the seq of each new call, or None if the failed one has expired or was deleted meanwhile. The new calls are
-        stored, but may not have run yet. A call is resumed only once, so repeat this after `Unavailable` or a crash. Raises
-        `UsageError` for anything but a failed call of this app, `Forbidden` and `VersionMismatch`.
+        Return the seq under which each call goes on, which may not have run yet. A failed call gets a new seq, and a parked one
+        keeps its own, or has 0 if it is scheduled. The result is None for a call that is left out, has expired, was deleted, or
+        is no longer parked. Calls that are closed by now and refusals are left out, with a warning in the log that counts them.
+
+        A failure is resumed only once, so repeat this after `Unavailable` or a crash. Raises `UsageError` for any other call,
+        or for both choices at once. Raises `Forbidden` and `VersionMismatch`.
+
+        Args:
+            client: An open client.
+            calls: What `calls` has returned for the status "failed" or "parked".
+            anyway: Let each call go on, although its recorded past may no longer hold.
+            afresh: Run each call from its first line under a new `Context.key`, which repeats its finished steps.
+            include_closed: Also resume closed calls.
+            include_refusals: Also resume refusals. Those that `calls` has selected by `error_type` are resumed in any case.
         """
-        return _call_with(client, partial(resume_all, classes=classes_of(self.group, None), calls=calls))
+        included, choice = Included(include_closed, include_refusals), choice_of(anyway=anyway, afresh=afresh)
+        classes = classes_of(self.group, None)
+        return _call_with(client, partial(resume_all, classes=classes, calls=calls, included=included, choice=choice))
 
     # As for `state`: the result is `Any` to a type checker, because pyarrow has no type hints.
     @overload

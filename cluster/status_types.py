@@ -265,6 +265,7 @@ class StuckSessions(TypedDict):
     exact: bool
     sessions: list[str]  # the few that have been stuck the longest
     for_s: float  # how long the first of them has been stuck
+    needs_choice: NotRequired[bool]  # present only for parked calls that wait for `--anyway` or `--afresh`
 
 
 class SystemStatus(RunFacts):

@@ -200,6 +200,8 @@ def _end_call(report: dict[str, Any], json: bool, fetch_command: Callable[[int],
 def _print_calls(report: dict[str, Any]) -> None:
     def row(one: dict[str, Any]) -> tuple[bool, list[object]]:
         waits = ", ".join(one["waits_for"][:WAITS_SHOWN_MAX]) + (", …" if one["waits_for"][WAITS_SHOWN_MAX:] else "")
+        if one.get("needs_choice"):
+            waits = "--anyway or --afresh"
         times = (one[key] and local_time(1000 * one[key]) for key in ("at_ms", "due_ms"))
         cells = [one["class"], one["id"], one["seq"], one["method"], one["status"], waits, *times, one["queued"]]
         return one["status"] not in ("hung", "failing", "parked"), cells

@@ -9,36 +9,38 @@ from typing import Annotated, Final
 
 import typer
 
-from trilogue.actors.protocol.errors import Unavailable, UsageError, counted
+from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.actors.runtime.process import rare_collections
 from trilogue.cli.commands.declaring import Commands
 from trilogue.cli.commands.failed_calls import (
     CallOptions,
+    Confirmation,
     ErrorType,
     Method,
     Since,
     Until,
-    confirm_resuming,
     counts_in_words,
     need_failed_status,
     resumed_in_words,
 )
 from trilogue.cli.commands.options import Address, Data, Json, flag, named_by, option
 from trilogue.cli.commands.output import PROBLEMS_SHOWN, end_with, print_lines
+from trilogue.cli.commands.retrying import Retry
 from trilogue.cli.console import OutputConsole
 from trilogue.cli.operations import handler_groups, resuming
 from trilogue.cli.operations.user_code import print_handler_logs
+from trilogue.client.calls.choices import Choice, choice_of
 from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.cluster.app import start_workers
-from trilogue.cluster.health.groups import limit_in_words
+from trilogue.cluster.health.groups import choices_in_words, limit_in_words
 from trilogue.cluster.locate import check_system_responds, locate
 from trilogue.cluster.on_ray.worker_homes import join_system
 from trilogue.cluster.terminal import duration, reporting_interruption, run, shell_command_line, write_lines
 from trilogue.durable.management import operator_commands
 from trilogue.durable.management.failing_calls import FailingSession
-from trilogue.durable.management.failure_counts import kinds_among
 from trilogue.durable.management.group_status import BacklogStatus, GroupStatus, HungSession, ParkedSession
-from trilogue.durable.management.unfinished_calls import FAILED, CallQuery
+from trilogue.durable.management.resuming import Included
+from trilogue.durable.management.unfinished_calls import FAILED
 
 app = Commands(help="Run a group of handlers, show its status, and manage its sessions.", no_args_is_help=True)
 
@@ -50,6 +52,7 @@ ORDERS: Final[dict[operator_commands.Order, tuple[str, str, str]]] = {
     "retry": (
         "Retry parked or retrying sessions and failing steps now, or replay suspended calls. "
         "With `--status failed` or --seq, resume failed calls instead, after a count and a confirmation. "
+        "With --anyway or --afresh, --all selects only the parked calls that ask for that choice, after the same. "
         "Exit code 1: a failed call could not be resumed.",
         "is being retried",
         "is not parked",
@@ -63,7 +66,6 @@ ORDERS: Final[dict[operator_commands.Order, tuple[str, str, str]]] = {
     ),
 }
 """For each command: its help text, its output for a changed session, and its output for an unchanged session."""
-_PARTLY_RESUMED: Final = "some calls may be resumed: repeat the command for the others"
 
 
 @app.command("run", help="Run the handlers of an App until Ctrl-C, or until they are stopped or replaced.")
@@ -128,26 +130,35 @@ def _add_order(what: operator_commands.Order) -> None:
         end_with({"group": group, "changed": done}, json, _changes_in_words(done, *ORDERS[what][1:]))
 
 
-def _point_to_failed_calls(group: str, done: dict[str, bool], address: Address, data: Data) -> None:
+def _point_to_failed_calls(
+    group: str, done: dict[str, bool], address: Address, data: Data, choice: Choice | None = None
+) -> None:
     """An operator who has retried or resumed an actor in vain may have meant its failed calls."""
     if unchanged := [session for session, is_changed in done.items() if not is_changed]:
         with reporting_interruption("looking for failed calls"):
             failed = run(resuming.having_failures(locate(address, data), group, unchanged[:PROBLEMS_SHOWN]))
         for session in failed:
             words = "handlers", "retry", *named_by(address, data), "--status", "failed"
-            command = shell_command_line(*words, names=(group, session))
+            chosen = [] if choice is None else [f"--{choice.name.lower()}"]
+            command = shell_command_line(*words, *chosen, names=(group, session))
             print_lines(f"{session} has failed calls: to resume them, run `{command}`", stderr=True)
 
 
 def _order(
-    what: operator_commands.Order, group: str, sessions: Sequence[str], everything: bool, address: Address, data: Data
+    what: operator_commands.Order,
+    group: str,
+    sessions: Sequence[str],
+    everything: bool,
+    address: Address,
+    data: Data,
+    choice: Choice | None = None,
 ) -> dict[str, bool]:
     if bool(sessions) == everything or (everything and what == "pause"):
         raise UsageError("name the sessions" + ("" if what == "pause" else ", or pass --all"))
     with reporting_interruption(
         "changing the sessions", "see `trilogue handlers status`, and repeat the command for any session that is behind"
     ):
-        return run(handler_groups.order(locate(address, data), group, sessions, what))
+        return run(handler_groups.order(locate(address, data), group, sessions, what, choice))
 
 
 def _changes_in_words(done: dict[str, bool], changed: str, same: str) -> list[str]:
@@ -164,12 +175,18 @@ def retry(
     status: Annotated[
         str | None, option("STATUS", "With failed: resume the failed calls of the sessions, or of all actors.", "--status")
     ] = None,
-    seq: Annotated[int | None, option("SEQ", "Resume this failed call of the one session.", min=1, max=SEQ_MAX)] = None,
+    seq: Annotated[
+        int | None, option("SEQ", "Resume this failed or parked call of the one session.", min=1, max=SEQ_MAX)
+    ] = None,
     class_name: Annotated[str | None, option("CLASS", "Only failed calls of this class.", "--class")] = None,
     method: Method = None,
     error_type: ErrorType = None,
     since: Since = None,
     until: Until = None,
+    include_closed: Annotated[bool, flag("Also resume failed calls that are closed.", "--include-closed")] = False,
+    include_refusals: Annotated[bool, flag("Also resume refusals, as --error-type does.", "--include-refusals")] = False,
+    anyway: Annotated[bool, flag("Let each call go on, although its recorded past may no longer hold.", "--anyway")] = False,
+    afresh: Annotated[bool, flag("Run each call from its first line under a new key. Its steps repeat.", "--afresh")] = False,
     yes: Annotated[bool, flag("Skip the confirmation prompt.", "--yes")] = False,
     address: Address = None,
     data: Data = None,
@@ -181,37 +198,40 @@ def retry(
     if seq is not None and (len(sessions) != 1 or everything or selection.options()):
         raise UsageError("--seq names one call: give exactly one session, and no other selection")
     need_failed_status([*selection.options()], status)
-    if status is None and seq is None:
-        changed = _order("retry", group, sessions, everything, address, data)
-        if not json:
-            _point_to_failed_calls(group, changed, address, data)
-        end_with({"group": group, "changed": changed}, json, _changes_in_words(changed, *ORDERS["retry"][1:]))
+    flags = {"--include-closed": include_closed, "--include-refusals": include_refusals}
+    need_failed_status([name for name, is_given in flags.items() if is_given and seq is None], status)
     if sessions and everything:
         raise UsageError("name the sessions, or pass --all")
-    system = locate(address, data)
-    system.trust.need_all_rights("resume calls")
-    with reporting_interruption("counting the failed calls", "nothing was resumed"):
-        if seq is None:
-            query = CallQuery({}, FAILED, method=method, error_type=error_type, since=since, until=until)
-            failures = run(resuming.select(system, group, sessions, class_name, query))
-        else:
-            failure, new_seq = run(resuming.select_one(system, group, sessions[0], seq))
-            failures = [failure]
-        kinds = [one.kind for one in kinds_among(failures)]
-        made_by_actors = sum(map(resuming.is_made_by_another_actor, failures))
-        if failures and (seq is None or new_seq is None):  # For a resumed call, the rest only reports its continuation.
-            confirm_resuming(kinds, made_by_actors, is_confirmed=yes, is_quiet=json)  # A script may parse both streams as one.
-    with reporting_interruption("resuming the calls", _PARTLY_RESUMED):
-        try:
-            done = run(resuming.resume(system, failures))
-        except Unavailable as error:
-            raise Unavailable(f"{error}; {_PARTLY_RESUMED}") from None
-    resumed, refused = done["resumed"], done["refused"]
+    choice = choice_of(anyway=anyway, afresh=afresh)
+    if status is None and seq is None and (choice is None or not everything):
+        changed = _order("retry", group, sessions, everything, address, data, choice)
+        if not json:
+            _point_to_failed_calls(group, changed, address, data, choice)
+        end_with({"group": group, "changed": changed}, json, _changes_in_words(changed, *ORDERS["retry"][1:]))
+    command = Retry(locate(address, data), group, choice, Confirmation(is_given=yes, is_quiet=json))
+    command.system.trust.need_all_rights("resume calls")
+    parked = None if seq is None else command.parked_call(sessions[0], seq)
+    if status is None and everything and choice is not None:
+        parked = command.undecided_calls(choice)
+    if parked is not None:
+        changed, refused = command.retry(parked)
+        lines = _changes_in_words(changed, *ORDERS["retry"][1:]) if changed or not refused else []
+        lines += [one["reason"] for one in refused]
+        end_with({"group": group, "changed": changed, "refused": refused}, json, lines, not refused)
+    included = Included(include_closed, include_refusals or error_type is not None)
+    done = command.resume_selected(sessions, selection, included) if seq is None else command.resume_one(sessions[0], seq)
     end_with(
-        {"group": group, "kinds": kinds, "made_by_actors": made_by_actors, "resumed": resumed, "refused": refused},
+        {
+            "group": group,
+            "kinds": done.kinds,
+            "made_by_actors": done.made_by_actors,
+            "resumed": done.resumed,
+            "refused": done.refused,
+            "left_out": done.left_out,
+        },
         json,
-        resumed_in_words(resumed, refused),
-        not refused,
+        resumed_in_words(done.resumed, done.refused, done.left_out),
+        not done.refused,
     )
 
 
@@ -381,7 +401,8 @@ def _parked_in_words(group: str, parked: ParkedSession, named: Sequence[object])
         return [(f"  paused  {session} {since}: `{resume}`", "yellow"), *reason]
     at = _event_in_words(parked)
     if parked["retry_in_s"] is None:
-        return [(f"  parked  {session}{at}, {since}", "red"), *reason, (f"          fix it, then `{retry}`; or `{skip}`", None)]
+        remedy = f"choose {choices_in_words(group, session, named)}" if "needs_choice" in parked else f"fix it, then `{retry}`"
+        return [(f"  parked  {session}{at}, {since}", "red"), *reason, (f"          {remedy}; or `{skip}`", None)]
     when = f"is in {duration(parked['retry_in_s'])}" if parked["retry_in_s"] else "is due or running"
     heading = f"  retrying {session}{at}, {since}; attempt {parked['attempts'] + 1} {when}"
     return [(heading, "yellow"), *reason, (f"          to try now, `{retry}`; or `{skip}`", None)]

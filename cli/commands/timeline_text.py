@@ -7,6 +7,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from trilogue.cli.commands.sessions import local_time
+from trilogue.cluster.health.groups import choices_in_words
 from trilogue.cluster.terminal import shell_command_line
 from trilogue.durable.catalogue.readable import duration_text
 from trilogue.durable.management.timeline.building import ScheduleEntry, Timeline, TimelineEntry
@@ -40,6 +41,8 @@ def timeline_lines(timeline: Timeline, named: Sequence[object]) -> list[str]:
     worker = f", and {group} has no worker" if timeline["has_worker"] is False else ""
     commands = [shell_command_line("handlers", what, *named, names=(group, session)) for what in _NEXT_COMMANDS.get(status, ())]
     advice = ": " + " or ".join(f"`{command}`" for command in commands) if commands else ""
+    if timeline["needs_choice"]:
+        advice = f": choose {choices_in_words(group, session, named)}"
     return [*lines, f"{session} is {status}{reason}{worker}{advice}"]
 
 
@@ -89,8 +92,9 @@ def _outcome_text(entry: TimelineEntry) -> str:
         text += f", {entry['attempts']} attempts"
     if entry["retry_ms"] is not None:
         text += f", the next at {local_time(1000 * entry['retry_ms'])}"
-    if entry["failure"] is not None and entry["failure"]["resumed_as"]:
-        text += f", resumed as {entry['failure']['resumed_as']}"
+    if (failure := entry["failure"]) is not None:
+        text += ", a refusal" if failure["is_refusal"] else ""
+        text += f", resumed as {failure['resumed_as']}" if failure["resumed_as"] else ", closed" if failure["is_closed"] else ""
     if entry["is_stopping"]:
         text += ", being stopped"
     if entry["wait"] is not None:

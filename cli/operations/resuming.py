@@ -1,12 +1,12 @@
-"""`trilogue handlers retry` for failed calls: select them, and then resume exactly those."""
+"""`trilogue handlers retry` for failed calls, and for parked ones with a choice: select them, and then resume exactly those."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.errors import NoResult, TrilogueError, UsageError
 from trilogue.actors.protocol.format.handler_sessions import class_of
@@ -14,14 +14,19 @@ from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.cli.operations.handler_groups import groups_named
 from trilogue.client import Client
+from trilogue.client.calls.choices import Choice
 from trilogue.client.client import parts_of
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.commits.failures.kept import failures_of
 from trilogue.client.commits.failures.notes import ActorFailures
+from trilogue.client.commits.failures.resuming import parked_run
 from trilogue.client.commits.partition_io import with_partition_for
 from trilogue.cluster.locate import LocatedSystem, client_of
-from trilogue.durable.management.failed_calls import OpenFailedCall, fair_share, open_failures, resume_listed
+from trilogue.durable.management import group_status, operator_commands
+from trilogue.durable.management.failed_calls import OpenFailedCall, fair_share, open_failures
 from trilogue.durable.management.failure_counts import classes_of_group
+from trilogue.durable.management.group_status import ParkedSession
+from trilogue.durable.management.resuming import Included, LeftOut, Omission, resume_listed
 from trilogue.durable.management.unfinished_calls import CallQuery
 
 
@@ -45,32 +50,78 @@ async def select_one(system: LocatedSystem, group: str, session: str, seq: int) 
         actor = await _failures_of(client, group, session)
     if (note := actor.failure_of(seq)) is None:
         raise NoResult(f"{session!r} keeps no failed call {seq}: `trilogue calls --status failed` lists those that are kept")
-    return OpenFailedCall(group, session, note), actor.next_seq(note)
+    return OpenFailedCall(group, session, note, actor.is_closed(note)), actor.next_seq(note)
 
 
-async def resume(system: LocatedSystem, failures: Sequence[OpenFailedCall]) -> dict[str, list[dict[str, Any]]]:
-    """Resume the failures, and report those that are `resumed` and those that are `refused`."""
+class ResumeReport(NamedTuple):
+    """What has become of the counted failures. `omissions` are for those that were closed since the count."""
+
+    resumed: list[dict[str, Any]]
+    refused: list[dict[str, Any]]
+    omissions: list[Omission]
+
+
+async def resume(
+    system: LocatedSystem, failures: Sequence[OpenFailedCall], included: Included, choice: Choice | None
+) -> ResumeReport:
+    """Resume the failures."""
     classes = {class_of(one.session): one.group for one in failures}
     async with client_of(system) as client:
-        results = await resume_listed(client, classes, [one.public() for one in failures])
-    report: dict[str, list[dict[str, Any]]] = {"resumed": [], "refused": []}
+        results = await resume_listed(client, classes, [one.public() for one in failures], included, choice)
+    report = ResumeReport([], [], [])
     for one, result in zip(failures, results, strict=True):
         call = {"session": one.session, "seq": one.note.seq or None}
-        if isinstance(result, NoResult):
-            report["refused"].append({**call, "reason": str(result)})
+        if isinstance(result, LeftOut):
+            report.omissions.append(result.omission)
+        elif isinstance(result, NoResult):
+            report.refused.append({**call, "reason": str(result)})
         else:
-            report["resumed"].append({**call, "new_seq": result})
+            report.resumed.append({**call, "new_seq": result})
     return report
 
 
+async def parked_sessions(system: LocatedSystem, group: str) -> list[ParkedSession]:
+    """Return the sessions that are parked until an operator acts."""
+    async with client_of(system) as client:
+        await groups_named(client, group)
+        found = await group_status.status(client, group)
+    return [one for one in found["parked"] if not one["paused"] and one["retry_in_s"] is None]
+
+
+async def parked_seq(system: LocatedSystem, group: str, session: str, seq: int) -> int | None:
+    """Return the call's `parked_run`."""
+    async with client_of(system) as client:
+        await _classes(client, group, [session])
+        return await parked_run(parts_of(client), group, session, seq)
+
+
+async def retry_parked(
+    system: LocatedSystem, group: str, seqs: Mapping[str, int], choice: Choice | None
+) -> tuple[dict[str, bool], list[dict[str, Any]]]:
+    """Retry each session that is still at its seq, or at a timer if that is 0.
+
+    Return {session: whether it changed}, and apart from that the calls that cannot take the choice.
+    """
+    changed, refused = {}, []
+    async with client_of(system) as client:
+        for session, seq in seqs.items():
+            try:
+                changed[session] = await operator_commands.order(client, group, session, "retry", seq, choice)
+            except UsageError as error:
+                refused.append({"session": session, "seq": seq or None, "reason": str(error)})
+        await operator_commands.forget_unparked(client, group)
+    return changed, refused
+
+
 async def having_failures(system: LocatedSystem, group: str, sessions: Sequence[str]) -> list[str]:
-    """Return those of the sessions that have failed calls. This is only for a hint, so an error ends the search."""
+    """Return those of the sessions that have errors to resume. This is only for a hint, so an error ends the search."""
     found = []
     with contextlib.suppress(TrilogueError):
         async with client_of(system) as client:
             for session in sessions:
                 actor = await _failures_of(client, group, session)
-                if any(note.is_kept(wall_us()) and actor.next_seq(note) is None for note in actor.by_time.values()):
+                notes = [one for one in actor.by_time.values() if one.is_kept(wall_us()) and actor.next_seq(one) is None]
+                if any(Included().omission(actor.is_closed(one), one.has_refused) is None for one in notes):
                     found.append(session)
     return found
 

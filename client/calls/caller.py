@@ -33,6 +33,7 @@ from trilogue.actors.protocol.sequencing.restricted_calls import CALLERS_SINCE, 
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import OutgoingCall, unpack_call
+from trilogue.client.calls.choices import Choice
 from trilogue.client.calls.early_results import EarlyResults, Listening
 from trilogue.client.calls.events import EventSource
 from trilogue.client.calls.interface import MethodInterface
@@ -77,7 +78,7 @@ class StoredCalls(Protocol):
     async def signal(self, group: str, session: str, seq: int, name: str, value: bytes, key: str | None) -> bool:
         """Implement `CallHandle.signal`. `value` is in the value codec."""
 
-    async def resume(self, group: str, session: str, seq: int) -> int:
+    async def resume(self, group: str, session: str, seq: int, choice: Choice | None) -> int:
         """Return the seq for `CallHandle.resume`."""
 
     async def leader(self, call: OutgoingCall, seq: int) -> int | None:

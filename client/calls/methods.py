@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 from datetime import datetime
+from functools import partial
 from typing import Any, Final, Generic, ParamSpec, Protocol, Self, TypeVar, cast
 
 from trilogue.actors.protocol.errors import InvalidRange
@@ -13,6 +14,7 @@ from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage, check_name, pack_call
 from trilogue.client.calls.caller import Caller
+from trilogue.client.calls.choices import choice_of
 from trilogue.client.calls.events import CallEvents, SyncCallEvents
 from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.calls.large_calls import detached
@@ -286,17 +288,22 @@ class CallHandle(Generic[R]):
         key = None if key is None else check_key(key)
         return await method._caller().stored.signal(method._group, method._session, self.seq, name, packed, key)
 
-    async def resume(self) -> CallHandle[R]:
+    async def resume(self, *, anyway: bool = False, afresh: bool = False) -> CallHandle[R]:
         """Continue this call, which has ended with an error or was skipped, and return the handle of the new call.
 
         The new call takes its turn on the actor's present state, with this call's arguments, finished steps and `Context.key`.
         This seq keeps its error. Resuming it again returns the same new call, so repeat this after `Unavailable`.
 
         Raises `NoResult` if the call has not failed, or if its failure has expired. Raises `Forbidden` for a token
-        with rights, and `VersionMismatch` while a worker or the SessionActor runs an earlier release.
+        with rights, and `VersionMismatch` while a worker or the SessionActor runs an earlier release. Raises `UsageError` for
+        both choices at once, and for a choice while the call is parked, which `App.resume` takes instead.
+
+        Args:
+            anyway: Let the call go on, although its recorded past may no longer hold.
+            afresh: Run the call from its first line under a new `Context.key`, which repeats its finished steps.
         """
-        method = self._method
-        return CallHandle(method, await method._caller().stored.resume(method._group, method._session, self.seq))
+        method, choice = self._method, choice_of(anyway=anyway, afresh=afresh)
+        return CallHandle(method, await method._caller().stored.resume(method._group, method._session, self.seq, choice))
 
     def __repr__(self) -> str:
         return f"<call {self.seq} to actor {self._method._session!r}>"
@@ -393,9 +400,9 @@ class SyncCallHandle(Generic[R]):
         """Store a value for the call's `Context.receive`, like `CallHandle.signal`."""
         return self._run(lambda: self._async.signal(name, value, key=key))
 
-    def resume(self) -> SyncCallHandle[R]:
+    def resume(self, *, anyway: bool = False, afresh: bool = False) -> SyncCallHandle[R]:
         """Continue this call, which has failed, and return the handle of the new call, like `CallHandle.resume`."""
-        return SyncCallHandle(self._run, self._run(self._async.resume))
+        return SyncCallHandle(self._run, self._run(partial(self._async.resume, anyway=anyway, afresh=afresh)))
 
     def __repr__(self) -> str:
         return repr(self._async)

@@ -12,12 +12,13 @@ from typing import Final
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import CallTimeout, NoResult
 from trilogue.client.calls.call_messages import SCHEDULE, OutgoingCall, unpack_call
+from trilogue.client.calls.choices import Choice
 from trilogue.client.calls.pending_schedules import PendingSchedule, by_due_time, method_of, pending_schedule
 from trilogue.client.commits.cancelling import cancel_call, check_call_exists
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.commits.event_reader import EventReader
 from trilogue.client.commits.failures.leaders import look_ahead
-from trilogue.client.commits.failures.resuming import find_continuations, resume_calls
+from trilogue.client.commits.failures.resuming import check_not_parked, find_continuations, resume_calls
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.commits.record_io import with_timers
 from trilogue.client.commits.signalling import signal_call
@@ -67,9 +68,11 @@ class CommittedCalls:
         token = token_of(seq, name, secrets.token_hex() if key is None else key)
         return await signal_call(self._parts, group, session, CallSignal(seq, name, token, value))
 
-    async def resume(self, group: str, session: str, seq: int) -> int:
+    async def resume(self, group: str, session: str, seq: int, choice: Choice | None) -> int:
         """See `StoredCalls`."""
-        [resumed] = await resume_calls(self._parts, group, session, [lambda actor: actor.failure_of(seq)])
+        if choice is not None:
+            await check_not_parked(self._parts, group, session, seq)
+        [resumed] = await resume_calls(self._parts, group, session, [lambda actor: actor.failure_of(seq)], choice)
         if isinstance(resumed, NoResult):
             raise NoResult(f"call {seq} cannot be resumed: {resumed}")
         return resumed

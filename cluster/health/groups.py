@@ -86,17 +86,19 @@ def _waiting(group: GroupStatus | None) -> int | None:
 def stuck_sessions(group: GroupStatus) -> Iterator[StuckSessions]:
     """Summarize each kind of stuck session that the group has, the most severe first. Paused sessions are not stuck."""
     failed = [one for one in group["parked"] if not one["paused"]]
-    kinds: dict[StuckKind, Sequence[HungSession | ParkedSession | FailingSession]] = {
-        "blocking": [one for one in group["hung"] if one.get("blocks_worker")],
-        "parked": [one for one in failed if one["retry_in_s"] is None],
-        "retrying": [one for one in failed if one["retry_in_s"] is not None],
-        "failing": persistently_failing(group),
-        "hung": [one for one in group["hung"] if not one.get("blocks_worker")],
-    }
-    for kind, sessions in kinds.items():
+    undecided = [one for one in failed if "needs_choice" in one]
+    kinds: list[tuple[StuckKind, Sequence[HungSession | ParkedSession | FailingSession]]] = [
+        ("blocking", [one for one in group["hung"] if one.get("blocks_worker")]),
+        ("parked", [one for one in failed if one["retry_in_s"] is None and "needs_choice" not in one]),
+        ("parked", undecided),
+        ("retrying", [one for one in failed if one["retry_in_s"] is not None]),
+        ("failing", persistently_failing(group)),
+        ("hung", [one for one in group["hung"] if not one.get("blocks_worker")]),
+    ]
+    for kind, sessions in kinds:
         if sessions:
             is_whole = group["behind"]["exact"] if kind in ("hung", "failing") else "parked_more" not in group
-            yield StuckSessions(
+            stuck = StuckSessions(
                 group=group["group"],
                 kind=kind,
                 count=len(sessions),
@@ -104,6 +106,7 @@ def stuck_sessions(group: GroupStatus) -> Iterator[StuckSessions]:
                 sessions=[one["session"] for one in sessions[:SESSIONS_NAMED_MAX]],
                 for_s=sessions[0]["for_s"],
             )
+            yield {**stuck, "needs_choice": True} if sessions is undecided else stuck
 
 
 def group_problems_in_words(status: SystemStatus) -> Iterator[GroupProblem]:
@@ -120,7 +123,7 @@ def group_problems_in_words(status: SystemStatus) -> Iterator[GroupProblem]:
 
 
 async def failed_calls_in_words(system: LocatedSystem, status: SystemStatus) -> list[str]:
-    """Describe each group's failed calls. They hold nothing up, so they are no problem of the system."""
+    """Describe each group's errors that are not closed. They hold nothing up, so they are no problem of the system."""
     found: dict[str, FailedCounts | None] = {}
     turns = asyncio.Semaphore(GROUPS_AT_ONCE)
 
@@ -138,18 +141,27 @@ async def failed_calls_in_words(system: LocatedSystem, status: SystemStatus) -> 
     for group, counts in found.items():
         if counts is None:
             lines.append(f"the failed calls of {group} could not be counted in time; `{calls}` waits longer")
-        elif counts["kinds"]:
+        elif counts["errors"]:
             lines.append(f"{group} has {_failed_in_words(counts)}; `{calls}` lists them, and says how to resume them")
     return lines
 
 
 def _failed_in_words(counts: FailedCounts) -> str:
+    errors = [one for one in counts["kinds"] if not one["refusal"]]
     kinds = [
         f"{'' if one['exact'] else 'at least '}{one['count']:,} of {one['class']}.{one['method']} with {one['error_type']}"
-        for one in counts["kinds"][:KINDS_NAMED_MAX]
+        for one in errors[:KINDS_NAMED_MAX]
     ]
-    many = f"{'' if counts['exact'] else 'at least '}{counted(counts['errors'] + counts['refusals'], 'failed call')}"
-    return f"{many} ({', '.join(kinds)}{', and other kinds' if counts['kinds'][KINDS_NAMED_MAX:] else ''})"
+    many = f"{'' if counts['exact'] else 'at least '}{counted(counts['errors'], 'failed call')}"
+    return f"{many} ({', '.join(kinds)}{', and other kinds' if errors[KINDS_NAMED_MAX:] else ''})"
+
+
+def choices_in_words(group: str, session: str, named: Sequence[object]) -> str:
+    """Name the two commands for a parked call that needs a choice. The options in `named` name the system."""
+    anyway, afresh = (
+        shell_command_line("handlers", "retry", *named, option, names=(group, session)) for option in ("--anyway", "--afresh")
+    )
+    return f"`{anyway}` to go on, or `{afresh}` to run the call again under a new key"
 
 
 def limit_in_words(limit: LimitStatus) -> str:
@@ -184,6 +196,9 @@ def _stuck_in_words(stuck: StuckSessions, data: Sequence[str]) -> GroupProblem:
         "failing": ("with a step that has been failing", f"`{details}` shows the step, its error and its next attempt"),
         "hung": ("whose call has made no progress", f"if that is too long, `{details}` shows how to end the call"),
     }[stuck["kind"]]
+    if stuck.get("needs_choice"):
+        what = "parked at a call whose past may no longer hold"
+        advice = f"`{details}` shows why; then choose {choices_in_words(group, first, data)}"
     many = f"{'' if stuck['exact'] else 'at least '}{counted(count, 'session')}"
     since = f"for {'up to ' if count > 1 else ''}{duration(stuck['for_s'])}"
     return GroupProblem(

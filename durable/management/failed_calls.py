@@ -1,4 +1,4 @@
-"""Lists and resumes the open failures of actors' calls (``commits.failures``). No worker is needed.
+"""Lists the open failures of actors' calls (``commits.failures``). No worker is needed.
 
 The lists lead to the actors, and their notes decide. So the cost depends on the failures, and not on the number of actors.
 """
@@ -10,11 +10,9 @@ from collections.abc import AsyncGenerator, Iterable, Sequence
 from contextlib import aclosing
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from itertools import chain, islice, zip_longest
 from typing import Any, Final, NamedTuple
 
-from trilogue.actors.protocol.errors import NoResult, UsageError
 from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commits import GroupSessionNames
@@ -27,7 +25,6 @@ from trilogue.client.commits.failures.notes import (
     shelf_of,
     unpack_listed,
 )
-from trilogue.client.commits.failures.resuming import resume_calls
 from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions
 from trilogue.client.reading.bulk import SeqRange, SessionBounds
 from trilogue.durable.management.unfinished_calls import (
@@ -40,7 +37,6 @@ from trilogue.durable.management.unfinished_calls import (
 )
 
 PAGE_ENTRIES: Final = 500
-ACTORS_AT_ONCE_MAX: Final = 16
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 
@@ -50,14 +46,15 @@ class OpenFailedCall(NamedTuple):
     group: str
     session: str
     note: FailureNote
+    is_closed: bool = False
 
     @property
     def kind(self) -> tuple[str, str, str]:
         """Its class, its method and its error's type."""
         return class_of(self.session), self.note.method, self.note.error_type
 
-    def public(self) -> UnfinishedCall:
-        """Return the form that `App.calls` returns."""
+    def public(self, is_selected: bool = False) -> UnfinishedCall:
+        """Return the form that `App.calls` returns. `is_selected` says that the query has named its error's type."""
         class_name, _, actor_id = self.session.partition("/")
         note, continuation = self.note, self.note.continuation
         return UnfinishedCall(
@@ -74,6 +71,9 @@ class OpenFailedCall(NamedTuple):
             error_type=note.error_type,
             error=note.message,
             sender=continuation.sender,
+            is_closed=self.is_closed,
+            is_refusal=note.has_refused,
+            _is_selected=is_selected,
         )
 
 
@@ -81,7 +81,7 @@ async def selected_calls(client: Client, query: CallQuery) -> list[UnfinishedCal
     """Return the calls of any status that the query selects, sorted by their sessions. Raises `Unavailable` or `Forbidden`."""
     if query.status != FAILED:
         return await unfinished_calls(client, query)
-    return [one.public() for one in fair_share(await open_failures(client, query), query.limit)]
+    return [one.public(query.error_type is not None) for one in fair_share(await open_failures(client, query), query.limit)]
 
 
 async def listing_report(client: Client, query: CallQuery, limit: int) -> dict[str, Any]:
@@ -95,7 +95,10 @@ async def listing_report(client: Client, query: CallQuery, limit: int) -> dict[s
 
 
 async def open_failures(client: Client, query: CallQuery) -> list[OpenFailedCall]:
-    """Return the selected failures in no order. The `limit` applies to each kind in each partition, and prefers the newest."""
+    """Return the selected failures in no order.
+
+    The `limit` applies to each kind in each partition, and prefers the newest. Closed calls do not count towards it.
+    """
 
     async def of_partition(access: PartitionAccess, names: GroupSessionNames) -> list[OpenFailedCall]:
         lists = [one async for one in access.named(all_lists(names)) if one.first_seq <= one.last_seq]
@@ -112,14 +115,15 @@ async def open_failures(client: Client, query: CallQuery) -> list[OpenFailedCall
 
 def fair_share(failures: Iterable[OpenFailedCall], limit: int | None) -> list[OpenFailedCall]:
     """Return up to `limit` failures, sorted by actor and time. The kinds take turns, so that no flood hides another kind."""
-    by_kind: dict[tuple[bool, tuple[str, ...]], list[OpenFailedCall]] = {}
+    by_kind: dict[tuple[bool, bool, tuple[str, ...]], list[OpenFailedCall]] = {}
     for one in sorted(failures, key=lambda one: -one.note.continuation.failed_us):
-        by_kind.setdefault((one.note.is_refusal, one.kind), []).append(one)
+        by_kind.setdefault((one.is_closed, one.note.has_refused, one.kind), []).append(one)
     in_turns = filter(None, chain.from_iterable(zip_longest(*(by_kind[kind] for kind in sorted(by_kind)))))
     return sorted(islice(in_turns, limit), key=lambda one: (one.session, one.note.continuation.failed_us, one.note.seq))
 
 
-def _microseconds(time: datetime | timedelta, now_us: int) -> int:
+def microseconds_of(time: datetime | timedelta, now_us: int) -> int:
+    """Return a time, or the time of an age, in microseconds since 1970."""
     if isinstance(time, timedelta):
         return now_us - time // timedelta(microseconds=1)
     return (time - _EPOCH) // timedelta(microseconds=1)
@@ -133,18 +137,20 @@ class PartitionFailures:
         self._names = names
         self._query = query
         self._now_us = now_us
-        self._since_us = 0 if query.since is None else _microseconds(query.since, now_us)
-        self._until_us = None if query.until is None else _microseconds(query.until, now_us)
+        self._since_us = 0 if query.since is None else microseconds_of(query.since, now_us)
+        self._until_us = None if query.until is None else microseconds_of(query.until, now_us)
         self._actors: dict[str, ActorFailures] = {}
 
     async def read(self, lists: Sequence[SessionBounds]) -> list[OpenFailedCall]:
         found: dict[tuple[str, int, int], OpenFailedCall] = {}
         for bounds in lists:
-            limit = None if self._query.limit is None else len(found) + self._query.limit
+            unclosed: set[tuple[str, int, int]] = set()
             async with aclosing(self._pages(bounds)) as pages:
                 async for entries in pages:
-                    found |= await self._open_among(entries)
-                    if limit is not None and len(found) >= limit:
+                    page = await self._open_among(entries)
+                    found |= page
+                    unclosed |= {key for key, one in page.items() if not one.is_closed}
+                    if self._query.limit is not None and len(unclosed) >= self._query.limit:
                         break
         return [*found.values()]
 
@@ -182,47 +188,6 @@ class PartitionFailures:
             actor = actors[entry.session]
             note = actor.by_time.get((entry.seq, entry.failed_us))
             if note is not None and actor.next_seq(note) is None and self._query.method in (None, note.method):
-                found[entry.session, entry.seq, entry.failed_us] = OpenFailedCall(self._names.group, entry.session, note)
+                call = OpenFailedCall(self._names.group, entry.session, note, actor.is_closed(note))
+                found[entry.session, entry.seq, entry.failed_us] = call
         return found
-
-
-async def resume_listed(client: Client, classes: dict[str, str], calls: Iterable[UnfinishedCall]) -> list[int | NoResult]:
-    """Resume failed calls of `classes`, which maps each to its group. Return the new seq of each, or why it has none.
-
-    The calls of one actor are resumed in the given order. Raises `UsageError`, `Forbidden`, `VersionMismatch` or `Unavailable`.
-    """
-    calls = [*calls]
-    by_actor: dict[str, list[int]] = {}
-    for at, call in enumerate(calls):
-        if not isinstance(call, UnfinishedCall) or call.status != FAILED or call.class_name not in classes:
-            raise UsageError(
-                f"{call!r:.200} is no failed call of this app: pass what `calls` returns for the status {FAILED!r}"
-            )
-        by_actor.setdefault(f"{call.class_name}/{call.id}", []).append(at)
-    results: dict[int, int | NoResult] = {}
-    remaining = iter(by_actor.items())
-
-    async def resume_some() -> None:
-        for session, places in remaining:
-            choices = [partial(_failure_of, calls[at]) for at in places]
-            resumed = await resume_calls(parts_of(client), classes[class_of(session)], session, choices)
-            results.update(zip(places, resumed, strict=True))
-
-    tasks = [asyncio.create_task(resume_some()) for _ in range(ACTORS_AT_ONCE_MAX)]
-    try:
-        await asyncio.gather(*tasks)
-    finally:
-        for task in tasks:
-            task.cancel()
-    return [results[at] for at in range(len(calls))]
-
-
-def _failure_of(call: UnfinishedCall, actor: ActorFailures) -> FailureNote | None:
-    if call.seq or call.failed_at is None:
-        return actor.failure_of(call.seq or 0)
-    return actor.by_time.get((0, _microseconds(call.failed_at, 0)))
-
-
-async def resume_all(client: Client, classes: dict[str, str], calls: Iterable[UnfinishedCall]) -> list[int | None]:
-    """Implement `App.resume`."""
-    return [None if isinstance(one, NoResult) else one for one in await resume_listed(client, classes, calls)]

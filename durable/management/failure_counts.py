@@ -66,18 +66,22 @@ async def classes_of_group(client: Client, group: str) -> dict[str, str]:
 
 async def _counts(client: Client, partitions: list[Partition]) -> FailedCounts:
     samples = await asyncio.gather(*(_sample(client, *one) for one in partitions))
-    kinds = kinds_among([*chain.from_iterable(one.failures for one in samples)])
+    failures = [*chain.from_iterable(one.failures for one in samples)]
+    kinds = kinds_among([one for one in failures if not one.is_closed])
     for kind, newest in kinds:
         entries = [ListedFailure(newest.session, method, kind["error_type"], 0, 0) for method in (kind["method"], "")]
         kind["exact"] = not any(
             entry.list_name(one.names, newest.note.shelf) in one.cut_lists for one in samples for entry in entries
         )
-    return FailedCounts(
+    counts = FailedCounts(
         errors=sum(kind["count"] for kind, _ in kinds if not kind["refusal"]),
         refusals=sum(kind["count"] for kind, _ in kinds if kind["refusal"]),
         exact=not any(one.cut_lists for one in samples),
         kinds=[kind for kind, _ in kinds[:COUNTED_LISTS_MAX]],
     )
+    if closed := sum(one.is_closed for one in failures):
+        counts["closed"] = closed
+    return counts
 
 
 async def _sample(client: Client, access: PartitionAccess, names: GroupSessionNames) -> _Sample:
@@ -108,7 +112,7 @@ def kinds_among(failures: Sequence[OpenFailedCall]) -> list[CountedKind]:
     """Count failures by class, method and error type: errors before refusals, and then the most frequent first."""
     by_kind: dict[tuple[bool, tuple[str, str, str]], list[OpenFailedCall]] = {}
     for one in failures:
-        by_kind.setdefault((one.note.is_refusal, one.kind), []).append(one)
+        by_kind.setdefault((one.note.has_refused, one.kind), []).append(one)
     found = []
     for (is_refusal, (class_name, method, error_type)), some in sorted(by_kind.items()):
         newest = max(some, key=lambda one: one.note.continuation.failed_us)

@@ -25,6 +25,7 @@ from trilogue.client.reading.bulk import SeqRange
 from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER, Checkpoint, checkpoint_of
 from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of, parked_at_erased, read_from_both_ends
 from trilogue.durable.management.failing_calls import FailingSession, explains_stall, failing_session, failing_steps_in
+from trilogue.durable.retries import needs_choice
 from trilogue.durable.workers.awaiting.queued_calls import read_limits
 from trilogue.durable.workers.awaiting.sleeping_calls import Sleep, sleeps_of
 from trilogue.durable.workers.group.notices import pattern_conflict, read_notices
@@ -63,6 +64,7 @@ class ParkedSession(TypedDict):
     reason: str
     attempts: int
     retry_in_s: float | None
+    needs_choice: NotRequired[bool]  # Present only if the call waits for `--anyway` or `--afresh`.
 
 
 class HungSession(TypedDict):
@@ -98,6 +100,7 @@ class FailedCounts(TypedDict):
 
     errors: int
     refusals: int
+    closed: NotRequired[int]  # These count nowhere else. Present only if not 0.
     exact: bool
     kinds: list[FailedKind]
 
@@ -303,7 +306,7 @@ async def _oldest(access: PartitionAccess, messages: list[SeqRange], now_us: int
 
 
 def _parked_session(session: str, parked: Parked, cursor: int, waiting: int, now_us: int) -> ParkedSession:
-    return ParkedSession(
+    found = ParkedSession(
         session=session,
         paused=parked.is_paused,
         seq=parked.seq if parked.seq > cursor else None,
@@ -314,6 +317,7 @@ def _parked_session(session: str, parked: Parked, cursor: int, waiting: int, now
         attempts=parked.attempts,
         retry_in_s=max(0.0, (parked.retry_us - now_us) / 1e6) if parked.retry_us else None,
     )
+    return {**found, "needs_choice": True} if needs_choice(parked.reason) else found
 
 
 async def unfinished(

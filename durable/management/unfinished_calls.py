@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from itertools import count, islice
@@ -31,17 +31,19 @@ from trilogue.durable.bookkeeping.suspended_list import possibly_suspended
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.management.group_status import may_sleep, unfinished
 from trilogue.durable.management.timeline.building import actor_status
-from trilogue.durable.management.timeline.evidence import has_failed
+from trilogue.durable.management.timeline.evidence import EventKey, has_failed, unfinished_event
 from trilogue.durable.management.timeline.reading import ActorPast, Page
 from trilogue.durable.management.timeline.values import NAME_CHARACTERS_MAX
 from trilogue.durable.replay.matching.waits import wait_named_by
+from trilogue.durable.retries import needs_choice
 from trilogue.durable.workers.awaiting.queued_calls import read_limits
 from trilogue.durable.workers.awaiting.sleeping_calls import Sleep, open_requests, sleeps_of
 from trilogue.durable.workers.rules.long_calls import is_due, kept_message
 
 STATUSES: Final = "waiting", "running", "hung", "suspended", "failing", "parked", "paused", "failed"
 FAILED: Final = "failed"
-_OF_FAILED: Final = "failed_at", "error_type", "error", "sender"
+PARKED: Final = "parked"
+_OF_FAILED: Final = "failed_at", "error_type", "error", "sender", "is_closed", "is_refusal"
 WAIT_KINDS: Final = "signal", "sleep", "actor", "limit"
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
 _TIME_US_MAX: Final = (datetime(9999, 1, 1, tzinfo=UTC) - _EPOCH) // timedelta(microseconds=1)
@@ -70,13 +72,21 @@ class UnfinishedCall:
     queued: int
     """How many calls wait behind it."""
     failed_at: datetime | None = None
-    """When a failed call has ended, in UTC. The fields from here on are None for any other call."""
+    """When a failed call has ended, in UTC. This field and the next five are None for any other call."""
     error_type: str | None = None
     """The name of its error's class, or "Skipped" if it was skipped without an error."""
     error: str | None = None
     """The first 500 characters of its error's message."""
     sender: str | None = None
     """Who has made it, as in `Context.sender`."""
+    is_closed: bool | None = None
+    """Whether it was cancelled or stopped after it had failed, or its parent has acted on the failure."""
+    is_refusal: bool | None = None
+    """Whether its error was meant for the caller, like a `TerminalError`."""
+    needs_choice: bool = False
+    """Whether the call is parked until `App.resume` gets `anyway` or `afresh` for it, or the code fits its past again."""
+    _is_selected: bool = field(default=False, repr=False, compare=False)  # Whether the query has named its error's type.
+    _firing: EventKey | None = field(default=None, repr=False, compare=False)  # Identifies a scheduled call.
 
 
 @dataclass(frozen=True)
@@ -140,7 +150,7 @@ async def unfinished_calls(client: Client, query: CallQuery) -> list[UnfinishedC
 
 def calls_report(calls: Sequence[UnfinishedCall], limit: int) -> dict[str, Any]:
     """Return the first `limit` calls as the object that `trilogue calls --json` prints, whose keys are stable."""
-    rows = [asdict(one) for one in calls[:limit]]
+    rows = [{key: value for key, value in asdict(one).items() if not key.startswith("_")} for one in calls[:limit]]
     for row in rows:
         row["class"] = row.pop("class_name")
         times = {"at_ms": row.pop("stored_at"), "due_ms": row.pop("due")}
@@ -149,6 +159,8 @@ def calls_report(calls: Sequence[UnfinishedCall], limit: int) -> dict[str, Any]:
         else:
             for key in _OF_FAILED:
                 del row[key]
+        if row["status"] != PARKED:
+            del row["needs_choice"]
         for key, time in times.items():
             row[key] = time and (time - _EPOCH) // timedelta(milliseconds=1)
     return {"calls": rows, "more": len(calls) > limit}
@@ -229,6 +241,8 @@ class _PartitionCalls:
             stored_at=time_of(stored_at_us),
             due=time_of(due_us),
             queued=max(0, actor.page.last_seq - commit.cursor - len(commit.cancelled) - (not timer)),
+            needs_choice=commit.parked is not None and needs_choice(commit.parked.reason),
+            _firing=unfinished_event(commit) if timer else None,
         )
 
     async def _waits_of(self, session: str, commit: HandlerCommit, now_us: int) -> tuple[list[str], int]:

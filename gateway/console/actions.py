@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Final, NamedTuple, cast
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple, cast
 
 from trilogue.actors.protocol.ids import check_session
 from trilogue.client import Client
+from trilogue.client.calls.choices import Choice
 from trilogue.client.client import parts_of
 from trilogue.client.commits.cancelling import cancel_call, cancel_timer
 from trilogue.client.commits.commits import check_group
@@ -35,6 +37,7 @@ class Action(NamedTuple):
     group: str
     seq: int
     key: str
+    choice: Choice | None = None  # Of a retry.
 
 
 def json_body(request: Request, bytes_max: int) -> object:
@@ -47,19 +50,33 @@ def json_body(request: Request, bytes_max: int) -> object:
     return value_of(request.body)
 
 
+def choice_in(body: Mapping[Any, object]) -> Choice | None:
+    """Return the choice that a request makes, if any. Raises `BadRequest`."""
+    match body.get("choice"):
+        case None:
+            return None
+        case "anyway":
+            return Choice.ANYWAY
+        case "afresh":
+            return Choice.AFRESH
+    raise BadRequest(400, "the choice must be anyway or afresh")
+
+
 def action_of(request: Request) -> Action:
     """Parse the body of a request. Raises `BadRequest` or `UsageError`."""
     match json_body(request, BODY_BYTES_MAX):
         case {"action": str(action), "session": str(session), "group": str(group), **more} if action in _RESPONSES:
             seq, key = more.get("seq") or 0, more.get("key") or ""
             if type(seq) is int and (action in _CANCELLATIONS) <= seq <= SEQ_MAX and type(key) is str:
-                return Action(action, check_session(session), check_group(group), seq, key)
+                return Action(
+                    action, check_session(session), check_group(group), seq, key, choice_in(more) if action == "retry" else None
+                )
     raise BadRequest(400, f"give the session, its group, an action among {', '.join(_RESPONSES)}, and the seq of a call")
 
 
 async def apply(client: Client, wanted: Action) -> dict[str, object]:
     """Apply an action, and return the response. Raises `UsageError`, `VersionMismatch` or `Unavailable`."""
-    action, session, group, seq, key = wanted
+    action, session, group, seq, key, choice = wanted
     if group not in await operator_commands.groups(client):
         raise BadRequest(404, f"there is no app {group}")
     if action in _CANCELLATIONS:
@@ -68,6 +85,7 @@ async def apply(client: Client, wanted: Action) -> dict[str, object]:
         has_changed = await cancel_timer(parts_of(client), group, session, key)
     else:
         order = cast(operator_commands.Order, action)
-        has_changed = await operator_commands.order(client, group, session, order, seq if order == "skip" else None)
+        meant = seq if order == "skip" or choice is not None else None
+        has_changed = await operator_commands.order(client, group, session, order, meant, choice=choice)
     changed, same = _RESPONSES[action]
     return {"changed": has_changed, "detail": changed if has_changed else same}

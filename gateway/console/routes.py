@@ -22,7 +22,8 @@ from trilogue.client.commits.state_io import current_state
 from trilogue.client.parts import ClientParts
 from trilogue.durable.bookkeeping.parked_list import commits_of
 from trilogue.durable.catalogue.entries import Catalogue
-from trilogue.durable.management.failed_calls import listing_report, open_failures, resume_listed
+from trilogue.durable.management.failed_calls import listing_report, open_failures
+from trilogue.durable.management.resuming import resume_listed
 from trilogue.durable.management.timeline.reading import read_page, read_past
 from trilogue.durable.management.unfinished_calls import FAILED, CallQuery
 from trilogue.gateway.actor_calls import ActorRoutes
@@ -203,13 +204,13 @@ class ConsoleRoutes:
             return problem(409, str(error))
 
     async def _resume(self, call: AdmittedRequest) -> HttpResponse:
-        calls = failures.batch_of(call.request)
+        calls, included, choice = failures.batch_of(call.request)
         if not all(access.may_resume(call.rights, session_of(one.class_name, one.id)) for one in calls):
             text = "resuming needs the rights to watch the system, and to trim and write each call's session"
             return problem(403, f"the token of {call.rights.name} is not an operator's: {text}")
         classes = {name: await self._actors.group_of(name) for name in {one.class_name for one in calls}}
         try:
-            return json_response(failures.resumed_report(await resume_listed(self._client, classes, calls)))
+            return json_response(failures.resumed_report(await resume_listed(self._client, classes, calls, included, choice)))
         except (UsageError, Overloaded, VersionMismatch) as error:
             return problem(409, str(error))
 

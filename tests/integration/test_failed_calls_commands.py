@@ -96,7 +96,10 @@ def test_failed_calls_are_listed_and_counted_and_no_flood_hides_a_kind(trilogue,
         ("refusal", "6"),
     ]
     [finding] = [one for one in trilogue("doctor --json")[1]["findings"] if one["topic"] == "calls"]
-    assert (finding["advice"], "10 failed calls (3 of Order.pay with KeyError" in finding["found"]) == ("", True)
+    assert (finding["advice"], "4 failed calls (3 of Order.pay with KeyError, 1 of Zone.order with" in finding["found"]) == (
+        "",
+        True,
+    )
     monkeypatch.setattr(failure_counts, "COUNTED_ENTRIES_MAX", 8)
     failed = trilogue("handlers status --json")[1]["groups"][0]["failed"]
     assert [(one["count"], one["exact"]) for one in failed["kinds"]] == [(3, True), (1, True), (4, False)]

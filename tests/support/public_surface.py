@@ -101,6 +101,8 @@ def _function(owner: str, function: Any) -> Iterator[str]:
     yield f"{owner} is a {kind or 'plain'} function"
     parameters = [one for one in inspect.signature(function).parameters.values() if one.name not in ("self", "cls", "_cls")]
     for position, one in enumerate(parameters):
+        if one.kind is one.KEYWORD_ONLY and one.name.startswith("_"):  # A private field of a dataclass.
+            continue
         if one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD):
             yield f"{owner} takes {one.kind.description} arguments"
             continue

@@ -143,6 +143,12 @@ class FailureNote(NamedTuple):
     has_large_outcomes: bool = False
     has_children: bool = False
     state_digest: bytes = b""  # Of the state from which the call began. Earlier releases noted none.
+    is_expected: bool = False  # Set for a continuation's refusal too, which is kept among the errors.
+
+    @property
+    def has_refused(self) -> bool:
+        """Whether the error was meant for the caller."""
+        return self.is_refusal or self.is_expected
 
     @property
     def shelf(self) -> Shelf:
@@ -258,6 +264,7 @@ def ended_call(
         arguments_digest=b"" if (ref := ref_of_call(call)) is None else ref.digest,
         has_children=bool(commit.call_seqs),
         state_digest=state_digest_of(commit) if commit.steps else b"",
+        is_expected=error.is_expected,
     )
     has_receivers = call.kind != CALL and (earlier is not None or is_handler_id(event.sender_id))
     body = pack_call(*without_continuation(call)._replace(detail=call.detail if has_receivers else None))

@@ -15,7 +15,7 @@ from hashlib import blake2b
 from typing import Any, Final
 
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.errors import NoResult, VersionMismatch
+from trilogue.actors.protocol.errors import NoResult, UsageError, VersionMismatch
 from trilogue.actors.protocol.format.wire_messages import CHOICES_SINCE, CONTINUATIONS_SINCE, MessageType
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, partition_of, sender_id_of
 from trilogue.actors.protocol.layout import Layout
@@ -23,7 +23,7 @@ from trilogue.client.calls.call_messages import pack_call, unpack_call
 from trilogue.client.calls.choices import Choice
 from trilogue.client.calls.continuations import Continuation, continuing
 from trilogue.client.calls.large_values import detach_arguments
-from trilogue.client.commits.commits import GroupSessionNames, pack
+from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, pack
 from trilogue.client.commits.failures.erasing import erase, erase_withdrawn, is_withdrawn, removals_of
 from trilogue.client.commits.failures.kept import failures_of, log_time_us, publish, read_failures, read_work
 from trilogue.client.commits.failures.notes import ActorFailures, FailureNote, Shelf
@@ -105,6 +105,31 @@ async def _resume(
         await erase(access, session, [ack.seq] if ack.seq > removals.deleted_upto else [])  # ``erasing``, rule 3
         await erase_withdrawn(access, names, session)
     return ack.seq
+
+
+async def parked_commit(parts: ClientParts, group: str, session: str) -> HandlerCommit | None:
+    """Return the actor's newest commit, if it is parked until an operator acts. Raises `Forbidden` or `Unavailable`."""
+    await parts.links.layout()
+    parts.links.routes.trust.need_all_rights("resume calls")
+    _, commit = await with_partition_for(parts, group, session, lambda access, names: access.newest_commit(names, session))
+    return commit if commit.parked is not None and commit.needs_operator and not commit.parked.is_paused else None
+
+
+async def parked_run(parts: ClientParts, group: str, session: str, seq: int) -> int | None:
+    """Return the seq under which the call `seq` is parked, which is a later one if it was resumed. Return None if it is not."""
+    commit = await parked_commit(parts, group, session)
+    if commit is None or commit.unfinished_timer:
+        return None
+    actor = await with_partition_for(parts, group, session, partial(failures_of, session=session))
+    later = [] if (failure := actor.failure_of(seq)) is None else actor.later_seqs(failure)
+    return commit.cursor + 1 if commit.cursor + 1 in (seq, *later) else None
+
+
+async def check_not_parked(parts: ClientParts, group: str, session: str, seq: int) -> None:
+    """Raise `UsageError` if a choice for this call would be lost, because only a new continuation can carry one."""
+    if await parked_run(parts, group, session, seq) is not None:
+        advice = 'pass it from `app.calls(client, status="parked")` to `app.resume`, with the same choice'
+        raise UsageError(f"call {seq} to {session!r} is parked: {advice}")
 
 
 async def find_continuations(

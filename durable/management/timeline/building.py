@@ -46,6 +46,7 @@ from trilogue.durable.management.timeline.values import (
     with_failing,
     with_inherited,
 )
+from trilogue.durable.retries import needs_choice
 from trilogue.durable.workers.awaiting.sleeping_calls import WaitStatus
 from trilogue.durable.workers.rules.long_calls import kept_message
 
@@ -75,6 +76,8 @@ class FailureFacts(TypedDict):
     failed_us: int
     resumed_as: int | None
     is_too_large: bool  # Whether its steps and its traceback were not read. A page with one call has more room.
+    is_closed: bool
+    is_refusal: bool
 
 
 class ContinuationFacts(TypedDict):
@@ -130,6 +133,7 @@ class Timeline(TypedDict):
     handled_seq: int
     status: str
     reason: str  # Why the actor waits for an operator, unless a call has failed.
+    needs_choice: bool  # As in `UnfinishedCall`.
     has_worker: bool | None
     schedules: list[ScheduleEntry]
     schedules_more: int
@@ -152,6 +156,7 @@ def timeline_of(past: ActorPast, value_bytes_max: float) -> Timeline:
         handled_seq=commit.cursor,
         status=actor_status(past),
         reason=parked.reason if parked is not None and not has_failed(parked) else "",
+        needs_choice=parked is not None and needs_choice(parked.reason),
         has_worker=None if past.workers is None else bool(past.workers),
         schedules=[_schedule_entry(one, value_bytes_max) for one in schedules],
         schedules_more=max(0, len(timers) - SCHEDULES_MAX),
@@ -377,7 +382,11 @@ def _as_failure(entry: TimelineEntry, failure: KeptFailure | None) -> TimelineEn
         error = {**error, "traceback": failure.work.traceback}
     attempts = entry["attempts"] or (note.attempts if note.attempts > 1 else None)
     facts = FailureFacts(
-        failed_us=note.continuation.failed_us, resumed_as=failure.resumed_as, is_too_large=failure.is_too_large
+        failed_us=note.continuation.failed_us,
+        resumed_as=failure.resumed_as,
+        is_too_large=failure.is_too_large,
+        is_closed=failure.is_closed,
+        is_refusal=note.has_refused,
     )
     return {**entry, "error": error, "attempts": attempts, "failure": facts}
 

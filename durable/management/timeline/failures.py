@@ -53,6 +53,7 @@ class KeptFailure(NamedTuple):
     resumed_as: int | None
     work: FailedWork | None = None
     is_too_large: bool = False
+    is_closed: bool = False
 
 
 class PageFailures(NamedTuple):
@@ -146,7 +147,7 @@ async def _read_back(
 
 def _precedes(note: FailureNote, page: PageBounds) -> bool:
     """Return whether the note is about a call that has ended before the page's first call."""
-    if page.has_start or note.kind == NoteKind.RESUMED:
+    if page.has_start or note.kind in (NoteKind.RESUMED, NoteKind.CLOSED, NoteKind.HANDLED):  # These may come much later.
         return False
     first = page.messages[0]
     return note.seq < first.seq if note.seq else note.continuation.failed_us < first.stored_at_us
@@ -156,7 +157,7 @@ def _selected(actor: ActorFailures, page: PageBounds, continuations: Mapping[int
     """Return the page's failures without their work."""
 
     def kept(note: FailureNote) -> KeptFailure:
-        return KeptFailure(note, actor.next_seq(note))
+        return KeptFailure(note, actor.next_seq(note), is_closed=actor.is_closed(note))
 
     notes = [actor.by_time[key] for key in sorted(actor.by_time)]
     deleted = [*filter(page.is_deleted, notes)]

@@ -6,6 +6,19 @@ import { Failure, post } from "./network.js"
 import { button } from "./parts.js"
 
 const NOTICE_MS = 6000
+/** The two choices for a call whose recorded past may no longer hold. */
+export const CHOICES = {
+  anyway: {
+    label: "Go on anyway",
+    verb: "Go on with",
+    consequence: "It goes on from its recorded work, even if that has been undone or was based on other values.",
+  },
+  afresh: {
+    label: "Start afresh",
+    verb: "Restart",
+    consequence: "Its children are stopped. It runs from its first line under a new key, and repeats its finished steps.",
+  },
+}
 const ACTIONS = {
   retry: { label: "Retry now" },
   pause: { label: "Pause" },
@@ -37,7 +50,7 @@ export function confirmed({ label, verb, consequence }, what) {
 }
 
 async function perform(order, what) {
-  const action = ACTIONS[order.action], body = JSON.stringify(order)
+  const action = CHOICES[order.choice] ?? ACTIONS[order.action], body = JSON.stringify(order)
   if (underWay.has(body) || (action.consequence && !await confirmed(action, what))) return
   underWay.add(body)
   notify("waiting for the system", false)
@@ -59,3 +72,7 @@ export const actionButton = (action, { session, group }, what, fields) =>
     key: action === "resume" ? "pause" : action,  // The two replace each other, and keep the focus.
     class: action === "retry" && "strong",
   })
+
+/** Returns the buttons of both choices for the parked call `seq`, which is null if it is scheduled. */
+export const choiceButtons = ({ session, group }, what, seq) => Object.entries(CHOICES).map(([choice, { label }]) =>
+  button(label, () => perform({ action: "retry", session, group, seq, choice }, what), { key: choice }))

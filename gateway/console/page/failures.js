@@ -11,10 +11,13 @@ const POLL_MS_PER_CALL = 3  // Counting reads every failure, so many are counted
 
 const queryOf = kind => ({ class: kind.class, method: kind.method, error_type: kind.error_type })
 const nameOf = kind => [named(kind.error_type), " in ", named(`${kind.class}.${kind.method}`)]
-const countOf = kind => `${kind.has_more ? "over " : ""}${counted(kind.count, "call")}`
+const countOf = kind => [
+  kind.count > 0 && `${kind.has_more ? "over " : ""}${counted(kind.count, "call")}`,
+  kind.closed > 0 && `${count(kind.closed)} closed`,
+].filter(Boolean).join(" and ")
 const errorOf = ({ error }) => error && h("code.outcome", named(shortened(error)))
 const resumeAll = kind => kind.may_resume && resumeAllButton(queryOf(kind), nameOf(kind))
-const pollMs = kinds => POLL_MS + POLL_MS_PER_CALL * kinds.reduce((sum, one) => sum + one.count, 0)
+const pollMs = kinds => POLL_MS + POLL_MS_PER_CALL * kinds.reduce((sum, one) => sum + one.count + one.closed, 0)
 
 const kindRow = kind => h("li", { key: JSON.stringify(queryOf(kind)) },
   h("div.what", h("a", { href: linkTo("failure", queryOf(kind)) }, nameOf(kind)), errorOf(kind)),
@@ -23,12 +26,15 @@ const kindRow = kind => h("li", { key: JSON.stringify(queryOf(kind)) },
   resumeAll(kind))
 
 function kindCards({ kinds, kinds_more: more }) {
-  const errors = kinds.filter(one => !one.is_refusal), refusals = kinds.filter(one => one.is_refusal)
+  const open = kinds.filter(one => one.count > 0), closed = kinds.filter(one => one.count === 0)
+  const errors = open.filter(one => !one.is_refusal), refusals = open.filter(one => one.is_refusal)
   return [
     card("Errors", null,
       errors.length > 0 ? h("ul.rows.failures", errors.map(kindRow)) : empty("No call that you may read has an open error.")),
     refusals.length > 0 && card("Refusals", h("span.faint", "errors that were meant for the caller"),
       h("ul.rows.failures", refusals.map(kindRow))),
+    closed.length > 0 && card("Closed", h("span.faint", "cancelled, stopped, or handled by their parents"),
+      h("ul.rows.failures", closed.map(kindRow))),
     more > 0 && empty(`${counted(more, "further group")} did not fit on this page.`),
   ]
 }
@@ -36,7 +42,7 @@ function kindCards({ kinds, kinds_more: more }) {
 export function failuresView() {
   const feed = new Feed(() => get("api/failures"), () => pollMs(feed.data?.kinds ?? []))
   const draw = () => [
-    h("div.heading", h("h1", "Failed calls"), h("span.faint", "of the last seven days, unless they were resumed")),
+    h("div.heading", h("h1", "Failed calls"), h("span.faint", "until they are resumed or expire")),
     loaded(feed, kindCards),
   ]
   return { title: "Failures", feeds: [feed], draw }
@@ -45,14 +51,14 @@ export function failuresView() {
 function callRow(call, method) {
   const name = [named(`${call.class}/${call.id}`), call.seq === null ? " (scheduled)" : ` #${call.seq}`]
   return h("li", { key: JSON.stringify([call.id, call.seq, call.failed_us]) },
-    h("div.what", h("a", { href: linkToCall(call, call.seq) }, name), errorOf(call)),
+    h("div.what", h("a", { href: linkToCall(call, call.seq) }, name, call.is_closed && h("span.tag", "closed")), errorOf(call)),
     h("span.when", time(call.failed_us / 1000), named(call.sender)),
     call.may_resume && resumeButton(call, [named(method), " of ", name]))
 }
 
 const callsCard = ({ kind, calls }) => card("Calls", kind && h("span.faint", countOf(kind)),
   kind ? h("ul.rows.failures", calls.map(one => callRow(one, kind.method))) : empty("No call of this group is left."),
-  kind?.count > calls.length && h("footer.faint", `These are the newest ${count(calls.length)}.`))
+  kind?.count + kind?.closed > calls.length && h("footer.faint", `These are the newest ${count(calls.length)}.`))
 
 export function failureView(route) {
   const query = { class: "", method: "", error_type: "", ...route.query }

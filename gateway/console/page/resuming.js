@@ -1,6 +1,6 @@
 // Resumes failed calls: one, or those of a group that were counted for the confirmation. Repeating either is safe.
 
-import { confirmed, notify } from "./actions.js"
+import { CHOICES, confirmed, notify } from "./actions.js"
 import { count, counted, sentence } from "./format.js"
 import { Failure, get, post } from "./network.js"
 import { button } from "./parts.js"
@@ -9,10 +9,10 @@ const BATCH_CALLS = 100
 const underWay = new Set()
 
 /** Sends the calls in their order, and adds the result of each to `results`. */
-async function send(calls, results) {
+async function send(calls, options, results) {
   for (let at = 0; at < calls.length; at += BATCH_CALLS) {
     notify(`resuming: ${count(at)} of ${counted(calls.length, "call")} so far. Keep this tab open`, false, { stays: true })
-    const { json } = await post("api/resume", JSON.stringify({ calls: calls.slice(at, at + BATCH_CALLS) }))
+    const { json } = await post("api/resume", JSON.stringify({ calls: calls.slice(at, at + BATCH_CALLS), ...options }))
     results.push(...json.results)
   }
 }
@@ -25,13 +25,13 @@ function report(results) {
 }
 
 /** `choose` returns the confirmed calls, or none. */
-async function resume(key, choose) {
+async function resume(key, choose, options = {}) {
   if (underWay.has(key)) return
   underWay.add(key)
   const results = []
   try {
     const calls = await choose()
-    await send(calls, results)
+    await send(calls, options, results)
     if (calls.length > 0) report(results)
   } catch (error) {
     if (!(error instanceof Failure)) throw error
@@ -47,10 +47,12 @@ const ask = (label, what, more = "") => confirmed({
   label, verb: "Resume", consequence: `A resumed call runs under the present code, without repeating its finished steps.${more}`,
 }, what)
 
-/** Returns the button that resumes one call. `what` names it in the confirmation. */
-export function resumeButton({ class: name, id, seq, failed_us: failedUs }, what) {
-  const call = { class: name, id, seq, failed_us: failedUs }
-  return button("Resume call", () => resume(JSON.stringify(call), async () => await ask("Resume call", what) ? [call] : []))
+/** Returns the button that resumes one call, with a key of `CHOICES` or plainly. `what` names it in the confirmation. */
+export function resumeButton({ class: name, id, seq, failed_us: failedUs, is_closed: isClosed }, what, choice) {
+  const call = { class: name, id, seq, failed_us: failedUs }, label = CHOICES[choice]?.label ?? "Resume call"
+  const subject = [isClosed && "the closed call ", what]
+  const choose = async () => await (choice ? confirmed(CHOICES[choice], subject) : ask(label, subject)) ? [call] : []
+  return button(label, () => resume(JSON.stringify(call), choose, { choice, include_closed: isClosed }))
 }
 
 /** Returns the button that resumes the group that `query` selects. */
@@ -58,11 +60,12 @@ export function resumeAllButton(query, what) {
   async function choose() {
     const { hash } = location
     notify("counting the calls", false, { stays: true })
-    const { calls, has_more: hasMore } = await get("api/selection", query)
+    const { calls, closed, has_more: hasMore } = await get("api/selection", query)
     notify(calls.length === 0 && "no call of this group is left", false)
     if (calls.length === 0 || hash !== location.hash) return []
     const number = counted(calls.length, "call"), more = hasMore ? " The group has further calls, which stay listed." : ""
-    return await ask(`Resume ${number}`, [`${number} with `, what], more) ? calls : []
+    const leftOut = closed > 0 ? ` This leaves out ${counted(closed, "closed call")}.` : ""
+    return await ask(`Resume ${number}`, [`${number} with `, what], more + leftOut) ? calls : []
   }
   return button("Resume all", () => resume(JSON.stringify(query), choose))
 }

@@ -1,6 +1,6 @@
 // An actor's calls, newest first: each is one line that opens to its arguments, outcome, steps and traceback.
 
-import { actionButton } from "./actions.js"
+import { CHOICES, actionButton, choiceButtons } from "./actions.js"
 import { h, redraw } from "./dom.js"
 import { eventsOf } from "./events.js"
 import { count, counted, duration, fromNow, sentence } from "./format.js"
@@ -68,6 +68,8 @@ const callName = seq => seq === null ? "a scheduled call" : `#${seq}`
 const chainTags = ({ failure, continues }) => [
   continues && h("span.tag", `continues ${callName(continues.seq)}`),
   failure?.resumed_as && h("span.tag", `resumed as #${failure.resumed_as}`),
+  failure?.is_refusal && h("span.tag", "refusal"),
+  failure?.is_closed && !failure.resumed_as && h("span.tag", "closed"),
 ]
 
 function chainFacts({ failure, continues }, actor) {
@@ -94,11 +96,12 @@ function buttonsOf(entry, actor) {
   const hasBegun = UNFINISHED.includes(status) && !entry.may_cancel, isInterrupted = actor.status === "paused" && hasBegun
   return [
     ["failing", "parked"].includes(status) && actionButton("retry", actor),
+    status === "parked" && actor.needs_choice && choiceButtons(actor, what, seq),
     hasBegun && seq !== null && !entry.is_stopping && actionButton("stop", actor, what, { seq }),
     (isStuck(entry) || isInterrupted || status === "suspended") && actionButton("skip", actor, what, { seq }),
     entry.may_cancel && actionButton("cancel", actor, what, { seq }),
     actor.may_resume && entry.failure?.resumed_as === null &&
-      resumeButton({ ...actor, seq, failed_us: entry.failure.failed_us }, what),
+      [undefined, ...Object.keys(CHOICES)].map(choice => resumeButton({ ...actor, ...entry.failure, seq }, what, choice)),
   ]
 }
 

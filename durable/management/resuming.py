@@ -1,0 +1,172 @@
+"""Resumes the calls of a listing: continues those that have failed, and retries those that are parked. Rules:
+
+1. Closed calls and refusals are left out, unless the operator has selected them. The actor's present notes decide, because a
+   call may have been closed since it was listed.
+2. A parked call is retried only while it is the one that holds up its actor.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from functools import partial
+from typing import Final, Literal, NamedTuple, TypedDict
+
+from trilogue.actors.protocol.errors import NoResult, UsageError, counted
+from trilogue.actors.protocol.format.handler_sessions import class_of
+from trilogue.client.calls.choices import Choice
+from trilogue.client.client import Client, parts_of
+from trilogue.client.commits.failures.notes import ActorFailures, FailureNote
+from trilogue.client.commits.failures.resuming import parked_commit, resume_calls
+from trilogue.durable.management import operator_commands
+from trilogue.durable.management.failed_calls import microseconds_of
+from trilogue.durable.management.timeline.evidence import unfinished_event
+from trilogue.durable.management.unfinished_calls import FAILED, PARKED, UnfinishedCall
+
+logger = logging.getLogger("trilogue.client.client")
+
+ACTORS_AT_ONCE_MAX: Final = 16
+
+Omission = Literal["closed", "refusals"]
+
+
+class Included(NamedTuple):
+    """Which of the failures of rule 1 the operator has selected."""
+
+    closed: bool = False
+    refusals: bool = False
+
+    def omission(self, is_closed: bool, is_refusal: bool) -> Omission | None:
+        """Return why such a failure is left out, or None if it is resumed."""
+        if is_closed and not self.closed:
+            return "closed"
+        return "refusals" if is_refusal and not self.refusals else None
+
+
+class LeftOut(NamedTuple):
+    """The result for a failure that rule 1 leaves out."""
+
+    omission: Omission
+
+
+Result = int | NoResult | LeftOut
+"""The seq under which a call goes on, or why it does not."""
+
+
+class LeftOutCounts(TypedDict):
+    """How many failures rule 1 has left out. Each counts once."""
+
+    closed: int
+    refusals: int
+
+
+def left_out_counts(omissions: Iterable[Omission | None]) -> LeftOutCounts:
+    """Count the results of `Included.omission`."""
+    counts = Counter(omissions)
+    return LeftOutCounts(closed=counts["closed"], refusals=counts["refusals"])
+
+
+def left_out_in_words(counts: LeftOutCounts, closed_option: str, refusals_option: str) -> str:
+    """Say what is left out, and which options select it. Return "" if nothing is."""
+    parts = (counts["closed"], "closed call", closed_option), (counts["refusals"], "refusal", refusals_option)
+    return " and ".join(f"{counted(count, noun)} (to select, pass {option})" for count, noun, option in parts if count)
+
+
+async def resume_all(
+    client: Client, classes: dict[str, str], calls: Iterable[UnfinishedCall], included: Included, choice: Choice | None
+) -> list[int | None]:
+    """Implement `App.resume`."""
+    results = await resume_listed(client, classes, calls, included, choice)
+    counts = left_out_counts(one.omission for one in results if isinstance(one, LeftOut))
+    if text := left_out_in_words(counts, "include_closed=True", "include_refusals=True"):
+        logger.warning("resume has left out %s", text)
+    return [one if isinstance(one, int) else None for one in results]
+
+
+async def resume_listed(
+    client: Client, classes: dict[str, str], calls: Iterable[UnfinishedCall], included: Included, choice: Choice | None
+) -> list[Result]:
+    """Resume calls of `classes`, which maps each to its group. Return the result of each.
+
+    The failed calls of one actor are resumed in the given order. Raises `UsageError`, `Forbidden`, `VersionMismatch` or
+    `Unavailable`.
+    """
+    calls = [*calls]
+    by_actor: dict[str, list[int]] = {}
+    for at, call in enumerate(calls):
+        if not isinstance(call, UnfinishedCall) or call.status not in (FAILED, PARKED) or call.class_name not in classes:
+            advice = f"pass what `calls` returns for the status {FAILED!r} or {PARKED!r}"
+            raise UsageError(f"{call!r:.200} is no failed call of this app, and no parked one: {advice}")
+        by_actor.setdefault(f"{call.class_name}/{call.id}", []).append(at)
+    results: dict[int, Result] = {}
+    remaining = iter(by_actor.items())
+
+    async def resume_some() -> None:
+        for session, places in remaining:
+            actor = _Actor(client, classes[class_of(session)], session, choice)
+            if failed := [at for at in places if calls[at].status == FAILED]:
+                results.update(zip(failed, await actor.resume([calls[at] for at in failed], included), strict=True))
+            for at in places:
+                if calls[at].status == PARKED:
+                    results[at] = await actor.retry(calls[at])
+
+    tasks = [asyncio.create_task(resume_some()) for _ in range(ACTORS_AT_ONCE_MAX)]
+    try:
+        await asyncio.gather(*tasks)
+    finally:
+        for task in tasks:
+            task.cancel()
+    return [results[at] for at in range(len(calls))]
+
+
+class _Actor:
+    """Resumes the listed calls of one actor."""
+
+    def __init__(self, client: Client, group: str, session: str, choice: Choice | None) -> None:
+        self._client = client
+        self._group = group
+        self._session = session
+        self._choice = choice
+        self._retried: set[object] = set()  # A call that is listed twice gets the choice once.
+
+    async def resume(self, calls: Sequence[UnfinishedCall], included: Included) -> list[Result]:
+        """Apply rule 1."""
+        omissions: dict[int, Omission | None] = {}
+
+        def pick(at: int, actor: ActorFailures) -> FailureNote | None:
+            failure, omissions[at] = _failure_of(calls[at], actor), None
+            if failure is not None and actor.next_seq(failure) is None:
+                is_unselected_refusal = failure.has_refused and not calls[at]._is_selected
+                omissions[at] = included.omission(actor.is_closed(failure), is_unselected_refusal)
+            return None if omissions[at] else failure
+
+        pickers = [partial(pick, at) for at in range(len(calls))]
+        results = await resume_calls(parts_of(self._client), self._group, self._session, pickers, self._choice)
+        return [LeftOut(omission) if (omission := omissions[at]) else one for at, one in enumerate(results)]
+
+    async def retry(self, call: UnfinishedCall) -> int | NoResult:
+        """Apply rule 2. A scheduled call has the seq 0."""
+        seq, event = call.seq or 0, call.seq or call._firing
+        if event not in self._retried:
+            order = partial(operator_commands.order, self._client, self._group, self._session, "retry", seq, self._choice)
+            try:
+                if not (await self._is_parked(call) and await order()):
+                    return NoResult(f"that call to {self._session!r} is no longer parked")
+            except UsageError as error:  # The other calls may still take the choice.
+                logger.warning("resume has left out a parked call: %s", error)
+                return NoResult(str(error))
+            self._retried.add(event)
+        return seq
+
+    async def _is_parked(self, call: UnfinishedCall) -> bool:
+        """Return whether the actor is parked, and not at another scheduled call. The order itself checks a seq."""
+        commit = await parked_commit(parts_of(self._client), self._group, self._session)
+        return commit is not None and (call.seq is not None or call._firing == unfinished_event(commit))
+
+
+def _failure_of(call: UnfinishedCall, actor: ActorFailures) -> FailureNote | None:
+    if call.seq or call.failed_at is None:
+        return actor.failure_of(call.seq or 0)
+    return actor.by_time.get((0, microseconds_of(call.failed_at, 0)))

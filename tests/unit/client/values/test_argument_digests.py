@@ -1,0 +1,84 @@
+"""The digest of a step's arguments is equal in every process, and differs if their contents do."""
+
+import os
+import subprocess
+import sys
+from dataclasses import dataclass
+from datetime import date
+from decimal import Decimal
+from functools import partial
+from uuid import UUID
+
+import numpy as np
+import pytest
+from pydantic import BaseModel
+
+from trilogue.client.values.argument_digests import NO_DIGEST, digest_of_arguments
+
+
+@dataclass
+class Line:
+    cents: int
+
+
+class Model(BaseModel):
+    cents: int
+
+
+class Invoice:
+    def __init__(self, cents):
+        self.cents = cents
+
+    def pay(self):
+        pass
+
+
+WORKS = {
+    "argument": lambda n: partial(print, n),
+    "keyword": lambda n: partial(print, end=n),
+    "closure": lambda n: partial(lambda: n),
+    "default": lambda n: partial(lambda m=n: m),
+    "instance": lambda n: partial(Invoice(n).pay),
+    "middle of a list": lambda n: partial(print, [*range(500), n, *range(500)]),
+    "nested": lambda n: partial(print, {"lines": [({"a", str(n)},)]}),
+    "dataclass": lambda n: partial(print, Line(n)),
+    "model": lambda n: partial(print, Model(cents=n)),
+    "decimal": lambda n: partial(print, Decimal(n)),
+    "date": lambda n: partial(print, date(2040, 1, n)),
+    "id": lambda n: partial(print, UUID(int=n)),
+    "array": lambda n: partial(print, np.full(2_000, n)),
+    "long text": lambda n: partial(print, f"{'x' * 100_000}{n}{'x' * 100_000}"),
+}
+
+
+@pytest.mark.parametrize("work", WORKS.values(), ids=WORKS)
+def test_the_digest_follows_the_contents(work):
+    first, again, other = (digest_of_arguments(work(n)) for n in (1, 1, 2))
+    assert NO_DIGEST != first == again != other
+
+
+def test_the_code_of_the_function_does_not_count():
+    assert digest_of_arguments(partial(lambda n: n + 1, 5)) == digest_of_arguments(partial(lambda m: m * 2, 5))
+
+
+def test_a_value_may_contain_itself():
+    cycle = [1]
+    cycle.append(cycle)
+    assert digest_of_arguments(partial(print, cycle)) != NO_DIGEST
+
+
+@pytest.mark.parametrize("value", [[*range(5_000)], b"x" * (2 << 20), np.zeros(1 << 20)], ids=["list", "bytes", "array"])
+def test_a_large_value_has_no_digest(value):
+    assert digest_of_arguments(partial(print, value)) == NO_DIGEST
+
+
+def test_the_digest_does_not_depend_on_the_hashes_of_a_process():
+    program = (
+        "from functools import partial; from trilogue.client.values.argument_digests import digest_of_arguments as digest;"
+        "print(digest(partial(print, {*'abcdefgh'}, dict.fromkeys({*'abcdefgh'}), object())))"
+    )
+    printed = {
+        subprocess.check_output([sys.executable, "-c", program], env={**os.environ, "PYTHONHASHSEED": seed}) for seed in "12"
+    }
+    assert len(printed) == 1
+    assert int(*printed) != NO_DIGEST

@@ -1,0 +1,460 @@
+"""A call whose recorded past does not fit its replay is parked before any new work, and an operator chooses how it goes on."""
+
+import asyncio
+import contextlib
+import time
+from dataclasses import dataclass, field
+from datetime import timedelta
+
+import pytest
+
+from trilogue import App, CallFailed, Context, RetryPolicy
+from trilogue.client import UsageError
+
+app = App("unfit")
+DAY = timedelta(days=1)
+
+
+@dataclass
+class World:
+    bugs: set = field(default_factory=set)
+    edits: set = field(default_factory=set)
+    effects: list = field(default_factory=list)
+    keys: list = field(default_factory=list)
+
+
+world = World()
+
+
+@pytest.fixture(autouse=True)
+def _new_world(system):
+    vars(world).update(vars(World()))
+    system.allow_failures()
+    system.start(app)
+
+
+def bug(name):
+    if name in world.bugs:
+        raise KeyError(name)
+
+
+def serve(name, key, *values):
+    bug(name)
+    world.effects.append((name, *values) if values else name)
+    world.keys.append(key)
+
+
+def do(ctx, name, *values):
+    return ctx.once(name, serve, name, ctx.key, *values)
+
+
+@app.actor
+@dataclass
+class Service:
+    async def run(self, ctx: Context, name: str, amount: int = 0) -> None:
+        await do(ctx, name)
+        bug(f"after {name}")
+
+    async def hold(self, ctx: Context) -> None:
+        await do(ctx, "hold")
+        try:
+            await ctx.receive("never")
+        except asyncio.CancelledError:
+            await do(ctx, "release")
+            raise
+
+
+@contextlib.asynccontextmanager
+async def refunding(ctx):
+    try:
+        yield
+    except Exception:
+        await do(ctx, "refund")
+        raise
+
+
+@app.actor(retry=RetryPolicy(attempts=2, first_delay_s=600))
+@dataclass
+class Order:
+    prices: list[int] = field(default_factory=list)
+    notes: int = 0
+
+    def add(self, price: int) -> None:
+        self.prices = [*self.prices, price]
+
+    def note(self) -> None:
+        self.notes += 1
+
+    async def saga(self, ctx: Context, undo: str = "step", padding: int = 0) -> str:
+        for number in range(padding):
+            await ctx.once(f"padding {number}", lambda: "x" * 2_000)
+        if "no charge" not in world.edits:
+            await do(ctx, "charge")
+        try:
+            async with refunding(ctx) if undo == "context" else contextlib.nullcontext():
+                bug("own")
+                if "only returns" not in world.edits:
+                    await do(ctx, "ship again" if "renamed" in world.edits else "ship")
+        except Exception:
+            if undo == "step":
+                await do(ctx, "refund")
+            elif undo == "tasks":
+                await asyncio.gather(do(ctx, "refund"))
+            elif undo == "call":
+                await ctx.actor(Service, "bank").run("refund")
+            raise
+        return "shipped"
+
+    async def audited(self, ctx: Context, by_child: bool) -> str:
+        try:
+            await (ctx.actor(Service, "bank").run("charge") if by_child else do(ctx, "charge"))
+        except Exception as error:
+            await do(ctx, "audit")
+            raise RuntimeError("not paid") from error
+        await do(ctx, "ship")
+        return "shipped"
+
+    async def with_children(self, ctx: Context) -> None:
+        held = await ctx.actor(Service, "stock").hold.start()
+        await ctx.sleep("pause", 10)
+        try:
+            bug("own")
+        except KeyError:
+            await do(ctx, "refund")
+            raise
+        await ctx.sleep("pause", DAY)
+        await held.cancel(running=True)
+
+    async def dunning(self, ctx: Context) -> None:
+        if "added step" in world.edits:
+            await do(ctx, "welcome")
+        await do(ctx, "open")
+        try:
+            await do(ctx, "charge")
+        except KeyError:
+            await do(ctx, "remind")
+        await ctx.sleep("month", 30 * DAY)
+        await do(ctx, "close")
+
+    async def check_out(self, ctx: Context, form: str) -> None:
+        total = sum(self.prices)
+        if form == "argument":
+            await do(ctx, "charge", total)
+        elif form == "closure":
+            await ctx.once("charge", lambda: serve("charge", ctx.key, total))
+        elif form == "record":
+            await ctx.once("charge", lambda cart: serve("charge", ctx.key), {"cart": [{*self.prices}]})
+        elif form == "time":
+            await do(ctx, "charge", time.time())
+        elif form == "send":
+            ctx.actor(Service, "bank").run.send("charge", total)
+            await ctx.actor(Service, "bank").run("check")
+        else:
+            await ctx.actor(Service, "bank").run("charge", total)
+        bug("own")
+        await do(ctx, "ship")
+
+    async def reference(self, ctx: Context, draw: str, in_task: bool) -> None:
+        def drawn():
+            return str(ctx.uuid() if draw == "uuid" else ctx.random.random())
+
+        if "draw above" in world.edits:
+            drawn()
+        reference = drawn()
+        if "draw below" in world.edits:
+            drawn()
+        await (asyncio.gather(do(ctx, "hold", reference)) if in_task else do(ctx, "hold", reference))
+        await ctx.sleep("cooling off", 3 * DAY)
+        await do(ctx, "capture", reference)
+
+    async def subscribe(self, ctx: Context) -> None:
+        for month in range(3):
+            await do(ctx, f"charge {month}")
+            await ctx.sleep("period" if "renamed" in world.edits else "month", 30 * DAY)
+
+
+@app.actor
+@dataclass
+class Parent:
+    async def run(self, ctx: Context) -> str:
+        return await ctx.actor(Order, "1").saga()
+
+
+def deploy(system, *edits):
+    world.bugs.clear()
+    world.edits = {*edits}
+    system.start(app)
+    system.settle()
+
+
+def resume(system, cls=Order, **choice):
+    assert all(app.resume(system.client, app.calls(system.client, cls, status="failed"), **choice))
+    system.settle()
+
+
+def reason_of(system):
+    [failure] = system.failures
+    assert "--anyway" in failure.error
+    assert "--afresh" in failure.error
+    return failure.error
+
+
+def parked_saga(system, *arguments, edits=()):
+    world.bugs.add("own")
+    system.client.actor(Order, "1").saga.start(*arguments)
+    system.settle()
+    deploy(system, *edits)
+    resume(system)
+
+
+# ---------------------------------------------------------------------- work that has handled an error
+
+
+@pytest.mark.parametrize("undo", ["step", "tasks", "call", "context"])
+def test_a_resumed_call_does_not_ship_what_it_has_refunded(system, undo):
+    parked_saga(system, undo)
+    assert world.effects == ["charge", "refund"]
+    assert "refund" in reason_of(system).splitlines()[-1]
+
+
+@pytest.mark.parametrize("edit", ["only returns", "no charge"])
+def test_nor_does_it_get_past_its_refund_after_another_edit(system, edit):
+    parked_saga(system, edits=[edit])
+    assert world.effects == ["charge", "refund"]
+    assert "handled an error" in reason_of(system)
+
+
+def test_a_retry_is_checked_like_a_resumption(system):
+    world.bugs.add("own")
+    system.client.actor(Order, "1").saga.send()
+    system.settle()
+    world.bugs.clear()
+    system.advance(hours=1)
+    assert world.effects == ["charge", "refund"]
+    assert "handled an error" in reason_of(system)
+
+
+def test_renaming_the_failed_step_does_not_get_past_its_compensation(system):
+    world.bugs.add("ship")
+    system.client.actor(Order, "1").saga.start()
+    system.settle()
+    deploy(system, "renamed")
+    resume(system)
+    assert world.effects == ["charge", "refund"]
+    assert "handled an error" in reason_of(system)
+
+
+def test_a_step_can_be_added_before_an_error_that_the_replay_gets_to_again(system):
+    world.bugs.add("charge")
+    handle = system.client.actor(Order, "1").dunning.start()
+    system.advance(days=1)
+    deploy(system, "added step")
+    system.advance(days=30)
+    assert handle.done()
+    assert world.effects == ["open", "remind", "welcome", "close"]
+
+
+def test_a_parked_call_can_be_stopped(system):
+    parked_saga(system)
+    [call] = app.calls(system.client)
+    assert system.client.actor(Order, "1").saga.handle(call.seq).cancel(running=True)
+    system.settle()
+    assert (world.effects, app.calls(system.client)) == (["charge", "refund"], [])
+
+
+# ---------------------------------------------------------------------- the choices
+
+
+@pytest.mark.parametrize("padding", [0, 300], ids=["small journal", "logged journal"])
+def test_a_parked_call_goes_on_anyway_under_its_key(system, padding):
+    parked_saga(system, "step", padding)
+    system.retry("Order/1", anyway=True)
+    system.settle()
+    assert (world.effects, len({*world.keys}), system.failures) == (["charge", "refund", "ship"], 1, [])
+
+
+@pytest.mark.parametrize("padding", [0, 300], ids=["small journal", "logged journal"])
+@pytest.mark.parametrize("crash", [None, "after_step", "after_commit"])
+def test_a_parked_call_starts_afresh_under_one_new_key(system, padding, crash):
+    parked_saga(system, "step", padding)
+    if crash:
+        system.crash(crash)
+    system.retry("Order/1", afresh=True)
+    system.settle()
+    old, new = dict.fromkeys(world.keys)
+    done = [*dict.fromkeys(zip(world.effects, world.keys, strict=True))]
+    assert done == [("charge", old), ("refund", old), ("charge", new), ("ship", new)]
+    assert app.calls(system.client) == []
+
+
+def test_a_call_keeps_its_new_key_when_it_is_resumed_later(system):
+    world.bugs.add("own")
+    system.client.actor(Order, "1").check_out.start("argument")
+    system.settle()
+    resume(system, afresh=True)
+    deploy(system)
+    resume(system)
+    first, second, third = world.keys
+    assert (world.effects, first != second, third) == ([("charge", 0), ("charge", 0), "ship"], True, second)
+
+
+def test_a_parent_gets_the_result_of_its_child_that_has_started_afresh(system):
+    world.bugs.add("own")
+    system.client.actor(Parent, "p").run.start()
+    system.settle()
+    deploy(system)
+    [seq] = app.resume(system.client, app.calls(system.client, Parent, status="failed"))
+    system.advance(days=1)
+    system.retry("Order/1", afresh=True)
+    assert system.client.actor(Parent, "p").run.handle(seq).result() == "shipped"
+    assert world.effects == ["charge", "refund", "charge", "ship"]
+
+
+@pytest.mark.parametrize("is_parked", [False, True])
+def test_starting_afresh_stops_the_former_children_first(system, is_parked):
+    world.bugs.add("own")
+    system.client.actor(Order, "1").with_children.start()
+    system.advance(minutes=1)
+    deploy(system)
+    if is_parked:
+        resume(system)
+        system.retry("Order/1", afresh=True)
+    else:
+        resume(system, afresh=True)
+    system.advance(days=2)
+    assert world.effects == ["hold", "refund", "release", "hold", "release"]
+    assert app.calls(system.client) == []
+
+
+@pytest.mark.parametrize("by_child", [False, True])
+def test_going_on_anyway_runs_the_request_whose_recorded_failure_ends_the_call(system, by_child):
+    world.bugs.add("charge")
+    system.client.actor(Order, "1").audited.start(by_child)
+    system.settle()
+    deploy(system)
+    [seq] = app.resume(system.client, app.calls(system.client, Order, status="failed"))
+    with pytest.raises(CallFailed, match="not paid") as caught:
+        system.client.actor(Order, "1").audited.handle(seq).result()
+    assert "go on anyway" in caught.value.traceback
+    resume(system, anyway=True)
+    assert world.effects == ["audit", "charge", "ship"]
+    assert app.calls(system.client, status="failed") == []
+
+
+def test_a_request_that_fails_again_after_that_choice_runs_only_once_more(system):
+    world.bugs.add("charge")
+    system.client.actor(Order, "1").audited.start(False)
+    system.settle()
+    resume(system, anyway=True)
+    assert [one.error_type for one in app.calls(system.client, status="failed")] == ["RuntimeError"]
+
+
+def test_a_failure_that_the_method_has_survived_stays_after_that_choice(system):
+    world.bugs |= {"charge", "close"}
+    system.client.actor(Order, "1").dunning.start()
+    system.advance(days=31)
+    deploy(system)
+    resume(system, anyway=True)
+    assert world.effects == ["open", "remind", "close"]
+
+
+def test_a_stopped_call_does_not_start_afresh(system):
+    world.bugs.add("release")
+    system.client.actor(Service, "stock").hold.send()
+    system.settle()
+    [call] = app.calls(system.client)
+    system.client.actor(Service, "stock").hold.handle(call.seq).cancel(running=True)
+    system.advance(hours=3)
+    with pytest.raises(UsageError, match="was stopped"):
+        system.retry("Service/stock", afresh=True)
+    assert world.effects == ["hold"]
+
+
+# ---------------------------------------------------------------------- a state that has changed
+
+
+def failed_checkout(system, form):
+    order = system.client.actor(Order, "1")
+    order.add(10)
+    world.bugs.add("own")
+    order.check_out.start(form)
+    system.settle()
+    return order
+
+
+@pytest.mark.parametrize("form", ["argument", "closure", "record", "call", "send"])
+def test_a_resumed_call_does_not_join_old_work_with_a_newer_state(system, form):
+    failed_checkout(system, form).add(500)
+    deploy(system)
+    resume(system)
+    assert "ship" not in world.effects
+    assert "state has changed" in reason_of(system)
+    system.retry("Order/1", anyway=True)
+    system.settle()
+    assert world.effects[-1] == "ship"
+
+
+@pytest.mark.parametrize("form", ["argument", "closure", "record", "call", "send"])
+def test_a_change_that_leaves_the_arguments_equal_needs_no_choice(system, form):
+    failed_checkout(system, form).note()
+    deploy(system)
+    resume(system)
+    assert world.effects[-1] == "ship"
+
+
+def test_arguments_may_vary_while_the_state_is_unchanged(system):
+    failed_checkout(system, "time")
+    deploy(system)
+    resume(system)
+    assert world.effects[-1] == "ship"
+
+
+def test_a_change_is_remembered_through_a_continuation_that_fails_too(system):
+    failed_checkout(system, "argument").add(500)
+    resume(system)
+    deploy(system)
+    resume(system)
+    assert "state has changed" in reason_of(system)
+
+
+# ---------------------------------------------------------------------- draws and waits
+
+
+@pytest.mark.parametrize("draw", ["uuid", "random"])
+@pytest.mark.parametrize("in_task", [False, True])
+def test_a_further_draw_parks_a_call_until_the_rollback(system, draw, in_task):
+    system.client.actor(Order, "1").reference.start(draw, in_task)
+    system.advance(days=1)
+    deploy(system, "draw above")
+    system.advance(days=3)
+    assert "ctx.uuid()" in reason_of(system)
+    deploy(system)
+    (_, held), (_, captured) = world.effects
+    assert held == captured
+
+
+def test_a_draw_that_changes_no_recorded_work_parks_nothing(system):
+    handle = system.client.actor(Order, "1").reference.start("uuid", False)
+    system.advance(days=1)
+    deploy(system, "draw below")
+    system.advance(days=3)
+    assert handle.done()
+
+
+def test_a_new_wait_before_recorded_work_parks_the_call(system):
+    system.client.actor(Order, "1").subscribe.start()
+    system.advance(days=40)
+    deploy(system, "renamed")
+    system.advance(days=21)
+    assert "the new sleep 'period' precedes step 'charge 1'" in reason_of(system)
+    system.retry("Order/1", anyway=True)
+    system.advance(days=100)
+    assert (world.effects, app.calls(system.client)) == (["charge 0", "charge 1", "charge 2"], [])
+
+
+def test_a_new_wait_after_all_recorded_work_begins(system):
+    handle = system.client.actor(Order, "1").subscribe.start()
+    system.advance(days=10)
+    deploy(system, "renamed")
+    system.advance(days=120)
+    assert handle.done()

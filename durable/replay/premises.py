@@ -14,13 +14,13 @@ The requests of earlier releases have no marks for rules 1 and 2.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from itertools import takewhile
 
 from trilogue.client.calls.choices import Choice
 from trilogue.client.values.argument_digests import NO_DIGEST
 from trilogue.durable.replay.branches import Branches
-from trilogue.durable.replay.journal import REQUESTED, CallJournal, JournalEntry, Kind, Subject
+from trilogue.durable.replay.journal import REQUESTED, CallJournal, CallRecord, JournalEntry, Kind, Subject
 from trilogue.durable.replay.matching.call_records import label_of
 from trilogue.durable.replay.matching.landmarks import Landmarks
 from trilogue.durable.replay.matching.waits import wait_named_by
@@ -44,7 +44,10 @@ class Premises:
         self._order = order
         self._landmarks = landmarks
         self._refuse = refuse
+        self.sends: Callable[[], Iterable[CallRecord]] = tuple  # Describes the one-way sends that the attempt has made.
         self._doubt = ""
+        self._cause = ""  # Why rule 2 applies to an awaited call, and so to the sends that have left before it.
+        self._has_unchecked_sends = bool(journal.left)
         self._waived: set[JournalEntry] = set()
         self._outdated: set[JournalEntry] = set()  # The entries that precede the last change of the state.
         self._unreached: dict[Hashable, JournalEntry] = {}  # The requests of rule 1.
@@ -95,6 +98,7 @@ class Premises:
         else:
             return
         if isinstance(subject, int):
+            self._cause = cause
             digests = [self._journal.calls[subject].digest, *(one.digest for one in self._journal.matches.get(subject, ()))]
             if request.call is not None and request.call.digest not in digests:
                 self.doubt(subject, f"{self._label_of(subject)} now has other arguments, and {cause}")
@@ -111,6 +115,8 @@ class Premises:
                     text = f"{self._label_of(entry.subject)} was begun while the method handled an error"
                     self.doubt(entry.subject, f"{text}, and may have undone earlier work, but the replay no longer gets there")
                     break
+        if self._cause and self._has_unchecked_sends:
+            self._check_sends()
         if request is not None and request.wait is not None and not self._landmarks.is_order_lost:
             self._check_wait(request)
         if self._doubt:
@@ -124,6 +130,17 @@ class Premises:
         before = takewhile(lambda one: one is not entry, self._order.line if entry in self._order.line else ())
         outcomes = (one for one in before if one.kind in (Kind.RETURNED, Kind.WOKEN) and one in self._order.recorded)
         return not self._has_ended_in_handling and any(journal.get(Kind.CAUGHT, one.subject) is None for one in outcomes)
+
+    def _check_sends(self) -> None:
+        """Apply rule 2 to the one-way sends that have left before an awaited call."""
+        made: dict[Hashable, set[bytes]] = {}
+        for send in self.sends():
+            made.setdefault(send[:2], set()).add(send.digest)
+        entries = (one for one in self._journal.entries if one.kind == Kind.LEFT)
+        for entry, send in zip(entries, self._journal.left, strict=True):
+            if entry not in self._waived and send.digest not in made.get(send[:2], [send.digest]):
+                self._doubt = self._doubt or f"{label_of(send)} now has other arguments, and {self._cause}"
+        self._has_unchecked_sends = False  # They are about to be matched, and are then no longer among the attempt's sends.
 
     def _check_wait(self, request: BranchRequest) -> None:
         """Apply rule 3."""
@@ -152,6 +169,7 @@ class Premises:
         """See `Attempt.release`."""
         self._recurred.clear()
         self._refuse = RuntimeError
+        self.sends = tuple
 
 
 def _behind(error: BaseException | None, seen: set[int]) -> Iterator[BaseException]:

@@ -53,6 +53,7 @@ class CallIssuer:
         self._waits: dict[int, PendingCall] = {}
         self._dropped: dict[int, object] = {}  # Calls that must not leave. They are removed from the sends in one pass.
         self._names: set[tuple[str, str, str]] = set()
+        attempt.premises.sends = lambda: [record_of(attempt, send) for send in self._one_way_sends()]
 
     @property
     def groups(self) -> dict[str, str]:
@@ -178,9 +179,12 @@ class CallIssuer:
 
     # ------------------------------------------------------------------ the one-way sends that remain
 
+    def _one_way_sends(self) -> list[Send]:
+        return [send for send in self._host.sends if id(send) not in self._dropped and id(send) not in self._waits]
+
     def held_back(self) -> list[Send]:
         """Return the one-way sends that will leave only when the event ends."""
-        sends = [send for send in self._host.sends if id(send) not in self._dropped and id(send) not in self._waits]
+        sends = self._one_way_sends()
         left = Counter[str]() if self._matchers is None else self._matchers.untaken_sends
         held = [one.send for one in self._turns.leaving if one.wait is None]
         for session, content in filterfalse(self._unstarted.is_withdrawn, sends):

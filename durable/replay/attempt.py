@@ -214,7 +214,8 @@ class Attempt:
         is_new = request.subject is None or self.journal.get(REQUESTED, request.subject) is None
         later = self.landmarks.unrepeated_after(request.branch.passed) if is_new else None
         is_retry = request.is_retry or request.subject in self.expected_steps
-        if later is not None and not (is_retry or request.follows_stop or self.landmarks.is_order_lost):
+        is_explained = is_retry or request.follows_stop or self.landmarks.is_order_lost
+        if later is not None and not is_explained and not self.premises.is_waived(later):
             self._new_work = self._new_work or what
             if self.journal.get(Kind.RETURNED, later) is not None:
                 self._warn_of_new_work()
@@ -381,6 +382,9 @@ class Attempt:
     async def defer(self, request: BranchRequest) -> None:
         """Wait until the request's work may begin."""
         await self.order.defer(request)
+        while request.is_inserted and self.machine.phase is CallPhase.STOP_DUE and self.premises.missed_by(request) is not None:
+            request.is_inserted = False  # This work would park the call, whose stop is about to cancel it.
+            await self.order.defer(request)
         if self.before_work is not None and not request.is_nested:
             await self.before_work(request.branch)
         self.check()

@@ -109,18 +109,24 @@ class Premises:
 
     def check(self, request: BranchRequest | None) -> None:
         """Raise `CannotContinue` unless the request's work may begin, or with None, unless the method may return."""
-        if self._unreached and not (request is not None and (request.handles_error or request.follows_stop)):
-            for entry in self._unreached.values():
-                if request is None or not request.is_inserted or not self._may_be_reached(entry, request):
-                    text = f"{self._label_of(entry.subject)} was begun while the method handled an error"
-                    self.doubt(entry.subject, f"{text}, and may have undone earlier work, but the replay no longer gets there")
-                    break
+        if self._unreached and (missed := self.missed_by(request)) is not None:
+            text = f"{self._label_of(missed)} was begun while the method handled an error"
+            self.doubt(missed, f"{text}, and may have undone earlier work, but the replay no longer gets there")
         if self._cause and self._has_unchecked_sends:
             self._check_sends()
         if request is not None and request.wait is not None and not self._landmarks.is_order_lost:
             self._check_wait(request)
         if self._doubt:
             raise self._refuse(f"{self._doubt}. {ASKS_CHOICE}")
+
+    def missed_by(self, request: BranchRequest | None) -> Subject | None:
+        """Return a recorded request that rule 1 requires before this one, or with None, before the method's end."""
+        if request is not None and (request.handles_error or request.follows_stop):
+            return None
+        for entry in self._unreached.values():
+            if request is None or not request.is_inserted or not self._may_be_reached(entry, request):
+                return entry.subject
+        return None
 
     def _may_be_reached(self, entry: JournalEntry, request: BranchRequest) -> bool:
         """Return whether another branch is to make a request of rule 1, or the replay has yet to get near its error."""

@@ -434,8 +434,11 @@ def test_a_step_that_a_deploy_has_put_out_of_the_stop_s_reach_is_named(system):
     handle = start(system, "changed")
     system.settle()
     may_continue.set()
+    assert handle.cancel(running=True)
+    system.settle()
+    [parked] = system.failures
     with pytest.warns(RuntimeWarning, match="finished step 'reserve hotel'"):
-        assert (handle.cancel(running=True), ending(system, handle)) == (True, "CallCancelled")
+        assert (system.retry(parked.session, anyway=True), ending(system, handle)) == (None, "CallCancelled")
 
 
 @fails_without(WaitRunner, "unwind", "branch not in self._pending", "False")

@@ -239,6 +239,8 @@ def test_a_retry_that_gets_further_keeps_the_call_of_its_finally_block(shop, rec
     shop.deploy(method(body).replace("    async def run", "    @retried(RetryPolicy(attempts=2))\n    async def run"))
     handle = shop.order().run.start()
     shop.system.advance(minutes=1)
+    assert "handled an error" in shop.reason()
+    shop.system.retry("Order/1", anyway=True)
     assert handle.result() == shop.paid == [1]
 
 

@@ -95,6 +95,10 @@ class Order:
                 bug("own")
                 if "only returns" not in world.edits:
                     await do(ctx, "ship again" if "renamed" in world.edits else "ship")
+        except asyncio.CancelledError:
+            await do(ctx, "refund")
+            await do(ctx, "apologize")
+            raise
         except Exception:
             if undo == "step":
                 await do(ctx, "refund")
@@ -249,23 +253,26 @@ def test_a_step_can_be_added_before_an_error_that_the_replay_gets_to_again(syste
     handle = system.client.actor(Order, "1").dunning.start()
     system.advance(days=1)
     deploy(system, "added step")
-    system.advance(days=30)
+    with pytest.warns(RuntimeWarning, match="runs the new step 'welcome'"):
+        system.advance(days=30)
     assert handle.done()
     assert world.effects == ["open", "remind", "welcome", "close"]
 
 
-def test_a_parked_call_can_be_stopped(system):
+@pytest.mark.filterwarnings("error")
+def test_a_parked_call_can_be_stopped_and_then_compensates(system):
     parked_saga(system)
     [call] = app.calls(system.client)
     assert system.client.actor(Order, "1").saga.handle(call.seq).cancel(running=True)
     system.settle()
-    assert (world.effects, app.calls(system.client)) == (["charge", "refund"], [])
+    assert (world.effects, app.calls(system.client)) == (["charge", "refund", "apologize"], [])
 
 
 # ---------------------------------------------------------------------- the choices
 
 
 @pytest.mark.parametrize("padding", [0, 300], ids=["small journal", "logged journal"])
+@pytest.mark.filterwarnings("error")
 def test_a_parked_call_goes_on_anyway_under_its_key(system, padding):
     parked_saga(system, "step", padding)
     system.retry("Order/1", anyway=True)

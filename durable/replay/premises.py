@@ -15,7 +15,7 @@ The requests of earlier releases have no marks for rules 1 and 2.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Iterator
-from itertools import takewhile
+from itertools import filterfalse, takewhile
 
 from trilogue.client.calls.choices import Choice
 from trilogue.client.values.argument_digests import NO_DIGEST
@@ -52,6 +52,7 @@ class Premises:
         self._outdated: set[JournalEntry] = set()  # The entries that precede the last change of the state.
         self._unreached: dict[Hashable, JournalEntry] = {}  # The requests of rule 1.
         self._has_ended_in_handling = False
+        self._furthest: dict[bytes, int] = {}  # By recorded branch: the last place of a request that was made again.
         self._recurred: list[tuple[BaseException, JournalEntry]] = []
         if journal.entries:
             self._read_journal()
@@ -87,9 +88,12 @@ class Premises:
         if self._unreached:
             self._unreached.pop(subject, None)
             self._unreached.pop(request.call and request.call[:2], None)
-        if (entry := self._journal.get(REQUESTED, subject)) is None or isinstance(subject, bytes):
+        if (entry := self._journal.get(REQUESTED, subject)) is None:
             return
         origin, branch = self._journal.origin_of(subject), request.branch
+        self._furthest[origin.branch] = max(entry.place, self._furthest.get(origin.branch, 0))
+        if isinstance(subject, bytes):
+            return
         has_same_series = origin.branch == branch.id and not self._landmarks.is_order_lost
         if entry in self._outdated:
             cause = "the actor's state has changed since the call failed"
@@ -151,10 +155,16 @@ class Premises:
     def _check_wait(self, request: BranchRequest) -> None:
         """Apply rule 3."""
         assert isinstance(request.subject, bytes)
-        for subject in self._landmarks.unrepeated_work_after(request.branch.passed):
+        for subject in filterfalse(self._is_gone_by, self._landmarks.unrepeated_work_after(request.branch.passed)):
             is_sleep, name = wait_named_by(request.subject)
             text = f"the new {'sleep' if is_sleep else 'wait for signal'} {name!r} precedes {self._label_of(subject)}"
             self.doubt(subject, f"{text}, which is recorded, so the call would go back to wait, and ctx.now would move")
+
+    def _is_gone_by(self, subject: Subject) -> bool:
+        """Return whether a later request of this one's branch, or of a task of that, has been made again."""
+        entry, branch = self._journal.get(REQUESTED, subject), self._journal.origin_of(subject).branch
+        assert entry is not None
+        return any(place > entry.place and other.startswith(branch) for other, place in self._furthest.items())
 
     def _label_of(self, subject: Subject) -> str:
         return label_of(self._journal.calls[subject]) if isinstance(subject, int) else f"step {subject!r}"

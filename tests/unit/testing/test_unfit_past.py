@@ -171,6 +171,12 @@ class Order:
         await ctx.sleep("cooling off", 3 * DAY)
         await do(ctx, "capture", reference)
 
+    async def renew(self, ctx: Context) -> None:
+        if "no reminder" not in world.edits:
+            await do(ctx, "remind")
+        await ctx.actor(Service, "bank").run("charge")
+        await ctx.sleep("month", 30 * DAY)
+
     async def subscribe(self, ctx: Context) -> None:
         for month in range(3):
             await do(ctx, f"charge {month}")
@@ -457,6 +463,17 @@ def test_a_new_wait_before_recorded_work_parks_the_call(system):
     system.retry("Order/1", anyway=True)
     system.advance(days=100)
     assert (world.effects, app.calls(system.client)) == (["charge 0", "charge 1", "charge 2"], [])
+
+
+@pytest.mark.parametrize("failing", ["charge", "after charge"])
+def test_a_removed_step_that_the_replay_has_gone_by_keeps_no_wait_from_beginning(system, failing):
+    world.bugs.add(failing)
+    system.client.actor(Order, "1").renew.start()
+    system.settle()
+    deploy(system, "no reminder")
+    resume(system)
+    system.advance(days=31)
+    assert (world.effects, app.calls(system.client)) == (["remind", "charge"], [])
 
 
 def test_a_new_wait_after_all_recorded_work_begins(system):

@@ -25,6 +25,7 @@ import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from contextvars import Context
+from itertools import takewhile
 from typing import Any, Final, Protocol
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
@@ -382,12 +383,19 @@ class Attempt:
     async def defer(self, request: BranchRequest) -> None:
         """Wait until the request's work may begin."""
         await self.order.defer(request)
-        while request.is_inserted and self.machine.phase is CallPhase.STOP_DUE and self.premises.missed_by(request) is not None:
-            request.is_inserted = False  # This work would park the call, whose stop is about to cancel it.
-            await self.order.defer(request)
+        if request.is_inserted and request.subject is not None:
+            await self.yield_to_stop(request)
         if self.before_work is not None and not request.is_nested:
             await self.before_work(request.branch)
         self.check()
+
+    async def yield_to_stop(self, request: BranchRequest) -> None:
+        """Let a due stop cancel inserted work that would park the call, so that the call can compensate."""
+        if self.machine.phase is CallPhase.STOP_DUE and self.premises.missed_by(request) is not None:
+            for entry in [*takewhile(lambda one: one.kind != Kind.STOPPED and one in self.order.recorded, self.order.line)]:
+                self.order.give(entry)
+            request.is_inserted = False
+            await self.order.defer(request)
 
     def begin(self, request: BranchRequest) -> None:
         """Record that the request's work begins."""

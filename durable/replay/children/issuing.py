@@ -85,6 +85,8 @@ class CallIssuer:
                 request.is_inserted = False
                 self._attempt.identify(request, index)
                 return index
+            if request.is_inserted:
+                await self._attempt.yield_to_stop(request)
             self._turns.check_seqs()
             if self._attempt.machine.phase is CallPhase.STOPPING:
                 await self._stops.pause_bystander(request)

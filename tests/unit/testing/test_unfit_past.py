@@ -93,7 +93,9 @@ class Order:
         try:
             async with refunding(ctx) if undo == "context" else contextlib.nullcontext():
                 bug("own")
-                if "only returns" not in world.edits:
+                if "ships by call" in world.edits:
+                    await ctx.actor(Service, "carrier").run("ship")
+                elif "only returns" not in world.edits:
                     await do(ctx, "ship again" if "renamed" in world.edits else "ship")
         except asyncio.CancelledError:
             await do(ctx, "refund")
@@ -108,6 +110,20 @@ class Order:
                 await ctx.actor(Service, "bank").run("refund")
             raise
         return "shipped"
+
+    async def in_parts(self, ctx: Context) -> None:
+        async def part(name):
+            await ctx.actor(Service, name).run(name)
+
+        try:
+            if "in a row" in world.edits:
+                await part("charge")
+                await part("reserve")
+            else:
+                await asyncio.gather(part("charge"), part("reserve"))
+        except (Exception, asyncio.CancelledError):
+            await do(ctx, "refund")
+            raise
 
     async def audited(self, ctx: Context, by_child: bool) -> str:
         try:
@@ -266,12 +282,23 @@ def test_a_step_can_be_added_before_an_error_that_the_replay_gets_to_again(syste
 
 
 @pytest.mark.filterwarnings("error")
-def test_a_parked_call_can_be_stopped_and_then_compensates(system):
-    parked_saga(system)
+@pytest.mark.parametrize("edits", [(), ["ships by call"]])
+def test_a_parked_call_can_be_stopped_and_then_compensates(system, edits):
+    parked_saga(system, edits=edits)
     [call] = app.calls(system.client)
     assert system.client.actor(Order, "1").saga.handle(call.seq).cancel(running=True)
     system.settle()
     assert (world.effects, app.calls(system.client)) == (["charge", "refund", "apologize"], [])
+
+
+def test_a_stop_does_not_hold_up_a_call_that_only_looks_for_its_record(system):
+    world.bugs.add("charge")
+    system.client.actor(Order, "1").in_parts.send()
+    system.advance(days=1)
+    world.edits.add("in a row")
+    assert system.client.actor(Order, "1").in_parts.handle(1).cancel(running=True)
+    system.settle()
+    assert (sorted(world.effects), app.calls(system.client)) == (["refund", "reserve"], [])
 
 
 # ---------------------------------------------------------------------- the choices

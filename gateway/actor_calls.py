@@ -154,7 +154,7 @@ class ActorRoutes:
         _, timeout_s = _preferences(admitted.request.headers)
         waiting = self._caller.outcome(group, target.session, seq, self._timeout_s(admitted, timeout_s))
         late = partial(_accepted, _results_path(admitted, target))
-        return await self._responded(self._result(admitted, group, target.session, waiting), late)
+        return await self._responded(self._result(admitted, group, target.session, waiting, seq), late)
 
     async def document(self, admitted: AdmittedRequest) -> HttpResponse:
         """Return the OpenAPI document of the calls that the member may make."""
@@ -251,7 +251,9 @@ class ActorRoutes:
             ack = await self._caller.store(group, target.session, body, key, timeout_s, admitted.rights.name)
         return json_response({"seq": ack.seq}, 202) if is_one_way else _accepted(_results_path(admitted, target), ack.seq)
 
-    async def _result(self, admitted: AdmittedRequest, group: str, session: str, waiting: Awaitable[bytes]) -> HttpResponse:
+    async def _result(
+        self, admitted: AdmittedRequest, group: str, session: str, waiting: Awaitable[bytes], seq: int = 0
+    ) -> HttpResponse:
         with traces.continuing(admitted.request):
             async with admitted.connection.cancelling(), admitted.access.cancelling(_MAY_RUN):
                 outcome = await waiting
@@ -263,7 +265,9 @@ class ActorRoutes:
                 else result_json(outcome)
             )
             return HttpResponse(200, [(b"content-type", JSON.encode()), NO_STORE], body)
-        error = {"type": failure.type_name, "message": failure.message}
+        error: dict[str, object] = {"type": failure.type_name, "message": failure.message}
+        if seq and (later := await self._caller.resumed_as(group, session, seq)) is not None:
+            error["resumed_as"] = later
         partitions = (await parts_of(self._client).links.layout()).partitions
         if may_read_commits(admitted.rights, self._has_keys, group, session, partitions):
             error["traceback"] = failure.traceback

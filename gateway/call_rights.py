@@ -5,7 +5,8 @@
 2. With the right to write, a member may stop its own call, and send it the signals that `caller_may_signal` lists.
 3. With the right to trim, a member may stop and signal anybody's call.
 4. No member may stop or signal a call of an internal method.
-5. Once a call's message is gone, its journal's copy counts. Without a copy, the call has no owner, and may be internal.
+5. Once a call's message is gone, its failure or its journal's copy counts. Without those, the call has no owner, and may be
+   internal.
 """
 
 from __future__ import annotations
@@ -19,8 +20,9 @@ from trilogue.actors.protocol.rights import Rights
 from trilogue.client.calls.call_messages import unpack_call
 from trilogue.client.calls.caller import DEFAULT_SENDER
 from trilogue.client.calls.continuations import party_of
-from trilogue.client.calls.parties import StoredEvent
+from trilogue.client.calls.parties import Party, StoredEvent
 from trilogue.client.commits.commits import GroupSessionNames
+from trilogue.client.commits.failures.chains import present_run
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.commits.record_io import journal_of
 from trilogue.client.commits.signals import STOP
@@ -38,7 +40,7 @@ class CallOrigin(NamedTuple):
 
 
 async def origin_of(parts: ClientParts, group: str, session: str, seq: int) -> CallOrigin | None:
-    """Return the origin of a call, or None if the call has ended and its message is gone. Raises `Unavailable`."""
+    """Return the origin of a call, or None if the call has ended for good and its message is gone. Raises `Unavailable`."""
     for message in await parts.history.left(session, seq - 1, seq):
         if message.edit != "erased":
             return _origin(StoredEvent(seq, message.sender_id, message.body, getattr(message, "packed_headers", b"")))
@@ -46,7 +48,10 @@ async def origin_of(parts: ClientParts, group: str, session: str, seq: int) -> C
 
 
 async def _kept_origin(session: str, seq: int, access: PartitionAccess, names: GroupSessionNames) -> CallOrigin | None:
-    _, commit = await access.newest_commit(names, session)
+    run = await present_run(access, names, session, seq)
+    if run.failure is not None:
+        return _owned(Party(run.failure.continuation.sender, run.failure.continuation.is_restricted), run.failure.method)
+    commit, seq = run.commit, run.seq
     if seq != commit.cursor + 1:
         return None if seq <= commit.cursor else CallOrigin()
     if (logged := await journal_of(access, names, session, commit)) is None:
@@ -58,9 +63,13 @@ async def _kept_origin(session: str, seq: int, access: PartitionAccess, names: G
 def _origin(event: StoredEvent) -> CallOrigin:
     if (call := unpack_call(event.body)) is None:
         return CallOrigin()
-    sender, is_restricted = party_of(event)
+    return _owned(party_of(event), call.method)
+
+
+def _owned(party: Party, method: str) -> CallOrigin:
+    sender, is_restricted = party
     is_nameless = sender == DEFAULT_SENDER and not is_restricted
-    return CallOrigin("" if is_nameless else sender, call.method)
+    return CallOrigin("" if is_nameless else sender, method)
 
 
 def check_may_signal(rights: Rights, session: str, described: ClassDescription, origin: CallOrigin, name: str) -> None:

@@ -17,8 +17,8 @@ from trilogue.actors.protocol.replication.disk_space import full_disk_in
 from trilogue.client.calls.call_messages import check_name
 from trilogue.client.commits.cancelling import cancel_call, check_call_exists
 from trilogue.client.commits.event_reader import EventReader
-from trilogue.client.commits.signalling import signal_call
-from trilogue.client.commits.signals import SIGNALS_BYTES_MAX, STOP, CallSignal, token_of
+from trilogue.client.commits.signalling import SignalRequest, signal_call
+from trilogue.client.commits.signals import SIGNALS_BYTES_MAX, STOP
 from trilogue.client.parts import ClientParts
 from trilogue.durable.catalogue import exact_json
 from trilogue.durable.catalogue.entries import Catalogue
@@ -103,10 +103,11 @@ class CallRoutes:
         key = idempotency_key_of(request) or secrets.token_hex()
         value = await self._work.run(admitted, CHECK_PARSINGS * parsing_s(request.body), _value_of, request.body)
         group = await self._authorize(admitted, call, name)
-        token = token_of(call.seq, name, repr((admitted.rights.name, key)) if self._has_keys else key)
-        signal = CallSignal(call.seq, name, token, value)
+        key = repr((admitted.rights.name, key)) if self._has_keys else key
         is_restricted = self._has_keys and not admitted.rights.may("trim")(call.session)
-        is_stored = await signal_call(self._parts, group, call.session, signal, is_restricted=is_restricted)
+        is_stored = await signal_call(
+            self._parts, group, call.session, SignalRequest(call.seq, name, key, value, is_restricted)
+        )
         return json_response({"stored": is_stored})
 
     async def _authorize(self, admitted: AdmittedRequest, call: CallAddress, name: str) -> str:

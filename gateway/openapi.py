@@ -36,7 +36,7 @@ _SHARED_SCHEMAS: Final = {
                 "description": "The exception that the method raised.",
                 "type": "object",
                 "required": ["type", "message"],
-                "properties": {"type": _TEXT, "message": _TEXT, "traceback": _TEXT},
+                "properties": {"type": _TEXT, "message": _TEXT, "traceback": _TEXT, "resumed_as": {"type": "integer"}},
             },
         },
     },

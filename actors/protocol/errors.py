@@ -313,7 +313,8 @@ class CallFailed(TrilogueError):
     """A method of a durable actor has raised an exception. The actor's state is unchanged, and nothing was sent.
 
     If the exception's class is loaded in the caller's program, this error is also an instance of that class. `type_name`,
-    `message` and `traceback` describe the original.
+    `message` and `traceback` describe the original. If you have asked for the result of a call that was resumed, `resumed_as`
+    is the seq that has, or will have, its new outcome. It is None otherwise.
     """
 
     # These attributes must have no defaults. Ray wraps a task's error in a subclass that forwards attributes through
@@ -321,10 +322,16 @@ class CallFailed(TrilogueError):
     type_name: str
     message: str
     traceback: str
+    resumed_as: int | None
 
 
 class NoResult(TrilogueError):
-    """A call has no result: it was one-way, an operator skipped it, its actor was forgotten, or the result has expired."""
+    """A call has no result: it was one-way, an operator skipped it, its actor was forgotten, or the result has expired.
+
+    `resumed_as` is as in `CallFailed`.
+    """
+
+    resumed_as: int | None = None
 
 
 class TerminalError(TrilogueError):

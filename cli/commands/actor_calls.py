@@ -23,6 +23,7 @@ from trilogue.cli.commands.failed_calls import (
 from trilogue.cli.commands.options import Address, Data, Json, flag, named_by, option, read_standard_input, seconds_option
 from trilogue.cli.commands.output import FAILURE, end_with, json_lines, print_table
 from trilogue.cli.commands.sessions import local_time
+from trilogue.client.calls.continuations import resumed_text
 from trilogue.cluster.locate import locate
 from trilogue.cluster.terminal import json_text, reporting_interruption, run, shell_command_line, write_lines
 
@@ -188,6 +189,7 @@ def _end_call(report: dict[str, Any], json: bool, fetch_command: Callable[[int],
     if error := report.get("error"):
         lines = printable_block(error["traceback"]).split("\n") if error["traceback"] else []
         lines.append(f"trilogue: the call has failed: {error['type']}: {error['message']}")
+        lines += [resumed_text(error["resumed_as"])] if "resumed_as" in error else []
     else:
         fetch = f"; `{fetch_command(report['seq'])}` fetches its result" if fetch_command else ""
         if is_ok:

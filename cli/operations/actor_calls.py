@@ -77,7 +77,11 @@ async def result(system: LocatedSystem, class_name: str, actor_id: str, seq: int
     session, seq = session_of(class_name, actor_id), check_count("SEQ", seq, 1, SEQ_MAX)
     async with client_of(system) as client:
         group = _group_of(await _catalogue(client), class_name)
-        return await _report(session, parts_of(client).caller.outcome(group, session, seq, timeout_s))
+        caller = parts_of(client).caller
+        report = await _report(session, caller.outcome(group, session, seq, timeout_s))
+        if "error" in report and (later := await caller.resumed_as(group, session, seq)) is not None:
+            report["error"]["resumed_as"] = later
+        return report
 
 
 async def state(

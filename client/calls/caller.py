@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Collection, Mapping
+from contextlib import suppress
 from functools import partial
 from time import time_ns
 from typing import Any, Final, Protocol, cast
@@ -32,8 +33,9 @@ from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.sequencing.restricted_calls import CALLERS_SINCE, marked
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.calls import tracer
-from trilogue.client.calls.call_messages import OutgoingCall, unpack_call
+from trilogue.client.calls.call_messages import unpack_call
 from trilogue.client.calls.choices import Choice
+from trilogue.client.calls.continuations import resumed_text
 from trilogue.client.calls.early_results import EarlyResults, Listening
 from trilogue.client.calls.events import EventSource
 from trilogue.client.calls.interface import MethodInterface
@@ -75,14 +77,16 @@ class StoredCalls(Protocol):
     async def cancel(self, group: str, session: str, seq: int, running: bool) -> bool:
         """Implement `CallHandle.cancel`."""
 
-    async def signal(self, group: str, session: str, seq: int, name: str, value: bytes, key: str | None) -> bool:
-        """Implement `CallHandle.signal`. `value` is in the value codec."""
+    async def signal(
+        self, group: str, session: str, seq: int, name: str, value: bytes, key: str | None, *, is_from_handler: bool = False
+    ) -> bool | None:
+        """Implement `CallHandle.signal`. `value` is in the value codec. None says that a failed call keeps the signal."""
 
     async def resume(self, group: str, session: str, seq: int, choice: Choice | None) -> int:
         """Return the seq for `CallHandle.resume`."""
 
-    async def leader(self, call: OutgoingCall, seq: int) -> int | None:
-        """Return the seq of an earlier continuation that runs in the place of this stored call (``failures.leaders``)."""
+    async def resumed_as(self, group: str, session: str, seq: int) -> int | None:
+        """Return the seq of the call's present run, if that is a later one (``failures.chains``)."""
 
     async def continuations(self, calls: Mapping[tuple[str, str], Collection[int]]) -> dict[tuple[str, int], bytes]:
         """Return the packed continuation of each call that has failed, by session and seq. `calls` is by group and session."""
@@ -222,7 +226,19 @@ class Caller:
         work = self.untraced_outcome(group, session, seq, timeout_s, resolves=True)
         if (spans := tracer.spans) is not None:
             work = spans.until(spans.begin_result(session, method, seq), work)
-        return await work
+        try:
+            return await work
+        except NoResult as error:
+            if (later := await self.resumed_as(group, session, seq)) is not None:
+                error.resumed_as, error.args = later, (f"{error}. {resumed_text(later)}",)
+            raise
+
+    async def resumed_as(self, group: str, session: str, seq: int) -> int | None:
+        """Return the seq of a failed call's continuation, or None if it has none, or if that cannot be found out at once."""
+        with suppress(Unavailable, TimeoutError):
+            async with asyncio.timeout(self._links.limits.answer_s):
+                return await self.stored.resumed_as(group, session, seq)
+        return None
 
     async def untraced_outcome(
         self, group: str, session: str, seq: int, timeout_s: float | None, *, resolves: bool = False

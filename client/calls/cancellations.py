@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import Final
 
-from trilogue.actors.protocol.errors import CallFailed, CallTimeout
+from trilogue.actors.protocol.errors import CallFailed, CallTimeout, NoResult
 from trilogue.actors.protocol.format import handler_sessions
 from trilogue.client.calls.outcomes import Failure
 
@@ -25,6 +25,8 @@ _OUTCOMES: Final[dict[int, bytes]] = {
     Cancellation.REQUESTED: handler_sessions.CANCELLED_OUTCOME,
     Cancellation.STOPPED: handler_sessions.STOPPED_OUTCOME,
 }
+SKIPPED_OUTCOME: Final = Failure(NoResult.__name__, "an operator has skipped the call").to_outcome()
+"""What a parent records for a skipped call, which stores no outcome."""
 
 
 def cancelled_outcome(why: int) -> bytes:

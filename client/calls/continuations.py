@@ -5,7 +5,8 @@
 2. That argument describes the *origin*, which is the first call of its chain. The method sees the origin's key, time and
    sender, and has its restrictions.
 3. In the call of a restricted caller, the argument means nothing, and is refused like any unknown one.
-4. The error of a call that a handler awaits has the argument for its continuation as a further item.
+4. The error of a call that a handler awaits has the argument for its continuation as a further item. One more item says
+   that the call is *lost*: it was a continuation, and its chain has expired or was deleted.
 5. Release 0.6.0 replaces all arguments of a call with the large value to which one refers. So in a continuation, that reference
    has a `REF_PADDING`, with which that release fails the call too.
 6. If a child refuses an argument, that release silently retries the parent, which makes a new call. So a parent's continuation
@@ -24,7 +25,7 @@ from trilogue.actors.protocol.sequencing.restricted_calls import is_restricted
 from trilogue.client.calls.call_messages import CALL, SEND, CallMessage, unpack_call
 from trilogue.client.calls.choices import Choice
 from trilogue.client.calls.large_values import LARGE_ARGUMENTS, REF_PADDING, ref_of_call
-from trilogue.client.calls.outcomes import ERROR, LARGE, Failure
+from trilogue.client.calls.outcomes import ERROR, Failure, is_error
 from trilogue.client.calls.parties import OWN, Party, StoredEvent, party_of_timer
 
 CONTINUED: Final = "<continued call: upgrade trilogue>"
@@ -54,6 +55,14 @@ class Continuation(NamedTuple):
         """Return the stored form. An operator's choice is a further item."""
         packed: bytes = msgpack.packb(self if choice is None else (*self, choice))
         return packed
+
+
+class FailedChild(NamedTuple):
+    """A failure that a handler has got from the actor `session` of this group."""
+
+    group: str
+    session: str
+    continuation: Continuation
 
 
 def unpack_continuation(packed: object) -> Continuation | None:
@@ -108,18 +117,31 @@ def party_of(event: StoredEvent) -> Party:
     return Party(sender_of(event.sender_id), is_restricted(event.sender_id, event.headers))
 
 
-def continuable(outcome: bytes, packed: bytes) -> bytes:
+def resumed_text(seq: int) -> str:
+    """Return the sentence that an error gets if its call has this continuation."""
+    return f"It was resumed as call {seq}, so ask for that result."
+
+
+def continuable(outcome: bytes, packed: bytes, *, is_lost: bool = False) -> bytes:
     """Return the outcome of a failed call with the argument for its continuation (rule 4)."""
-    failure = Failure(*msgpack.unpackb(outcome[1:]))
-    items: bytes = msgpack.packb([*failure, packed])
+    failure = Failure(*msgpack.unpackb(outcome[1:])[: len(Failure._fields)])
+    items: bytes = msgpack.packb([*failure, packed, *[True] * is_lost])
     return ERROR + items
 
 
 def continuation_in(outcome: bytes) -> bytes | None:
     """Return what `continuable` has added to an outcome, or None."""
-    if outcome[:1] != ERROR or outcome[:2] == LARGE:
-        return None
-    match msgpack.unpackb(outcome[1:])[len(Failure._fields) :]:
+    match _further_items(outcome):
         case [bytes(packed), *_]:
             return packed
     return None
+
+
+def is_lost(outcome: bytes) -> bool:
+    """Return whether this is the outcome of a lost call (rule 4). Release 0.7.0 shows only that it cannot be continued."""
+    items = _further_items(outcome)
+    return items[:1] == [NOT_CONTINUABLE] or items[1:2] == [True]
+
+
+def _further_items(outcome: bytes) -> list[object]:
+    return [*msgpack.unpackb(outcome[1:])[len(Failure._fields) :]] if is_error(outcome) else []

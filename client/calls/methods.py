@@ -7,7 +7,7 @@ from datetime import datetime
 from functools import partial
 from typing import Any, Final, Generic, ParamSpec, Protocol, Self, TypeVar, cast
 
-from trilogue.actors.protocol.errors import InvalidRange
+from trilogue.actors.protocol.errors import CallFailed, InvalidRange
 from trilogue.actors.protocol.ids import check_key
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Ack
@@ -15,6 +15,7 @@ from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage, check_name, pack_call
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.choices import choice_of
+from trilogue.client.calls.continuations import resumed_text
 from trilogue.client.calls.events import CallEvents, SyncCallEvents
 from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.calls.large_calls import detached
@@ -214,7 +215,13 @@ class ActorMethod(Generic[P, R]):
     async def _result(self, seq: int) -> R:
         self._use()
         outcome = await self._caller().outcome(self._group, self._session, seq, self._timeout_s, self._method.name)
-        value: R = self._method.value_of(outcome)
+        try:
+            value: R = self._method.value_of(outcome)
+        except CallFailed as error:
+            if (later := await self._caller().resumed_as(self._group, self._session, seq)) is not None:
+                error.resumed_as = later
+                error.add_note(resumed_text(later))
+            raise
         return value
 
     async def _start(self, body: bytes) -> CallHandle[R]:
@@ -228,7 +235,7 @@ class ActorMethod(Generic[P, R]):
 
 class CallHandle(Generic[R]):
     """A call that is stored. Another process can fetch its result with ``actor.method.result(seq)``, or get a handle
-    with ``actor.method.handle(seq)``."""
+    with ``actor.method.handle(seq)``. If the call was resumed, `done`, `signal` and `cancel` reach its continuation."""
 
     def __init__(self, method: ActorMethod[..., R], seq: int) -> None:
         self._method = method
@@ -270,6 +277,9 @@ class CallHandle(Generic[R]):
         With `running`, a call that has begun is stopped: its method gets `asyncio.CancelledError` once, and may compensate.
         This waits up to 10 s for a worker to deliver the stop. If the result is True, the stop takes effect. It is False if the
         call has ended otherwise, or is still running after an earlier stop.
+
+        Either form closes a call that has failed, so that nothing continues it by itself. If that call has begun, only a stop
+        returns True, and lets it compensate.
         """
         method = self._method
         return await method._caller().stored.cancel(method._group, method._session, self.seq, running)
@@ -286,7 +296,7 @@ class CallHandle(Generic[R]):
         method, name = self._method, check_name("signal", name)
         packed = pack_signal(name, value)
         key = None if key is None else check_key(key)
-        return await method._caller().stored.signal(method._group, method._session, self.seq, name, packed, key)
+        return bool(await method._caller().stored.signal(method._group, method._session, self.seq, name, packed, key))
 
     async def resume(self, *, anyway: bool = False, afresh: bool = False) -> CallHandle[R]:
         """Continue this call, which has ended with an error or was skipped, and return the handle of the new call.

@@ -56,7 +56,7 @@ MEMBERS_BYTES_MAX: Final = 16_384
 """An exception group's further sub-exceptions are left out once the earlier ones have reached this size."""
 _GROUP_DEPTH_MAX: Final = 8
 _NEVER_INHERITED: Final = (StopIteration, StopAsyncIteration)  # Python gives these a special meaning.
-_OWN_FIELDS: Final = ("type_name", "message", "traceback")
+_OWN_FIELDS: Final = ("type_name", "message", "traceback", "resumed_as")
 _ABOUT_OWN_CALL: Final = (
     errors.ClientClosed,
     errors.ConflictingKey,
@@ -175,9 +175,14 @@ def _without(classes: list[str], hidden: tuple[type, ...]) -> list[str]:
     return [name for name in classes if name not in removed]
 
 
+def is_error(outcome: bytes) -> bool:
+    """Return whether an outcome describes a failure."""
+    return outcome[:1] == ERROR and outcome[:2] != LARGE
+
+
 def failure_in(outcome: bytes) -> Failure | None:
     """Return the failure that an outcome describes, or None if the call has returned a value."""
-    if outcome[:1] != ERROR or outcome[:2] == LARGE:
+    if not is_error(outcome):
         return None
     return Failure(*msgpack.unpackb(outcome[1:])[: len(Failure._fields)])
 
@@ -201,6 +206,7 @@ def error_of_failure(failure: Failure) -> CallFailed:
         vars(error).update(_loaded_attributes(failure.attributes))
     restore_fields(error, failure.fields or {})
     vars(error).update(type_name=failure.type_name, message=failure.message, traceback=failure.traceback, _failure=failure)
+    vars(error).setdefault("resumed_as", None)
     if failure.traceback:
         error.add_note(f"The actor's worker reported:\n{failure.traceback}")
     return cast(CallFailed, error)

@@ -4,6 +4,9 @@ A call that has begun can get a stop instead (``signals``).
 The cancellation is an amendment of the actor's commit. A commit does not show that a brief call is running, so the connected
 workers are asked first (``protocol.delivery.contests``). Only what a crashed worker had begun stays unknown.
 
+Both concern the call's present run (``failures.chains``), and call off its failure (``failures.notes``, rule 5). The stop of a
+failed call with a journal is a note first. The call is then resumed, and its continuation only compensates.
+
 If a stopped call awaits others, the workers of all groups get a *notice*, and hold those back. A notice is a contest of a
 commit number that cannot exist, so each SessionActor relays it, and workers of earlier releases ignore it.
 """
@@ -23,8 +26,13 @@ from trilogue.actors.protocol.delivery.contests import Begun
 from trilogue.actors.protocol.errors import NoResult, Overloaded, Unavailable, UsageError, VersionMismatch
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.client.calls.cancellations import Cancellation, is_cancellation
+from trilogue.client.calls.choices import Choice
 from trilogue.client.commits.amending import CommitConflict, NumberedCommit, amend_commit
 from trilogue.client.commits.commits import SIGNALLED, GroupSessionNames, HandlerCommit
+from trilogue.client.commits.failures.chains import PresentRun, present_run
+from trilogue.client.commits.failures.kept import publish
+from trilogue.client.commits.failures.notes import FailureNote, NoteKind
+from trilogue.client.commits.failures.resuming import resume_calls
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.commits.record_io import with_timers
 from trilogue.client.commits.signalling import POLL_S_MAX, check_workers, poll_commit
@@ -61,10 +69,12 @@ async def cancel_calls(
     *,
     stops: bool = False,
     newest: tuple[int, bytes | None] | None = None,
+    have_begun: bool = False,
 ) -> dict[int, Verdict]:
     """Try once to cancel these calls. The result omits those for which another commit came first. Raises `Unavailable`.
 
-    With `stops`, each call that has begun and not ended gets a stop. `newest` is as in `amend_commit`.
+    With `stops`, each call that has begun and not ended gets a stop. `newest` is as in `amend_commit`. `have_begun` says
+    that the calls continue a journal.
     """
     verdicts: dict[int, Verdict] = {}
     added: list[int] = []
@@ -72,7 +82,7 @@ async def cancel_calls(
 
     async def change(newest: NumberedCommit) -> HandlerCommit | None:
         commit = newest.commit
-        verdicts.update({seq: Verdict.BEGUN for seq in seqs if commit.has_begun(seq)})
+        verdicts.update({seq: Verdict.BEGUN for seq in seqs if have_begun or commit.has_begun(seq)})
         verdicts.update({seq: Verdict.CANCELLED for seq in seqs if seq in commit.cancelled})
         waiting = sorted({*seqs} - verdicts.keys())
         begun = await _contest(access, names, session, newest.number) if waiting else []
@@ -162,32 +172,68 @@ async def check_call_exists(history: History, session: str, seq: int) -> None:
         raise UsageError(f"{session!r} has no call {seq}")
 
 
+async def call_off(
+    access: PartitionAccess, names: GroupSessionNames, session: str, seq: int, run: PresentRun, *, stops: bool
+) -> tuple[PresentRun, Verdict]:
+    """Try once to cancel or stop the call `seq`. Return its present run, and the verdict on that. Raises `Unavailable`."""
+    while (note := _closing_note(seq, run, stops=stops)) is not None:
+        await publish(access, names, session, note)
+        run = await present_run(access, names, session, seq)  # It may have been resumed meanwhile.
+    if run.has_failed and not run.has_journal:
+        return run, Verdict.CANCELLED
+    if run.has_failed and stops:
+        with contextlib.suppress(VersionMismatch):  # An earlier release would not find the stop, and would finish the call.
+            await resume_calls(access.parts, names.group, session, [lambda _: run.failure], Choice.ANYWAY)
+            run = await present_run(access, names, session, seq)
+    is_waiting = run.unfinished and not (run.has_journal or run.commit.has_begun(run.seq))
+    cancel = partial(cancel_calls, stops=stops, newest=run.newest, have_begun=_has_begun(seq, run, stops=stops))
+    verdicts = await cancel(access, names, session, run.unfinished if is_waiting else [run.seq], Cancellation.REQUESTED)
+    if run.seq not in verdicts:
+        await access.wake(names, session)  # This pauses a busy worker briefly, so that the next attempt wins.
+        raise CommitConflict(f"a worker kept changing {session!r} concurrently: try again")
+    return run, verdicts[run.seq]
+
+
+def _has_begun(seq: int, run: PresentRun, *, stops: bool) -> bool:
+    """Return whether an earlier run makes the call count as begun. A cancel of a resumption's own seq only takes that back."""
+    return run.has_journal and (stops or seq != run.seq or seq not in run.resumptions)
+
+
+def _closing_note(seq: int, run: PresentRun, *, stops: bool) -> FailureNote | None:
+    """Return the note that calls off the call's failure, unless it has that, or the request leaves the call as it is."""
+    goes_on = run.commit.has_begun(run.seq) or (not stops and _has_begun(seq, run, stops=stops))
+    if (failure := run.failure) is None or (goes_on and not run.has_failed):
+        return None
+    signals = [stop_of(failure.seq)] if stops and run.has_journal else []
+    is_noted = run.notes.is_called_off(failure) and all(one in run.notes.signals_since(failure) for one in signals)
+    return None if is_noted else failure.followed_by(NoteKind.CLOSED, signals)
+
+
 async def cancel_call(parts: ClientParts, group: str, session: str, seq: int, *, running: bool = False) -> bool:
     """Implement `CallHandle.cancel`."""
     is_first_attempt = True
 
     async def once(access: PartitionAccess, names: GroupSessionNames) -> bool:
         nonlocal is_first_attempt
-        await check_call_exists(access.history, session, seq)
         has_workers = running and await check_workers(access, group)
-        if running and is_first_attempt:  # A later attempt could find its own stop.
-            _, commit = await access.newest_commit(names, session)
-            if stop_of(seq).token in commit.taken:
-                return await _ends_by_earlier_stop(parts, group, session, seq, commit)
-            is_first_attempt = False
         if not running and await access.links.ask(
             access.log, lambda status: group in status.get("outdated_groups", [group]), MessageType.STATUS
         ):
             raise VersionMismatch(f"an earlier release would still run the call: upgrade all machines and {group}'s workers")
-        verdict = (await cancel_calls(access, names, session, [seq], Cancellation.REQUESTED, stops=running)).get(seq)
-        if verdict is Verdict.CANCELLED:
-            return True
-        if verdict is not None and verdict is not Verdict.NO_ROOM:
-            return await _was_cancelled(access, names, session, seq, running, has_workers)
+        run = await present_run(access, names, session, seq)
+        if running and is_first_attempt:  # A later attempt could find its own stop.
+            if stop_of(run.seq).token in run.commit.taken:
+                return await _ends_by_earlier_stop(parts, group, session, run.seq, run.commit)
+            is_first_attempt = False
+        run, verdict = await call_off(access, names, session, seq, run, stops=running)
         if verdict is Verdict.NO_ROOM:
             raise Overloaded(f"{session!r} has {CANCELLED_CALLS_MAX:,} cancelled calls that it has not reached: let it run")
-        await access.wake(names, session)  # This pauses a busy worker briefly, so that the next attempt wins.
-        raise Unavailable(f"a worker kept changing {session!r} concurrently: try again")
+        is_queued = run.has_journal and not run.commit.has_begun(run.seq)  # It gets its stop when its turn comes.
+        if verdict is Verdict.CANCELLED or (verdict is Verdict.STOPPING and is_queued):
+            return True
+        if run.has_failed and run.seq < seq and not running:  # An earlier request may have taken a resumption back.
+            return seq in run.commit.cancelled or await _has_passed_cancelled(parts, group, session, seq, run.commit.cursor)
+        return not run.has_failed and await _was_cancelled(access, names, session, run.seq, running, has_workers)
 
     return await retry_until(parts.links.deadline(), partial(with_partition_for, parts, group, session, once))
 

@@ -4,6 +4,9 @@
 2. The signals of restricted callers may fill only half of the room, so that those of all other callers still succeed.
 3. Signals that no call wants must not block one that is needed. So the running call's first signal with a name may use another
    half of the room, and twice the room if the call is suspended for it.
+4. A signal goes to the call's present run (``failures.chains``), and its token is the same for all runs.
+5. A handler's signal to a failed call is kept in a note, because a replay does not send it again. A continuation may have begun
+   without that note, so the present run is then looked up again.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import InvalidArguments, MessageTooLarge, Overloaded, VersionMismatch
@@ -19,8 +22,11 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import MIB, Limits
 from trilogue.client.commits.amending import NumberedCommit, amend_commit
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
+from trilogue.client.commits.failures.chains import PresentRun, present_run
+from trilogue.client.commits.failures.kept import publish
+from trilogue.client.commits.failures.notes import FailureNote, NoteKind
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
-from trilogue.client.commits.signals import SIGNALS_BYTES_MAX, SIGNALS_MAX, SIGNALS_SINCE, CallSignal
+from trilogue.client.commits.signals import SIGNALS_BYTES_MAX, SIGNALS_MAX, SIGNALS_SINCE, CallSignal, token_of
 from trilogue.client.parts import ClientParts
 
 VERDICT_S_MAX: Final = 2.0
@@ -42,27 +48,56 @@ async def check_workers(access: PartitionAccess, group: str) -> bool:
     return has_workers
 
 
-async def signal_call(parts: ClientParts, group: str, session: str, signal: CallSignal, *, is_restricted: bool = False) -> bool:
-    """Implement `CallHandle.signal`. The call must exist."""
-    _check_room(HandlerCommit(0), signal, parts.links.limits, is_restricted)
+class SignalRequest(NamedTuple):
+    """A signal for the call that has the seq `seq` among its runs. `value` is as in `CallSignal`."""
 
-    async def change(newest: NumberedCommit) -> HandlerCommit | None:
+    seq: int
+    name: str
+    key: str
+    value: bytes | str
+    is_restricted: bool = False
+    is_from_handler: bool = False
+
+    def for_run(self, run: PresentRun) -> CallSignal:
+        """Apply rule 4. Release 0.7.0 derives the token from the seq of any run."""
+        tokens = (token_of(seq, self.name, self.key) for seq in run.seqs)
+        token = next((one for one in tokens if _has(run.commit, one)), None)
+        origin = run.seq if run.chain is None else run.chain.origin
+        return CallSignal(run.seq, self.name, token or token_of(origin, self.name, self.key), self.value)
+
+
+async def signal_call(parts: ClientParts, group: str, session: str, request: SignalRequest) -> bool | None:
+    """Implement `CallHandle.signal`. Return None if the signal is kept for a failed call (rule 5)."""
+    limits = parts.links.limits
+    _check_room(HandlerCommit(0), CallSignal(request.seq, request.name, b"", request.value), limits, request.is_restricted)
+
+    async def change(signal: CallSignal, newest: NumberedCommit) -> HandlerCommit | None:
         commit = newest.commit
-        if _has(commit, signal) or signal.seq <= commit.cursor or signal.seq in commit.cancelled:
+        if _has(commit, signal.token) or signal.seq <= commit.cursor or signal.seq in commit.cancelled:
             return None
-        _check_room(commit, signal, parts.links.limits, is_restricted)
+        _check_room(commit, signal, limits, request.is_restricted)
         return commit._replace(signals=[*commit.signals, signal])
 
-    async def once(access: PartitionAccess, names: GroupSessionNames) -> tuple[HandlerCommit, bool]:
+    async def once(access: PartitionAccess, names: GroupSessionNames) -> tuple[HandlerCommit, CallSignal, bool] | None:
         has_workers = await check_workers(access, group)
-        return (await amend_commit(access, names, session, change, wakes=False, signals=True)).commit, has_workers
+        run = await present_run(access, names, session, request.seq)
+        while request.is_from_handler and (note := _note_for(run, signal := request.for_run(run), limits)) is not None:
+            if signal in run.notes.signals_since(note):
+                return None
+            await publish(access, names, session, note)
+            run = await present_run(access, names, session, request.seq)
+        changing = partial(change, signal := request.for_run(run))
+        amended = await amend_commit(access, names, session, changing, wakes=False, signals=True, newest=run.newest)
+        return amended.commit, signal, has_workers
 
     def is_awaited(commit: HandlerCommit) -> bool:
         is_next = signal in commit.signals and signal.seq == commit.cursor + 1 and commit.parked is None
         return is_next and commit.suspension is not None and signal.name in commit.suspension.receives
 
-    commit, has_workers = await retry_until(parts.links.deadline(), partial(with_partition_for, parts, group, session, once))
-    is_stored = _has(commit, signal)
+    if (found := await retry_until(parts.links.deadline(), partial(with_partition_for, parts, group, session, once))) is None:
+        return None
+    commit, signal, has_workers = found
+    is_stored = _has(commit, signal.token)
     if has_workers and is_awaited(commit):
         commit = await poll_commit(parts, group, session, lambda newer: signal not in newer.signals, VERDICT_S_MAX) or commit
     if refusal := commit.taken.get(signal.token):
@@ -70,8 +105,20 @@ async def signal_call(parts: ClientParts, group: str, session: str, signal: Call
     return is_stored
 
 
-def _has(commit: HandlerCommit, signal: CallSignal) -> bool:
-    return signal.token in commit.taken or any(one.token == signal.token for one in commit.signals)
+def _has(commit: HandlerCommit, token: bytes) -> bool:
+    return token in commit.taken or any(one.token == token for one in commit.signals)
+
+
+def _note_for(run: PresentRun, signal: CallSignal, limits: Limits) -> FailureNote | None:
+    """Return the note of rule 5, if the call has failed, may still want the signal, and has room for it."""
+    if run.failure is None or not run.has_failed or run.notes.is_called_off(run.failure) or _has(run.commit, signal.token):
+        return None
+    others = [one for one in run.notes.signals_since(run.failure) if one != signal]
+    try:
+        _check_room(HandlerCommit(run.seq, signals=others), signal, limits, is_restricted=False)
+    except Overloaded:
+        return None
+    return run.failure.followed_by(NoteKind.SIGNALLED, [signal])
 
 
 def _check_room(commit: HandlerCommit, signal: CallSignal, limits: Limits, is_restricted: bool) -> None:

@@ -9,7 +9,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Hashable, Mapping, Sequence
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
@@ -65,9 +65,9 @@ class UnverifiedSuspension(Suspension):
     __slots__ = ()
 
 
-def token_of(seq: int, name: str, key: str) -> bytes:
-    """Return the token that all repetitions of a signal share."""
-    return blake2b(repr((seq, name, key)).encode(), digest_size=TOKEN_BYTES).digest()
+def token_of(call: Hashable, name: str, key: str) -> bytes:
+    """Return the token that all repetitions of a signal share. `call` is a seq, or the origin of a chain."""
+    return blake2b(repr((call, name, key)).encode(), digest_size=TOKEN_BYTES).digest()
 
 
 def stop_of(seq: int) -> CallSignal:

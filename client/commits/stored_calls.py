@@ -10,19 +10,18 @@ from itertools import starmap
 from typing import Final
 
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.errors import CallTimeout, NoResult
-from trilogue.client.calls.call_messages import SCHEDULE, OutgoingCall, unpack_call
+from trilogue.actors.protocol.errors import CallTimeout, Forbidden, NoResult, UsageError
+from trilogue.client.calls.call_messages import SCHEDULE, unpack_call
 from trilogue.client.calls.choices import Choice
 from trilogue.client.calls.pending_schedules import PendingSchedule, by_due_time, method_of, pending_schedule
 from trilogue.client.commits.cancelling import cancel_call, check_call_exists
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.commits.event_reader import EventReader
-from trilogue.client.commits.failures.leaders import look_ahead
+from trilogue.client.commits.failures.chains import find_present_run
 from trilogue.client.commits.failures.resuming import check_not_parked, find_continuations, resume_calls
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.commits.record_io import with_timers
-from trilogue.client.commits.signalling import signal_call
-from trilogue.client.commits.signals import CallSignal, token_of
+from trilogue.client.commits.signalling import SignalRequest, signal_call
 from trilogue.client.commits.timers import UnreadTimers
 from trilogue.client.commits.unfinished_call import first_unfinished
 from trilogue.client.parts import ClientParts
@@ -40,10 +39,9 @@ class CommittedCalls:
 
     async def is_done(self, group: str, session: str, seq: int) -> bool:
         """See `StoredCalls`."""
-        await check_call_exists(self._parts.history, session, seq)
         if self._parts.links.routes.trust.rights is None:
-            commit = await self._commit(group, session)
-            return seq <= commit.cursor or seq in commit.cancelled
+            return (await find_present_run(self._parts, group, session, seq)).has_ended
+        await check_call_exists(self._parts.history, session, seq)
         try:  # Most tokens may not read commits, and a SessionActor responds only once the call has ended.
             with contextlib.suppress(NoResult):
                 await self._parts.caller.untraced_outcome(group, session, seq, RESTRICTED_POLL_S)
@@ -61,12 +59,13 @@ class CommittedCalls:
         self._parts.links.routes.trust.need_all_rights("cancel calls")
         return await cancel_call(self._parts, group, session, seq, running=running)
 
-    async def signal(self, group: str, session: str, seq: int, name: str, value: bytes, key: str | None) -> bool:
+    async def signal(
+        self, group: str, session: str, seq: int, name: str, value: bytes, key: str | None, *, is_from_handler: bool = False
+    ) -> bool | None:
         """See `StoredCalls`."""
         self._parts.links.routes.trust.need_all_rights("signal calls")
-        await check_call_exists(self._parts.history, session, seq)
-        token = token_of(seq, name, secrets.token_hex() if key is None else key)
-        return await signal_call(self._parts, group, session, CallSignal(seq, name, token, value))
+        request = SignalRequest(seq, name, secrets.token_hex() if key is None else key, value, is_from_handler=is_from_handler)
+        return await signal_call(self._parts, group, session, request)
 
     async def resume(self, group: str, session: str, seq: int, choice: Choice | None) -> int:
         """See `StoredCalls`."""
@@ -77,9 +76,12 @@ class CommittedCalls:
             raise NoResult(f"call {seq} cannot be resumed: {resumed}")
         return resumed
 
-    async def leader(self, call: OutgoingCall, seq: int) -> int | None:
+    async def resumed_as(self, group: str, session: str, seq: int) -> int | None:
         """See `StoredCalls`."""
-        return (await look_ahead(self._parts, call, seq)).leader
+        with contextlib.suppress(Forbidden, UsageError):  # Most tokens may not read commits.
+            if (run := await find_present_run(self._parts, group, session, seq)).seq > seq:
+                return run.seq
+        return None
 
     async def continuations(self, calls: Mapping[tuple[str, str], Collection[int]]) -> dict[tuple[str, int], bytes]:
         """See `StoredCalls`."""

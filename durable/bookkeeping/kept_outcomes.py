@@ -7,6 +7,7 @@
    is certain once a caller has no unfinished event, or another one than at an earlier review.
 4. A review appends the remaining copies again before it trims, so that a parked caller holds only its own outcomes.
 5. A caller's kept failure holds the outcomes that its journal lacks, until it expires or its chain is settled.
+6. The outcome that settles a child's chain is kept too, for each earlier seq of that chain (`of_chain`).
 """
 
 from __future__ import annotations
@@ -38,6 +39,11 @@ class KeptOutcome(NamedTuple):
     caller: str  # The sender name, "@GROUP/SESSION".
     outcome: bytes
     event: Any = None
+
+
+def of_chain(seq: int) -> int:
+    """Return what stands for the seq under rule 6. The seq itself has its own error."""
+    return -seq
 
 
 async def find_kept(access: PartitionAccess, names: GroupSessionNames, session: str, seqs: Collection[int]) -> dict[int, bytes]:
@@ -132,7 +138,7 @@ async def _review(
 
 
 def _still_awaited(kept: KeptOutcome, events: dict[str, Any], held: Collection[tuple[str, int | None]]) -> KeptOutcome | None:
-    if (kept.caller, kept.seq) in held or (kept.caller, None) in held:
+    if (kept.caller, abs(kept.seq)) in held or (kept.caller, None) in held:
         return kept._replace(event=None)  # The continuation is another event.
     event = events.get(kept.caller)
     return kept._replace(event=event) if event is not None and kept.event in (None, event) else None

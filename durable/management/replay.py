@@ -266,6 +266,9 @@ class Replay:
             self._refuse("awaits a call whose large result is not stored any more")
         return value
 
+    async def group_of(self, session: str) -> None:
+        """Name no group, because a replay changes no other actor."""
+
     async def stop_call(self, call: OutgoingCall, seq: int) -> None:
         """Do nothing, because the worker has stopped the call."""
 

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Final
+from contextlib import suppress
 
+from trilogue.actors.protocol.errors import VersionMismatch
 from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.actors.protocol.format.records import headers_of
 from trilogue.actors.protocol.ids import sender_id_of
@@ -12,14 +13,13 @@ from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.client import Client
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, Parked, pack
 from trilogue.client.commits.failures.kept import keep_work, log_time_us, publish
-from trilogue.client.commits.failures.notes import CallError, ended_call, error_in, note_in
+from trilogue.client.commits.failures.notes import SKIPPED, ended_call, error_in, note_in
+from trilogue.client.commits.failures.resuming import check_resuming
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.commits.record_io import journal_of, with_timers
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.durable.catalogue.entries import owner_of, read_catalogue
 from trilogue.durable.workers.rules.long_calls import kept_message
-
-SKIPPED: Final = CallError("Skipped", "an operator has skipped the call")
 
 
 async def keeping_skipped(
@@ -42,6 +42,9 @@ async def keeping_skipped(
     if (earlier := note_in(last)) is not None:
         await publish(access, names, session, earlier)
     note, _ = await keep_work(access, names, session, ended)
+    with suppress(VersionMismatch):
+        await check_resuming(access, names.group, None)
+        note = note._replace(may_continue=True)
     return skipped._replace(failure_note=pack(note))
 
 

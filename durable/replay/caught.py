@@ -69,6 +69,9 @@ class OpenFailures:
             del self._all[failure]
             del self._by_holder[failure.holder][failure]
 
+    def __contains__(self, failure: OpenFailure) -> bool:
+        return failure in self._all
+
     def clear(self) -> None:
         """Forget all failures."""
         self._all.clear()

@@ -84,6 +84,7 @@ from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.step_runs import StepRun, StepWrapper
 from trilogue.durable.retries import is_expected, needs_newer_code
 from trilogue.durable.workers.awaiting.call_outcomes import CallOutcomes
+from trilogue.durable.workers.awaiting.left_children import group_of_actor
 from trilogue.durable.workers.awaiting.stop_holds import StopHolds, first_chain_of
 from trilogue.durable.workers.calls.call_table import SWEEP_S, SuspensionPolicy
 from trilogue.durable.workers.calls.call_tasks import RunningCalls
@@ -113,6 +114,7 @@ from trilogue.durable.workers.rules.effects import (
     CancelCallEffect,
     CheckCommitEffect,
     Claiming,
+    CloseFailuresEffect,
     DelayEffect,
     DeletePastEffect,
     Effect,
@@ -153,7 +155,7 @@ T = TypeVar("T")
 _Load = LoadCommitEffect | RebaseEffect
 _Read = ReadMessagesEffect | SearchMessagesEffect
 _LogEffect = LoadLogEffect | WriteChunksEffect | WriteValuesEffect | TrimLogsEffect
-_FailureEffect = KeepFailureEffect | PublishNoteEffect | FindChainEffect
+_FailureEffect = KeepFailureEffect | CloseFailuresEffect | PublishNoteEffect | FindChainEffect
 _OtherEffect = DelayEffect | DeletePastEffect | LoadCheckpointEffect | LoadAlarmsEffect | ReadFramesEffect
 
 REVIEW_FIRST_S: Final = 15.0
@@ -843,6 +845,9 @@ class _PartitionWorker:
         if isinstance(effect, KeepFailureEffect):
             note = await self.in_partition_of(session, partial(keeper.keep, effect))
             self._now().failure_kept(effect, note)
+        elif isinstance(effect, CloseFailuresEffect):
+            await keeper.close(effect, self._access.parts)
+            self._now().failures_closed(effect.handled)
         elif isinstance(effect, PublishNoteEffect):
             await self.in_partition_of(session, partial(keeper.publish, effect))
             self._now().note_published(effect)
@@ -1019,11 +1024,7 @@ class _PartitionWorker:
         self._now().call_awaits(handled)
         began_us = self.now_us()
         async with self._calls.waits.awaiting(handled, call.session):
-            outcomes = self._worker.outcomes
-            if call.is_foreign:
-                outcome = await outcomes.foreign_outcome(call, seq, self.warn)
-            else:
-                outcome = await outcomes.outcome_of(call, seq, listening)
+            outcome = await self._worker.outcomes.outcome_of(call, seq, listening, self.warn)
         if self.now_us() - began_us >= LONG_AWAIT_US:
             self.call_permitted(handled)
         return outcome
@@ -1034,6 +1035,9 @@ class _PartitionWorker:
 
     async def ask(self, request: Callable[[Caller], Awaitable[T]]) -> T:
         return await retry_forever(partial(request, self._access.parts.caller))
+
+    async def group_of(self, session: str) -> str | None:
+        return await group_of_actor(self._access.parts, session)
 
     async def stop_call(self, call: OutgoingCall, seq: int) -> None:
         await self._worker.outcomes.stop(call, seq)

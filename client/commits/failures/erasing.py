@@ -2,7 +2,7 @@
 
 1. A chain is *withdrawn* once one of its messages is erased, deleted or replaced by another call. A trim withdraws nothing.
    The actor's session alone shows this, so a withdrawn chain is never continued, even while its copies still exist.
-2. Its work and its `FAILED` notes are erased. The other notes have no arguments, and keep a settled chain from running again.
+2. Its work, its `FAILED` notes and its signals are erased. The other notes keep a settled chain from running again.
    After an edit, the messages of its continuations are erased too, because they repeat the arguments.
 3. The writer of a copy checks *afterwards* whether its chain is withdrawn or its actor forgotten. A client that removes a
    message looks for copies afterwards. So one of the two sees the other's write.
@@ -89,7 +89,7 @@ async def erase_withdrawn(access: PartitionAccess, names: GroupSessionNames, ses
         if amends:
             with suppress(CommitConflict):  # A worker has published the note, and applies rule 3.
                 await amend_commit(access, names, session, partial(_without_note, failures))
-        await erase_notes(access, names, session, failures)
+        await erase_notes(access, names, session, [*failures, *(one.followed_by(NoteKind.SIGNALLED) for one in failures)])
     await _delete_expired(access, kept_sessions(names, session))
 
 

@@ -38,8 +38,8 @@ PAGE_ACTORS: Final = 250
 _SENDER: Final = "$"
 
 
-async def _append(access: PartitionAccess, name: str, body: bytes) -> int:
-    """A session remembers each sender forever, and mutations use few of them."""
+async def append(access: PartitionAccess, name: str, body: bytes) -> int:
+    """Add a record to an internal session, and return its seq. That remembers each sender forever, and mutations use few."""
     result = await access.parts.mutations.once(Mutation(name, APPEND, body=body), _SENDER, access.layout)
     if result.outcome != MutationOutcome.DONE:
         raise Unavailable(f"a record of a failed call was refused: {MutationOutcome(result.outcome).name}")
@@ -65,17 +65,17 @@ async def keep_work(
     async def write_chunks() -> bytes:
         if logged is None:  # A part of the journal is lost, so the failure is only listed.
             return b""
-        append = Append(NO_LOG, work.records(), 0, access.limits)
-        seqs = [await _append(access, work_of(names, session, note.shelf), chunk) for chunk in append.chunks or ()]
-        return append.manifest(seqs, append.added_bytes).packed()
+        log = Append(NO_LOG, work.records(), 0, access.limits)
+        seqs = [await append(access, work_of(names, session, note.shelf), chunk) for chunk in log.chunks or ()]
+        return log.manifest(seqs, log.added_bytes).packed()
 
-    manifest, _ = await asyncio.gather(write_chunks(), _append(access, entry.list_name(names, note.shelf), pack(entry)))
+    manifest, _ = await asyncio.gather(write_chunks(), append(access, entry.list_name(names, note.shelf), pack(entry)))
     return note._replace(work=manifest, has_large_outcomes=bool(work.large_outcomes())), entry
 
 
 async def publish(access: PartitionAccess, names: GroupSessionNames, session: str, note: FailureNote) -> None:
     """Add a note to the actor's notes."""
-    await _append(access, notes_of(names, session, note.shelf), pack(note))
+    await append(access, notes_of(names, session, note.shelf), pack(note))
 
 
 async def read_work(access: PartitionAccess, names: GroupSessionNames, session: str, failure: FailureNote) -> FailedWork | None:

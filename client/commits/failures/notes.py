@@ -11,6 +11,9 @@ S is a `Shelf`. No release expires these prefixes. A division moves the first tw
    actor's notes. No later commit drops it before that. So a reader that reads the commit first misses no note.
 3. The notes of a chain (``continuations``) mean the same in any order, and may repeat.
 4. A failure is *open* until a note shows a later call of its chain that was not cancelled. Its shelf says how long it is kept.
+5. A failure is *closed* once it is *called off*, by a cancel or a stop, or once its parent has acted on it. No parent continues
+   a call that was called off. An operator may resume any closed call.
+6. Any note may have signals that the failure's work lacks. A continuation inherits them too. If one is a stop, it compensates.
 """
 
 from __future__ import annotations
@@ -121,6 +124,7 @@ class NoteKind(IntEnum):
     CANCELLED = 4  # The call `next_seq` was cancelled before it began, so it continues nothing.
     CLOSED = 5  # The failed call was cancelled or stopped.
     HANDLED = 6  # The failed call's parent has acted on its failure.
+    SIGNALLED = 7  # The failed call has got a signal.
 
 
 class FailureNote(NamedTuple):
@@ -142,6 +146,7 @@ class FailureNote(NamedTuple):
     arguments_digest: bytes = b""  # Set if the arguments are a large value.
     has_large_outcomes: bool = False
     has_children: bool = False
+    signals: Sequence[CallSignal] = ()  # See rule 6.
     state_digest: bytes = b""  # Of the state from which the call began. Earlier releases noted none.
     is_expected: bool = False  # Set for a continuation's refusal too, which is kept among the errors.
 
@@ -168,11 +173,17 @@ class FailureNote(NamedTuple):
         """Return the note that this failure has a continuation."""
         return FailureNote(NoteKind.RESUMED, self.continuation, seq, is_refusal=self.is_refusal)
 
+    def followed_by(self, kind: NoteKind, signals: Sequence[CallSignal] = ()) -> FailureNote:
+        """Return a note of rule 5 or 6 about this failure."""
+        return FailureNote(kind, self.continuation, is_refusal=self.is_refusal, signals=signals)
+
 
 def unpack_note(body: bytes) -> FailureNote:
     """Decode a note, ignoring fields from later versions."""
     kind, continuation, *rest = unpack(body)[: len(FailureNote._fields)]
-    return FailureNote(kind, Continuation(*continuation[: len(Continuation._fields)]), *rest)
+    note = FailureNote(kind, Continuation(*continuation[: len(Continuation._fields)]), *rest)
+    signals: Sequence[Any] = note.signals
+    return note._replace(signals=tuple(CallSignal(*one[: len(CallSignal._fields)]) for one in signals))
 
 
 def note_in(commit: HandlerCommit) -> FailureNote | None:
@@ -215,6 +226,9 @@ class CallError(NamedTuple):
     type_name: str
     message: str
     is_expected: bool = False
+
+
+SKIPPED: Final = CallError("Skipped", "an operator has skipped the call")
 
 
 def error_in(reason: str, default_type: str) -> CallError:
@@ -263,6 +277,7 @@ def ended_call(
         has_begun=has_begun,
         arguments_digest=b"" if (ref := ref_of_call(call)) is None else ref.digest,
         has_children=bool(commit.call_seqs),
+        signals=tuple(one for one in commit.signals if one.seq == event.seq and one.name == STOP),
         state_digest=state_digest_of(commit) if commit.steps else b"",
         is_expected=error.is_expected,
     )
@@ -291,7 +306,9 @@ class ActorFailures:
         self._last: dict[Hashable, FailureNote] = {}  # See `last_end`.
         self._next_seqs: dict[Hashable, set[int]] = {}  # The calls of each chain.
         self._cancelled: set[int] = set()
-        self._closed: set[tuple[int, int]] = set()  # As in `by_time`.
+        self._closed: dict[tuple[int, int], set[int]] = {}  # The kinds of the notes that close each failure, as in `by_time`.
+        self._signals: dict[Hashable, dict[CallSignal, None]] = {}  # Those of each chain.
+        self._origins: dict[int, Hashable] = {}  # By the seqs of the chains' calls.
         self._chains: dict[Hashable, Continuation] = {}
         self._failures: dict[Hashable, dict[int, FailureNote]] = {}  # Those of each chain, by their seqs.
 
@@ -301,10 +318,13 @@ class ActorFailures:
             origin = note.continuation.origin
             self._next_seqs.setdefault(origin, set()).add(note.seq)
             self._chains[origin] = note.continuation
+            self._origins |= dict.fromkeys((note.seq, note.continuation.seq, note.continuation.failed_seq), origin)
             if note.kind == NoteKind.CANCELLED:
                 self._cancelled.add(note.seq)
             if note.kind in (NoteKind.CLOSED, NoteKind.HANDLED):
-                self._closed.add((note.continuation.failed_seq, note.continuation.failed_us))
+                self._closed.setdefault((note.seq, note.continuation.failed_us), set()).add(note.kind)
+            if note.signals:
+                self._signals.setdefault(origin, {}).update(dict.fromkeys(note.signals))
             if note.kind == NoteKind.FAILED:
                 self.by_time[note.seq, note.continuation.failed_us] = self._by_seq[note.seq] = note
                 self._failures.setdefault(origin, {})[note.seq] = note
@@ -318,6 +338,22 @@ class ActorFailures:
     def is_closed(self, failure: FailureNote) -> bool:
         """Return whether the failed call was cancelled or stopped, or its parent has acted on the failure."""
         return (failure.seq, failure.continuation.failed_us) in self._closed
+
+    def is_called_off(self, failure: FailureNote) -> bool:
+        """Return whether the failed call was cancelled or stopped."""
+        return NoteKind.CLOSED in self._closed.get((failure.seq, failure.continuation.failed_us), ())
+
+    def signals_since(self, failure: FailureNote) -> list[CallSignal]:
+        """Return the signals that notes have for this failure, and for the later ones of its chain (rule 6)."""
+        return [one for one in self._signals.get(failure.continuation.origin, ()) if one.seq >= failure.seq]
+
+    def chain_of(self, seq: int) -> Continuation | None:
+        """Return a continuation for the chain of the call with this seq, if a note names that."""
+        return self._chains[self._origins[seq]] if seq and seq in self._origins else None
+
+    def newest_failure(self, continuation: Continuation) -> FailureNote | None:
+        """Return the chain's failure with the highest seq."""
+        return max(self.failures_in(continuation), key=lambda failure: failure.seq, default=None)
 
     def next_seq(self, failure: FailureNote) -> int | None:
         """Return the seq of the call that continues a failure, or None while that is open."""

@@ -24,9 +24,10 @@ from trilogue.client.calls.choices import Choice
 from trilogue.client.calls.continuations import Continuation, continuing
 from trilogue.client.calls.large_values import detach_arguments
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, pack
+from trilogue.client.commits.failures.chains import find_present_run
 from trilogue.client.commits.failures.erasing import erase, erase_withdrawn, is_withdrawn, removals_of
 from trilogue.client.commits.failures.kept import failures_of, log_time_us, publish, read_failures, read_work
-from trilogue.client.commits.failures.notes import ActorFailures, FailureNote, Shelf
+from trilogue.client.commits.failures.notes import SKIPPED, ActorFailures, FailureNote, Shelf
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.parts import ClientParts
 
@@ -120,9 +121,8 @@ async def parked_run(parts: ClientParts, group: str, session: str, seq: int) -> 
     commit = await parked_commit(parts, group, session)
     if commit is None or commit.unfinished_timer:
         return None
-    actor = await with_partition_for(parts, group, session, partial(failures_of, session=session))
-    later = [] if (failure := actor.failure_of(seq)) is None else actor.later_seqs(failure)
-    return commit.cursor + 1 if commit.cursor + 1 in (seq, *later) else None
+    run = await find_present_run(parts, group, session, seq)
+    return run.seq if run.seq == commit.cursor + 1 else None
 
 
 async def check_not_parked(parts: ClientParts, group: str, session: str, seq: int) -> None:
@@ -132,10 +132,18 @@ async def check_not_parked(parts: ClientParts, group: str, session: str, seq: in
         raise UsageError(f"call {seq} to {session!r} is parked: {advice}")
 
 
+def _may_continue(actor: ActorFailures, failure: FailureNote) -> bool:
+    is_wanted = not actor.is_called_off(failure) or actor.next_seq(failure) is not None
+    return is_wanted and (failure.may_continue or failure.error_type == SKIPPED.type_name)  # Release 0.7.0 marks no skip.
+
+
 async def find_continuations(
     parts: ClientParts, calls: Mapping[tuple[str, str], Collection[int]]
 ) -> dict[tuple[str, int], bytes]:
-    """Return the packed continuation of each call that has failed, by its session and seq. `calls` is by group and session."""
+    """Return the packed continuation of each failed call that a parent continues, by its session and seq.
+
+    `calls` is by group and session.
+    """
 
     async def under(layout: Layout) -> dict[tuple[str, int], bytes]:
         places: dict[tuple[int, str], list[ActorFailures]] = {}
@@ -147,7 +155,7 @@ async def find_continuations(
             await read_failures(access, access.names_of(group), actors)
             for actor in actors:
                 failures = filter(None, map(actor.failure_of, calls[group, actor.session]))
-                found |= {(actor.session, one.seq): one.continuation.packed() for one in failures if one.may_continue}
+                found |= {(actor.session, one.seq): one.continuation.packed() for one in failures if _may_continue(actor, one)}
         return found
 
     return await parts.links.across(under)

@@ -19,11 +19,11 @@ from trilogue.client.calls.cancellations import cancelled_outcome, is_cancellati
 from trilogue.client.calls.outcomes import failure_in
 from trilogue.client.calls.pending_schedules import PendingSchedule, by_due_time, method_of, pending_schedule, schedule_name_of
 from trilogue.client.commits.commits import NO_LOGS
+from trilogue.client.commits.failures.notes import SKIPPED
 from trilogue.client.commits.signals import STOP, stop_of
 from trilogue.durable.catalogue.readable import continuation_in
 from trilogue.durable.management.failing_calls import explains_stall
 from trilogue.durable.management.group_status import HUNG_S
-from trilogue.durable.management.skipped_calls import SKIPPED
 from trilogue.durable.management.timeline.evidence import (
     EventEvidence,
     EventKey,

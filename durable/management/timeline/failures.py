@@ -147,7 +147,7 @@ async def _read_back(
 
 def _precedes(note: FailureNote, page: PageBounds) -> bool:
     """Return whether the note is about a call that has ended before the page's first call."""
-    if page.has_start or note.kind in (NoteKind.RESUMED, NoteKind.CLOSED, NoteKind.HANDLED):  # These may come much later.
+    if page.has_start or note.kind not in (NoteKind.FAILED, NoteKind.SETTLED, NoteKind.CANCELLED):  # Others may come late.
         return False
     first = page.messages[0]
     return note.seq < first.seq if note.seq else note.continuation.failed_us < first.stored_at_us

@@ -1,11 +1,13 @@
 """The outcomes of the calls that one attempt awaits. Like steps, they are recorded, so that each call counts once. Rules:
 
-1. An outcome never changes, and the called actor keeps it. So the handler may see it before it is committed. Of a large
-   outcome, the journal has only the reference, and each attempt reads the value.
+1. A result never changes, and the called actor keeps it. So the handler may see it before it is committed. Of a large result,
+   the journal has only the reference, and each attempt reads the value.
 2. If this code cannot read a result, it cannot continue the event.
 3. If a call fails, and the attempt then fails without having acted on that, the next attempt continues it (``continuing``).
+   That does not apply if it was cancelled or stopped. A failure on which the handler has acted is closed.
 4. A started call has the same record as an awaited one, so a deploy may turn one into the other. Its chain is empty, because
-   nothing need wait for it. Rule 3 does not apply if it was cancelled or stopped.
+   nothing need wait for it.
+5. The handler never gets the error of a lost call (``continuations``). Only the operator lets it make that call again.
 """
 
 from __future__ import annotations
@@ -16,10 +18,11 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import CallTimeout, NoResult
 from trilogue.client.calls.call_messages import OutgoingCall
-from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome, is_cancellation
+from trilogue.client.calls.cancellations import SKIPPED_OUTCOME, Cancellation, cancelled_outcome, is_cancellation
 from trilogue.client.calls.child_handle import StoredCall
+from trilogue.client.calls.continuations import FailedChild, continuation_in, is_lost, unpack_continuation
 from trilogue.client.calls.large_values import ref_of_outcome
-from trilogue.client.calls.outcomes import ERROR, LARGE, VALUE, failure_in
+from trilogue.client.calls.outcomes import ERROR, LARGE, VALUE, Failure, failure_in
 from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.caught import OpenFailure
@@ -31,7 +34,7 @@ from trilogue.durable.replay.children.turns import CallTurns
 from trilogue.durable.replay.journal import JOURNAL_BYTES_MAX, JournalEntry, Kind, Subject
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.stopping import Stop
-from trilogue.durable.retries import CannotContinue
+from trilogue.durable.retries import ASKS_CHOICE, CannotContinue
 
 ORPHANED_CALLS_MAX: Final = 32  # A failure that leaves more calls running gives a warning.
 INLINE_OUTCOMES_BYTES_MAX: Final = 64 * 1024  # While the journal must stay in the commit, it omits outcomes beyond this size.
@@ -51,6 +54,31 @@ class AwaitedCalls:
         self.chain = chain
         self._unstarted = host.unstarted_calls()
         self._failed: dict[int, bytes] = {}  # The failures that have reached this attempt, by their calls.
+        self._unclosed: dict[OpenFailure, FailedChild] = {}
+        self._doubt_lost()
+
+    def _doubt_lost(self) -> None:
+        """Apply rule 5 to the lost calls that no later call of their methods has replaced."""
+        lost: dict[tuple[str, str], JournalEntry] = {}
+        for entry in self._journal.entries if self._journal.calls else ():
+            if entry.kind == Kind.CALLED:
+                lost.pop(self._journal.calls[int(entry.subject)][:2], None)
+            elif entry.kind == Kind.RETURNED and self._journal.is_void(entry.subject) and is_lost(entry.value or b""):
+                lost[self._journal.calls[int(entry.subject)][:2]] = entry
+        for entry in lost.values():
+            self._attempt.premises.doubt(entry.subject, _message_of(entry.value))
+
+    def note_failure(self, failure: OpenFailure, request: BranchRequest, call: OutgoingCall, outcome: bytes) -> None:
+        """Note that the request's branch gets a call's new failure."""
+        self._attempt.failed(failure, request.branch)
+        if (continuation := unpack_continuation(continuation_in(outcome))) is not None:
+            self._unclosed[failure] = FailedChild(call.group, call.session, continuation)
+
+    def take_acted_on(self, *, has_returned: bool) -> list[FailedChild]:
+        """Return the failures on which the handler has acted since the last time (rule 3). Its return acts like a request."""
+        attempt = self._attempt
+        caught = {*attempt.failures.acted_on_by(attempt.branches.root)} if has_returned and self._unclosed else ()
+        return [self._unclosed.pop(one) for one in [*self._unclosed] if one in caught or one not in attempt.failures]
 
     async def result(self, call: OutgoingCall, value_of: Callable[[bytes], Any]) -> Any:
         """Send the call, unless an earlier attempt has. Return `value_of` its outcome, which raises a failure."""
@@ -137,7 +165,7 @@ class AwaitedCalls:
             return self.value_in(call, outcome, value_of, is_recorded=not is_new)
         except Exception as error:
             if is_new:
-                self._attempt.failed(OpenFailure(JournalEntry(Kind.CAUGHT, index), index, None, error), request.branch)
+                self.note_failure(OpenFailure(JournalEntry(Kind.CAUGHT, index), index, None, error), request, call, outcome)
             elif outcome.startswith(ERROR) and not isinstance(error, CannotContinue):
                 caught = self._journal.get(Kind.CAUGHT, index)
                 assert caught is not None
@@ -153,6 +181,8 @@ class AwaitedCalls:
                 text = f"{label_of(call)} did not begin in time, and will never run"
                 why = "does that actor wait for this one, is it parked or asleep, or does it have no worker?"
                 raise CallTimeout(f"{text}: {why} See options(timeout_s=…).")
+            if (failure := failure_in(outcome)) is not None and failure.to_outcome() == SKIPPED_OUTCOME:
+                raise NoResult(f"{label_of(call)} has no result: {failure.message}")
             return value_of(outcome)
         except Exception as error:
             if is_recorded and (failure := failure_in(outcome)) is not None:  # Another program's main script has other classes.
@@ -191,6 +221,10 @@ class AwaitedCalls:
             )
             attempt.check()
         whole = await self.read_outcome(call, index, outcome) if outcome[:2] == LARGE else outcome
+        if entry is None and is_lost(whole):
+            recorder.add(JournalEntry(Kind.RETURNED, index, 0, whole))
+            recorder.add(JournalEntry(Kind.RETRIED, index))
+            raise attempt.cannot_continue(f"{_message_of(whole)}. {ASKS_CHOICE}")
         if entry is None:
             if attempt.machine.phase is CallPhase.STOPPING:
                 await self.stops.pause_bystander(request)
@@ -198,8 +232,7 @@ class AwaitedCalls:
             fits = self._journal.size_bytes + len(outcome) <= bytes_max
             entry = attempt.arrive(request, Kind.RETURNED, outcome if fits else None)
             attempt.commit_soon()
-        is_called_off = whole != _TIMED_OUT and is_cancellation(whole) and self._journal.get(Kind.HANDED, index) is not None
-        if whole.startswith(ERROR) and not is_called_off:
+        if whole.startswith(ERROR) and (whole == _TIMED_OUT or not is_cancellation(whole)):
             self._failed[index] = whole
         await attempt.deliver(request, entry)
         return whole
@@ -223,6 +256,10 @@ class AwaitedCalls:
             text = f"the large result of the call of {call.method} to {call.session!r} is not stored any more"
             raise NoResult(f"{text}: was that actor forgotten?")
         return outcome
+
+
+def _message_of(outcome: bytes) -> str:
+    return (failure_in(outcome) or Failure("", "")).message
 
 
 def label_of(call: OutgoingCall) -> str:

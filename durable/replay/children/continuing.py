@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.format.handler_sessions import STOPPED_OUTCOME, class_of
 from trilogue.client.calls.call_messages import OutgoingCall
-from trilogue.client.calls.continuations import continuation_in, unpack_continuation
+from trilogue.client.calls.continuations import continuation_in
 from trilogue.client.commits.commits import listed_seqs
 from trilogue.durable.replay.journal import CallJournal, CallRecord, JournalEntry, Kind
 from trilogue.durable.replay.matching.call_records import label_of
@@ -127,15 +127,6 @@ def voiding(journal: CallJournal, index: int, outcome: bytes) -> JournalEntry:
     return JournalEntry(Kind.RETRIED, index, 0, argument or None)
 
 
-def earlier_calls(journal: CallJournal, index: int) -> tuple[int | None, int]:
-    """Return the seq of the first call that this one continues, or None, and how many calls precede it."""
-    seq, count = None, 0
-    while (entry := journal.get(Kind.CONTINUES, index)) is not None:
-        index, count = entry.value, count + 1
-        seq = (continuation := unpack_continuation(argument_of(journal, index))) and continuation.seq
-    return seq or None, count
-
-
 def _outstanding(journal: CallJournal) -> Iterator[int]:
     for index in range(len(journal.calls)):
         if journal.get(Kind.RETURNED, index) is None and not journal.is_void(index) and index not in journal.failures:
@@ -144,11 +135,17 @@ def _outstanding(journal: CallJournal) -> Iterator[int]:
 
 def outstanding_calls(journal: CallJournal, call_seqs: Sequence[Any]) -> Iterator[tuple[int, str, int | None]]:
     """Yield the index, the session and the seq, if that is known, of each call whose outcome the journal lacks."""
-    first, listed = listed_seqs(call_seqs)
     for index in _outstanding(journal):
-        stored = journal.get(Kind.STORED, index)
-        seq = stored.value if stored is not None else listed[index - first] if 0 <= index - first < len(listed) else None
-        yield index, journal.calls[index].session, seq if isinstance(seq, int) else None
+        yield index, journal.calls[index].session, recorded_seq(journal, call_seqs, index)
+
+
+def recorded_seq(journal: CallJournal, call_seqs: Sequence[Any], index: int) -> int | None:
+    """Return the seq of a call, if that is known. `call_seqs` is as in the commit."""
+    if (stored := journal.get(Kind.STORED, index)) is not None:
+        return int(stored.value)
+    first, listed = listed_seqs(call_seqs)
+    seq = listed[index - first] if 0 <= index - first < len(listed) else None
+    return seq if isinstance(seq, int) else None
 
 
 def note_interruption(recorder: Recorder, groups: Mapping[str, str]) -> None:

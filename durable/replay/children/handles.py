@@ -1,10 +1,10 @@
 """What one attempt does with the handles of calls (`ChildHandle`). Rules:
 
-1. A signal, a stop and a question about a call are steps. Their names (``handle_uses``) contain the call's seq. A call
-   that continues a failed one inherits its signals, so it gets only those again that came after that failure.
+1. A signal, a stop and a question about a call are steps. Their names (``handle_uses``) contain the seq of the run for which
+   they were first recorded. A signal that a failed call has not kept is sent again, with its key, when that call is continued.
 2. A step may run twice, so a signal has a key that all attempts share. An actor remembers only its last keys, so the signals
    to one actor take turns, and each is recorded before the next one is sent.
-3. The result of a call that another event has made is recorded like a step's. Its call is never cancelled or made again.
+3. The outcome of a call that another event has made is recorded like a step's. Its call is never cancelled or made again.
 4. The waits for one result take turns, because they share its record.
 """
 
@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from hashlib import blake2b
 from typing import Any, TypeVar
 
@@ -20,15 +20,17 @@ from trilogue.actors.protocol.errors import MessageTooLarge, NoResult
 from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.child_handle import StoredCall
-from trilogue.client.calls.outcomes import LARGE
+from trilogue.client.calls.outcomes import LARGE, is_error
 from trilogue.client.commits.commits import pack, unpack
 from trilogue.durable.replay.attempt import Attempt
+from trilogue.durable.replay.caught import OpenFailure
 from trilogue.durable.replay.children.awaited_calls import AwaitedCalls, label_of
-from trilogue.durable.replay.children.continuing import earlier_calls
+from trilogue.durable.replay.children.continuing import recorded_seq
 from trilogue.durable.replay.children.handle_uses import HandleUses
 from trilogue.durable.replay.children.host import AwaitingHost
 from trilogue.durable.replay.children.issuing import check_chain
-from trilogue.durable.replay.journal import JournalEntry, Kind, StepResult
+from trilogue.durable.replay.failures import describe
+from trilogue.durable.replay.journal import CallJournal, JournalEntry, Kind, StepResult
 from trilogue.durable.replay.matching.review import Occasion
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.shared_work import SharedWork
@@ -84,47 +86,51 @@ class HandleSteps:
 
     async def cancel(self, stored: StoredCall, running: bool) -> bool:
         """See `HandleRequests`."""
-
-        async def cancelled(caller: Caller) -> bool:
-            seq = await caller.stored.leader(stored.call, stored.seq) or stored.seq
-            is_cancelled = await caller.stored.cancel(stored.call.group, stored.call.session, seq, running)
-            if is_cancelled and seq != stored.seq:
-                await caller.stored.cancel(stored.call.group, stored.call.session, stored.seq, running)
-            return is_cancelled
-
+        call, seq = stored.call, stored.seq
         name = await self._name_for("stop" if running else "cancel", stored)
-        return await self._step(name, lambda: self._host.ask(cancelled))
+        return await self._step(
+            name, lambda: self._host.ask(lambda caller: caller.stored.cancel(call.group, call.session, seq, running))
+        )
 
     async def signal(self, stored: StoredCall, name: str, value: bytes, key: str | None) -> bool:
         """See `HandleRequests`."""
-        first_seq, earlier = (None, 0) if stored.record is None else earlier_calls(self._journal, stored.record)
-        first = await self._name_for(f"signal {name!r} to", stored._replace(seq=first_seq or stored.seq), value, key)
+        call, earlier = stored.call, len(self._seqs_of(stored)) - 1
+        first = await self._name_for(f"signal {name!r} to", stored, value, key)
         *former, step = first, *(f"{first} (continuation {number})" for number in range(1, earlier + 1))
         if key is None:  # The actor also remembers a refusal by its key, and a fix may bring another value.
-            has_failed = self._journal.get(Kind.RETRIED, step) is not None
-            key = blake2b(repr((self._key, step, has_failed and value)).encode(errors="replace")).hexdigest()
+            has_failed = any(self._journal.get(Kind.RETRIED, one) is not None for one in (*former, step))
+            key = blake2b(repr((self._key, first, has_failed and value)).encode(errors="replace")).hexdigest()
 
-        async def stores(caller: Caller) -> bool:
-            for seq in filter(None, (await caller.stored.leader(stored.call, stored.seq), stored.seq)):
-                if await caller.stored.signal(stored.call.group, stored.call.session, seq, name, value, key):
-                    return True
-            return False
+        def stores(caller: Caller) -> Awaitable[bool | None]:
+            return caller.stored.signal(call.group, call.session, stored.seq, name, value, key, is_from_handler=True)
 
-        async def in_turn() -> bool:
-            async with self._signalling[stored.call.session]:
+        async def in_turn() -> bool | None:
+            async with self._signalling[call.session]:
                 await self._attempt.commit()
                 self._attempt.check()
                 return await self._host.ask(stores)
 
         for one in former:
-            if self._journal.get(Kind.RETURNED, one) is not None and await self._step(one, in_turn):
+            if self._journal.get(Kind.RETURNED, one) is not None and await self._step(one, in_turn) is not False:
                 return True
         if former:
             self._attempt.expected_steps.add(step)
-        return await self._step(step, in_turn)
+        return bool(await self._step(step, in_turn))
+
+    def _seqs_of(self, stored: StoredCall) -> list[int]:
+        """Return the seqs of the runs that this event has made of the call, the newest first."""
+        seqs, index = [stored.seq], stored.record
+        while index is not None and (entry := self._journal.get(Kind.CONTINUES, index)) is not None:
+            index = entry.value
+            seqs.append(recorded_seq(self._journal, self._attempt.machine.call_seqs, entry.value) or stored.seq)
+        return seqs
 
     async def _name_for(self, verb: str, stored: StoredCall, value: bytes | None = None, key: str | None = None) -> str:
-        name = await self._uses.step_for(f"{verb} {_described(stored)}", value, key)
+        uses = [f"{verb} {_described(stored._replace(seq=seq))}" for seq in self._seqs_of(stored)]
+        first_use = (
+            uses[-1] if value is not None else next((one for one in uses if self._journal.get(Kind.USED, one)), uses[-1])
+        )
+        name = await self._uses.step_for(first_use, value, key)
         if stored.record is not None and self._awaited.may_replace_failed(stored.record):
             self._attempt.expected_steps.add(name)
         return name
@@ -164,8 +170,9 @@ class HandleSteps:
         request.entry = entry = self._journal.get(Kind.RETURNED, name)
         if is_new := entry is None:
             await attempt.defer(request)
-            packed = pack(await self._foreign_outcome(request, name, stored))
-            self._check_room(name, len(packed))
+            if is_error(found := await self._foreign_outcome(request, name, stored)):
+                await self._raise_foreign(request, name, call, found, value_of)
+            self._check_room(name, len(packed := pack(found)))
             entry = attempt.arrive(request, Kind.RETURNED, StepResult(packed))
             attempt.commit_soon()
         assert entry is not None
@@ -176,6 +183,18 @@ class HandleSteps:
         if not outcome:
             raise NoResult(f"{_described(stored)} has no result: it is one-way, or its result has expired")
         return self._awaited.value_in(call, outcome, value_of, is_recorded=not is_new)
+
+    async def _raise_foreign(
+        self, request: BranchRequest, name: str, call: OutgoingCall, outcome: bytes, value_of: Callable[[bytes], Any]
+    ) -> None:
+        """Raise a new failure. Unless the handler acts on that, its next attempt asks again: the call may be resumed."""
+        attempt = self._attempt
+        try:
+            self._awaited.value_in(call, outcome, value_of, is_recorded=False)
+        except Exception as error:
+            await attempt.deliver(request, entry := attempt.arrive(request, Kind.FAILED, describe(error)))
+            self._awaited.note_failure(OpenFailure(entry, name, None, error), request, call, outcome)
+            raise
 
     async def _foreign_outcome(self, request: BranchRequest, name: str, stored: StoredCall) -> bytes:
         """Wait for the outcome, which is empty if the call has none."""
@@ -202,6 +221,16 @@ class HandleSteps:
             self._attempt.recorder.check_room(len(name) + size_bytes, requests=not size_bytes)
         except MessageTooLarge as error:
             raise self._attempt.lacks_room(f"{name!r} cannot be recorded", error) from None
+
+
+def was_seen_done(journal: CallJournal, call_seqs: Sequence[Any]) -> set[tuple[str, int]]:
+    """Return the started calls that `done` has reported as ended before further work, and whose results nothing has awaited."""
+    last = max((at for at, one in enumerate(journal.entries) if one.kind == Kind.REQUESTED), default=0)
+    steps = (one for one in journal.entries[:last] if one.kind == Kind.RETURNED and journal.get(Kind.USED, one.subject))
+    uses = {str(one.subject).partition(" (number ")[0] for one in steps if StepResult(*one.value).packed == pack(True)}
+    unawaited = (index for index in range(len(journal.calls)) if journal.get(Kind.JOINED, index) is None)
+    calls = ((journal.calls[index].session, recorded_seq(journal, call_seqs, index) or 0) for index in unawaited)
+    return {(session, seq) for session, seq in calls if f"check {session} call {seq}" in uses}
 
 
 def _described(stored: StoredCall) -> str:

@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import Final
 
 from trilogue.client.calls.call_messages import OutgoingCall
+from trilogue.client.calls.outcomes import is_error
 from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.children.continuing import as_recorded
@@ -71,7 +72,8 @@ class ChildStops:
         if (stop := self._stop()) is None or self._attempt.machine.phase is not CallPhase.STOPPING or self._attempt.is_closed:
             return
         self._started.pop(index, None)
-        if self._journal.get(Kind.RETURNED, index) is None:
+        returned = self._journal.get(Kind.RETURNED, index)
+        if returned is None or (is_error(returned.value or b"") and self._journal.get(Kind.CAUGHT, index) is None):
             self._unwanted[index] = as_recorded(self._journal, index, call)
             self._begin_passing(stop)
 

@@ -9,7 +9,8 @@
    queued (``queued_calls``) in between. Looks are half a timeout apart, or more while the call itself is the queued one.
    An actor that is working, or awaits one that is, is not stuck (``sleeping_calls``, rule 6).
 6. A call that another event has made is never cancelled. So if two looks find its actor in a cycle, the worker warns.
-7. A continuation has begun once its leader has, and its stop reaches that leader too (``failures.leaders``).
+7. If a call has failed, and was resumed, its outcome is that of its present run (``failures.chains``). A continuation that has
+   a journal, or that shares its chain with another unfinished run, is awaited as in rule 6.
 """
 
 from __future__ import annotations
@@ -27,16 +28,20 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.calls.call_messages import OutgoingCall
-from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
+from trilogue.client.calls.cancellations import SKIPPED_OUTCOME, Cancellation, cancelled_outcome, is_cancellation
+from trilogue.client.calls.continuations import continuable, is_lost
 from trilogue.client.calls.early_results import Listening
+from trilogue.client.calls.outcomes import is_error
 from trilogue.client.commits.amending import CommitConflict
-from trilogue.client.commits.cancelling import Verdict, await_room, cancel_calls
+from trilogue.client.commits.cancelling import Verdict, await_room, call_off, cancel_calls
+from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import GroupSessionNames
-from trilogue.client.commits.failures.leaders import ChainAhead, look_ahead
+from trilogue.client.commits.failures.chains import PresentRun, find_present_run, present_run
 from trilogue.client.commits.partition_io import PartitionAccess, retry_forever, with_partition_for
 from trilogue.client.commits.signalling import check_workers
 from trilogue.client.parts import ClientParts
-from trilogue.durable.bookkeeping.kept_outcomes import find_kept
+from trilogue.durable.bookkeeping.failure_eviction import Warn
+from trilogue.durable.bookkeeping.kept_outcomes import find_kept, of_chain
 from trilogue.durable.workers.awaiting.sleeping_calls import ActorLook, look_at_actors
 
 T = TypeVar("T")
@@ -52,6 +57,17 @@ CYCLE_LOOK_FIRST_S: Final = 60.0
 CYCLE_LOOK_S_MAX: Final = 86_400.0
 LOOKS_AT_ONCE_MAX: Final = 1_000
 LOOKS_PER_S_MAX: Final = 1_000  # The first looks of a large fan-out are spread, so that they do not block the worker.
+
+
+def _is_final(outcome: bytes) -> bool:
+    """Return whether no later run can change this outcome."""
+    return not is_error(outcome) or is_cancellation(outcome) or is_lost(outcome)
+
+
+def _may_have_failed(newest: tuple[int, bytes | None], verdicts: Mapping[int, Verdict]) -> list[int]:
+    _, body = newest
+    results = commit_of(body).results if body and Verdict.BEGUN in verdicts.values() else {}
+    return [seq for seq, one in verdicts.items() if one is Verdict.BEGUN and not (seq in results and _is_final(results[seq]))]
 
 
 class _Round(Generic[T]):
@@ -160,33 +176,62 @@ class CallOutcomes:
         self._expired = _ByActor(self._find_kept)
         self._requests = asyncio.Semaphore(ACTORS_AT_ONCE_MAX)
 
-    async def outcome_of(self, call: OutgoingCall, seq: int, listening: Listening | None) -> bytes:
+    async def outcome_of(self, call: OutgoingCall, seq: int, listening: Listening | None, warn: Warn) -> bytes:
         """Wait for the outcome of the stored call `seq`. `listening` is as in ``early_results``. Raises `NoResult`."""
-        caller = self._parts.caller
-        early = None if listening is None else caller.early_outcome(call.session, seq, listening)
+        early = None if listening is None else self._parts.caller.early_outcome(call.session, seq, listening)
         if early:
             return early
         try:
-            first_s = self._first_look_s(call) if call.has_default_timeout else call.timeout_s
-            began_us = wall_us()
-            outcome = await self._within(call, seq, first_s, is_announced=early is not None)
-            return outcome if outcome is not None else await self._wait_longer(call, seq, began_us)
+            outcome = await (self._unlimited(call, seq, warn) if call.is_foreign else self._limited(call, seq, early, warn))
         except NoResult:
-            if (outcome := await self._expired.answer(call, seq)) is None:
+            kept = None if call.is_foreign else await self._expired.answer(call, seq)
+            if (later := kept if kept is not None and _is_final(kept) else await self._follow(call, seq, kept, warn)) is None:
                 raise
+            return later
+        if early is not None or _is_final(outcome):  # An announced outcome is new, so nothing has continued its call.
             return outcome
+        return await self._follow(call, seq, outcome, warn) or outcome
 
-    async def foreign_outcome(self, call: OutgoingCall, seq: int, warn: Callable[[str, str], None]) -> bytes:
-        """Wait for the outcome of a call that another event has made (rule 6). Raises `NoResult`."""
+    async def _limited(self, call: OutgoingCall, seq: int, early: bytes | None, warn: Warn) -> bytes:
+        first_s = self._first_look_s(call) if call.has_default_timeout else call.timeout_s
+        began_us = wall_us()
+        outcome = await self._within(call, seq, first_s, is_announced=early is not None)
+        return outcome if outcome is not None else await self._wait_longer(call, seq, began_us, warn)
+
+    async def _unlimited(self, call: OutgoingCall, seq: int, warn: Warn) -> bytes:
+        """Wait for an outcome as in rule 6. Raises `NoResult`."""
         interval_s, cyclic_at = CYCLE_LOOK_FIRST_S, None
         while (outcome := await self._within(call, seq, interval_s)) is None:
             look = await self._looks.at(call.session)
             if look.is_in_cycle and look.cursor == cyclic_at:
                 text = f"a method waits for call {seq} to {call.session!r}, one of several actors that await each other"
-                warn(f"cycle {call.session}", f"{text}: no timeout ends a wait for a call from `handle`, so stop one of them")
+                advice = "no timeout ends a wait for a call from `handle`, or for one that is continued, so stop one of them"
+                warn(f"cycle {call.session}", f"{text}: {advice}")
             cyclic_at = look.cursor if look.is_in_cycle else None
             interval_s = min(2 * interval_s, CYCLE_LOOK_S_MAX)
         return outcome
+
+    async def _follow(self, call: OutgoingCall, ended: int, error: bytes | None, warn: Warn) -> bytes | None:
+        """Return the outcome of a call whose run `ended` has this error or no outcome, or None if it has none (rule 7)."""
+        seq = ended
+        while (run := await self._present_run(call, seq)).settled is None and run.seq > ended:
+            ended = run.seq
+            with contextlib.suppress(NoResult):
+                if not is_cancellation(later := await self._unlimited(call, ended, warn)):
+                    if _is_final(later):
+                        return later
+                    error = later
+        if run.settled is not None:
+            return run.settled.outcome
+        if (failure := run.failure) is None:
+            return await self._expired.answer(call, of_chain(seq)) or error
+        if error is None:  # The call was skipped, or another event has made it one-way.
+            return None if call.is_foreign else continuable(SKIPPED_OUTCOME, failure.continuation.packed())
+        return continuable(error, failure.continuation.packed()) if failure.may_continue else error
+
+    async def _present_run(self, call: OutgoingCall, seq: int) -> PresentRun:
+        async with self._requests:
+            return await retry_forever(partial(find_present_run, self._parts, call.group, call.session, seq))
 
     def _first_look_s(self, call: OutgoingCall) -> float:
         """Return the delay of the first look, which spreads those of a large fan-out."""
@@ -195,11 +240,11 @@ class CallOutcomes:
         self._next_look_s = min(max(self._next_look_s, now_s) + 1 / LOOKS_PER_S_MAX, now_s + interval_s)
         return interval_s + int(self._next_look_s - now_s)
 
-    async def _wait_longer(self, call: OutgoingCall, seq: int, began_us: int) -> bytes:
+    async def _wait_longer(self, call: OutgoingCall, seq: int, began_us: int, warn: Warn) -> bytes:
         """Continue a wait whose timeout has ended, or whose first look is due."""
         outcome, again_s = await self._until_stuck(call, seq, began_us) if call.has_default_timeout else None, CANCEL_AGAIN_S
         while outcome is None:
-            if call.continued is not None and (outcome := await self._follow_leader(call, seq)) is not None:
+            if call.continued is not None and (outcome := await self._continued_outcome(call, seq, warn)) is not None:
                 break
             verdict = await self._overdue.answer(call, seq)
             if verdict is Verdict.CANCELLED:
@@ -208,18 +253,16 @@ class CallOutcomes:
             outcome = await self._within(call, seq, None if verdict is Verdict.BEGUN else again_s)
         return outcome
 
-    async def _follow_leader(self, call: OutgoingCall, seq: int) -> bytes | None:
-        """Wait while the call's leader runs, and return its outcome if it has one (rule 7)."""
-        interval_s = CYCLE_LOOK_FIRST_S
-        while (ahead := await self._look_ahead(call, seq)).has_begun:
-            if (outcome := await self._within(call, seq, interval_s)) is not None:
-                return outcome
-            interval_s = min(2 * interval_s, CYCLE_LOOK_S_MAX)
-        return ahead.outcome
-
-    async def _look_ahead(self, call: OutgoingCall, seq: int) -> ChainAhead:
-        async with self._requests:
-            return await retry_forever(partial(look_ahead, self._parts, call, seq))
+    async def _continued_outcome(self, call: OutgoingCall, seq: int, warn: Warn) -> bytes | None:
+        """Return the outcome of a continuation, or None at once if it may time out (rule 7)."""
+        run = await self._present_run(call, seq)
+        while run.settled is None and not run.has_ended and run.seq < seq:
+            with contextlib.suppress(NoResult):
+                await self._unlimited(call, run.seq, warn)
+            run = await self._present_run(call, seq)
+        if run.settled is not None and run.settled.outcome is not None:
+            return run.settled.outcome
+        return await self._unlimited(call, seq, warn) if run.has_journal or len(run.unfinished) > 1 else None
 
     async def _until_stuck(self, call: OutgoingCall, seq: int, looked_us: int) -> bytes | None:
         """Return the outcome, or None if the default timeout ends first (rule 5)."""
@@ -264,19 +307,28 @@ class CallOutcomes:
 
     async def stop(self, call: OutgoingCall, seq: int) -> None:
         """Apply rule 4 to the stored call `seq`."""
-        leader = None if call.continued is None else (await self._look_ahead(call, seq)).leader
-        await self._unwanted.answer(call, seq)
-        if leader is not None:
-            await self._unwanted.answer(call, leader)
 
-    async def _stop(self, group: str, session: str, seqs: Collection[int]) -> Mapping[int, None]:
-        left = {*seqs}
+        async def once(session: str, access: PartitionAccess, names: GroupSessionNames) -> None:
+            async with self._requests:
+                await check_workers(access, call.group)
+                await call_off(access, names, session, seq, await present_run(access, names, session, seq), stops=True)
+
+        if call.continued is not None or await self._unwanted.answer(call, seq):
+            with contextlib.suppress(VersionMismatch):
+                await retry_forever(
+                    partial(with_partition_for, self._parts, call.group, call.session, partial(once, call.session))
+                )
+
+    async def _stop(self, group: str, session: str, seqs: Collection[int]) -> Mapping[int, bool]:
+        """Stop those of these calls that are unfinished, and return those that may have failed."""
+        left, ended = {*seqs}, set[int]()
 
         async def once(access: PartitionAccess, names: GroupSessionNames) -> None:
             while left:
                 async with self._requests:
                     newest = await self._stoppable.newest(access, names, session)
                     found = await cancel_calls(access, names, session, left, Cancellation.REQUESTED, stops=True, newest=newest)
+                ended.update(_may_have_failed(newest, found))
                 left.difference_update(seq for seq, verdict in found.items() if verdict is not Verdict.NO_ROOM)
                 if left - found.keys():
                     await access.wake(names, session)  # This pauses a busy worker briefly, so that the next attempt wins.
@@ -286,7 +338,7 @@ class CallOutcomes:
 
         with contextlib.suppress(VersionMismatch):
             await retry_forever(partial(with_partition_for, self._parts, group, session, once))
-        return {}
+        return dict.fromkeys(ended, True)
 
     async def _find_kept(self, group: str, session: str, seqs: Collection[int]) -> Mapping[int, bytes]:
         find = partial(find_kept, session=session, seqs=seqs)

@@ -355,6 +355,7 @@ class CallServices(CommitDraft):
             if requests.awaited is not None:
                 result.awaited_positions, requests.awaited_positions = {*requests.awaited_positions}, []
                 result.seqs_logged = requests.awaited.turns.seqs_logged
+                result.acted_on = requests.awaited.take_acted_on(has_returned=False) or ()
                 self._recount_sends()
                 return result
         result.forgets = self._done_forgets

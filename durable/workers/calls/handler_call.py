@@ -50,7 +50,6 @@ from trilogue.durable.handlers.event import Event, EventWithHeaders
 from trilogue.durable.handlers.running_call import UnreadablePart
 from trilogue.durable.handlers.tracebacks import traceback_of
 from trilogue.durable.replay.attempt import Attempt, Superseded
-from trilogue.durable.replay.children.continuing import void_failed_since
 from trilogue.durable.replay.compensation import STOP_MESSAGE
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.journal import Kind
@@ -58,6 +57,7 @@ from trilogue.durable.replay.matching.review import Occasion
 from trilogue.durable.replay.unstarted_calls import UnstartedCalls
 from trilogue.durable.retries import AWAITS_CODE, attempts_allowed_by, is_expected, needs_newer_code
 from trilogue.durable.states import StateCodec, constant_new_state, dump_new_state
+from trilogue.durable.workers.awaiting.left_children import LeftChildren
 from trilogue.durable.workers.awaiting.stop_holds import StopHolds, chain_of
 from trilogue.durable.workers.calls.call_services import CallServices
 from trilogue.durable.workers.calls.call_variables import have_changed, isolate
@@ -100,15 +100,9 @@ class HandlerCall(CallServices):
         self.large_values().loaded = await self.host.read_value(self.handled, wanted)
 
     async def review_children(self) -> None:
-        """Void the children that have failed since the first event's last attempt, before `run`."""
-        group = self.own_sender[1:].partition("/")[0]
-        recorder = self._recorder = self._new_recorder()
-        await void_failed_since(
-            recorder,
-            self._effect.commit.call_seqs,
-            group,
-            lambda calls: self.host.ask(lambda caller: caller.stored.continuations(calls)),
-        )
+        """Bring the journal of the first event up to date with its children, before `run`."""
+        self._recorder = self._new_recorder()
+        await LeftChildren(self.host, self._recorder, self._effect.commit).review(self.own_sender[1:].partition("/")[0])
 
     async def run(self) -> CallResult:
         """Handle the events, capturing any handler exception in the result. Never suspends unless the handler is async."""
@@ -173,9 +167,12 @@ class HandlerCall(CallServices):
             release_frames(error)
             self._release()
         else:
+            awaited = None if self._requests is None else self._requests.awaited
+            acted_on = () if awaited is None else awaited.take_acted_on(has_returned=True)
             self._release()
             machine.end()
             self.outcome = self._result()
+            self.outcome.acted_on = acted_on or ()
         if self.scope is not None:
             self.scope.leave()
         return self.outcome

@@ -56,6 +56,9 @@ class Host(Protocol):
     async def read_value(self, handled: HandledSession, wanted: ValueRead[T]) -> T | None:
         """Return a large value, or None if it is not stored."""
 
+    async def group_of(self, session: str) -> str | None:
+        """Return the group of an actor's class, or None if it has none. Raises `Unavailable`."""
+
     async def stop_call(self, call: OutgoingCall, seq: int) -> None:
         """Cancel a stored call to an actor, or store a stop for it if it has begun."""
 

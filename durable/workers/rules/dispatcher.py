@@ -84,6 +84,7 @@ from trilogue.durable.workers.rules.effects import (
     CancelCallEffect,
     CheckCommitEffect,
     Claiming,
+    CloseFailuresEffect,
     CommitWaiter,
     DelayEffect,
     DeletePastEffect,
@@ -119,6 +120,7 @@ from trilogue.durable.workers.rules.endings import (
     inheriting,
     outcome_of_lost,
     settling,
+    with_late_signals,
 )
 from trilogue.durable.workers.rules.erased_messages import before_erased
 from trilogue.durable.workers.rules.failures import Failures, NextCommit, passed_with
@@ -506,15 +508,15 @@ class Dispatcher:
                 self._pass_cancelled(handled, commit)
                 return
             runs = runs_up_to(runs, seq - 1)
+        if runs and CONTINUED_MARK in runs[0].bodies[commit.cursor + 1 - runs[0].first_seq]:  # Its stop needs its journal.
+            if self._must_find_chain(handled, commit):
+                return
+            runs = runs_up_to(runs, commit.cursor + 1)
         if commit.signals and runs and (stopped := first_stopped(handled, commit)) is not None:
             if stopped == commit.cursor + 1:
                 self._follow(handled, self._failures.after_stop(handled, commit, ()))
                 return
             runs = runs_up_to(runs, stopped - 1)
-        if runs and CONTINUED_MARK in runs[0].bodies[commit.cursor + 1 - runs[0].first_seq]:
-            if self._must_find_chain(handled, commit):
-                return
-            runs = runs_up_to(runs, commit.cursor + 1)
         state = self.states.state_of(handled, commit.state) if commit.state.startswith(MANIFEST) else commit.state
         if state is None:
             self._load_log(handled, commit, LogKind.STATE)
@@ -689,7 +691,8 @@ class Dispatcher:
                 self.effects.append(SignalCallEffect(handled))
             if lost is not None:
                 signals = [*lost.signals, *remaining(added, lost.cursor, {})]
-                self._write(handled, lost._replace(cancelled=newest.cancelled, signals=signals), waiter)
+                lost = with_late_signals(lost, added)._replace(cancelled=newest.cancelled, signals=signals)
+                self._write(handled, lost, waiter)
         elif waiter is not None:
             self.effects.append(ResumeCallEffect(waiter, False))
         self._advance(handled)
@@ -755,6 +758,11 @@ class Dispatcher:
         effect.handled.unblock(Phase.PUBLISHING)
         self._commit(effect.handled, effect.commit._replace(failure_note=None))
         self._advance(effect.handled)
+
+    def failures_closed(self, handled: HandledSession) -> None:
+        """Resume a session whose next commit may now show that its call has acted on the failures of children."""
+        handled.unblock(Phase.CLOSING)
+        self._advance(handled)
 
     def _must_find_chain(self, handled: HandledSession, commit: HandlerCommit) -> bool:
         """Look for the inheritance of the next message, if it is a continuation that may lack it (rule 39)."""
@@ -904,6 +912,10 @@ class Dispatcher:
             violated("a call's cursor lies between the last cursor and the head")
         if cursor > last.cursor or (result.failure is None and waiter is None and result.bars is None):
             handled.tries = 0
+        if result.acted_on:
+            handled.results.insert(0, replace(result, acted_on=()))
+            self._block(handled, Phase.CLOSING, CloseFailuresEffect(handled, result.acted_on))
+            return
         if result.values:
             handled.results.insert(0, replace(result, values=()))
             self._block(handled, Phase.WRITING_VALUES, WriteValuesEffect(handled, result.values))

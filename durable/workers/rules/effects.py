@@ -12,7 +12,7 @@ from trilogue.actors.protocol.format.handler_sessions import LogKind, Results
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.invariants import violated
-from trilogue.client.calls.continuations import Continuation
+from trilogue.client.calls.continuations import Continuation, FailedChild
 from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.commits.commits import Claim, HandlerCommit, Parked, Send
 from trilogue.client.commits.failures.notes import CallError, EndedCall
@@ -98,6 +98,7 @@ class CallResult:
     failing: Sequence[Any] = ()  # The claim's `failing`.
     values: Sequence[ValueWrite] = ()  # The large values to which `sends` and `results` refer, until they are written.
     logs_state: bool = False  # True if the sends leave the commit no room for the state.
+    acted_on: Sequence[FailedChild] = ()  # The failures on which the call has acted, until they are closed.
 
     def without_changes(self) -> CallResult:
         """Return a claim that only repeats where this result has left the call."""
@@ -330,6 +331,13 @@ class KeepFailureEffect(NamedTuple):
     sends: Sequence[tuple[str, Content]]
 
 
+class CloseFailuresEffect(NamedTuple):
+    """Close the failures of the session's children. Respond with `Dispatcher.failures_closed`."""
+
+    handled: HandledSession
+    children: Sequence[FailedChild]
+
+
 class PublishNoteEffect(NamedTuple):
     """Publish the `failure_note` of a stored commit. Respond with `Dispatcher.note_published`."""
 
@@ -457,6 +465,7 @@ Effect = (
     | DeletePastEffect
     | KeepFailureEffect
     | PublishNoteEffect
+    | CloseFailuresEffect
     | FindChainEffect
     | WarnEffect
     | ResumeCallEffect

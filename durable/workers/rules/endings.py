@@ -4,11 +4,12 @@
 38. An actor's call that ends with an error is *kept*: its work is written, and then the commit with its note. Nothing else runs
     until that note is published. A refusal without a journal is not kept while its kind comes too often.
 39. A continuation runs in a handler call of its own. It first gets the journal and the signals of its chain's newest failure.
-    If the chain is settled, it gets that outcome instead, and does not run.
+    If the chain is settled, it gets that outcome instead, and does not run. A signal that is stored while the failure is being
+    committed joins its note. The failures of children on which a call has acted are closed before that call's next commit.
 40. If nothing is kept of its chain, a continuation fails, because steps or the whole call may have taken effect. Only a recent
     failure without a journal is known to have had none, unless it was imported. A withdrawn chain (``erasing``) is lost too.
 41. The commit that ends a continuation in any other way than by an error settles its chain. But if the continuation was
-    cancelled before it began, its failure is open again.
+    cancelled before it began, it continues nothing. Neither does a parent's continuation of a call that was called off.
 """
 
 from __future__ import annotations
@@ -18,12 +19,13 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import TerminalError
 from trilogue.actors.protocol.ids import is_imported_id
+from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
 from trilogue.client.calls.continuations import NOT_CONTINUABLE, Continuation, continuable, continuation_of
 from trilogue.client.calls.outcomes import describe_error
 from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.commits.commits import NO_LOGS, HandlerCommit, pack
-from trilogue.client.commits.failures.notes import FailureNote, NoteKind, Shelf
-from trilogue.client.commits.signals import CallSignal
+from trilogue.client.commits.failures.notes import FailureNote, NoteKind, Shelf, unpack_note
+from trilogue.client.commits.signals import STOP, CallSignal, stop_of
 
 REFUSALS_IN_BURST_MAX: Final = 1_000
 REFUSAL_INTERVAL_US: Final = 1_000_000  # After a burst, one refusal of its kind is kept in this time.
@@ -65,9 +67,9 @@ class RunningContinuation(NamedTuple):
 
 def inheriting(commit: HandlerCommit, inherited: InheritedWork) -> HandlerCommit:
     """Return the commit whose next message has its inheritance (rule 39), which may be `commit` itself."""
-    known = {*commit.taken, *(one.token for one in commit.signals)}
-    signals = [one._replace(seq=commit.cursor + 1) for one in inherited.signals if one.token not in known]
-    if signals:
+    seq, known = commit.cursor + 1, {*commit.taken, *(one.token for one in commit.signals)}
+    moved = (stop_of(seq) if one.name == STOP else one._replace(seq=seq) for one in inherited.signals)
+    if signals := [*{one.token: one for one in moved if one.token not in known}.values()]:
         commit = commit._replace(signals=[*signals, *commit.signals])
     if inherited.steps:
         logs = (commit.logs or NO_LOGS)._replace(new_entries=inherited.entries) if inherited.entries else commit.logs
@@ -90,7 +92,7 @@ def lost_chain(session: str, continuation: Continuation) -> TerminalError:
     """Return the error of a continuation whose chain has expired or was withdrawn."""
     call = f"call {continuation.failed_seq}" if continuation.failed_seq else "scheduled call"
     text = f"the failed {call} to {session!r} cannot be continued, because its journal has expired or was deleted"
-    return TerminalError(f"{text}: a further attempt makes a new call, which repeats its steps under a new key")
+    return TerminalError(f"{text}: a new call would repeat its steps under a new key")
 
 
 class ResumedLongAgo(TerminalError):
@@ -98,14 +100,27 @@ class ResumedLongAgo(TerminalError):
 
     def __init__(self, session: str, continuation: Continuation) -> None:
         text = f"an operator has resumed the failed call {continuation.failed_seq} to {session!r}, and its result has expired"
-        super().__init__(f"{text}: it may have taken effect, so let the method catch this error, or finish its work by hand")
+        super().__init__(f"{text}: it may have taken effect, and a new call would repeat its steps under a new key")
 
 
 def outcome_of_lost(error: TerminalError, continuation: Continuation) -> bytes:
-    """Return the outcome of a continuation that must not run. After a resumption, no later attempt makes a new call."""
-    if isinstance(error, ResumedLongAgo):
-        return continuable(describe_error(TerminalError(str(error))).to_outcome(), continuation.packed())
-    return continuable(describe_error(error).to_outcome(), NOT_CONTINUABLE)
+    """Return the outcome of a continuation that must not run. After a resumption, not even release 0.7.0 makes a new call."""
+    packed = continuation.packed() if isinstance(error, ResumedLongAgo) else NOT_CONTINUABLE
+    return continuable(describe_error(TerminalError(str(error))).to_outcome(), packed, is_lost=True)
+
+
+def called_off(failure: FailureNote) -> FailureNote:
+    """Return a note with the outcome that a parent gets for continuing a call that was called off (rule 41)."""
+    why = Cancellation.STOPPED if failure.continuation.has_journal else Cancellation.REQUESTED
+    return failure.followed_by(NoteKind.CLOSED)._replace(outcome=cancelled_outcome(why))
+
+
+def with_late_signals(commit: HandlerCommit, added: Sequence[CallSignal]) -> HandlerCommit:
+    """Return the commit with those of these new signals in its note that are for the call that it ends as failed (rule 39)."""
+    note = None if commit.failure_note is None else unpack_note(commit.failure_note)
+    if note is None or note.kind != NoteKind.FAILED or not (late := [one for one in added if one.seq == note.seq]):
+        return commit
+    return commit._replace(failure_note=pack(note._replace(signals=(*note.signals, *late))))
 
 
 def cancelling(commit: HandlerCommit, event: StoredEvent) -> HandlerCommit:

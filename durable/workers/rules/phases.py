@@ -31,6 +31,7 @@ class Phase(IntEnum):  # A plain `Enum` computes its hash in Python, which would
     FINDING_CHAIN = auto()  # `FindChainEffect`
     KEEPING = auto()  # `KeepFailureEffect`
     PUBLISHING = auto()  # `PublishNoteEffect`
+    CLOSING = auto()  # `CloseFailuresEffect`
     CHECKING = auto()  # `CheckCommitEffect`
     DELAYED = auto()  # `DelayEffect`
     WRITING_CHUNKS = auto()  # `WriteChunksEffect`
@@ -62,6 +63,7 @@ _ALSO_DURING_CALLS: Final = {
     Phase.DELAYED,
     Phase.WRITING_CHUNKS,
     Phase.WRITING_VALUES,
+    Phase.CLOSING,
     COMMITTING,
     Phase.SENDING,
 }
@@ -85,6 +87,7 @@ TRANSITIONS: Final[Mapping[Phase, Set[Phase]]] = {
     Phase.DELAYED: {READY, RUNNING},
     Phase.WRITING_CHUNKS: {READY, RUNNING},
     Phase.WRITING_VALUES: {READY, RUNNING},
+    Phase.CLOSING: {READY, RUNNING},
     COMMITTING: {READY, RUNNING},
     Phase.SENDING: {READY, RUNNING},
     Phase.REBASING: {READY, RUNNING},

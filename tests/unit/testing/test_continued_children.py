@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from trilogue import App, CallFailed, Context, RetryPolicy, TerminalError, retried
+from trilogue import App, Context, RetryPolicy, TerminalError, retried
 from trilogue.testing import at_every_crash_point
 
 app = App("parents")
@@ -239,7 +239,7 @@ def test_a_call_that_leaves_with_its_parents_failure_is_not_made_again(system):
         assert charged_once(1), turns
 
 
-def test_a_child_whose_journal_has_expired_fails_loudly_before_it_is_made_again(system):
+def test_a_child_whose_journal_has_expired_parks_its_parent_until_that_may_go_on_anyway(system):
     async def scenario(ctx):
         child = asyncio.ensure_future(payment(ctx).collect(5))
         await ctx.sleep("rest", 29 * 86_400)
@@ -250,10 +250,11 @@ def test_a_child_whose_journal_has_expired_fails_loudly_before_it_is_made_again(
     second = handle.resume()
     with pytest.warns(RuntimeWarning, match="cannot be continued"):
         system.settle()
-    with pytest.raises(CallFailed, match="journal has expired or was deleted"):
-        second.result()
+    [parked] = system.failures
+    assert "journal has expired or was deleted" in parked.error
     assert charged_once(1)
-    assert second.resume().result() == 5
+    system.retry("Order/1", anyway=True)
+    assert second.result() == 5
 
 
 @at_every_crash_point
@@ -322,19 +323,20 @@ def test_a_parents_stop_reaches_its_resumed_child(system, is_by_handle):
     assert charges == ["release"]
 
 
-def test_a_child_that_an_operator_has_resumed_long_ago_is_never_made_again(system, recwarn):
+def test_a_child_that_an_operator_has_resumed_long_ago_is_never_made_again(system):
     async def scenario(ctx):
         child = await payment(ctx).collect.start(5)
         await ctx.sleep("rest", 10 * 86_400)
+        if "parent" in broken:
+            raise KeyError("parent")
         return await child.result()
 
     handle = fail(system, scenario, "a")
+    broken.add("parent")
     app.resume(system.client, app.calls(system.client, status="failed"))
     system.advance(days=34)
-    for _ in range(2):
-        handle = handle.resume()
-        with pytest.raises(TerminalError, match="may have taken effect"):
-            handle.result()
+    broken.clear()
+    assert handle.resume().result() == 5
     assert (charged_once(1), paid(system)) == (True, [5])
 
 

@@ -164,7 +164,7 @@ async def join(ctx, part, first, second):
             except asyncio.CancelledError:
                 await ctx.once(part.name, work, ctx.id, f"undo {part.name}")
                 if part.depth % 2:
-                    await ctx.sleep(part.name, part.delay_s)
+                    await ctx.sleep(part.name, part.delay_s / 500)  # A stopped call in memory slows the virtual clock.
                 raise
 
 

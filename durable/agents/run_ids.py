@@ -59,7 +59,7 @@ class RunTraits(NamedTuple):
     """What the journal notes of a run beside its id. A run takes only the record of an agent with its name."""
 
     agent: str  # Empty for a named run, which may get another agent.
-    prompt: str  # A digest, without dates and times.
+    prompt: str  # A digest, without dates and times. It may raise a doubt, but chooses no record.
 
 
 class RunInputs(NamedTuple):

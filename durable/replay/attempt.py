@@ -195,7 +195,7 @@ class Attempt:
     def own_findings(self) -> MatchFindings:
         """Return what the attempt's reviews share."""
         if self.findings is None:
-            self.findings = MatchFindings(self._bars or {}, self.cannot_continue, self.host.warn)
+            self.findings = MatchFindings(self._bars or {}, self.cannot_continue, self.host.warn, self.premises.is_waived)
         return self.findings
 
     def match_at_last(self, branch: Branch, matcher: Matcher, seeker: Seeker) -> Record | None:

@@ -125,7 +125,7 @@ class CallRecord(NamedTuple):
     method: str
     digest: bytes  # Of the arguments.
     branch: bytes | None = None
-    shape: bytes = b""  # The digest of the arguments without times and UUIDs.
+    shape: bytes = b""  # Of the arguments as text. Earlier releases omit times and UUIDs from it, and match by it.
     name: str = ""
     preview: str = ""  # The beginning of the arguments, for error messages.
     after: Subject | None = None  # The landmark that precedes a one-way send, or "" if none does.

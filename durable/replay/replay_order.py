@@ -41,6 +41,7 @@ class BranchRequest:
     wait: WaitName | None = None
     entry: JournalEntry | None = None  # The outcome that it is about to get.
     is_retry: bool = False  # True if it has failed in an earlier attempt, without being caught.
+    has_place: bool = False  # True if this call's branch has a record here, with other arguments.
     is_inserted: bool = False
     follows_stop: bool = False
     handles_error: bool = False

@@ -1,12 +1,15 @@
 """Random long methods, ordinary edits of them, and an interpreter that runs whichever release is deployed.
 
 Each statement pays an amount of its own, so the payments show how often it took effect, and its receipt whose outcome it got.
+In half of the methods, these amounts look like phone numbers or Unix times. Some calls also pass a time or a UUID.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
+import time
+import uuid
 from collections import Counter
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
@@ -19,6 +22,8 @@ DAYS = 4
 CALLS = ("awaited", "timed", "one-way")
 PAYMENTS = ("step", *CALLS)
 EDITS = ("amount", "argument", "remove", "add", "swap")
+STAMPS = {"": str, "time": time.time, "uuid": uuid.uuid4}
+SITES_MAX = 1000
 app = App("deploys")
 
 
@@ -30,6 +35,8 @@ class Statement:
     kind: str
     wallet: str = ""
     counts_days: bool = False  # Whether its arguments differ from day to day.
+    stamp: str = ""  # What it passes that differs in each attempt.
+    base: int = 0
     raised: int = 0
     notes: int = 0
     tasks: tuple[tuple[Statement, ...], ...] = ()
@@ -37,7 +44,16 @@ class Statement:
     def __repr__(self):
         if self.kind == "tasks":
             return f"tasks{[*map(list, self.tasks)]}"
-        return f"{self.kind} {self.wallet}{100 * self.site + self.raised}{'+day' * self.counts_days}{'+note' * self.notes}"
+        extras = ["day"] * self.counts_days + ["note"] * self.notes + [self.stamp] * bool(self.stamp)
+        return "+".join([f"{self.kind} {self.wallet}{self.amount}", *extras])
+
+    @property
+    def amount(self):
+        return self.base + 100 * self.site + self.raised
+
+
+def site_of(amount):
+    return amount // 100 % SITES_MAX
 
 
 class Release(NamedTuple):
@@ -65,6 +81,8 @@ def leaves(statements):
 class Generator:
     def __init__(self, seed):
         self.random = Random(seed)
+        self._base = self.random.choice([0, 2_125_500_000])
+        self._stamps = self.random.choice([[""], ["", *STAMPS]])
         self._sites = itertools.count(1)
         self._calls = {}  # The wallet of each call in any release so far.
 
@@ -72,7 +90,8 @@ class Generator:
         """On Python 3.11, `wait_for` awaits a call later than it is made. Another task's call would then send it one-way."""
         random = self.random
         kind = random.choice(["step", "step", "awaited", "awaited", "awaited" if is_in_task else "timed", "one-way", "one-way"])
-        return Statement(next(self._sites), kind, random.choice("aab"), random.random() < 0.3)
+        stamp = random.choice(self._stamps) if kind in CALLS else ""
+        return Statement(next(self._sites), kind, random.choice("aab"), random.random() < 0.3, stamp, self._base)
 
     def block(self, least, most, may_fork=True):
         def one():
@@ -168,7 +187,7 @@ class Plan:
 
         async def perform(statements, day):
             for one in statements:
-                amount, note = 100 * one.site + one.raised, str(day) * one.counts_days + "note" * one.notes
+                amount, note = one.amount, f"{str(day) * one.counts_days}{'note' * one.notes}{STAMPS[one.stamp]()}"
                 if one.kind == "tasks":
                     await asyncio.gather(*(perform(task, day) for task in one.tasks))
                 elif one.kind == "step":

@@ -12,7 +12,7 @@ from collections import Counter
 from dataclasses import dataclass
 
 import pytest
-from random_deploys import CALLS, DAYS, Generator, Plan, Wallet, World, app, leaves, worlds
+from random_deploys import CALLS, DAYS, Generator, Plan, Wallet, World, app, leaves, site_of, worlds
 
 from sizes import full_size
 from trilogue.client import CallFailed
@@ -64,7 +64,7 @@ class Run:
                 for wallet in "ab":
                     system.client.actor(Wallet, wallet).charge(0)
                     amounts = app.state(system.client, f"Wallet/{wallet}").amounts
-                    world.charges.update(amount // 100 for amount in amounts if amount)
+                    world.charges.update(site_of(amount) for amount in amounts if amount)
             finally:
                 _close(system)
         story = [*(f"release {n}: {one}" for n, one in enumerate(self.releases)), *map(str, self.edits)]
@@ -106,7 +106,7 @@ class Run:
             return
         if self.may_have_replaced_call():
             return
-        yield from (f"{site} got the receipt of {amount // 100}" for site, amount in outcome if amount // 100 != site)
+        yield from (f"{site} got the receipt of {site_of(amount)}" for site, amount in outcome if site_of(amount) != site)
         repeats = sum(times - 1 for times in world.steps.values())
         if repeats > len(self.system.crashes) * 3:  # A crash interrupts at most one step of each task.
             yield f"steps ran {repeats} times too often"
@@ -136,6 +136,7 @@ class Run:
         """A replay that meets a moved or new landmark and a changed call together cannot tell that from another call."""
         calls = {one.site for release in self.releases for part in release for one in leaves(part) if one.kind in CALLS}
         changes_call = any(one.kind in ("amount", "argument") and one.statement.site in calls for one in self.edits)
+        changes_call |= any(one.stamp for release in self.releases for part in release for one in leaves(part))
         changes_order = any(one.kind in ("remove", "add", "swap") for one in self.edits)
         moves_at_crash = bool(self.system.crashes) and any(one.kind == "swap" for one in self.edits)
         return any(one.is_ambiguous for one in self.edits) or (changes_call and changes_order) or moves_at_crash
@@ -150,7 +151,7 @@ def _close(system):
 
 
 @pytest.mark.guarantee("G12")
-@pytest.mark.parametrize("seeds", [range(25), range(25, 50), full_size(range(50, 500))], ids=str)
+@pytest.mark.parametrize("seeds", [range(10), range(10, 50), full_size(range(50, 500))], ids=str)
 def test_random_edits_neither_repeat_nor_skip_nor_end_a_call(seeds):
     for seed in seeds:
         outcome = Run(seed).play()

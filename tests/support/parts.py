@@ -28,6 +28,7 @@ PARTS = {
         "simulation/test_simulation.py::test_no_seeded_run_violates_a_guarantee",
         "simulation/test_real_shells.py::test_real_calls_keep_their_guarantees",
         "simulation/test_real_shells.py::test_real_gateways_behave_like_the_reference_model",
+        "model/test_random_deploys.py::test_random_edits_neither_repeat_nor_skip_nor_end_a_call[range(0, 10)]",
         "e2e/test_page.py::test_messages_written_offline",
         "e2e/test_page.py::test_a_message_whose_ack_is_lost",
         "fault/test_bank_under_kills.py::test_a_small_bank_survives_a_kill_of_each_kind_of_process[awaited credits]",

@@ -21,12 +21,12 @@ from trilogue.client.calls.large_values import LARGE_ARGUMENTS
 from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.call_values import Send
-from trilogue.durable.replay.children.continuing import VoidCalls
 from trilogue.durable.replay.children.host import AwaitingHost
 from trilogue.durable.replay.children.stops import ChildStops
 from trilogue.durable.replay.children.turns import CallTurns, Leaving, PendingCall, origin_of, record_of
+from trilogue.durable.replay.children.void_calls import VoidCalls
 from trilogue.durable.replay.journal import Kind
-from trilogue.durable.replay.matching.records import Seeker
+from trilogue.durable.replay.matching.records import ANY, Seeker
 from trilogue.durable.replay.matching.review import Occasion
 from trilogue.durable.replay.matching.sends import CallMatchers
 from trilogue.durable.replay.replay_order import BranchRequest
@@ -45,9 +45,7 @@ class CallIssuer:
         self._stops = stops
         self._unstarted = host.unstarted_calls()
         self._matchers = attempt.matchers
-        self._void = (
-            None if attempt.matchers is None else VoidCalls(attempt.journal, attempt.host.warn, attempt.cannot_continue)
-        )
+        self._void = None if attempt.matchers is None else VoidCalls(attempt)
         self._groups: dict[str, str] = {}  # By the called actors.
         # These two are indexed by the `id` of a send.
         self._waits: dict[int, PendingCall] = {}
@@ -112,9 +110,11 @@ class CallIssuer:
         """Return the index of the call's record, or None if the call is new."""
         attempt, request, matcher = self._attempt, wait.request, matchers.awaited
         seeker = wait.seeker = Seeker(wait.record, request.branch.passed)
+        if self._void:
+            seeker.has_void = self._void.is_due(wait.record, matcher.records.next(seeker, (ANY, request.branch.id)))
         if (record := matcher.at_once(seeker)) is None:
             request.is_retry, seeker.is_retry = matchers.may_replace_failed(wait.record)
-            seeker.has_void = self._void is not None and self._void.has_alike(wait.record)
+            request.has_place = matcher.own_place(seeker) is not None
             await attempt.defer(request)
             record = attempt.match_at_last(request.branch, matcher, seeker)
         if record is None:
@@ -163,10 +163,8 @@ class CallIssuer:
         if self._void:
             for wait, index in zip(waits.values(), self._void.take([one.record for one in waits.values()]), strict=True):
                 wait.continues = index
-            for record in (record_of(self._attempt, send) for send in due if id(send) not in waits):
-                if self._void.has_alike(record):
-                    text = f"a one-way call of {record.method} to {record.session!r} repeats the steps of one that has failed"
-                    self._attempt.host.warn(f"not continued {record.method}", f"{text}: await it, so that it continues them")
+            for send in (one for one in due if id(one) not in waits):
+                self._void.check_new(record_of(self._attempt, send))
         if self._attempt.has_past:
             self._admit(waits.values())
         self._host.sends = staying
@@ -198,7 +196,7 @@ class CallIssuer:
     def _continuing(self, send: Send) -> Send:
         """Return a one-way send as the continuation of a void call, if it is one."""
         assert self._void is not None
-        if (argument := self._void.take_equal(record_of(self._attempt, send))) is None:
+        if (argument := self._void.take_one_way(record_of(self._attempt, send))) is None:
             return send
         session, content = send
         call = unpack_call(content.body if isinstance(content, HeadedBody) else content)
@@ -215,7 +213,12 @@ class CallIssuer:
             for session in self._matchers.sessions:
                 self._matchers.conclude(session, Occasion.RETURN)
         if self._void:
-            sends = [*map(self._continuing, sends)]
+            continued = [*map(self._continuing, sends)]
+            for send in (one for one, other in zip(sends, continued, strict=True) if one is other):
+                self._void.check_new(record_of(self._attempt, send))
+            if self._attempt.machine.phase is not CallPhase.STOPPING:
+                self._attempt.premises.check(None)
+            sends = continued
         self._host.sends = [*(send for send, wait in self._turns.leaving if wait is None or not wait.is_abandoned), *sends]
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 from hashlib import blake2b
 from typing import Final
 
@@ -15,15 +14,6 @@ from trilogue.durable.replay.journal import CallRecord
 
 PREVIEW_CHARACTERS_MAX: Final = 80
 DECODED_ARGUMENT_BYTES_MAX: Final = 4_096
-_TIMES_AND_UUIDS: Final = re.compile(
-    r"\b(?:[0-9a-f]{8}(?:-?[0-9a-f]{4}){4}[0-9a-f]{8}"
-    r"|\d{4}-\d\d-\d\d[T ]\d\d:\d\d:\d\d(?:\.\d+)?"
-    r"|(?:1[6-9]|2\d)\d{8}(?:\d{3}){0,3}(?:\.\d+)?\b"
-    r"|\d+\.\d{6,})"
-)
-# Each match begins with eight of these characters, and only a date's time of day can follow their run.
-_AS_ZEROS: Final = bytes.maketrans(b"123456789abcdef-.:T", b"0" * 19)
-_ZEROS: Final = re.compile(b"000000000*(?: 0+)*")
 
 
 def digest_of(data: bytes) -> bytes:
@@ -41,18 +31,14 @@ def call_record(session: str, method: str, arguments: Arguments, branch: bytes, 
         text = f"<large arguments, {digest_of(pack(arguments)).hex()}>"
     else:
         text = ", ".join(f"{parameter}={_shown(value)}" for parameter, value in arguments.items())
-    shape = digest_of(_without_times_and_uuids(text).encode())
+    shape = digest_of(text.encode())
     return CallRecord(session, method, digest_of(pack(arguments)), branch, shape, name, text[:PREVIEW_CHARACTERS_MAX])
 
 
-def _without_times_and_uuids(text: str) -> str:
-    """Search only where a match can be, because the pattern is slow on long prose."""
-    classes, kept, at = text.encode("ascii", "replace").translate(_AS_ZEROS), [], 0
-    for run in _ZEROS.finditer(classes) if b"00000000" in classes else ():
-        for match in _TIMES_AND_UUIDS.finditer(text, run.start(), run.end() + 1):
-            kept.append(text[at : match.start()])
-            at = match.end()
-    return "".join(kept) + text[at:]
+def parts_of(call: CallRecord) -> set[bytes | str]:
+    """Return the digests of all its arguments, and the single arguments that its preview shows in full."""
+    shown = call.preview.split(", ")[: -1 if len(call.preview) == PREVIEW_CHARACTERS_MAX else None]
+    return {call.digest, call.shape, *shown} - {b"", ""}
 
 
 def _shown(value: bytes | str) -> str:

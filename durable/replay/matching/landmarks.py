@@ -62,6 +62,10 @@ class Section(NamedTuple):
     is_last: bool  # True if no later request could show that the replay is still on its former path.
 
 
+ANYWHERE: Final = Section(BEYOND, 0, BEYOND, is_inserted=False, is_last=False)
+"""The section of a record that has no position."""
+
+
 class LandmarkList:
     """The positions of some landmarks, in their order."""
 
@@ -198,6 +202,11 @@ class Landmarks:
             return None
         section = self.section_at(start + 1, is_inserted=landmark in self._inserted)
         return section._replace(position=(start if offset > 0 else section.following) + offset)
+
+    def is_concurrent(self, position: int, branch: bytes) -> bool:
+        """Return whether the request with this position was made neither by the branch, nor by its ancestors or descendants."""
+        other = self._journal.origin_of(self.subject_at(position)).branch
+        return not (branch.startswith(other) or other.startswith(branch))
 
     def has_wait_between(self, first: int, second: int) -> bool:
         """Return whether a recorded wait lies between two positions, or at the later one."""

@@ -9,14 +9,15 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Hashable, Iterable, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import IntEnum, auto
+from functools import cached_property
 from operator import attrgetter
 from typing import Final
 
 from trilogue.durable.replay.journal import NO_CALL, CallJournal, CallRecord, Match, Subject
-from trilogue.durable.replay.matching.call_records import label_of
+from trilogue.durable.replay.matching.call_records import label_of, parts_of
 from trilogue.durable.replay.matching.landmarks import BEYOND, Landmarks, Passed, Section, place_after
 
 ANY: Final = "any"
@@ -29,9 +30,8 @@ class Fit(IntEnum):
     """Why a call has taken a record."""
 
     EQUAL = auto()  # It has the record's name, or its arguments and its section.
-    KEPT = auto()  # An earlier attempt has given the record to such a call.
-    ALIKE = auto()  # It has the record's section, and its arguments differ only in times and UUIDs.
-    MOVED = auto()  # It has equal or alike arguments, in another section.
+    KEPT = auto()  # An earlier attempt has given the record to such a call, or the call has lost its name or become one-way.
+    MOVED = auto()  # It has equal arguments, in another section.
     PLACED = auto()  # It has other arguments, and the record is the next one.
 
 
@@ -50,7 +50,7 @@ class Seeker:
     is_one_way: bool = False
     is_unique: bool = False  # True if equal arguments mean the same request, wherever it stands.
     is_named: bool = False  # True if only equal arguments do.
-    has_void: bool = False  # True if it continues a failed call with its name or its arguments.
+    has_void: bool = False  # True if a failed call has its name, its arguments or its place.
 
     def __str__(self) -> str:
         return f"{label_of(self.call)} {place_after(self.passed.subject)}"
@@ -66,9 +66,11 @@ class Record:
     order: int = 0
     was_placed: bool = False  # True if an earlier release has given it to a call with other arguments.
     floor: int = -1  # As in `Seeker`.
+    next_call: int | None = None  # For a send, the index of the awaited call before which it has left.
     matches: Sequence[Match] = ()
     take: Take | None = None
     is_contested: bool = False  # True if a second call has taken it.
+    is_reserved: bool = False  # True if an earlier look has shown that a call with its name comes for it.
 
     @property
     def rank(self) -> tuple[int, int]:
@@ -81,9 +83,9 @@ class Record:
         return bool(self.matches) and self.matches[-1] == NO_CALL
 
     @property
-    def arguments(self) -> list[tuple[bytes, bytes]]:
-        """The digest and the shape of its own arguments, and of those that earlier attempts have matched with it."""
-        return [(self.call.digest, self.call.shape), *((one.digest, one.shape) for one in self.matches if one.is_certain)]
+    def digests(self) -> list[bytes]:
+        """Those of its own arguments, and of the arguments that earlier attempts have matched with it."""
+        return [self.call.digest, *(one.digest for one in self.matches if one.is_certain)]
 
 
 @dataclass(slots=True, eq=False)
@@ -101,21 +103,24 @@ class Take:
 
 
 class Records:
-    """Looks records up by *traits*, such as a digest of their arguments together with their branch."""
+    """Looks records up by *traits*, such as a digest of their arguments together with their branch.
+
+    A call with a name does not see the records with other names.
+    """
 
     def __init__(self, records: Iterable[Record], journal: CallJournal, landmarks: Landmarks) -> None:
         self.landmarks = landmarks
         self._by_trait: dict[Hashable, list[Record]] = {}  # The last record comes first, so that deletions are cheap.
         listed = self.all = [self._with_matches(one, journal) for one in records]
         self._counts = Counter((one.call.session, one.call.method, one.section.previous) for one in listed if not one.is_orphan)
-        self._shapes = Counter((one.call.session, one.call.method, one.call.shape) for one in listed)
+        self._digests = Counter((one.call.session, one.call.method, one.call.digest) for one in listed)
         for record in sorted(listed, key=attrgetter("rank"), reverse=True):
-            for trait in _traits_of(record):
-                self._by_trait.setdefault((record.call.session, record.call.method, trait), []).append(record)
+            for key in _keys_of(record):
+                self._by_trait.setdefault(key, []).append(record)
 
     def _with_matches(self, record: Record, journal: CallJournal) -> Record:
         """Put a record into the section to which its call has moved."""
-        record.matches = journal.matches.get(record.subject, ())
+        record.matches = record.matches or journal.matches.get(record.subject, ())
         for match in record.matches:
             if match.is_certain and match.after is not None:
                 is_back = self.landmarks.positions.get(match.after, 0) > record.section.position
@@ -126,16 +131,21 @@ class Records:
 
     def first(self, call: CallRecord, trait: Hashable) -> Record | None:
         """Return the first untaken record with this trait, wherever it lies."""
-        records = self._by_trait.get((call.session, call.method, trait))
+        records = self._by_trait.get((call.session, call.method, bool(call.name), trait))
         while records and records[-1].take is not None:
             records.pop()
         return records[-1] if records else None
+
+    def untaken(self, call: CallRecord, trait: Hashable) -> Iterator[Record]:
+        """Yield all that `first` would return in turn."""
+        records = self._by_trait[call.session, call.method, bool(call.name), trait] if self.first(call, trait) else []
+        return (one for one in reversed(records) if one.take is None)
 
     def next(self, seeker: Seeker, trait: Hashable) -> Record | None:
         """Return the first untaken record with this trait that is not behind."""
         if (record := self.first(seeker.call, trait)) is None or not self.is_behind(record, seeker):
             return record
-        records = self._by_trait[seeker.call.session, seeker.call.method, trait]
+        records = self._by_trait[seeker.call.session, seeker.call.method, bool(seeker.call.name), trait]
         for at in reversed(range(bisect_left(records, -seeker.passed.firm, key=lambda one: -one.section.position))):
             if records[at].take is not None:
                 del records[at]
@@ -154,7 +164,26 @@ class Records:
 
     def is_singular(self, record: Record) -> bool:
         """Return whether no other record has its arguments, so that those may identify its call."""
-        return self._shapes[record.call.session, record.call.method, record.call.shape] == 1
+        return self._digests[record.call.session, record.call.method, record.call.digest] == 1
+
+    def sole_holders(self, call: CallRecord) -> dict[bytes | str, Record]:
+        """Return the call's `parts_of` that exactly one record has, with those records. They may raise a doubt, but no more."""
+        found = {part: self._holders.get((call.session, call.method, part)) for part in parts_of(call)}
+        return {part: one for part, one in found.items() if one is not None}
+
+    def taker_of_own(self, call: CallRecord) -> Take | None:
+        """Return a choice that has given the only record with one of the call's arguments to a call without that argument."""
+        takes = ((part, one.take) for part, one in self.sole_holders(call).items())
+        guessed = ((part, take) for part, take in takes if take is not None and take.fit in (Fit.PLACED, Fit.KEPT))
+        return next((take for part, take in guessed if part not in parts_of(take.seeker.call)), None)
+
+    @cached_property
+    def _holders(self) -> dict[Hashable, Record | None]:
+        holders: dict[Hashable, Record | None] = {}
+        for record in self.all:
+            for key in ((record.call.session, record.call.method, part) for part in parts_of(record.call)):
+                holders[key] = None if key in holders else record
+        return holders
 
     def is_behind(self, record: Record, seeker: Seeker) -> bool:
         """Return whether the record lies behind the call."""
@@ -183,16 +212,16 @@ class Records:
         return f"{label_of(record.call)} {place_after(self.landmarks.subject_at(record.section.previous))}"
 
 
-def _traits_of(record: Record) -> set[Hashable]:
+def _keys_of(record: Record) -> list[Hashable]:
+    """Return the record's traits, each for the calls with a name or for those without one."""
     call = record.call
-    if call.name:
-        return {("name", call.name), ("named", call.shape)}
     traits: set[Hashable] = {ORPHAN} if record.is_orphan else {ANY, (ANY, call.branch), ("section", record.section.previous)}
-    for digest, shape in record.arguments:
-        traits |= {
-            (Fit.EQUAL, digest, shape, call.branch),
-            (Fit.EQUAL, digest),
-            (Fit.ALIKE, shape, call.branch),
-            (Fit.ALIKE, shape),
-        }
-    return traits
+    for digest in record.digests:
+        traits |= {(Fit.EQUAL, digest, call.branch), (Fit.EQUAL, digest)}
+    for_named = {("name", call.name)} if call.name else traits
+    for_unnamed = () if record.is_reserved else traits
+    return [
+        (call.session, call.method, has_name, one)
+        for has_name, some in ((True, for_named), (False, for_unnamed))
+        for one in some
+    ]

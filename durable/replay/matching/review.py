@@ -5,8 +5,8 @@
 2. A call that has moved must leave no record in its own section. Otherwise the restart lets each call stay in its section.
    But if its equal record precedes that one, this is a doubt.
 3. A record can go to a call with other arguments only if their section has the same number of such calls as before, in the same
-   order. If they are not in the same section, the landmark between them must be gone, and the replay must have come to the
-   next one. Anything else is a doubt.
+   order. An argument that only this record has must not have gone to another call. If they are not in the same section, the
+   landmark between them must be gone, and the replay must have come to the next one. Anything else is a doubt.
 4. A new call is a doubt too if it may be one whose record is left over, or has gone to another call. With other arguments,
    and beyond the journal's end, it is simply the next call.
 5. The journal gets each choice that has needed these rules, so that later attempts repeat it. It also notes each record
@@ -22,7 +22,7 @@ from enum import Enum, auto
 from typing import Final
 
 from trilogue.durable.replay.journal import NO_CALL, CallRecord, JournalEntry, Kind, Match
-from trilogue.durable.replay.matching.call_records import label_of
+from trilogue.durable.replay.matching.call_records import label_of, parts_of
 from trilogue.durable.replay.matching.findings import REMEDY, MatchFindings
 from trilogue.durable.replay.matching.landmarks import BEYOND, Inserted
 from trilogue.durable.replay.matching.records import ANY, ORPHAN, Fit, Record, Records, Seeker, Take
@@ -52,7 +52,7 @@ class Review:
         self._moved_back: set[tuple[str, str]] = set()
         self._has_taken: set[tuple[str, str]] = set()
         self._last_placed: dict[tuple[str, str], Take] = {}
-        self._given_away: dict[tuple[str, str, bytes], Take] = {}  # By the shape of a record that has gone to other arguments.
+        self._claimed: dict[Record, set[bytes | str]] = {}  # Its arguments that calls with other records have passed.
 
     def add(self, take: Take) -> None:
         """Note a choice."""
@@ -66,14 +66,12 @@ class Review:
             return
         self._pending[take] = None
         take.clock = min(take.seeker.clock, self._landmarks.clock)
-        take.is_relied_on = take.fit in (Fit.KEPT, Fit.PLACED) and any(one.shape == call.shape for one in record.matches)
+        take.is_relied_on = take.fit in (Fit.KEPT, Fit.PLACED) and any(one.digest == call.digest for one in record.matches)
         if take.fit is Fit.MOVED and (placed := self._placed_beside(take.seeker)) is not None:  # Its section has gained a call.
             placed.is_out_of_turn |= self._landmarks.has_wait_between(placed.record.section.position, record.section.position)
         if take.fit is Fit.PLACED:
             self._last_placed[call.session, call.method] = take
-            take.is_out_of_turn |= self._taker_of_own(call) is not None
-        if take.fit in (Fit.PLACED, Fit.KEPT):
-            self._given_away[call.session, call.method, record.call.shape] = take
+            take.is_out_of_turn |= self._is_displaced(call, record)
 
     def undo(self, take: Take, owner: Seeker) -> None:
         """Note that the record belongs to `owner` (rule 1)."""
@@ -95,10 +93,12 @@ class Review:
         actors = self._findings.shuffled.get(seeker.call.method, ())
         return record.section.is_inserted or any(one != seeker.call.session for one in actors)
 
-    def _taker_of_own(self, call: CallRecord) -> Take | None:
-        """Return the choice that has given the only record with these arguments to another call."""
-        take = self._given_away.get((call.session, call.method, call.shape))
-        return take if take is not None and self._records.is_singular(take.record) else None
+    def _is_displaced(self, call: CallRecord, record: Record) -> bool:
+        """Return whether a record goes to one call although only another shares an argument with it (rule 3)."""
+        for part, holder in self._records.sole_holders(call).items():
+            if holder.call.digest != call.digest:
+                self._claimed.setdefault(holder, set()).add(part)
+        return not self._claimed.pop(record, set()) <= parts_of(call) or self._records.taker_of_own(call) is not None
 
     def _placed_beside(self, seeker: Seeker) -> Take | None:
         """Return the last uncertain choice of a record with other arguments, if that is in the call's section."""
@@ -112,14 +112,18 @@ class Review:
             return
         self._bar_moves()
         if seeker.is_due and (placed := self._placed_beside(seeker)) is not None:
-            findings.doubt(f"the record of {records.describe(placed.record)} may belong to {placed.seeker}, or to {seeker}")
-        if (other := self._taker_of_own(call)) is not None:
-            findings.doubt(f"{seeker} may be new, or may be {records.describe(other.record)}, which was already made")
-        left = records.first(call, (Fit.ALIKE, call.shape)) or records.first(call, (Fit.EQUAL, call.digest))
+            findings.doubt(
+                placed.record, f"the record of {records.describe(placed.record)} may belong to {placed.seeker}, or to {seeker}"
+            )
+        if (other := records.taker_of_own(call)) is not None:
+            findings.doubt(
+                other.record, f"{seeker} may be new, or may be {records.describe(other.record)}, which was already made"
+            )
+        left = records.first(call, (Fit.EQUAL, call.digest))
         if left is None or not records.is_behind(left, seeker):
             left = self._left_with_other_arguments(seeker)
         if left is not None and records.is_bypassed(left, seeker):
-            findings.doubt(f"{seeker} may be new, or may be {records.describe(left)}, which was already made")
+            findings.doubt(left, f"{seeker} may be new, or may be {records.describe(left)}, which was already made")
         left = records.first(call, ANY) or records.first(call, ORPHAN)
         if left is not None and records.is_bypassed(left, seeker) and (call.session, call.method) not in self._has_taken:
             text = f"{seeker} counts as new, although the method no longer makes {records.describe(left)}"
@@ -139,10 +143,10 @@ class Review:
         findings = self._findings
         self._bar_moves()
         for seeker, record in self._rivals_of_undone(occasion):
-            findings.must_restart = False
-            findings.doubt(f"{seeker} may be new, or may be {self._records.describe(record)}")
+            findings.must_restart &= findings.is_waived(record)
+            findings.doubt(record, f"{seeker} may be new, or may be {self._records.describe(record)}")
         if findings.must_restart or self._undone:
-            findings.doubt("a record has gone to the wrong call")
+            raise findings.refusal(f"a record has gone to the wrong call: {REMEDY}")
         entries = []
         for take in [*self._pending]:
             is_certain = self._is_certain(take, occasion)
@@ -160,7 +164,7 @@ class Review:
 
     def warn_of_shift(self, seeker: Seeker, equal: Record) -> None:
         """Report that a call stays in its section, although a record further on has its arguments (rule 2)."""
-        if self._records.is_singular(equal) and equal.call.shape == seeker.call.shape:
+        if self._records.is_singular(equal) and equal.call.digest == seeker.call.digest:
             text = f"{seeker} counts as the call that was made there, and not as {self._records.describe(equal)}"
             advice = f"if an earlier call was removed, a later one is skipped, so {REMEDY}"
             self._findings.warn(f"shifted {seeker.call.method}", f"{text}: {advice}")
@@ -172,7 +176,7 @@ class Review:
         self._findings.warn(f"placed {take.seeker.call.method}", f"{text}, which had other arguments: {advice}")
 
     def _new_orphans(self) -> list[JournalEntry]:
-        untaken = [one for one in self._records.all if one.take is None and not one.is_orphan and not one.call.name]
+        untaken = [one for one in self._records.all if one.take is None and not one.is_orphan]
         gone_by = [one for one in untaken if one.section.following in self._landmarks.repeated]
         return [JournalEntry(Kind.MATCHED, one.subject, 0, NO_CALL) for one in gone_by if len(one.matches) < MATCHES_MAX - 1]
 
@@ -186,7 +190,7 @@ class Review:
                 if rival.section.following in landmarks.repeated or (is_across_wait and not landmarks.has_left(section)):
                     if rival.rank > take.record.rank:  # By their places, the calls would leave the earlier record over.
                         describe = self._records.describe
-                        self._findings.doubt(f"{take.seeker} may be {describe(take.record)}, or {describe(rival)}")
+                        self._findings.doubt(rival, f"{take.seeker} may be {describe(take.record)}, or {describe(rival)}")
                     self._findings.bar((call.session, call.method, Fit.MOVED))
 
     def _rivals_of_undone(self, occasion: Occasion) -> Iterator[tuple[Seeker, Record]]:
@@ -208,9 +212,9 @@ class Review:
         was_left = landmarks.repeated.get(section.following, BEYOND) <= take.clock
         is_unconfirmed = take.is_across and (not has_left or is_open or was_left or self._has_crossed(take))
         if take.is_out_of_turn or is_unconfirmed or (occasion is Occasion.FAILURE and not has_left):
-            self._findings.doubt(f"{take.seeker} may be new, or may be {records.describe(take.record)}")
+            self._findings.doubt(take.record, f"{take.seeker} may be new, or may be {records.describe(take.record)}")
         if (other := self._left_over(take.record, occasion)) is not None:
-            self._findings.doubt(f"{take.seeker} may be {records.describe(take.record)}, or {records.describe(other)}")
+            self._findings.doubt(other, f"{take.seeker} may be {records.describe(take.record)}, or {records.describe(other)}")
         return has_left
 
     def _left_over(self, beside: Record, occasion: Occasion) -> Record | None:

@@ -14,13 +14,12 @@ from typing import Final
 
 from trilogue.durable.replay.journal import CallJournal, CallRecord, JournalEntry, Kind
 from trilogue.durable.replay.matching.findings import MatchFindings
-from trilogue.durable.replay.matching.landmarks import BEYOND, Landmarks, Section, SendOrigin
+from trilogue.durable.replay.matching.landmarks import ANYWHERE, Landmarks, SendOrigin
 from trilogue.durable.replay.matching.matcher import Matcher
 from trilogue.durable.replay.matching.records import ANY, Fit, Record, Seeker
 from trilogue.durable.replay.matching.review import Occasion
 
 _SEND_OFFSET: Final = 2  # For `Landmarks.section_after`.
-_ANYWHERE: Final = Section(BEYOND, 0, BEYOND, is_inserted=False, is_last=False)
 
 
 class CallMatchers:
@@ -69,7 +68,8 @@ class CallMatchers:
         if self.awaited.by_arguments(seeker):
             return True
         if (awaited := self.awaited.records.here(seeker, ANY)) is not None:
-            self._findings.doubt(f"{seeker} is one-way, and may be new or may be {self.awaited.records.describe(awaited)}")
+            text = f"{seeker} is one-way, and may be new or may be {self.awaited.records.describe(awaited)}"
+            self._findings.doubt(awaited, text)
         if matcher is not None:
             matcher.review.check_new(seeker)
         return False
@@ -83,8 +83,10 @@ class CallMatchers:
         """Apply rule 3 to a new awaited call. The sends before it must have been matched."""
         if (matcher := self._sends.get(seeker.call.session)) is not None:
             records = matcher.records
-            if left := records.first(seeker.call, (Fit.ALIKE, seeker.call.shape)) or records.here(seeker, ANY):
-                self._findings.doubt(f"{seeker} may be {records.describe(left)}, which has left one-way and has no result")
+            if left := records.first(seeker.call, (Fit.EQUAL, seeker.call.digest)) or records.here(seeker, ANY):
+                self._findings.doubt(
+                    left, f"{seeker} may be {records.describe(left)}, which has left one-way and has no result"
+                )
 
     def conclude(self, session: str, occasion: Occasion) -> list[JournalEntry]:
         """See `Review.conclude`. All the sends to this actor so far must have been matched."""
@@ -106,7 +108,7 @@ def _records_in(journal: CallJournal, landmarks: Landmarks) -> list[Record]:
         if kind == Kind.LEFT:
             section = None if call.after is None else landmarks.section_after(call.after, _SEND_OFFSET)
             floor = -1 if call.branch is None else floors.get((call.session, call.branch), -1)  # Some noted no order either.
-            records.append(Record(b"send %d" % index, call, section or _ANYWHERE, order, floor=floor))
+            records.append(Record(b"send %d" % index, call, section or ANYWHERE, order, floor=floor, next_call=order - index))
             if section is None:
                 unplaced.setdefault(call.session, []).append(records[-1])
         elif not journal.is_void(index):

@@ -1,6 +1,7 @@
 """A parent that is retried or resumed continues the children whose failures it has not acted on."""
 
 import asyncio
+import uuid
 from collections import Counter
 from dataclasses import dataclass, field
 
@@ -139,13 +140,13 @@ def test_one_further_attempt_continues_all_children_of_a_gather_whenever_they_fa
 
 
 def test_each_of_several_calls_to_one_actor_continues_its_own_failure(system):
-    order = [1, 2, 3]
+    amounts = [1, 2, 3]
 
     async def scenario(ctx):
-        return await asyncio.gather(*(payment(ctx).collect(cents) for cents in order))
+        return await asyncio.gather(*(payment(ctx).collect(cents) for cents in amounts))
 
     handle = fail(system, scenario, "a")
-    order.reverse()
+    amounts.reverse()
     assert finish(system, handle) == [3, 2, 1]
     assert charged_once(3)
 
@@ -189,19 +190,90 @@ def test_a_method_that_catches_the_error_and_calls_again_makes_a_new_call(system
     assert charges == ["parents/Payment/a/1", "parents/Payment/a/2"]
 
 
-@pytest.mark.parametrize("name", ["", "payment"])
-def test_a_child_continues_with_the_arguments_of_a_fixed_parent(system, recwarn, name):
-    amounts = [-5]
+def collect(ctx, cents, name="", **arguments):
+    return payment(ctx).collect.options(name=name or None)(cents, **arguments)
 
-    async def scenario(ctx):
-        collect = payment(ctx).collect
-        return await (collect.options(name=name) if name else collect)(amounts[-1])
 
-    handle = fail(system, scenario)
-    amounts.append(5)
+@pytest.mark.parametrize("names", [("", ""), ("payment", "payment"), ("", "payment"), ("payment", "")], ids=str)
+@pytest.mark.parametrize("wrap", [lambda call: call, asyncio.ensure_future], ids=["same task", "new task"])
+def test_a_child_continues_with_the_arguments_of_a_fixed_parent(system, recwarn, names, wrap):
+    handle = fail(system, lambda ctx: collect(ctx, -5, names[0]))
+    scenarios.append(lambda ctx: wrap(collect(ctx, 5, names[1])))
     assert finish(system, handle) == 5
     assert charged_once(1)
-    assert any("continues the steps of" in str(one.message) for one in recwarn) == (not name)
+    assert any("continues the steps of" in str(one.message) for one in recwarn) == (not all(names))
+
+
+def test_the_children_of_a_gather_to_one_actor_continue_with_a_further_argument(system, recwarn):
+    handle = fail(system, lambda ctx: asyncio.gather(collect(ctx, 1), collect(ctx, 2)), "a")
+    scenarios.append(lambda ctx: asyncio.gather(collect(ctx, 1, delay_s=1), collect(ctx, 2, delay_s=1)))
+    assert finish(system, handle) == [1, 2]
+    assert charged_once(2)
+
+
+def test_a_release_that_has_changed_a_failing_childs_argument_can_be_rolled_back(system, recwarn):
+    handle = fail(system, lambda ctx: collect(ctx, 5), "a")
+    scenarios.append(lambda ctx: collect(ctx, -5))
+    handle = handle.resume()
+    system.settle()
+    scenarios.pop()
+    assert finish(system, handle) == 5
+    assert charged_once(1)
+
+
+@pytest.mark.parametrize("failing", [[1], [2], [1, 3]], ids=str)
+def test_started_children_whose_arguments_vary_continue_by_their_order(system, recwarn, failing):
+    async def scenario(ctx):
+        handles = [await payment(ctx).collect.start(cents, blob=uuid.uuid4().bytes) for cents in (1, 2, 3)]
+        await ctx.sleep("rest", 30)
+        results = [await handle.result() - 16 for handle in handles]
+        await ctx.sleep("rest", 1800)
+        return results
+
+    assert finish(system, fail(system, scenario, *(f"{cents} cent" for cents in failing))) == [1, 2, 3]
+    assert charged_once(3)
+
+
+@pytest.mark.parametrize("is_paced", [False, True])
+def test_a_new_child_leaves_a_failed_one_to_its_own_task(system, is_paced):
+    async def scenario(ctx):
+        async def one(cents, permit=asyncio.Semaphore()):  # noqa: B008
+            if is_paced:
+                await asyncio.sleep(cents if broken else 10 - cents)
+            async with permit:
+                return await collect(ctx, cents)
+
+        return await asyncio.gather(*map(one, range(1, 6)))
+
+    assert finish(system, fail(system, scenario, "2 cent")) == [1, 2, 3, 4, 5]
+    assert charged_once(5)
+
+
+async def sent(ctx):
+    payment(ctx).collect.send(7)
+
+
+async def sent_early(ctx):
+    payment(ctx).collect.send(7)
+    await payment(ctx).ship.start()
+
+
+@pytest.mark.parametrize(
+    "fixed",
+    [sent, sent_early, lambda ctx: collect(ctx, 7, "other"), lambda ctx: asyncio.gather(collect(ctx, 7), collect(ctx, 8))],
+)
+def test_a_call_beside_a_failed_one_that_nothing_accounts_for_runs_only_after_a_choice(system, fixed):
+    handle = fail(system, lambda ctx: collect(ctx, 5, "payment"), "a")
+    scenarios.append(fixed)
+    handle = handle.resume()
+    system.settle()
+    [failure] = system.failures
+    assert "may be the call collect(cents=5)" in failure.error
+    assert charged_once(1)
+    system.retry("Order/1", anyway=True)
+    system.settle()
+    assert handle.done()
+    assert (paid(system)[0], {*Counter(charges).values()}) == (7, {1})
 
 
 def test_a_child_with_large_arguments_continues(system):

@@ -74,6 +74,7 @@ def loop(*amounts):
         (["await call(1); await day()", "await asyncio.wait_for(call(2), 60); await day()"], [1]),
         (["await asyncio.wait_for(call(1), 60); await day()", "await call(2); await day()"], [1]),
         (["await call(1); await day()", "await call(2, name='named'); await day()"], [1]),
+        (["await call(1, name='named'); await day()", "await call(2); await day()"], [1]),
         (
             ["await asyncio.gather(call(1), call(2)); await day()", "await asyncio.gather(call(3), call(4)); await day()"],
             [1, 2],
@@ -104,6 +105,7 @@ def loop(*amounts):
         "a call moves into a task",
         "a call leaves its task",
         "a call gains a name",
+        "a call loses its name",
         "calls in a gather",
         "a call moves, and changes later",
     ],
@@ -137,6 +139,8 @@ def test_calls_without_waits_between_them_stay_matched_through_later_attempts(sh
         ("await call(1)", "await call(9); await call(1)", [1, 9], [9, 1]),
         ("await step('a'); await call(1)", "await call(9); await step('a'); await call(1)", [1, 9], [9, 1]),
         ("await step('a'); await call(1)", "await call(1); await step('a'); await call(1)", [1, 1], [1, 1]),
+        ("await call(1, name='named')", "await call(9); await call(2, name='named')", [1, 9], [9, 1]),
+        ("await call(1, name='named')", "await call(1, name='other')", [1, 1], [1]),
         ("await call(1)", "send(1)", [1], []),
         ("send(1); await call(2)", "send(5); await call(2)", [1, 2], [2]),
         ("send(1); await call(2)", "send(9); send(1); await call(2)", [1, 2, 9], [2]),
@@ -190,6 +194,22 @@ def test_a_doubt_parks_the_call_before_new_work_until_a_rollback(shop, old, new,
         assert shop.paid == before
     shop.deploy(method(old))
     assert handle.result() == got
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "paid", "got"),
+    [
+        ("await call(1); await call(2)", "await call(5)", [1, 2], [1]),
+        ("await call(1)", "await call(9); await call(5)", [1, 5], [1, 5]),
+        ("send(1); await call(2)", "await call(1); await call(2)", [1, 2, 1], [1, 2]),
+    ],
+)
+def test_a_call_that_goes_on_anyway_takes_the_records_in_their_order(shop, old, new, paid, got):
+    handle = deployed_daily(shop, f"{old}; await day()", f"{new}; await day()")
+    assert "--anyway" in shop.reason()
+    shop.system.retry("Order/1", anyway=True)
+    shop.system.advance(days=1)
+    assert (handle.result(), shop.paid) == (got, paid)
 
 
 def test_a_call_in_the_place_of_one_that_an_earlier_deploy_has_removed_does_not_get_its_outcome(shop):

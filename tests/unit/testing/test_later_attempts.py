@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+import uuid
 from dataclasses import dataclass, field
 
 import pytest
@@ -13,7 +14,7 @@ from trilogue.testing import HandlerFailed, TestSystem
 
 app = App("attempts")
 versions = []
-pytestmark = pytest.mark.filterwarnings("ignore:.* that it had already passed")
+pytestmark = pytest.mark.filterwarnings("ignore:.* (had already passed|counts as made)")
 
 
 @app.actor
@@ -21,7 +22,7 @@ pytestmark = pytest.mark.filterwarnings("ignore:.* that it had already passed")
 class Till:
     paid: list[str] = field(default_factory=list)
 
-    def pay(self, person: str, at: float = 0) -> str:
+    def pay(self, person: str, at: float | str = 0) -> str:
         self.paid.append(person)
         return person
 
@@ -67,9 +68,40 @@ def in_turn(people, clock=int, is_named=False):
 
 
 @pytest.mark.parametrize(("first", "second"), [("abc", "cab"), ("a", "ba"), ("ab", "cba"), ("ab", "bca"), ("ab", "cadbe")])
-@pytest.mark.parametrize("clock", [int, time.time])
-def test_a_loop_in_another_order_pays_each_person_once(first, second, clock):
-    assert run(in_turn(first, clock), in_turn(second, clock)) == ([*second], sorted(second))
+def test_a_loop_in_another_order_pays_each_person_once(first, second):
+    assert run(in_turn(first), in_turn(second)) == ([*second], sorted(second))
+
+
+@pytest.mark.parametrize(("first", "second"), [("abc", "cab"), ("a", "ba"), ("ab", "ba"), ("abc", "bcd")])
+def test_a_loop_with_times_in_another_order_parks_and_asks_for_names(first, second):
+    with pytest.raises(HandlerFailed, match=r"may be new, or may be .* options\(name="):
+        run(in_turn(first, time.time), in_turn(second, time.time))
+    assert run(in_turn(first, time.time, True), in_turn(second, time.time, True)) == ([*second], sorted({*first, *second}))
+
+
+def at_once(people, clock, permits=1000):
+    async def version(ctx):
+        async def one(person, permit=asyncio.Semaphore(permits)):  # noqa: B008
+            async with permit:
+                return await pay(ctx, person, clock())
+
+        return await asyncio.gather(*map(one, people))
+
+    return version
+
+
+@pytest.mark.parametrize("form", [in_turn, at_once, lambda *both: at_once(*both, permits=2)], ids=["loop", "gather", "limited"])
+@pytest.mark.parametrize("clock", [time.time, lambda: str(uuid.uuid4())], ids=["time", "uuid"])
+def test_calls_whose_arguments_vary_keep_their_positions(form, clock):
+    assert run(form("abc", clock), form("abcde", clock), form("abcdef", clock)) == ([*"abcdef"], [*"abcdef"])
+
+
+@pytest.mark.parametrize(
+    "people", [["ann", "bob", "eve"], [f"212555010{k}" for k in range(3)], [f"48.85661{k}" for k in range(3)]]
+)
+def test_a_call_in_the_place_of_two_others_parks_whatever_its_arguments_look_like(people):
+    with pytest.raises(HandlerFailed, match=f"{people[2]}.* may be .*{people[0]}.* or .*{people[1]}"):
+        run(in_turn(people[:2]), in_turn(people[2:]))
 
 
 def test_a_wrong_record_that_new_work_has_followed_parks_the_call_and_names_both():
@@ -87,12 +119,9 @@ def test_a_bad_name_is_refused(name):
         run(lambda ctx: pay(ctx, "a", name=name))
 
 
-def test_calls_with_times_keep_their_records_when_a_loop_becomes_a_gather():
-    def at_once(ctx):
-        return asyncio.gather(*(pay(ctx, one, time.time()) for one in "cba"))
-
-    assert run(in_turn("ab", time.time), at_once) == ([*"cba"], [*"abc"])
-    assert run(at_once, in_turn("abcd", time.time)) == ([*"abcd"], [*"abcd"])
+def test_calls_keep_their_records_when_a_loop_becomes_a_gather():
+    assert run(in_turn("ab"), at_once("cba", int)) == ([*"cba"], [*"abc"])
+    assert run(at_once("cba", int), in_turn("abcd")) == ([*"abcd"], [*"abcd"])
 
 
 def test_a_call_keeps_its_record_when_it_gains_a_timeout_and_an_argument():
@@ -109,23 +138,29 @@ def test_a_name_serves_one_call():
         run(in_turn("aa", int, True))
 
 
-@pytest.mark.parametrize("clock", [int, time.time])
-def test_a_pool_may_give_its_work_to_other_branches(clock):
-    def pool(people, *delays_s):
-        async def version(ctx):
-            waiting, receipts = iter(people), {}
+def pool(people, clock, *delays_s):
+    async def version(ctx):
+        waiting, receipts = iter(people), {}
 
-            async def work(delay_s):
-                await look_up(delay_s)
-                for one in waiting:
-                    receipts[one] = await pay(ctx, one, clock())
+        async def work(delay_s):
+            await look_up(delay_s)
+            for one in waiting:
+                receipts[one] = await pay(ctx, one, clock())
 
-            await asyncio.gather(*map(work, delays_s))
-            return receipts
+        await asyncio.gather(*map(work, delays_s))
+        return receipts
 
-        return version
+    return version
 
-    assert run(pool("abc", 0, 0.2), pool("abcde", 0.2, 0)) == ({one: one for one in "abcde"}, [*"abcde"])
+
+def test_a_pool_may_give_its_work_to_other_branches():
+    assert run(pool("abc", int, 0, 0.2), pool("abcde", int, 0.2, 0)) == ({one: one for one in "abcde"}, [*"abcde"])
+
+
+def test_a_pool_with_times_parks_only_if_its_work_goes_to_other_branches():
+    assert run(pool("abc", time.time, 0, 0), pool("abcde", time.time, 0, 0)) == ({one: one for one in "abcde"}, [*"abcde"])
+    with pytest.raises(HandlerFailed, match=r"options\(name="):
+        run(pool("abc", time.time, 0, 0.2), pool("abcde", time.time, 0.2, 0))
 
 
 def test_branches_may_reach_a_semaphore_in_another_order():

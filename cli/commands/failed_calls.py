@@ -150,7 +150,7 @@ def confirm_choice(parked: Sequence[ParkedSession], choice: Choice, confirmation
     """Show the parked calls that are about to get a choice, and return only if the user agrees."""
     many = counted(len(parked), "parked call")
     lines = [f"{many} to resume:"]
-    lines += [f"  {one['session']}: {one['reason'].splitlines()[-1]}" for one in parked[:PROBLEMS_SHOWN]]
+    lines += [f"  {one['session']}: {_doubt_in(one['reason'])}" for one in parked[:PROBLEMS_SHOWN]]
     if rest := parked[PROBLEMS_SHOWN:]:
         lines.append(f"  {len(rest):,} more: `trilogue calls --status parked` lists them")
     confirmation.ask(many, lines, choice)
@@ -172,6 +172,14 @@ def resumed_in_words(
     if text := left_out_text(left_out):
         lines.append(f"left out: {text}")
     return lines
+
+
+def _doubt_in(reason: str) -> str:
+    """Return why a call asks for a choice, without the traceback and the advice."""
+    from trilogue.client.commits.failures.notes import error_in
+    from trilogue.durable.retries import ASKS_CHOICE
+
+    return error_in(reason, "").message.rpartition(f". {ASKS_CHOICE}")[0]
 
 
 def _call_in_words(call: dict[str, Any]) -> str:

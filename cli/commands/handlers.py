@@ -52,8 +52,8 @@ ORDERS: Final[dict[operator_commands.Order, tuple[str, str, str]]] = {
     "retry": (
         "Retry parked or retrying sessions and failing steps now, or replay suspended calls. "
         "With `--status failed` or --seq, resume failed calls instead, after a count and a confirmation. "
-        "With --anyway or --afresh, --all selects only the parked calls that ask for that choice, after the same. "
-        "Exit code 1: a failed call could not be resumed.",
+        "With --anyway or --afresh, --all shows the parked calls that ask for a choice, and retries only those. "
+        "Exit code 1: a call could not be resumed.",
         "is being retried",
         "is not parked",
     ),

@@ -41,8 +41,8 @@ def timeline_lines(timeline: Timeline, named: Sequence[object]) -> list[str]:
     worker = f", and {group} has no worker" if timeline["has_worker"] is False else ""
     commands = [shell_command_line("handlers", what, *named, names=(group, session)) for what in _NEXT_COMMANDS.get(status, ())]
     advice = ": " + " or ".join(f"`{command}`" for command in commands) if commands else ""
-    if timeline["needs_choice"]:
-        advice = f": choose {choices_in_words(group, session, named)}"
+    if status == "parked" and timeline["needs_choice"]:
+        advice = f": choose {choices_in_words(group, session, named)}; or `{commands[-1]}`"
     return [*lines, f"{session} is {status}{reason}{worker}{advice}"]
 
 

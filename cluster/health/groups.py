@@ -197,7 +197,7 @@ def _stuck_in_words(stuck: StuckSessions, data: Sequence[str]) -> GroupProblem:
         "hung": ("whose call has made no progress", f"if that is too long, `{details}` shows how to end the call"),
     }[stuck["kind"]]
     if stuck.get("needs_choice"):
-        what = "parked at a call whose past may no longer hold"
+        what = "whose parked call has been waiting for a choice"
         advice = f"`{details}` shows why; then choose {choices_in_words(group, first, data)}"
     many = f"{'' if stuck['exact'] else 'at least '}{counted(count, 'session')}"
     since = f"for {'up to ' if count > 1 else ''}{duration(stuck['for_s'])}"

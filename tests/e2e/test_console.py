@@ -244,6 +244,22 @@ def test_after_a_deploy_one_group_of_failed_calls_is_finished_with_one_key_each(
     assert page.locator("#planted").count() == 0
 
 
+def test_a_call_that_has_undone_its_work_takes_a_choice_when_it_is_parked_or_has_failed(page, gateway, client, order_id):
+    console_shop.bugs.add("undo")
+    for name in ("parked", "failed"):
+        with pytest.raises((KeyError, ValueError)):
+            client.actor(Purchase, f"{order_id}-{name}").undo()
+    console_shop.bugs.clear()
+    client.actor(Purchase, f"{order_id}-parked").undo.handle(1).resume()
+    for name, seq, label, charges in ("parked", 2, "Go on anyway", 1), ("failed", 1, "Start afresh", 2):
+        visit(page, gateway, "actor", **{"class": "Purchase", "id": f"{order_id}-{name}", "open": seq})
+        expect(status_of(entry(page, seq))).to_have_text(name)
+        button(entry(page, seq), label).click()
+        confirm(page, label)
+        expect(status_of(entry(page, 2))).to_have_text("succeeded")
+        assert len({key for order, key in console_shop.bank if order == f"{order_id}-{name}"}) == charges
+
+
 def test_the_first_page_shows_the_parts_and_plots_the_traffic(page, gateway, order):
     visit(page, gateway)
     expect(card(page, "Partitions").locator("tbody tr")).to_have_text([re.compile("open")])

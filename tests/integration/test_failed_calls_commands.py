@@ -13,7 +13,7 @@ import typer
 
 from local_system.scripts import DEADLINE_S
 from local_system.waiting import eventually
-from trilogue import App, CallFailed, Context, SyncClient, TerminalError, launch
+from trilogue import App, CallFailed, Context, RetryPolicy, SyncClient, TerminalError, launch, retried
 from trilogue.cli import main as cli
 from trilogue.client.commits.failures import resuming
 from trilogue.durable.management import failure_counts
@@ -22,6 +22,7 @@ TEXT = "[/x]\x1b[2J\u202e\nforged"
 app = App("shop")
 bugs = set()
 charges = []
+refunds = []
 
 
 @app.actor
@@ -32,6 +33,17 @@ class Order:
         if bugs:
             raise KeyError("trackng")
         return "paid"
+
+    async def place(self, ctx: Context) -> str:
+        try:
+            return await self.pay(ctx)
+        except KeyError:
+            await ctx.once("refund", refunds.append, ctx.key)
+            raise
+
+    @retried(RetryPolicy(attempts=1))
+    async def bill(self, ctx: Context) -> None:
+        await self.pay(ctx)
 
     def refuse(self) -> None:
         raise TerminalError(TEXT)
@@ -143,6 +155,9 @@ def test_bad_selections_and_calls_that_cannot_be_resumed_are_reported(trilogue, 
         ("calls --error-type KeyError", 2, "add --status failed"),
         ("handlers retry shop --all --method pay", 2, "add --status failed"),
         ("handlers retry shop --status parked", 2, "only failed"),
+        ("handlers retry shop --all --include-closed", 2, "add --status failed"),
+        ("handlers retry shop Order/b --anyway --afresh", 2, "choose one"),
+        ("handlers retry shop --anyway", 2, "name the sessions"),
         ("handlers retry shop --seq 1", 2, "exactly one session"),
         ("handlers retry shop Order --status failed", 2, "CLASS/ID"),
         ("handlers retry shop --status failed --class Ordre", 2, "its classes: Order, Zone"),
@@ -164,3 +179,58 @@ def test_bad_selections_and_calls_that_cannot_be_resumed_are_reported(trilogue, 
     with contextlib.redirect_stderr(errors := io.StringIO()):
         assert cli.run(["handlers", "retry", "shop", "--status", "failed", "--yes", "--address", address]) != 0
     assert "may not resume calls" in errors.getvalue()
+
+
+def parked(trilogue):
+    return [one["id"] for one in trilogue("calls --status parked --json")[1]["calls"]]
+
+
+def test_a_choice_reaches_only_the_calls_that_were_named_or_shown(trilogue):
+    with SyncClient("ann") as client:
+        client.actor(Order, "bug").bill.send()
+        handles = {id: client.actor(Order, id).place.start() for id in "abcde"}
+        eventually(lambda: len(listed(trilogue)) == 5 and parked(trilogue), DEADLINE_S, "all calls have failed")
+        bugs.clear()
+        assert "repeats its finished steps" in trilogue("handlers retry shop Order/e --status failed --afresh --yes")[1]
+        trilogue("handlers retry shop --status failed --yes")
+        eventually(lambda: parked(trilogue) == ["a", "b", "bug", "c", "d"], DEADLINE_S, "the resumed calls are parked")
+        for command in "handlers status", "status", "doctor":
+            text = " ".join(trilogue(command)[1].split())
+            assert re.search(r"--anyway shop Order/\w` to go on, or `.*? --afresh shop Order/\w`", text), text
+            assert "fix it, then" in text
+        anyway, _ = suggested(trilogue("timeline Order a")[1].splitlines()[-1])
+        assert trilogue(anyway) == (0, "Order/a is being retried\n")
+        assert trilogue("handlers retry shop Order/b --seq 1 --anyway") == (0, "Order/b is being retried\n")
+        code, text = trilogue("handlers retry shop --all --afresh")
+        assert (code, re.findall(r"(Order/\w+): step 'refund' .* gets there\n", text)) == (2, ["Order/c", "Order/d"])
+        assert "left out: 1 session parked for other reasons" in text
+        assert trilogue("handlers retry shop --all --afresh --yes --json")[1]["changed"] == {"Order/c": True, "Order/d": True}
+        assert [one.resume().result(DEADLINE_S) for one in handles.values()] == 5 * ["paid"]
+        assert [sum(f"Order/{id}/" in key for key in charges) for id in handles] == [1, 1, 2, 2, 2]
+        assert parked(trilogue) == ["bug"]
+
+
+def test_closed_calls_and_refusals_are_left_out_unless_they_are_selected(trilogue, client):
+    client.actor(Order, "b").pay.handle(1).cancel()
+    bugs.clear()
+    left_out = "1 closed call (to select, pass --include-closed) and 6 refusals (to select, pass --include-refusals)"
+    text = trilogue("calls --status failed")[1]
+    assert re.search(r"Order +b +1 +pay .* closed", text)
+    assert left_out in text
+    assert "failed, closed" in trilogue("timeline Order b")[1]
+    counts = trilogue("handlers status --json")[1]["groups"][0]["failed"]
+    assert (counts["errors"], counts["refusals"], counts["closed"]) == (3, 6, 1)
+    code, text = trilogue(f"{suggested(text)[0]} --yes")
+    assert (code, "3 calls are resumed" in text, left_out in text) == (0, True, True)
+    eventually(lambda: not trilogue("calls --json")[1]["calls"], DEADLINE_S, "the continuations have run")
+    assert listed(trilogue) == [*["Order/a.refuse"] * 6, "Order/b.pay"]
+    assert not [one for one in trilogue("doctor --json")[1]["findings"] if one["topic"] == "calls"]
+    assert suggested(trilogue("handlers status")[1] + trilogue("handlers retry shop Order/a Order/b")[1]) == []
+    for options, resumed, closed, refusals in [
+        ("--include-refusals", 6, 1, 0),
+        ("--error-type TerminalError", 6, 0, 0),
+        ("--include-closed", 1, 0, 6),
+    ]:
+        report = trilogue(f"handlers retry shop --status failed --yes --json {options}")[1]
+        assert (len(report["resumed"]), report["left_out"]) == (resumed, {"closed": closed, "refusals": refusals})
+        eventually(lambda: not trilogue("calls --json")[1]["calls"], DEADLINE_S, "the continuations have run")

@@ -134,6 +134,13 @@ class Purchase:
         self.is_done = True
         return "placed"
 
+    async def undo(self, ctx: Context) -> None:
+        try:
+            await charge_then_fail(ctx, "undo")
+        except Exception:
+            await ctx.once("refund", list)
+            raise
+
     @read_only
     def has_finished(self) -> bool:
         return self.is_done

@@ -257,6 +257,23 @@ async def test_errors_precede_refusals_and_only_what_was_counted_is_resumed_once
 
 
 @in_system
+async def test_a_closed_call_is_counted_apart_and_resumed_only_alone(system):
+    async with serving(system) as console:
+        cancelled, _ = [await system.client.actor(Order, actor_id).pay.start() for actor_id in "ab"]
+        await asyncio.sleep(1)
+        bugs.clear()
+        counted = await console.selection()
+        await cancelled.cancel()
+        [kind], selection = (await console.get("failures")).json["kinds"], (await console.get("selection", **PAY)).json
+        assert (kind["count"], kind["closed"], selection["calls"], selection["closed"]) == (1, 1, counted[1:], 1)
+        assert (await timeline(system, "a"))["entries"][0]["failure"]["is_closed"]
+        assert (await console.resume(counted)).json["results"] == [{"problem": "the call was closed meanwhile"}, {"seq": 2}]
+        alone = {"calls": counted[:1], "include_closed": True}
+        assert (await console.post("/console/api/resume", alone | {"choice": "again"})).status == 400
+        assert (await console.post("/console/api/resume", alone)).json["results"] == [{"seq": 2}]
+
+
+@in_system
 async def test_a_group_that_is_too_large_to_count_says_so(system):
     async with serving(system) as console:
         for actor_id in "abc":

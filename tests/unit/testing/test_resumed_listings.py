@@ -92,6 +92,18 @@ def test_a_resumed_call_that_refuses_is_a_refusal_and_its_handle_selects_it(syst
     assert handle.resume().result() is None
 
 
+def test_a_call_that_was_closed_since_the_listing_is_left_out(system, caplog):
+    system.start(app)
+    cancelled, _ = (fail(system, id, KeyError("bug")) for id in "ab")
+    calls = listed(system, "failed")
+    cancelled.cancel()
+    assert app.resume(system.client, calls) == [None, 2]
+    assert "left out 1 closed call (to select, pass include_closed=True)" in caplog.text
+    assert [(one.id, one.is_closed) for one in listed(system, "failed")] == [("a", True)]
+    assert app.resume(system.client, calls, include_closed=True) == [2, 2]
+    assert listed(system, "failed") == []
+
+
 OUTCOMES = [("anyway", ["charge 0", "refund 0", "ship 0"]), ("afresh", ["charge 0", "refund 0", "charge 1", "ship 1"])]
 
 

@@ -70,7 +70,8 @@ class ChildHandle(Generic[R]):
     """A stored call, as a handler or an actor's method sees it: ``await ctx.actor(Booking, id).hold.start()``.
 
     Like a step, each use takes effect once, and a replay gets its recorded outcome. A handle is valid only until its handler
-    returns. To reach the call later, store `seq`, and pass it to `OneWayMethod.handle`.
+    returns. To reach the call later, store `seq`, and pass it to `OneWayMethod.handle`. If the call fails and is resumed, its
+    handles reach the continuation.
     """
 
     def __init__(self, owner: HandleOwner, method: MethodInterface, stored: StoredCall) -> None:
@@ -81,7 +82,7 @@ class ChildHandle(Generic[R]):
         """The seq of the call's message in the actor's session."""
 
     async def result(self) -> R:
-        """Wait for the result. Each wait gets the same outcome, and cancelling one leaves the call as it is.
+        """Wait for the result. Each wait gets the same result, and cancelling one leaves the call as it is.
 
         For a call that this handler has started, this has the timeout and the errors of an awaited call. For any other call,
         it waits without a limit, and raises `NoResult` if that call is one-way or its result has expired.

@@ -41,6 +41,10 @@ class Order:
         ctx.emit("waiting for a price")
         return await ctx.receive("price", Decimal)
 
+    async def book(self, ctx: Context) -> None:
+        await ctx.once("hold", str)
+        raise KeyError("seat")
+
     @internal
     async def audit(self, ctx: Context) -> None:
         await ctx.receive("approval", bool)
@@ -158,6 +162,17 @@ async def test_a_sleeping_call_stays_its_caller_s_after_its_message_is_gone(syst
             assert (await ann("GET", call)).json == "10.50"
         assert [(await stream).body.count(text) for text in (b"waiting for a price", b"event: end")] == [1, 1]
         assert (await ann("POST", f"{call}/cancel")).json == {"cancelled": False}
+
+
+@in_system
+async def test_a_failed_call_stays_its_caller_s_and_its_result_names_the_run_that_compensates(system):
+    async with shop(system) as (ann, bob, _):
+        call = await start(ann, "Order/a/book")
+        assert "resumed_as" not in (await ann("GET", call)).json["error"]
+        await system.client.trim("Order/a", before=2)
+        assert (await bob("POST", f"{call}/cancel")).status == 403
+        assert (await ann("POST", f"{call}/cancel")).json == {"cancelled": True}
+        assert (await ann("GET", call)).json["error"]["resumed_as"] == 2
 
 
 @in_system

@@ -7,6 +7,7 @@ from datetime import timedelta
 import pytest
 
 from trilogue import App, CallFailed, CallTimeout, Context, NoResult, RetryPolicy, TerminalError, retried
+from trilogue.durable.workers.partition import failure_keeper
 from trilogue.testing import at_every_crash_point
 
 app = App("identity")
@@ -180,6 +181,20 @@ def test_a_keyed_signal_counts_once_for_all_seqs(system):
     assert all(one.signal("vote", key, key=key) for key in ("ann", "bob") for one in (later, handle))
     system.advance(hours=1)
     assert later.result() == ["ann", "bob"]
+
+
+def test_a_signal_that_is_stored_while_its_call_fails_reaches_the_continuation(system, monkeypatch):
+    keep_work, stored, method = failure_keeper.keep_work, [], system.client.actor(Parcel, "a").ship
+
+    async def keep_and_signal(*args):
+        kept = await keep_work(*args)
+        stored.append(await asyncio.to_thread(lambda: method.handle(1).signal("go", "just in time")))
+        return kept
+
+    monkeypatch.setattr(failure_keeper, "keep_work", keep_and_signal)
+    later = failed_parcel(system, "ship", True).resume()
+    system.advance(hours=1)
+    assert (stored, later.result()) == ([True], ["just in time"])
 
 
 def test_a_cancel_closes_a_failure_which_an_operator_may_still_resume(system):

@@ -24,15 +24,14 @@ from typing import Final
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.contests import Begun
 from trilogue.actors.protocol.errors import NoResult, Overloaded, Unavailable, UsageError, VersionMismatch
-from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.format.wire_messages import CHOICES_SINCE, MessageType
 from trilogue.client.calls.cancellations import Cancellation, is_cancellation
-from trilogue.client.calls.choices import Choice
 from trilogue.client.commits.amending import CommitConflict, NumberedCommit, amend_commit
 from trilogue.client.commits.commits import SIGNALLED, GroupSessionNames, HandlerCommit
 from trilogue.client.commits.failures.chains import PresentRun, present_run
 from trilogue.client.commits.failures.kept import publish
 from trilogue.client.commits.failures.notes import FailureNote, NoteKind
-from trilogue.client.commits.failures.resuming import resume_calls
+from trilogue.client.commits.failures.resuming import check_resuming, resume_calls
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.commits.record_io import with_timers
 from trilogue.client.commits.signalling import POLL_S_MAX, check_workers, poll_commit
@@ -183,8 +182,10 @@ async def call_off(
         return run, Verdict.CANCELLED
     if run.has_failed and stops:
         with contextlib.suppress(VersionMismatch):  # An earlier release would not find the stop, and would finish the call.
-            await resume_calls(access.parts, names.group, session, [lambda _: run.failure], Choice.ANYWAY)
-            run = await present_run(access, names, session, seq)
+            await check_resuming(access, names.group, CHOICES_SINCE)
+            await resume_calls(access.parts, names.group, session, [lambda _: run.failure])
+            if not (run := await present_run(access, names, session, seq)).has_ended:
+                return run, Verdict.STOPPING  # A second stop would end the call at once if the first has parked it.
     is_waiting = run.unfinished and not (run.has_journal or run.commit.has_begun(run.seq))
     cancel = partial(cancel_calls, stops=stops, newest=run.newest, have_begun=_has_begun(seq, run, stops=stops))
     verdicts = await cancel(access, names, session, run.unfinished if is_waiting else [run.seq], Cancellation.REQUESTED)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from trilogue.actors.protocol.errors import Unavailable, UsageError
+from trilogue.actors.protocol.format.wire_messages import CHOICES_SINCE
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.calls.choices import Choice
 from trilogue.client.commits import record_io
@@ -27,7 +28,7 @@ async def with_choice(
         return commit.retried()
     if commit.claim is not None:
         raise UsageError(f"{session!r} is running an attempt at its call: choose once that has ended")
-    await check_resuming(access, names.group, choice)
+    await check_resuming(access, names.group, CHOICES_SINCE)
     if (logged := await record_io.journal_of(access, names, session, commit)) is None:
         raise Unavailable(MISSING_JOURNAL)
     journal, retried = journal_of(commit.steps, logged), commit.retried()

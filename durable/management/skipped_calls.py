@@ -7,6 +7,7 @@ from contextlib import suppress
 from trilogue.actors.protocol.errors import VersionMismatch
 from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.actors.protocol.format.records import headers_of
+from trilogue.actors.protocol.format.wire_messages import CONTINUATIONS_SINCE
 from trilogue.actors.protocol.ids import sender_id_of
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.client.calls.parties import StoredEvent
@@ -43,7 +44,7 @@ async def keeping_skipped(
         await publish(access, names, session, earlier)
     note, _ = await keep_work(access, names, session, ended)
     with suppress(VersionMismatch):
-        await check_resuming(access, names.group, None)
+        await check_resuming(access, names.group, CONTINUATIONS_SINCE)
         note = note._replace(may_continue=True)
     return skipped._replace(failure_note=pack(note))
 

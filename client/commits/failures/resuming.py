@@ -47,9 +47,10 @@ async def resume_calls(
     await parts.links.layout()
     parts.links.routes.trust.need_all_rights("resume calls")
     results: list[int | NoResult] = []
+    needed = CONTINUATIONS_SINCE if choice is None else CHOICES_SINCE
 
     async def once(access: PartitionAccess, names: GroupSessionNames) -> None:
-        _, actor = await asyncio.gather(check_resuming(access, group, choice), failures_of(access, names, session))
+        _, actor = await asyncio.gather(check_resuming(access, group, needed), failures_of(access, names, session))
         while len(results) < len(pickers):
             results.append(await _resume(access, names, actor, pickers[len(results)](actor), choice))
 
@@ -57,15 +58,14 @@ async def resume_calls(
     return results
 
 
-async def check_resuming(access: PartitionAccess, group: str, choice: Choice | None) -> None:
-    """Raise `VersionMismatch` if an earlier release would refuse a continuation, or would ignore the choice."""
-    needed = CONTINUATIONS_SINCE if choice is None else CHOICES_SINCE
+async def check_resuming(access: PartitionAccess, group: str, needed: int) -> None:
+    """Raise `VersionMismatch` unless the workers have this wire version: `CONTINUATIONS_SINCE` or `CHOICES_SINCE`."""
 
     def read(status: Any) -> int:
         return int(status.get("worker_versions", {group: 0}).get(group, needed))
 
     if await access.links.ask(access.log, read, MessageType.STATUS) < needed:
-        what = "resume calls" if choice is None else "let a call go on anyway or start afresh"
+        what = "resume calls" if needed == CONTINUATIONS_SINCE else "let a call go on anyway or start afresh"
         raise VersionMismatch(f"an earlier release cannot {what}: upgrade all machines and {group}'s workers")
 
 

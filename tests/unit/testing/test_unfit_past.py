@@ -171,8 +171,12 @@ class Order:
             await ctx.actor(Service, "bank").run("check")
         else:
             await ctx.actor(Service, "bank").run("charge", total)
-        bug("own")
-        await do(ctx, "ship")
+        try:
+            bug("own")
+            await do(ctx, "ship")
+        except asyncio.CancelledError:
+            await do(ctx, "refund", total)
+            raise
 
     async def reference(self, ctx: Context, draw: str, in_task: bool) -> None:
         def drawn():
@@ -509,3 +513,39 @@ def test_a_new_wait_after_all_recorded_work_begins(system):
     deploy(system, "renamed")
     system.advance(days=120)
     assert handle.done()
+
+
+# ---------------------------------------------------------------------- the stop of a failed call is no choice
+
+
+@pytest.mark.parametrize("edits", [(), ["ships by call"]])
+def test_stopping_a_failed_call_does_not_ship_what_it_has_refunded(system, edits):
+    world.bugs.add("own")
+    handle = system.client.actor(Order, "1").saga.start()
+    system.settle()
+    deploy(system, *edits)
+    assert handle.cancel(running=True)
+    system.settle()
+    assert (world.effects, app.calls(system.client)) == (["charge", "refund", "apologize"], [])
+
+
+@pytest.mark.filterwarnings("error")
+def test_stopping_a_failed_call_that_has_acted_on_its_failure_runs_nothing_again(system):
+    world.bugs.add("ship")
+    handle = system.client.actor(Order, "1").saga.start()
+    system.settle()
+    deploy(system)
+    assert handle.cancel(running=True)
+    system.settle()
+    assert world.effects == ["charge", "refund"]
+    assert app.calls(system.client) == [one for one in app.calls(system.client, status="failed") if not one.is_closed] == []
+
+
+def test_stopping_a_failed_call_does_not_compensate_for_a_newer_state(system):
+    order = failed_checkout(system, "argument")
+    order.add(500)
+    deploy(system)
+    assert order.check_out.handle(2).cancel(running=True)
+    system.settle()
+    assert world.effects == [("charge", 10)]
+    assert "state has changed" in reason_of(system)

@@ -18,6 +18,7 @@ from contextvars import Context
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from trilogue.durable.replay.asyncio_internals import ended_joins
 from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
 from trilogue.durable.replay.journal import CallJournal, CallRecord, JournalEntry, Kind, Subject
 from trilogue.durable.replay.matching.waits import WaitName
@@ -68,10 +69,11 @@ class ReplayOrder:
         self.recorded = set(self.line)  # The recorded entries that have not passed.
         self.replayed_s = branches.root.resumed_s  # When the last of them passed.
         self.on_stall: Callable[[], None] = lambda: None
-        self.has_waits = False  # If so, a suspension depends on `is_quiet`.
+        self.has_waits = False  # If so, a suspension depends on `has_settled`.
         self._journal = journal
         self._branches = branches
         self._on_fire = on_fire
+        self._ended_joins: set[object] = set()
         self._quiet = self._iterations = self._uninterrupted = 0
         self._is_ticking = self._is_closed = False
 
@@ -205,9 +207,13 @@ class ReplayOrder:
         if self.waiters or self.deferred or self.timers or (self.has_waits and not self.recorded):
             self._start_ticking()
 
-    @property
-    def is_quiet(self) -> bool:
-        """Whether the branches have reacted to all that has happened."""
+    def has_settled(self) -> bool:
+        """Return whether the branches have reacted to all that has happened. This visits each of them."""
+        known = self._ended_joins
+        self._ended_joins = {one for branch in self._branches.by_task.values() for one in ended_joins(branch.task)}
+        if self._ended_joins - known:  # An end passes through nested joins one iteration at a time, and they give no notice.
+            self.stir()
+            return False
         return self._quiet >= QUIET_ITERATIONS
 
     def give(self, entry: JournalEntry) -> None:
@@ -252,7 +258,7 @@ class ReplayOrder:
         self._is_ticking = False
         if not self._is_closed:
             self._advance()
-        if self.has_waits and not self.is_quiet:
+        if self.has_waits and self._quiet < QUIET_ITERATIONS:
             self.stir()
 
     def _advance(self) -> None:
@@ -264,7 +270,7 @@ class ReplayOrder:
             self._end_replay()
         elif first is not None and self._may_pass(first):
             self.give(first)
-        elif self.recorded:
+        elif self.recorded and (self._iterations >= RESTLESS_ITERATIONS_MAX or self.has_settled()):
             self.on_stall()
 
     def _may_pass(self, entry: JournalEntry) -> bool:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.durable.call_machine import OpenWait
-from trilogue.durable.replay.asyncio_internals import Waiting, ended_joins, fail_join, is_blocked, waiting_of
+from trilogue.durable.replay.asyncio_internals import Waiting, fail_join, is_blocked, waiting_of
 from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.branches import Branch
 from trilogue.durable.replay.journal import CallTooLong, JournalEntry, Kind
@@ -58,7 +58,6 @@ class WaitRunner:
         self._matcher = WaitMatcher(attempt.journal)
         self._pending: dict[Branch, asyncio.Future[None]] = {}
         self._woken: dict[OpenWait, asyncio.Future[None]] = {}
-        self._ended_joins: set[asyncio.Future[Any]] = set()
         attempt.order.has_waits = attempt.branches.loop is not None
 
     async def wait(self, name: str, delay_us: int | None, codec: Parameter | None = None, *, until_us: int = 0) -> Any:
@@ -190,12 +189,7 @@ class WaitRunner:
     def only_waits(self) -> bool:
         """Whether each branch is idle (rule 5)."""
         order, branches = self._attempt.order, self._attempt.branches.by_task.values()
-        if order.line or order.deferred or not all(map(self._is_idle, branches)):
-            return False
-        known, self._ended_joins = self._ended_joins, {one for branch in branches for one in ended_joins(branch.task)}
-        if self._ended_joins - known:  # An end passes through nested joins one iteration at a time, and they give no notice.
-            order.stir()
-        return order.is_quiet
+        return not (order.line or order.deferred) and all(map(self._is_idle, branches)) and order.has_settled()
 
     def _is_idle(self, branch: Branch) -> bool:
         woken = self._pending.get(branch)

@@ -22,7 +22,7 @@ from trilogue.durable.workers.calls.call_tasks import RunningCalls
 from trilogue.durable.workers.calls.suspensions import Suspensions
 from trilogue.testing import TestSystem
 
-CI_SEEDS = range(10)
+CI_SEEDS = (*range(9), 62)  # The last one replays a deeply nested join.
 CALLS = 3
 HOUR_S = 3600
 YEAR_S = 365 * 24 * HOUR_S
@@ -236,7 +236,7 @@ def history_of(seed, random):
     return sorted((at - began, id, name) for at, id, name in world.history), outcomes
 
 
-@pytest.mark.parametrize("seeds", [CI_SEEDS, full_size(range(10, 300))], ids=str)
+@pytest.mark.parametrize("seeds", [CI_SEEDS, full_size(range(9, 300))], ids=["few", "many"])
 def test_no_suspension_changes_or_delays_what_a_call_does(seeds):
     suspensions = 0
     for seed in seeds:

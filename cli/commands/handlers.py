@@ -145,20 +145,14 @@ def _point_to_failed_calls(
 
 
 def _order(
-    what: operator_commands.Order,
-    group: str,
-    sessions: Sequence[str],
-    everything: bool,
-    address: Address,
-    data: Data,
-    choice: Choice | None = None,
+    what: operator_commands.Order, group: str, sessions: Sequence[str], everything: bool, address: Address, data: Data
 ) -> dict[str, bool]:
     if bool(sessions) == everything or (everything and what == "pause"):
         raise UsageError("name the sessions" + ("" if what == "pause" else ", or pass --all"))
     with reporting_interruption(
         "changing the sessions", "see `trilogue handlers status`, and repeat the command for any session that is behind"
     ):
-        return run(handler_groups.order(locate(address, data), group, sessions, what, choice))
+        return run(handler_groups.order(locate(address, data), group, sessions, what))
 
 
 def _changes_in_words(done: dict[str, bool], changed: str, same: str) -> list[str]:
@@ -203,18 +197,21 @@ def retry(
     if sessions and everything:
         raise UsageError("name the sessions, or pass --all")
     choice = choice_of(anyway=anyway, afresh=afresh)
-    if status is None and seq is None and (choice is None or not everything):
-        changed = _order("retry", group, sessions, everything, address, data, choice)
+    is_of_parked = status is None and seq is None
+    if is_of_parked and (choice is None or not (sessions or everything)):
+        changed = _order("retry", group, sessions, everything, address, data)
         if not json:
-            _point_to_failed_calls(group, changed, address, data, choice)
+            _point_to_failed_calls(group, changed, address, data)
         end_with({"group": group, "changed": changed}, json, _changes_in_words(changed, *ORDERS["retry"][1:]))
     command = Retry(locate(address, data), group, choice, Confirmation(is_given=yes, is_quiet=json))
     command.system.trust.need_all_rights("resume calls")
     parked = None if seq is None else command.parked_call(sessions[0], seq)
-    if status is None and everything and choice is not None:
-        parked = command.undecided_calls(choice)
+    if is_of_parked and choice is not None:
+        parked = command.undecided_calls(choice) if everything else dict.fromkeys(sessions)
     if parked is not None:
         changed, refused = command.retry(parked)
+        if not json:
+            _point_to_failed_calls(group, changed, address, data, choice)
         lines = _changes_in_words(changed, *ORDERS["retry"][1:]) if changed or not refused else []
         lines += [one["reason"] for one in refused]
         end_with({"group": group, "changed": changed, "refused": refused}, json, lines, not refused)

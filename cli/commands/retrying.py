@@ -9,6 +9,7 @@ from trilogue.actors.protocol.errors import Unavailable, counted
 from trilogue.cli.commands.failed_calls import CallOptions, Confirmation, confirm_choice, confirm_resuming
 from trilogue.cli.commands.output import print_lines
 from trilogue.cli.operations import resuming
+from trilogue.cli.operations.resuming import ParkedSeqs
 from trilogue.client.calls.choices import Choice
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.terminal import reporting_interruption, run
@@ -32,14 +33,14 @@ class Resumption(NamedTuple):
 
 
 class Retry(NamedTuple):
-    """One run of the command. A mapping of parked calls has the seq by the session, or 0 for a scheduled call."""
+    """One run of the command."""
 
     system: LocatedSystem
     group: str
     choice: Choice | None
     confirmation: Confirmation
 
-    def undecided_calls(self, choice: Choice) -> dict[str, int]:
+    def undecided_calls(self, choice: Choice) -> ParkedSeqs:
         """Return the parked calls that ask for a choice, once the user has agreed."""
         with reporting_interruption("counting the parked calls", "nothing was resumed"):
             parked = run(resuming.parked_sessions(self.system, self.group))
@@ -50,13 +51,13 @@ class Retry(NamedTuple):
                 confirm_choice(undecided, choice, self.confirmation)
         return {one["session"]: one["seq"] or 0 for one in undecided}
 
-    def parked_call(self, session: str, seq: int) -> dict[str, int] | None:
+    def parked_call(self, session: str, seq: int) -> ParkedSeqs | None:
         """Return the call if it is parked. Only a choice follows it to a later seq, so that a repeated command does nothing."""
         with reporting_interruption("looking for the call", "nothing was resumed"):
             found = run(resuming.parked_seq(self.system, self.group, session, seq))
         return {session: found} if found is not None and (found == seq or self.choice is not None) else None
 
-    def retry(self, parked: dict[str, int]) -> tuple[dict[str, bool], list[dict[str, Any]]]:
+    def retry(self, parked: ParkedSeqs) -> tuple[dict[str, bool], list[dict[str, Any]]]:
         """Return what `resuming.retry_parked` does."""
         with reporting_interruption("changing the sessions", _PARTLY_RESUMED):
             return run(resuming.retry_parked(self.system, self.group, parked, self.choice))

@@ -75,6 +75,8 @@ def _entry_lines(entry: TimelineEntry) -> Iterator[str]:
     for signal in entry["signals"]:
         yield f"{_INDENT}signal {signal['name']} is not received yet: {_text_of(signal['value'])}"
     yield _INDENT + _outcome_text(entry)
+    if entry["failure"] is not None and entry["failure"]["is_refusal"]:
+        yield f"{_INDENT}its error is a refusal:"
     if (failure := entry["error"]) is not None and entry["status"] not in ("cancelled", "stopped"):
         if entry["status"] in ("succeeded", "running", "suspended"):
             yield f"{_INDENT}earlier error:"
@@ -93,7 +95,6 @@ def _outcome_text(entry: TimelineEntry) -> str:
     if entry["retry_ms"] is not None:
         text += f", the next at {local_time(1000 * entry['retry_ms'])}"
     if (failure := entry["failure"]) is not None:
-        text += ", a refusal" if failure["is_refusal"] else ""
         text += f", resumed as {failure['resumed_as']}" if failure["resumed_as"] else ", closed" if failure["is_closed"] else ""
     if entry["is_stopping"]:
         text += ", being stopped"

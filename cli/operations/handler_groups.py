@@ -15,7 +15,6 @@ from importlib.util import find_spec
 from trilogue.actors.protocol.errors import LaunchError, Unavailable, UsageError, counted
 from trilogue.cli.operations.user_code import describe_failure, importing_from_source, print_traceback
 from trilogue.client import Client
-from trilogue.client.calls.choices import Choice
 from trilogue.client.connection.discovery import own_namespace
 from trilogue.cluster.app import App
 from trilogue.cluster.locate import LocatedSystem, client_of, stop_workers
@@ -77,9 +76,7 @@ async def status(system: LocatedSystem, group: str | None) -> list[group_status.
         return [await status_with_failures(client, name) for name in await groups_named(client, group)]
 
 
-async def order(
-    system: LocatedSystem, group: str, sessions: Sequence[str], what: operator_commands.Order, choice: Choice | None = None
-) -> dict[str, bool]:
+async def order(system: LocatedSystem, group: str, sessions: Sequence[str], what: operator_commands.Order) -> dict[str, bool]:
     """Apply the command `what` to `sessions`, and return {session: whether it changed}.
 
     If no sessions are given, "resume" applies to all paused sessions, and other commands to all sessions parked by failures.
@@ -96,10 +93,7 @@ async def order(
             if imported := sum(one["reason"].startswith(IMPORTED) for one in eligible):
                 text = f"warning: the imported calls of {counted(imported, 'actor')} now run again, with their steps"
                 write_lines(text, stderr=True)
-        done = {
-            session: await operator_commands.order(client, group, session, what, choice=choice)
-            for session in dict.fromkeys(sessions)
-        }
+        done = {session: await operator_commands.order(client, group, session, what) for session in dict.fromkeys(sessions)}
         await operator_commands.forget_unparked(client, group)
         return done
 

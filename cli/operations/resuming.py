@@ -29,6 +29,9 @@ from trilogue.durable.management.group_status import ParkedSession
 from trilogue.durable.management.resuming import Included, LeftOut, Omission, resume_listed
 from trilogue.durable.management.unfinished_calls import CallQuery
 
+ParkedSeqs = Mapping[str, int | None]
+"""The call that is meant in each session: its seq, 0 for a scheduled call, or None for whichever is parked."""
+
 
 async def select(
     system: LocatedSystem, group: str, sessions: Sequence[str], class_name: str | None, query: CallQuery
@@ -96,14 +99,15 @@ async def parked_seq(system: LocatedSystem, group: str, session: str, seq: int) 
 
 
 async def retry_parked(
-    system: LocatedSystem, group: str, seqs: Mapping[str, int], choice: Choice | None
+    system: LocatedSystem, group: str, seqs: ParkedSeqs, choice: Choice | None
 ) -> tuple[dict[str, bool], list[dict[str, Any]]]:
-    """Retry each session that is still at its seq, or at a timer if that is 0.
+    """Retry each session that the call that is meant still holds up.
 
     Return {session: whether it changed}, and apart from that the calls that cannot take the choice.
     """
     changed, refused = {}, []
     async with client_of(system) as client:
+        await groups_named(client, group)
         for session, seq in seqs.items():
             try:
                 changed[session] = await operator_commands.order(client, group, session, "retry", seq, choice)

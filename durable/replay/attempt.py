@@ -185,11 +185,11 @@ class Attempt:
         if lineage and (reason := why_lost(lineage[0])) is not None:
             raise self.cannot_continue(f"the recorded failure of {label} cannot be loaded: {reason}")
 
-    def obstacle_to_failed(self) -> CannotContinue | None:
+    def obstacle_to_failed(self, *, is_retried: bool) -> CannotContinue | None:
         """Return why this code cannot continue the event, whose handler has raised. That may be over another call's outcome."""
         if self.obstacle is None:
             with contextlib.suppress(CannotContinue):
-                self.review(Occasion.FAILURE)
+                self.review(Occasion.RETRY if is_retried else Occasion.FAILURE)
         return self.obstacle
 
     def own_findings(self) -> MatchFindings:

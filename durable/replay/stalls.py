@@ -89,7 +89,7 @@ class Stalls:
         if entry.subject in self.reading:
             return False
         order, owner = self._order, self._owner_of(entry.subject)
-        if owner.is_held and (equal := self._calls_like(entry)):  # A pool has given its work to another branch.
+        if owner.is_held and (equal := self._calls_like(entry, "digest")):  # A pool has given its work to another branch.
             self._landmarks.is_order_lost = True
             order.insert(equal[0])
             return True
@@ -112,12 +112,9 @@ class Stalls:
         is_busy = not owner.is_inside and waiting_of(owner, self._branches) is Waiting.OTHER
         self._landmarks.is_order_lost |= is_locked or is_busy
         own = [one for one in order.deferred if owner in one.branch.lineage() and self._place_of(one) < entry.place]
-        placed = (
-            [one for one in order.deferred if one.has_place and one.subject is None]
-            if any(one.has_place for one in own)
-            else []
-        )
-        likely = self._calls_like(entry)[:1] or placed or retries or own
+        if placed := self._calls_like(entry, "branch")[:1]:  # Other calls with a place go along, because each detour is slow.
+            placed += [one for one in order.deferred if one.has_place and one is not placed[0]]
+        likely = self._calls_like(entry, "digest")[:1] or placed or retries or own
         self._take_detour(likely, is_locked, owner)
         return True
 
@@ -146,16 +143,16 @@ class Stalls:
         entry = None if request.subject is None or request.is_retry else self._journal.get(Kind.REQUESTED, request.subject)
         return -math.inf if entry is None else entry.place
 
-    def _calls_like(self, entry: JournalEntry) -> list[BranchRequest]:
-        """Return the deferred calls that have no record, and equal the entry's call. A wait has only a name."""
+    def _calls_like(self, entry: JournalEntry, field: str) -> list[BranchRequest]:
+        """Return the deferred calls that have no record, and equal the entry's call in this field. A wait has only a name."""
         if entry.kind == Kind.REQUESTED and isinstance(entry.subject, bytes):
             return [one for one in self._order.deferred if one.subject is None and one.wait == name_of(entry.subject)]
         if entry.kind != Kind.REQUESTED or not isinstance(entry.subject, int):
             return []
         record = self._journal.calls[entry.subject]
         calls = ((one, one.call) for one in self._order.deferred if one.subject is None and one.call)
-        wanted = record.session, record.method, record.digest
-        return [one for one, call in calls if (call.session, call.method, call.digest) == wanted]
+        wanted = record.session, record.method, getattr(record, field)
+        return [one for one, call in calls if (call.session, call.method, getattr(call, field)) == wanted]
 
     def _waits(self) -> set[Waiting]:
         """Return what the branches wait for, or only `Waiting.OTHER` while the same branch stays busy."""

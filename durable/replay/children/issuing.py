@@ -116,6 +116,7 @@ class CallIssuer:
             request.is_retry, seeker.is_retry = matchers.may_replace_failed(wait.record)
             request.has_place = matcher.own_place(seeker) is not None
             await attempt.defer(request)
+            request.has_place = False
             record = attempt.match_at_last(request.branch, matcher, seeker)
         if record is None:
             return None

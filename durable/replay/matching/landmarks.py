@@ -203,11 +203,6 @@ class Landmarks:
         section = self.section_at(start + 1, is_inserted=landmark in self._inserted)
         return section._replace(position=(start if offset > 0 else section.following) + offset)
 
-    def is_concurrent(self, position: int, branch: bytes) -> bool:
-        """Return whether the request with this position was made neither by the branch, nor by its ancestors or descendants."""
-        other = self._journal.origin_of(self.subject_at(position)).branch
-        return not (branch.startswith(other) or other.startswith(branch))
-
     def has_wait_between(self, first: int, second: int) -> bool:
         """Return whether a recorded wait lies between two positions, or at the later one."""
         return bisect_right(self._waits, first) != bisect_right(self._waits, second)

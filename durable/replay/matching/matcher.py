@@ -143,11 +143,7 @@ class Matcher:
     def _take_placed(self, seeker: Seeker, record: Record) -> Record | None:
         records, call, take = self.records, seeker.call, Take(seeker, record, Fit.PLACED)
         is_past_insertion = bool(seeker.passed.inserted) and not record.section.is_inserted
-        is_unordered = record.call.branch == call.branch and records.landmarks.is_concurrent(
-            record.section.previous, call.branch or b""
-        )
-        is_ahead = records.is_ahead(record, seeker) and not is_unordered
-        take.is_across = is_past_insertion or is_ahead or records.is_behind(record, seeker)
+        take.is_across = is_past_insertion or records.is_ahead(record, seeker) or records.is_behind(record, seeker)
         if record.call.branch in (call.branch, *seeker.lineage, None):
             keys = (_keyed(call, (branch, record.section.previous)) for branch in (call.branch, *seeker.lineage))
             take.is_out_of_turn = call.branch in self._strays or any(

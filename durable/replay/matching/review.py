@@ -36,7 +36,8 @@ class Occasion(Enum):
     WORK = auto()
     WAIT = auto()  # A new one, which may take months.
     RETURN = auto()
-    FAILURE = auto()
+    RETRY = auto()
+    FAILURE = auto()  # The last one, which may be due to a wrong outcome.
 
 
 class Review:

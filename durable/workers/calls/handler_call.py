@@ -307,7 +307,11 @@ class HandlerCall(CallServices):
         if self.is_over:
             return None
         if self.unreadable is None and not is_unreadable_item(error):
-            return None if self._requests is None else self._requests.attempt.obstacle_to_failed()
+            if self._requests is None:
+                return None
+            policy = self.handled.handler.retry if self.runner is None else self.runner.retry_of(self._stored_event())
+            is_retried = all(most is None or self.attempt < most for most in (policy.attempts, attempts_allowed_by(error)))
+            return self._requests.attempt.obstacle_to_failed(is_retried=is_retried)
         if self.stored_steps or (self._requests is not None and self._requests.attempt.journal.requests):
             return error
         if self.unreadable in (UnreadablePart.STATE, None) and self._done_state:

@@ -104,6 +104,14 @@ def test_a_call_in_the_place_of_two_others_parks_whatever_its_arguments_look_lik
         run(in_turn(people[:2]), in_turn(people[2:]))
 
 
+def test_an_attempt_that_fails_between_calls_with_times_is_retried():
+    async def failing(ctx):
+        await pay(ctx, "a", time.time())
+        raise ConnectionError("a look-up has failed")
+
+    assert run(in_turn("abc", time.time), failing, in_turn("abcd", time.time)) == ([*"abcd"], [*"abcd"])
+
+
 def test_a_wrong_record_that_new_work_has_followed_parks_the_call_and_names_both():
     with pytest.raises(HandlerFailed, match=r"pay\(person='b'.*pay\(person='a'"):
         run(in_turn("a"), in_turn("bca"))

@@ -24,6 +24,7 @@ from uuid import UUID
 from zlib_ng.zlib_ng import crc32
 
 from trilogue.client.values.collections.base import DurableCollection
+from trilogue.client.values.fingerprints import captured_by
 from trilogue.client.values.value_format import PRIMITIVES
 
 NO_DIGEST: Final = 0
@@ -79,7 +80,7 @@ class _Reading:
         if cls is partial:
             return value.func, *value.args, *(sorted(value.keywords.items()) if value.keywords else ())
         if cls is FunctionType:
-            return *(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values(), *(value.__closure__ or ())
+            return captured_by(value)
         if cls is MethodType:
             return (value.__self__,)
         if cls is CellType:

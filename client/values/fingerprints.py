@@ -119,11 +119,16 @@ def parts_of(function: Any) -> list[Any]:
             parts += name, function.keywords[name]
         return parts
     if isinstance(function, FunctionType):
-        defaults = *(function.__defaults__ or ()), *(function.__kwdefaults__.values() if function.__kwdefaults__ else ())
-        return [function.__code__, id(function.__globals__), *defaults, *(function.__closure__ or ())]
+        return [function.__code__, id(function.__globals__), *captured_by(function)]
     if isinstance(function, MethodType):
         return [*parts_of(function.__func__), function.__self__]
     return [function]
+
+
+def captured_by(function: FunctionType) -> tuple[Any, ...]:
+    """Return a function's defaults, and the cells of its captured variables."""
+    keyword_defaults = function.__kwdefaults__.values() if function.__kwdefaults__ else ()
+    return *(function.__defaults__ or ()), *keyword_defaults, *(function.__closure__ or ())
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -1,10 +1,14 @@
-"""Trees of calls fail at random, and operators resume random parts of them while workers crash. Each call counts once."""
+"""Calls fail at random, and operators resume them while workers crash: in deep trees, and in `agency_histories.py`."""
 
 import asyncio
 import logging
 import random
 from collections import defaultdict
 from dataclasses import dataclass, field
+
+import agency_histories
+import pytest
+from agency_histories import History
 
 from sizes import sizes
 from trilogue import App, Context
@@ -88,3 +92,16 @@ def test_each_call_takes_effect_once_and_under_one_key(seeds, caplog):
     caplog.set_level(logging.CRITICAL)
     for seed in range(seeds):
         explore(seed)
+
+
+@pytest.mark.parametrize("seed", [3, 6, 10])
+def test_no_history_of_the_agency_ends_wrong_or_stuck(seed, caplog):
+    caplog.set_level(logging.CRITICAL)
+    history = History(seed)
+    assert history.play() == [], "\n".join(history.story)
+
+
+def test_the_model_of_the_agency_detects_an_operator_who_always_goes_on_anyway(monkeypatch, caplog):
+    caplog.set_level(logging.CRITICAL)
+    monkeypatch.setattr(agency_histories, "choice_for", lambda *_: "anyway")
+    assert any(fault.endswith("ticket after the refund") for fault in History(5).play())

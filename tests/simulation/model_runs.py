@@ -9,6 +9,7 @@ from pathlib import Path
 import test_data_lifecycle as lifecycle
 import test_random_deploys as deploys
 import test_random_methods as methods
+from agency_histories import History
 from explore import Schedule
 from one_copy_model import GrowingSchedule
 from random_methods import generate
@@ -44,6 +45,11 @@ def play_deploys(seed: int) -> list[str]:
     random.seed(seed)
     outcome = deploys.Run(seed).play()
     return [f"{fault}\n{outcome.story}" for fault in outcome.faults]
+
+
+def play_agency(seed: int) -> list[str]:
+    random.seed(seed)
+    return [f"{fault}\nPrint the history with: python tests/model/agency_histories.py {seed}" for fault in History(seed).play()]
 
 
 def play_lifecycle(seed: int) -> list[str]:

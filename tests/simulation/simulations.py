@@ -120,6 +120,7 @@ SIMULATIONS: dict[str, Simulation] = {
     "methods": Simulation("a random concurrent method, interrupted at every point", "model_runs:play_method"),
     "stopped-methods": Simulation("a random concurrent method that is stopped and crashes", "model_runs:play_stopped_method"),
     "deploys": Simulation("a random method that is edited twice while its call runs", "model_runs:play_deploys"),
+    "agency": Simulation("calls that fail, are resumed and are stopped, over weeks", "model_runs:play_agency"),
     "lifecycle": Simulation("data that is deleted, copied and restored", "model_runs:play_lifecycle"),
     "fuzz": Simulation("new inputs for a parser of external input", "fuzz:play"),
 }

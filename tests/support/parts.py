@@ -25,6 +25,7 @@ PARTS = {
         *files("integration", "batches finding headers_under_kills keys paused_worker ray_internals two_versions"),
         *files("e2e", "readme tutorial examples guarded_system"),
         *files("fault", "kills lost_machine handlers_under_kills long_calls_under_kills"),
+        "model/test_random_resumptions.py::test_no_history_of_the_agency",
         "simulation/test_simulation.py::test_no_seeded_run_violates_a_guarantee",
         "simulation/test_real_shells.py::test_real_calls_keep_their_guarantees",
         "simulation/test_real_shells.py::test_real_gateways_behave_like_the_reference_model",

@@ -240,6 +240,7 @@ class ReplayOrder:
             elif isinstance(waiter, BranchTimer) and waiter.is_due:
                 waiter.fire()
         # Without these reference cycles, the attempt is freed at once.
+        self.waiters = {entry: waiter for entry, waiter in self.waiters.items() if not isinstance(waiter, Gate)}
         self.on_stall = lambda: None
         self._on_fire = lambda *_: None
 

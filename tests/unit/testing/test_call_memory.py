@@ -190,6 +190,7 @@ def test_a_call_holds_nothing_once_it_has_ended_or_is_suspended(system, method, 
     assert made
     assert (remaining_calls(system) - before, alive()) == (0, 0)
     handle.cancel(running=True)
+    system.advance(minutes=1)  # The stop of a failed call may need a retry.
     assert (remaining_calls(system) - before, alive(), handle.done()) == (0, 0, True)
 
 

@@ -38,7 +38,8 @@ def call_record(session: str, method: str, arguments: Arguments, branch: bytes, 
 def parts_of(call: CallRecord) -> set[bytes | str]:
     """Return the digests of all its arguments, and the single arguments that its preview shows in full."""
     shown = call.preview.split(", ")[: -1 if len(call.preview) == PREVIEW_CHARACTERS_MAX else None]
-    return {call.digest, call.shape, *shown} - {b"", ""}
+    parts: list[bytes | str] = [call.digest, call.shape, *shown]
+    return {part for part in parts if part}
 
 
 def _shown(value: bytes | str) -> str:

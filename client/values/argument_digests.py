@@ -4,6 +4,7 @@
 2. Containers, records and arrays count by their contents, and so do numbers, times, ids and paths.
 3. Any other object counts by those of its public attributes that are numbers or text.
 4. Arguments that take too long to read have no digest, and neither do tables and durable collections.
+5. An input that changes while the step runs does not count, such as a client with a counter, or a log.
 """
 
 from __future__ import annotations
@@ -30,6 +31,8 @@ from trilogue.client.values.value_format import PRIMITIVES
 NO_DIGEST: Final = 0
 ITEMS_MAX: Final = 2_048
 ITEM_BYTES: Final = 512  # This much text or binary data counts as one item.
+_CRC_BITS: Final = 32
+_LAST_BIT: Final = 30  # It stands for all further inputs too.
 _BY_TEXT: Final = (Number, date, time, timedelta, UUID, PurePath, Enum, range)
 
 
@@ -37,12 +40,56 @@ class _Unreadable(Exception):
     """Rule 4 applies."""
 
 
-def digest_of_arguments(work: partial[Any], items_max: int = ITEMS_MAX) -> int:
-    """Return the digest of what a step's function gets, or `NO_DIGEST`."""
+class ArgumentDigest:
+    """Reads the inputs of a step before and after its run."""
+
+    __slots__ = ("_before", "_inputs", "_items_max", "before_run")
+
+    def __init__(self, work: partial[Any], items_max: int = ITEMS_MAX) -> None:
+        self._inputs = _inputs_of(work)
+        self._items_max = items_max
+        self._before = _digests_of(self._inputs, items_max)
+        self.before_run = NO_DIGEST if self._before is None else _crc_of(self._before, 0)
+
+    def after_run(self) -> int:
+        """Return the digest, or `NO_DIGEST`. Its upper bits say which inputs it leaves out (rule 5)."""
+        before, changed = self._before, 0
+        if before is None or PRIMITIVES.issuperset(map(type, self._inputs)):
+            return self.before_run
+        if (after := _digests_of(self._inputs, 2 * self._items_max)) is None:
+            return NO_DIGEST
+        for at, (one, other) in enumerate(zip(before, after, strict=True)):
+            changed |= (one != other) << min(at, _LAST_BIT)
+        return changed << _CRC_BITS | _crc_of(before, changed)
+
+
+def has_digest(work: partial[Any], digest: int) -> bool:
+    """Return whether a step has the inputs of an earlier run, of which `ArgumentDigest.after_run` has returned this."""
+    changed = digest >> _CRC_BITS
+    inputs = [None if changed >> min(at, _LAST_BIT) & 1 else one for at, one in enumerate(_inputs_of(work))]
+    digests = _digests_of(inputs, ITEMS_MAX)
+    return digests is not None and changed << _CRC_BITS | _crc_of(digests, changed) == digest
+
+
+def _inputs_of(function: Any) -> list[Any]:
+    if (cls := type(function)) is partial:
+        keywords = sorted(function.keywords.items()) if function.keywords else ()
+        return [*_inputs_of(function.func), *function.args, *keywords]
+    if cls is FunctionType:
+        return [*captured_by(function)]
+    return [function.__self__ if cls is MethodType else function]
+
+
+def _digests_of(inputs: list[Any], items_max: int) -> list[Any] | None:
     try:
-        return _Reading(items_max).digest(work) or 1
+        return _Reading(items_max).each(inputs)
     except Exception:  # A program's objects may raise anything, and may be nested too deeply.
-        return NO_DIGEST
+        return None
+
+
+def _crc_of(digests: list[Any], changed: int) -> int:
+    kept = [one for at, one in enumerate(digests) if not changed >> min(at, _LAST_BIT) & 1] if changed else digests
+    return crc32(repr(kept).encode()) or 1
 
 
 class _Reading:
@@ -59,30 +106,29 @@ class _Reading:
         if self._items_left < 0:
             raise _Unreadable
 
-    def digest(self, value: Any) -> int:
+    def each(self, values: Iterable[Any]) -> list[Any]:
+        """Return the numbers and texts as they are, and a list with the digest of each other value."""
+        parts: list[Any] = []
+        for value in values:
+            cls = type(value)
+            self._items_left -= 1 + (len(value) // ITEM_BYTES if cls is str or cls is bytes else 0)
+            if self._items_left < 0:
+                raise _Unreadable
+            parts.append(value if cls in PRIMITIVES else [self._digest(value)])
+        return parts
+
+    def _digest(self, value: Any) -> int:
         if id(value) in self._enclosing:
             return 0
         self._enclosing.add(id(value))
-        parts: list[Any] = []
-        for part in self._parts_of(value):
-            if (cls := type(part)) is str or cls is bytes:
-                self._items_left -= len(part) // ITEM_BYTES
-            self._items_left -= 1
-            if self._items_left < 0:
-                raise _Unreadable
-            parts.append(part if cls in PRIMITIVES else [self.digest(part)])
+        parts = self.each(self._parts_of(value))
         self._enclosing.remove(id(value))
-        texts = sorted(map(repr, parts)) if isinstance(value, set | frozenset | dict) else parts
-        return crc32(repr(texts).encode())
+        return crc32(repr(sorted(map(repr, parts)) if isinstance(value, set | frozenset | dict) else parts).encode())
 
     def _parts_of(self, value: Any) -> Iterable[Any]:
         cls: Any = type(value)
-        if cls is partial:
-            return value.func, *value.args, *(sorted(value.keywords.items()) if value.keywords else ())
-        if cls is FunctionType:
-            return captured_by(value)
-        if cls is MethodType:
-            return (value.__self__,)
+        if cls is partial or cls is FunctionType or cls is MethodType:
+            return _inputs_of(value)
         if cls is CellType:
             with suppress(ValueError):  # The variable may not be bound yet.
                 return (value.cell_contents,)

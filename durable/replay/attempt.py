@@ -2,8 +2,8 @@
 
 1. A request first replays the recorded failures of its subject, one for each time that it is made. It then gets the recorded
    result. If there is none, its work runs.
-2. A failure is recorded when another request acts on it (``caught``). Repeating the failed step does not count as that, and if
-   the repetition succeeds, the failure is forgotten.
+2. A failure is recorded when another request acts on it (``caught``). Repeating the failed step does not count as that,
+   unless the branch has drawn values in between. If the repetition succeeds, the failure is forgotten.
 3. Whatever a branch has got is committed before further work begins, or else within `UNSAVED_S_MAX`.
 4. A recorded cancellation waits to recur. If a timeout does not recur, the request raises `TimeoutError`. If another
    cancellation does not, its cause was a failure that is now retried, so the work runs. In a branch that is not fully
@@ -211,11 +211,11 @@ class Attempt:
 
         Warn if the call has already been where new work begins. If it was only waiting there, that wait may be gone.
         """
+        request.is_retry |= request.subject in self.expected_steps
         self.premises.check(request)
         is_new = request.subject is None or self.journal.get(REQUESTED, request.subject) is None
         later = self.landmarks.unrepeated_after(request.branch.passed) if is_new else None
-        is_retry = request.is_retry or request.subject in self.expected_steps
-        is_explained = is_retry or request.follows_stop or self.landmarks.is_order_lost
+        is_explained = request.is_retry or request.follows_stop or self.landmarks.is_order_lost
         if later is not None and not is_explained and not self.premises.is_waived(later):
             self._new_work = self._new_work or what
             if self.journal.get(Kind.RETURNED, later) is not None:
@@ -224,6 +224,7 @@ class Attempt:
     def _warn_of_new_work(self) -> None:
         text = f"a call to {self.host.session!r} {self._new_work} in a part of its method that it had already passed"
         advice = "if a deploy has added that, put it under `if ctx.now >= …`, so that only later calls do it"
+        advice += ". If the call had undone its work there after an error, check its effects, and undo work in `except` blocks"
         self.host.warn(f"passed {self.host.session.partition('/')[0]}", f"{text}: {advice}")
         self._new_work = ""
 
@@ -298,7 +299,7 @@ class Attempt:
         self.check()
         branch = self.branches.current()
         if caught := self.failures.acted_on_by(branch):
-            self._record_caught(caught, name, inputs)
+            self._record_caught(caught, name, inputs, branch.draws)
         if branch.last_error is not None:
             release_frames(branch.last_error)
         while self._slept:
@@ -391,7 +392,7 @@ class Attempt:
 
     async def yield_to_stop(self, request: BranchRequest) -> None:
         """Let a due stop cancel inserted work that would park the call, so that the call can compensate."""
-        if self.machine.phase is CallPhase.STOP_DUE and self.premises.missed_by(request) is not None:
+        if self.machine.phase is CallPhase.STOP_DUE and self.premises.unreached.missed_by(request) is not None:
             for entry in [*takewhile(lambda one: one.kind != Kind.STOPPED and one in self.order.recorded, self.order.line)]:
                 self.order.give(entry)
             request.is_inserted = False
@@ -415,7 +416,7 @@ class Attempt:
             is_inserted = self.has_past and self.landmarks.unrepeated_after(request.branch.passed) is not None
             if is_inserted:
                 self.landmarks.note_inserted(request.subject)
-            may_undo = request.handles_error and request.wait is None and not request.is_nested
+            may_undo = request.handles_error and request.wait is None
             origin = RequestOrigin(request.branch.id, waited_ms, is_inserted, may_undo, request.branch.draws, request.arguments)
             has_paused = not request.is_nested and request.began_s - self._active_s >= UNRECORDED_PAUSE_S_MAX
             self.recorder.add(JournalEntry(REQUESTED, request.subject, place, origin), is_decisive=has_paused or may_undo)
@@ -483,8 +484,9 @@ class Attempt:
                 timeout.inputs = inputs
                 self._by_subject[subject].append(timeout)
 
-    def _record_caught(self, caught: list[OpenFailure], name: str | None, inputs: list[Input] | None) -> None:
-        if all(one.subject == name and one.inputs and inputs and are_same(one.inputs, inputs) for one in caught):
+    def _record_caught(self, caught: list[OpenFailure], name: str | None, inputs: list[Input] | None, draws: int) -> None:
+        is_repetition = all(one.subject == name and one.inputs and inputs and are_same(one.inputs, inputs) for one in caught)
+        if is_repetition and all(one.draws in (None, draws) for one in caught):
             return
         for failure in caught:
             try:

@@ -36,6 +36,7 @@ class OpenFailure:
     task: asyncio.Task[Any] | None = None  # The last task that it has ended, and the error's traceback at that time.
     traceback: TracebackType | None = None
     follows_stop: bool = False
+    draws: int | None = None  # Of a step's branch, when the step ran.
 
     @property
     def is_seen(self) -> bool:

@@ -12,7 +12,7 @@ from functools import partial
 from types import CodeType
 from typing import Any, Final, NamedTuple
 
-from trilogue.client.values.argument_digests import ITEMS_MAX, digest_of_arguments
+from trilogue.client.values.argument_digests import ITEMS_MAX, ArgumentDigest
 from trilogue.client.values.fingerprints import KEPT_BYTES_MAX, Fingerprint, Fingerprints, parts_of
 from trilogue.client.values.value_format import PRIMITIVES
 
@@ -48,9 +48,9 @@ class Inputs:
             for value in parts_of(work)
         ]
 
-    def digest(self, work: partial[Any]) -> int:
-        """Return what later attempts can compare with the inputs of the step that was just observed."""
-        return digest_of_arguments(work, ITEMS_MAX if self._steps <= WHOLE_READINGS_STEPS_MAX else LATER_ITEMS_MAX)
+    def digest(self, work: partial[Any]) -> ArgumentDigest:
+        """Read the inputs of a step that is about to run, for a comparison in later attempts."""
+        return ArgumentDigest(work, ITEMS_MAX if self._steps <= WHOLE_READINGS_STEPS_MAX else LATER_ITEMS_MAX)
 
     def _observed(self, value: Any) -> _Observed:
         fingerprint = self._fingerprints.of(value, is_whole=self._steps <= WHOLE_READINGS_STEPS_MAX)

@@ -68,6 +68,7 @@ class Kind(IntEnum):
     INTERRUPTED = 29  # {class: group} of the called actors. An attempt has failed while calls were outstanding.
     CHANGED = 30  # None. The actor's state has changed since the entries before this one (``premises``).
     CHOSEN = 31  # An operator's `Choice` about the entries before this one.
+    BASIS = 32  # A `StepBasis`, if the step's origin has another.
 
 
 FAILURES: Final = (Kind.FAILED, Kind.TIMED_OUT, Kind.CANCELLED)
@@ -84,8 +85,15 @@ class RequestOrigin(NamedTuple):
     waited_ms: int
     is_inserted: bool = False  # See ``landmarks``.
     handles_error: bool = False  # True for a step or a call that began while the method handled an error.
-    draws: int | None = None  # `Branch.draws`.
-    arguments: int | None = None  # A step's `digest_of_arguments`.
+    draws: int | None = None  # This and `arguments` are as in a `StepBasis`.
+    arguments: int | None = None
+
+
+class StepBasis(NamedTuple):
+    """What the run of a step that has returned was based on (``premises``)."""
+
+    draws: int | None  # `Branch.draws`. Earlier releases noted neither of these.
+    arguments: int | None  # From ``argument_digests``.
 
 
 class Match(NamedTuple):
@@ -221,6 +229,13 @@ class CallJournal:
         """Return the origin of a request, or the handler's own branch if that is unknown."""
         entry = self.get(Kind.REQUESTED, subject)
         return RequestOrigin(b"", 0) if entry is None else RequestOrigin(*entry.value[: len(RequestOrigin._fields)])
+
+    def basis_of(self, name: str) -> StepBasis:
+        """Return what a step's result is based on, or will be unless that changes."""
+        if (entry := self.get(Kind.BASIS, name)) is not None:
+            return StepBasis(*entry.value[: len(StepBasis._fields)])
+        origin = self.origin_of(name)
+        return StepBasis(origin.draws, origin.arguments)
 
     def is_void(self, subject: Subject) -> bool:
         """Return whether this is a failed call that later attempts make again."""

@@ -28,7 +28,15 @@ from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.caught import OpenFailure
 from trilogue.durable.replay.failures import describe, thawed
 from trilogue.durable.replay.inputs import Input, Inputs, are_same
-from trilogue.durable.replay.journal import LARGE_RESULT_BYTES, REQUESTED, RETURNED, CallTooLong, JournalEntry, Kind, StepResult
+from trilogue.durable.replay.journal import (
+    LARGE_RESULT_BYTES,
+    REQUESTED,
+    RETURNED,
+    CallTooLong,
+    JournalEntry,
+    Kind,
+    StepResult,
+)
 from trilogue.durable.replay.matching.review import Occasion
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.shared_work import SharedWork
@@ -83,7 +91,7 @@ class Steps:
             text = f"step {name!r} needs a function, but got a value of type {type(function).__name__}"
             raise TypeError(f"{text}: write ctx.once({name!r}, work, argument), and not ctx.once({name!r}, work(argument))")
         work = partial(function, *arguments, **options)
-        return self._run(name, work, retry, self._inputs.observe(work), self._inputs.digest(work))
+        return self._run(name, work, retry, self._inputs.observe(work))
 
     def has_begun(self, name: str) -> bool:
         """Return whether this or an earlier attempt has begun the step."""
@@ -94,7 +102,7 @@ class Steps:
         """The names of the steps that the attempt has requested."""
         return self._uses
 
-    async def _run(self, name: str, work: partial[Any], retry: RetryPolicy | None, inputs: list[Input], digest: int) -> Any:
+    async def _run(self, name: str, work: partial[Any], retry: RetryPolicy | None, inputs: list[Input]) -> Any:
         attempt, use = self.attempt, self._use_of(name, inputs)
         try:
             while use.is_running:
@@ -106,7 +114,6 @@ class Steps:
         try:
             with attempt.request(name, inputs) as request:
                 request.is_nested = in_step.get()
-                request.arguments = digest
                 attempt.identify(request, name)
                 if not use.has_returned and name in attempt.journal.failures:
                     await attempt.replay_failure(request, f"step {name!r}")
@@ -114,6 +121,8 @@ class Steps:
                     entry, result = await self._work(request, name, work, retry)
                 else:
                     entry, result = self._reused(name, recorded), _NOT_LOADED
+                    if not use.has_returned:
+                        attempt.premises.reused(request, recorded, work)
                 request.entry = entry
                 await attempt.commit()
                 await attempt.deliver(request, entry)
@@ -155,10 +164,14 @@ class Steps:
         if attempt.has_past and not request.is_nested:
             attempt.review(Occasion.WORK)
             attempt.admit(request, f"runs the new step {name!r}")
+        elif attempt.has_past:
+            attempt.premises.check(request)
         try:
             attempt.recorder.check_room(0, requests=attempt.journal.get(REQUESTED, name) is None)
         except MessageTooLarge as error:
             raise attempt.lacks_room(f"step {name!r} cannot run", error) from None
+        draws, digest = request.branch.draws, self._inputs.digest(work)
+        request.arguments = digest.before_run
         attempt.begin(request)
         await attempt.prepare_work()
         task, phase = request.branch.task, attempt.machine.phase
@@ -184,10 +197,12 @@ class Steps:
             if attempt.journal.get(Kind.RETRIED, name) is None:
                 attempt.recorder.add(JournalEntry(Kind.RETRIED, name))
             await attempt.deliver(request, entry := attempt.arrive(request, Kind.FAILED, describe(error)))
-            attempt.failed(OpenFailure(entry, name, self._uses[name].inputs, error), request.branch)
+            attempt.failed(OpenFailure(entry, name, self._uses[name].inputs, error, draws=draws), request.branch)
             raise
         if step.is_cancelled:  # rule 6
             raise Superseded
+        if (basis := (draws, digest.after_run())) != attempt.journal.basis_of(name):
+            attempt.recorder.add(JournalEntry(Kind.BASIS, name, 0, basis))
         stored, loaded = self._stored(name, result)
         return attempt.arrive(request, RETURNED, stored), loaded
 

@@ -1,9 +1,9 @@
 """The one check before new work: does the recorded past still fit this attempt? If not, the call is parked. Rules:
 
 1. A step or a call that has begun while the method handled an error must be reached again, because it may have undone earlier
-   work. Work that itself handles an error is exempt. So is inserted work, if the replay may still get to that error.
-2. A recorded step or call must not get other arguments if the actor's state has changed since, as between a failure and its
-   continuation, or if its branch has drawn other values from `ctx.uuid()` or `ctx.random` before it.
+   work. So must all work that precedes a change of the actor's state, as after a failure (``unreached``).
+2. A finished step or a call must not get other arguments if the state has changed since, or if its branch has drawn other
+   values from `ctx.uuid()` or `ctx.random` before it.
 3. No new wait may precede a recorded step or call, because it would move `ctx.now` for that work.
 4. Other modules add *doubts* about records, such as a failed call that nothing accounts for.
 5. The operator's choice to go on anyway *waives* all this for the entries so far, until the state changes again. If a waived
@@ -15,17 +15,21 @@ The requests of earlier releases have no marks for rules 1 and 2.
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable, Iterator
-from itertools import filterfalse, takewhile
+from functools import partial
+from itertools import filterfalse
+from typing import Any, Final
 
-from trilogue.client.calls.choices import Choice
-from trilogue.client.values.argument_digests import NO_DIGEST
+from trilogue.client.values.argument_digests import NO_DIGEST, has_digest
 from trilogue.durable.replay.branches import Branches
 from trilogue.durable.replay.journal import REQUESTED, CallJournal, CallRecord, JournalEntry, Kind, Subject
 from trilogue.durable.replay.matching.call_records import label_of
 from trilogue.durable.replay.matching.landmarks import Landmarks
 from trilogue.durable.replay.matching.waits import wait_named_by
 from trilogue.durable.replay.replay_order import BranchRequest, ReplayOrder
+from trilogue.durable.replay.unreached import Unreached
 from trilogue.durable.retries import ASKS_CHOICE
+
+_CHANGED: Final = "the actor's state has changed since the call failed"
 
 
 class Premises:
@@ -40,39 +44,18 @@ class Premises:
         refuse: Callable[[str], Exception],
     ) -> None:
         self._journal = journal
-        self._branches = branches
-        self._order = order
         self._landmarks = landmarks
         self._refuse = refuse
         self.sends: Callable[[], Iterable[CallRecord]] = tuple  # Describes the one-way sends that the attempt has made.
         self._doubt = ""
         self._cause = ""  # Why rule 2 applies to an awaited call, and so to the sends that have left before it.
         self._has_unchecked_sends = bool(journal.left)
-        self._waived: set[JournalEntry] = set()
-        self._outdated: set[JournalEntry] = set()  # The entries that precede the last change of the state.
-        self._unreached: dict[Hashable, JournalEntry] = {}  # The requests of rule 1.
-        self._has_ended_in_handling = False
+        changed, chosen = journal.get(Kind.CHANGED, ""), journal.get(Kind.CHOSEN, "")
+        self._outdated = _entries_before(journal, changed)
+        self._waived = _entries_before(journal, None if chosen in self._outdated else chosen)
+        self.unreached = Unreached(journal, branches, order, self._outdated, self._waived)
         self._furthest: dict[bytes, int] = {}  # By recorded branch: the last place of a request that was made again.
         self._recurred: list[tuple[BaseException, JournalEntry]] = []
-        if journal.entries:
-            self._read_journal()
-
-    def _read_journal(self) -> None:
-        journal = self._journal
-        changed, chosen = (journal.get(kind, "") for kind in (Kind.CHANGED, Kind.CHOSEN))
-        if changed is not None:
-            self._outdated = {*journal.entries[: journal.entries.index(changed)]}
-        if chosen is not None and chosen.value == Choice.ANYWAY and chosen not in self._outdated:
-            self._waived = {*journal.entries[: journal.entries.index(chosen)]}
-        for entry in journal.entries:
-            if entry.kind == REQUESTED and entry.place:
-                self._has_ended_in_handling = journal.origin_of(entry.subject).handles_error
-                if self._has_ended_in_handling and entry not in self._waived:
-                    self._unreached[self._key_of(entry.subject)] = entry
-
-    def _key_of(self, subject: Subject) -> Hashable:
-        """A void call is made again under another index, so any call of its method reaches it."""
-        return self._journal.calls[subject][:2] if isinstance(subject, int) and self._journal.is_void(subject) else subject
 
     def is_waived(self, subject: Subject) -> bool:
         """Return whether the operator has chosen to go on since this request was recorded, or since this call became void."""
@@ -85,61 +68,51 @@ class Premises:
 
     def repeated(self, request: BranchRequest, subject: Subject) -> None:
         """Note that a request has this subject, or continues this void call (rules 1 and 2)."""
-        if self._unreached:
-            self._unreached.pop(subject, None)
-            self._unreached.pop(request.call and request.call[:2], None)
-        if (entry := self._journal.get(REQUESTED, subject)) is None:
+        journal = self._journal
+        self.unreached.reached(request, subject)
+        if (entry := journal.get(REQUESTED, subject)) is None:
             return
-        origin, branch = self._journal.origin_of(subject), request.branch
+        origin = journal.origin_of(subject)
         self._furthest[origin.branch] = max(entry.place, self._furthest.get(origin.branch, 0))
-        if isinstance(subject, bytes):
-            return
-        has_same_series = origin.branch == branch.id and not self._landmarks.is_order_lost
-        if entry in self._outdated:
-            cause = "the actor's state has changed since the call failed"
-        elif has_same_series and origin.draws not in (None, branch.draws):
-            cause = "the method now draws other values from ctx.uuid() or ctx.random before it"
-        else:
-            return
-        if isinstance(subject, int):
+        if isinstance(subject, int) and (cause := self._cause_for(request, entry, origin.draws)):
             self._cause = cause
-            digests = [self._journal.calls[subject].digest, *(one.digest for one in self._journal.matches.get(subject, ()))]
+            digests = [journal.calls[subject].digest, *(one.digest for one in journal.matches.get(subject, ()))]
             if request.call is not None and request.call.digest not in digests:
                 self.doubt(subject, f"{self._label_of(subject)} now has other arguments, and {cause}")
-        elif origin.arguments == NO_DIGEST:
-            self.doubt(subject, f"the arguments of {self._label_of(subject)} are too large to compare, and {cause}")
-        elif origin.arguments not in (None, request.arguments):
-            self.doubt(subject, f"{self._label_of(subject)} now has other arguments, and {cause}")
+
+    def reused(self, request: BranchRequest, result: JournalEntry, work: partial[Any]) -> None:
+        """Note that a step gets its recorded result (rule 2)."""
+        basis = self._journal.basis_of(name := str(result.subject))
+        if basis.arguments is not None and (cause := self._cause_for(request, result, basis.draws)):
+            if basis.arguments == NO_DIGEST:
+                self.doubt(name, f"the arguments of step {name!r} are too large to compare, and {cause}")
+            elif not has_digest(work, basis.arguments):
+                self.doubt(name, f"step {name!r} now has other arguments or captured values, and {cause}")
+
+    def _cause_for(self, request: BranchRequest, entry: JournalEntry, draws: int | None) -> str:
+        """Return why rule 2 applies to the request that has this entry, or ""."""
+        if entry in self._outdated:
+            return _CHANGED
+        if draws in (None, request.branch.draws) or request.is_nested or self._landmarks.is_order_lost:
+            return ""
+        is_same_series = self._journal.origin_of(entry.subject).branch == request.branch.id
+        return "the method now draws other values from ctx.uuid() or ctx.random before it" if is_same_series else ""
 
     def check(self, request: BranchRequest | None) -> None:
         """Raise `CannotContinue` unless the request's work may begin, or with None, unless the method may return."""
-        if self._unreached and (missed := self.missed_by(request)) is not None:
-            text = f"{self._label_of(missed)} was begun while the method handled an error"
-            self.doubt(missed, f"{text}, and may have undone earlier work, but the replay no longer gets there")
+        if request is not None:
+            self.unreached.reached(request, None)
+        if (missed := self.unreached.missed_by(request)) is not None:
+            label = self._label_of(missed.entry.subject)
+            text = f"{label} was begun while the method handled an error, and may have undone earlier work"
+            text = text if missed.handles_error else f"{label} is recorded, and {_CHANGED}"
+            self.doubt(missed.entry.subject, f"{text}, but the replay no longer gets there")
         if self._cause and self._has_unchecked_sends:
             self._check_sends()
         if request is not None and request.wait is not None and not self._landmarks.is_order_lost:
             self._check_wait(request)
         if self._doubt:
             raise self._refuse(f"{self._doubt}. {ASKS_CHOICE}")
-
-    def missed_by(self, request: BranchRequest | None) -> Subject | None:
-        """Return a recorded request that rule 1 requires before this one, or with None, before the method's end."""
-        if request is not None and (request.handles_error or request.follows_stop):
-            return None
-        for entry in self._unreached.values():
-            if request is None or not request.is_inserted or not self._may_be_reached(entry, request):
-                return entry.subject
-        return None
-
-    def _may_be_reached(self, entry: JournalEntry, request: BranchRequest) -> bool:
-        """Return whether another branch is to make a request of rule 1, or the replay has yet to get near its error."""
-        journal = self._journal
-        if self._branches.nearest(journal.origin_of(entry.subject).branch) not in request.branch.lineage():
-            return True
-        before = takewhile(lambda one: one is not entry, self._order.line if entry in self._order.line else ())
-        outcomes = (one for one in before if one.kind in (Kind.RETURNED, Kind.WOKEN) and one in self._order.recorded)
-        return not self._has_ended_in_handling and any(journal.get(Kind.CAUGHT, one.subject) is None for one in outcomes)
 
     def _check_sends(self) -> None:
         """Apply rule 2 to the one-way sends that have left before an awaited call."""
@@ -186,6 +159,10 @@ class Premises:
         self._recurred.clear()
         self._refuse = RuntimeError
         self.sends = tuple
+
+
+def _entries_before(journal: CallJournal, entry: JournalEntry | None) -> set[JournalEntry]:
+    return set() if entry is None else {*journal.entries[: journal.entries.index(entry)]}
 
 
 def _behind(error: BaseException | None, seen: set[int]) -> Iterator[BaseException]:

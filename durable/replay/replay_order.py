@@ -46,7 +46,7 @@ class BranchRequest:
     is_inserted: bool = False
     follows_stop: bool = False
     handles_error: bool = False
-    arguments: int | None = None  # A step's `digest_of_arguments`.
+    arguments: int | None = None  # The digest of a step's inputs, once its work begins.
     is_nested: bool = False  # True within a step. A replay that skips that step does not repeat it, so it has no place.
 
 

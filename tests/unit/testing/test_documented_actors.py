@@ -438,7 +438,7 @@ def test_a_failed_shipment_is_resumed_without_a_second_label(trilogue_system, sh
             await (fixed.resume_shipments(client) if way == "listing" else fixed.resume_shipment(client, "17", handle.seq))
 
     if way == "command":
-        operate("--status failed", "--yes")
+        operate("--status failed --error-type", "--yes")
     else:
         asyncio.run(resume())
     system.settle()

@@ -111,6 +111,39 @@ class Order:
             raise
         return "shipped"
 
+    async def settle_up(self, ctx: Context, form: str) -> None:
+        async def saga():
+            await do(ctx, "charge")
+            try:
+                bug("own")
+                await (do(ctx, "ship") if form != "call" else ctx.actor(Service, "bank").run("ship"))
+            except KeyError:
+                await (do(ctx, "refund") if form != "call" else ctx.actor(Service, "bank").run("refund"))
+                raise
+            except asyncio.CancelledError:
+                await do(ctx, "refund for the stop")
+                raise
+
+        await (ctx.once("whole", saga) if form == "nested" else saga())
+        await do(ctx, "confirm")
+
+    async def persist(self, ctx: Context, form: str) -> None:
+        def flaky(*_):
+            world.keys.append(ctx.key)
+            if len(world.keys) < 3:
+                raise ConnectionError
+
+        while True:
+            try:
+                await ctx.once("flaky", flaky, *[ctx.uuid()] * (form == "uuid"))
+                break
+            except ConnectionError:
+                await (ctx.sleep("again", 60) if form == "uuid" else asyncio.sleep(ctx.random.random() / 100))
+        coupon = ctx.random.random()
+        await do(ctx, "issue", coupon)
+        await ctx.sleep("day", DAY)
+        await do(ctx, "redeem", coupon)
+
     async def in_parts(self, ctx: Context) -> None:
         async def part(name):
             await ctx.actor(Service, name).run(name)
@@ -164,6 +197,10 @@ class Order:
             await ctx.once("charge", lambda: serve("charge", ctx.key, total))
         elif form == "record":
             await ctx.once("charge", lambda cart: serve("charge", ctx.key), {"cart": [{*self.prices}]})
+        elif form == "name":
+            await do(ctx, f"charge {total}")
+        elif form == "actor":
+            await ctx.actor(Service, total).run("charge")
         elif form == "time":
             await do(ctx, "charge", time.time())
         elif form == "send":
@@ -250,6 +287,28 @@ def test_a_resumed_call_does_not_ship_what_it_has_refunded(system, undo):
 @pytest.mark.parametrize("edit", ["only returns", "no charge"])
 def test_nor_does_it_get_past_its_refund_after_another_edit(system, edit):
     parked_saga(system, edits=[edit])
+    assert world.effects == ["charge", "refund"]
+    assert "handled an error" in reason_of(system)
+
+
+@pytest.mark.parametrize("form", ["call", "nested"])
+def test_nor_does_it_get_past_a_refund_that_is_in_a_step_or_in_the_place_of_its_next_call(system, form):
+    world.bugs.add("own")
+    system.client.actor(Order, "1").settle_up.start(form)
+    system.settle()
+    deploy(system)
+    resume(system)
+    assert world.effects == ["charge", "refund"]
+    assert "handled an error" in reason_of(system)
+
+
+def test_a_stop_does_not_undo_what_the_call_has_undone_for_an_error(system):
+    world.bugs.add("own")
+    handle = system.client.actor(Order, "1").settle_up.start("step")
+    system.settle()
+    deploy(system)
+    assert handle.cancel(running=True)
+    system.settle()
     assert world.effects == ["charge", "refund"]
     assert "handled an error" in reason_of(system)
 
@@ -426,7 +485,8 @@ def failed_checkout(system, form):
     return order
 
 
-@pytest.mark.parametrize("form", ["argument", "closure", "record", "call", "send"])
+@pytest.mark.parametrize("form", ["argument", "closure", "record", "call", "send", "name", "actor"])
+@pytest.mark.filterwarnings("ignore:the call run")
 def test_a_resumed_call_does_not_join_old_work_with_a_newer_state(system, form):
     failed_checkout(system, form).add(500)
     deploy(system)
@@ -438,12 +498,24 @@ def test_a_resumed_call_does_not_join_old_work_with_a_newer_state(system, form):
     assert world.effects[-1] == "ship"
 
 
-@pytest.mark.parametrize("form", ["argument", "closure", "record", "call", "send"])
+@pytest.mark.parametrize("form", ["argument", "closure", "record", "call", "send", "name", "actor"])
 def test_a_change_that_leaves_the_arguments_equal_needs_no_choice(system, form):
     failed_checkout(system, form).note()
     deploy(system)
     resume(system)
     assert world.effects[-1] == "ship"
+
+
+def test_a_step_that_has_failed_runs_with_the_corrected_state(system):
+    world.bugs.add("charge")
+    failed_checkout(system, "argument").add(500)
+    deploy(system)
+    world.bugs.add("ship")
+    resume(system)
+    system.client.actor(Order, "1").note()
+    deploy(system)
+    resume(system)
+    assert world.effects == [("charge", 510), "ship"]
 
 
 def test_arguments_may_vary_while_the_state_is_unchanged(system):
@@ -483,6 +555,14 @@ def test_a_draw_that_changes_no_recorded_work_parks_nothing(system):
     deploy(system, "draw below")
     system.advance(days=3)
     assert handle.done()
+
+
+@pytest.mark.parametrize("form", ["uuid", "jitter"])
+def test_a_loop_that_draws_values_between_its_tries_is_replayed_as_it_ran(system, form):
+    system.client.actor(Order, "1").persist.start(form)
+    system.advance(days=2)
+    (_, issued), (_, redeemed) = world.effects
+    assert issued == redeemed
 
 
 def test_a_new_wait_before_recorded_work_parks_the_call(system):

@@ -13,7 +13,11 @@ import numpy as np
 import pytest
 from pydantic import BaseModel
 
-from trilogue.client.values.argument_digests import NO_DIGEST, digest_of_arguments
+from trilogue.client.values.argument_digests import NO_DIGEST, ArgumentDigest, has_digest
+
+
+def digest_of_arguments(work):
+    return ArgumentDigest(work).after_run()
 
 
 @dataclass
@@ -55,6 +59,15 @@ WORKS = {
 def test_the_digest_follows_the_contents(work):
     first, again, other = (digest_of_arguments(work(n)) for n in (1, 1, 2))
     assert NO_DIGEST != first == again != other
+    assert (has_digest(work(1), first), has_digest(work(2), first)) == (True, False)
+
+
+def test_an_input_that_the_step_changes_does_not_count():
+    client = Invoice(0)
+    reading = ArgumentDigest(partial(client.pay, [10]))
+    client.cents += 1
+    digest = reading.after_run()
+    assert (has_digest(partial(Invoice(7).pay, [10]), digest), has_digest(partial(client.pay, [11]), digest)) == (True, False)
 
 
 def test_the_code_of_the_function_does_not_count():
@@ -74,8 +87,8 @@ def test_a_large_value_has_no_digest(value):
 
 def test_the_digest_does_not_depend_on_the_hashes_of_a_process():
     program = (
-        "from functools import partial; from trilogue.client.values.argument_digests import digest_of_arguments as digest;"
-        "print(digest(partial(print, {*'abcdefgh'}, dict.fromkeys({*'abcdefgh'}), object())))"
+        "from functools import partial; from trilogue.client.values.argument_digests import ArgumentDigest;"
+        "print(ArgumentDigest(partial(print, {*'abcdefgh'}, dict.fromkeys({*'abcdefgh'}), object())).after_run())"
     )
     printed = {
         subprocess.check_output([sys.executable, "-c", program], env={**os.environ, "PYTHONHASHSEED": seed}) for seed in "12"

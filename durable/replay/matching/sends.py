@@ -36,13 +36,15 @@ class CallMatchers:
         self._floors: dict[tuple[str, bytes | None], list[tuple[int, int]]] = {}  # (clock, order), by actor and branch or None.
         self._due_before: dict[str, int] = {}
         self._failed: dict[tuple[str, str], set[bytes | None]] = {}  # The branches of the calls that are made again.
-        for call in (one for index, one in enumerate(journal.calls) if journal.is_void(index)):
-            self._failed.setdefault((call.session, call.method), set()).add(call.branch)
+        continued = {one.value for one in journal.entries if one.kind == Kind.CONTINUES}
+        for index, call in enumerate(journal.calls):
+            if journal.is_void(index):
+                self._failed.setdefault((call.session, call.method), set()).update([call.branch] * (index not in continued))
 
     def may_replace_failed(self, call: CallRecord) -> tuple[bool, bool]:
-        """Return whether such a call has failed in an earlier attempt, and whether that was in this call's branch."""
-        branches = self._failed.get((call.session, call.method), ())
-        return bool(branches), call.branch in branches
+        """Return whether such a call has failed in an earlier attempt, and whether its branch has yet to make one again."""
+        branches = self._failed.get((call.session, call.method))
+        return branches is not None, call.branch in (branches or ())
 
     @property
     def untaken_sends(self) -> Counter[str]:

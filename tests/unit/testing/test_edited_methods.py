@@ -294,3 +294,20 @@ def test_new_work_warns_only_where_the_call_has_already_been(shop, recwarn, work
     shop.deploy(method(f"await {work}; await day()"))
     with pytest.warns(RuntimeWarning, match=f"'Order/2' {text} .*in a part .* already passed"):
         shop.system.advance(days=1)
+
+
+def test_a_child_that_was_continued_in_a_task_keeps_its_record_when_the_task_and_an_argument_change(shop):
+    def release(call, bug=""):
+        till = (
+            f"@app.actor\n@dataclass\nclass Till:\n    def pay(self, amount: int) -> None:\n        {bug}paid.append(amount)\n"
+        )
+        return till + method(f"pay = ctx.actor(Till, 't').pay\nawait {call}\nawait day()")
+
+    shop.deploy(release("pay(10)", bug="raise KeyError; "))
+    shop.order().run.send()
+    shop.system.settle()
+    shop.deploy(release("asyncio.ensure_future(pay(10))"))
+    shop.system.advance(hours=1)
+    shop.deploy(release("pay(12)"))
+    shop.system.advance(days=2)
+    assert (shop.paid, shop.module.app.calls(shop.system.client)) == ([10], [])

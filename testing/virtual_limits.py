@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from trilogue.actors.protocol.delivery.named_limits import LimitSettings, UsesDeclaration
@@ -58,29 +58,32 @@ def use_virtual_clock(permits: Permits, settings: LimitSettings, known: dict[str
         permits._named[settings.name] = virtual
 
 
+def count_grants(permits: Permits) -> int:
+    """Return how many permits and uses the table has granted to a worker."""
+    return sum(uses._received for uses in permits._named.values()) + sum(one.received for one in permits._by_name.values())
+
+
 async def has_all_grants(permits: Permits) -> bool:
     """Return whether the table has answered all that a worker has to declare, and the answers have changed nothing."""
-
-    def received() -> list[int]:
-        return [*(uses._received for uses in permits._named.values()), *(one.received for one in permits._by_name.values())]
-
     if not permits._is_wanted.is_set():
         return True
     if (connection := permits._connection) is None or any(uses._undeclared for uses in permits._named.values()):
         return False
-    before = received()
+    before = count_grants(permits)
     permits.declare_changes()
     try:
         await connection.request(MessageType.PING)  # Its response follows the grants.
     except TrilogueError:
         return False
-    return before == received() and not (permits._changed or permits._changed_names) and not _awaits_table(permits)
+    return before == count_grants(permits) and not (permits._changed or permits._changed_names)
 
 
-def _awaits_table(permits: Permits) -> bool:
-    """Return whether the table withholds a grant in real time, as after a crash."""
-    for uses in permits._named.values():
+def awaits_table(workers: Sequence[Permits]) -> bool:
+    """Return whether a worker waits for a free permit or use, whose grant is on the way or withheld after a crash."""
+    all_uses = {uses for permits in workers for uses in permits._named.values()}
+    for uses in all_uses:
         settings, costs = uses.settings, [use.wanted.cost for use in uses._declared.values()]
-        if costs and not (0 < settings.concurrency <= uses._held or 0 < settings.rate < uses._spent + max(costs)):
+        held = sum(one._held for one in all_uses if one.settings.name == settings.name)
+        if costs and not (0 < settings.concurrency <= held or 0 < settings.rate < uses._spent + max(costs)):
             return True
-    return any(one.pool.queued and one.pool.held < one.cap for one in permits._by_name.values())
+    return any(one.pool.queued and one.pool.held < one.cap for permits in workers for one in permits._by_name.values())

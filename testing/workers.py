@@ -3,6 +3,7 @@
 1. The clock is frozen. `advance` moves it to each alarm, end of a wait and timeout in turn, and lets the workers settle.
 2. The workers have *settled* when every dispatcher has seen all committed messages, and no session is busy. A session that only
    awaits calls that cannot run yet, signals, a durable sleep, a step's retry or an exhausted limit does not count as busy.
+   It does while one of its branches waits for the grant of a free permit or use.
 3. While they are settling, a handler's sleep ends as soon as nothing else can happen. The sleep takes no virtual time.
 4. A retry also runs without `advance`: once its delay has passed in real time, the clock jumps to the retry's due time.
    The same holds for the timeout of an awaited call.
@@ -33,11 +34,12 @@ from trilogue.client.commits.failures.notes import Shelf
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.handlers.tracebacks import stack_of
+from trilogue.durable.workers.limits.permits import Permits
 from trilogue.testing.completion_order import CompletionOrder
 from trilogue.testing.crashes import Crashed
 from trilogue.testing.failures import Failure, HandlerFailed, NotSettled
 from trilogue.testing.loops import WorkerLoop
-from trilogue.testing.virtual_limits import has_all_grants
+from trilogue.testing.virtual_limits import awaits_table, count_grants, has_all_grants
 from trilogue.testing.worker import Observations, ProbedPartition, ProbedWorker
 
 logger = logging.getLogger(__name__)
@@ -297,14 +299,19 @@ class WorkerRunner:
 
     async def _is_still(self) -> bool:
         """Let the ready handlers run, and return whether they have left the workers nothing to do."""
-        effects = self.seen.effects
-        await self._loop.idle()
-        return effects == self.seen.effects and self._all(lambda one: one.waits_for_handlers)
+        before = self.seen.effects, *map(count_grants, self._permits())
+        await self._loop.idle()  # A grant can arrive as this ends, before the handler that it wakes has run.
+        return before == (self.seen.effects, *map(count_grants, self._permits())) and self._all(
+            lambda one: one.waits_for_handlers
+        )
 
     # ------------------------------------------------------------------ settling
 
     def _partitions(self) -> list[ProbedPartition]:
         return [partition for worker in [*self._workers.values()] for partition in worker.partitions]
+
+    def _permits(self) -> list[Permits]:
+        return [worker.permits for worker in self._workers.values() if worker.partitions]
 
     def _all(self, holds: Callable[[ProbedPartition], bool]) -> bool:
         have_started = len(self._workers) == len(self._running) and all(one.partitions for one in self._workers.values())
@@ -336,6 +343,7 @@ class WorkerRunner:
                         and self._loop.is_undisturbed
                         and not self._holds_work
                         and self._all(lambda one: one.only_waits)
+                        and not awaits_table(self._permits())
                     ):
                         return
                 poll_s = POLL_S  # Poll more often, because a handler does not signal progress when it begins to sleep.
@@ -355,6 +363,8 @@ class WorkerRunner:
             for worker in [*self._workers.values()]:
                 if not worker.partitions or not await has_all_grants(worker.permits):
                     return False
+            if awaits_table(self._permits()):
+                return False
         is_any_cancelling = len(self.seen.waits) != sum(one.waits for one in partitions)
         return effects == self.seen.effects and not is_any_cancelling and self._all(holds)
 

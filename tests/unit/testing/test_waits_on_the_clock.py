@@ -5,13 +5,20 @@ from dataclasses import dataclass
 
 import pytest
 
+from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client import CallFailed, CallTimeout
 from trilogue.cluster import App, Context
+from trilogue.durable.workers.limits.permits import Permits
 from trilogue.testing import TestSystem, at_every_crash_point
 
 app = App("clocked")
 undone: set[str] = set()
 HOUR_S = 3600
+line = app.limit("line", concurrency=1)
+
+
+async def now_us() -> int:
+    return wall_us()
 
 
 async def hang() -> None:
@@ -65,6 +72,45 @@ class Sleeper:
             raise
 
 
+@app.actor(concurrency=1)
+@dataclass
+class Capped:
+    async def work_after_sleep(self, ctx: Context) -> float:
+        """Return the seconds after which a step has run, while a further branch sleeps and keeps the call in memory."""
+        began = await ctx.once("begin", now_us)
+        other = asyncio.ensure_future(asyncio.wait_for(ctx.receive("never"), 100 * HOUR_S))
+        await ctx.sleep("nap", HOUR_S)
+        ran = await ctx.once("work", now_us)
+        other.cancel()
+        return (ran - began) / 1e6
+
+
+@app.actor
+@dataclass
+class Limited:
+    async def work_beside_call(self, ctx: Context) -> float:
+        """Return the seconds after which a limit has let a step run, while a further branch awaits a call."""
+        began = await ctx.once("begin", now_us)
+
+        async def work():
+            async with line():
+                return wall_us()
+
+        ran, _ = await asyncio.gather(ctx.once("work", work), ctx.actor(Sleeper, "other").nap(1))
+        return (ran - began) / 1e6
+
+
+@pytest.fixture
+def slow_grants(monkeypatch):
+    granted = Permits._on_granted
+
+    def grant_later(*arguments):
+        loop = asyncio.get_running_loop()
+        asyncio.BaseEventLoop.call_at(loop, loop.time() + 0.1, granted, *arguments)  # It must not count as a handler's timer.
+
+    monkeypatch.setattr(Permits, "_on_granted", grant_later)
+
+
 @pytest.fixture
 def system():
     with TestSystem(app) as system:
@@ -90,6 +136,18 @@ def test_an_asyncio_timeout_around_a_sleep_follows_the_clock(system, hours, resu
     assert not handle.done()
     system.advance(days=1)
     assert handle.result() == result
+
+
+def test_the_clock_waits_for_a_permit_that_is_on_its_way(slow_grants, system):
+    handle = system.client.actor(Capped, "1").work_after_sleep.start()
+    system.advance(hours=2)
+    assert handle.result() == HOUR_S
+
+
+def test_the_clock_waits_for_a_use_of_a_limit_that_is_on_its_way(slow_grants, system):
+    handle = system.client.actor(Limited, "1").work_beside_call.start()
+    system.advance(hours=2)
+    assert handle.result() == 0
 
 
 def test_a_blocking_call_to_a_sleeping_method_gets_a_hint_and_continues(system):

@@ -33,6 +33,7 @@ from itertools import islice
 from typing import Final
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
+from trilogue.actors.protocol.format.handler_sessions import CANCELLED_TYPE
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
 from trilogue.actors.protocol.invariants import InvariantBroken, require
 from trilogue.client.calls import tracer
@@ -261,7 +262,8 @@ class HandlerCall(CallServices):
             await self._await_last_steps(requests.attempt)
         if self.machine.phase is CallPhase.STOP_DUE and self._obstacle(error) is None:
             may_retry = bool(self.stored_steps) if requests is None else requests.may_reach_stop
-            if isinstance(error, _StopMissed) or not may_retry:
+            child = failure_behind(error)  # The stop may have closed a child, whose error would end each retry.
+            if isinstance(error, _StopMissed) or not may_retry or (child is not None and child.type_name == CANCELLED_TYPE):
                 return self.end() if requests is not None and requests.move_stop() else self._stopped()
         return replace(self.result_of_failure(error), is_undoing=is_undoing)
 

@@ -26,6 +26,7 @@ from trilogue.durable.management import group_status, operator_commands
 from trilogue.durable.management.failed_calls import OpenFailedCall, fair_share, open_failures
 from trilogue.durable.management.failure_counts import classes_of_group
 from trilogue.durable.management.group_status import ParkedSession
+from trilogue.durable.management.parents import Parents
 from trilogue.durable.management.resuming import Included, LeftOut, Omission, resume_listed
 from trilogue.durable.management.unfinished_calls import CallQuery
 
@@ -51,9 +52,13 @@ async def select_one(system: LocatedSystem, group: str, session: str, seq: int) 
     async with client_of(system) as client:
         await _classes(client, group, [session])
         actor = await _failures_of(client, group, session)
-    if (note := actor.failure_of(seq)) is None:
-        raise NoResult(f"{session!r} keeps no failed call {seq}: `trilogue calls --status failed` lists those that are kept")
-    return OpenFailedCall(group, session, note, actor.is_closed(note)), actor.next_seq(note)
+        if (note := actor.failure_of(seq)) is None:
+            raise NoResult(
+                f"{session!r} keeps no failed call {seq}: `trilogue calls --status failed` lists those that are kept"
+            )
+        return OpenFailedCall(group, session, note, await Parents(parts_of(client)).is_closed(actor, note)), actor.next_seq(
+            note
+        )
 
 
 class ResumeReport(NamedTuple):
@@ -122,10 +127,11 @@ async def having_failures(system: LocatedSystem, group: str, sessions: Sequence[
     found = []
     with contextlib.suppress(TrilogueError):
         async with client_of(system) as client:
+            parents = Parents(parts_of(client))
             for session in sessions:
                 actor = await _failures_of(client, group, session)
                 notes = [one for one in actor.by_time.values() if one.is_kept(wall_us()) and actor.next_seq(one) is None]
-                if any(Included().omission(actor.is_closed(one), one.has_refused) is None for one in notes):
+                if any([not (one.has_refused or await parents.is_closed(actor, one)) for one in notes]):
                     found.append(session)
     return found
 

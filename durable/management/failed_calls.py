@@ -27,6 +27,7 @@ from trilogue.client.commits.failures.notes import (
 )
 from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions
 from trilogue.client.reading.bulk import SeqRange, SessionBounds
+from trilogue.durable.management.parents import Parents
 from trilogue.durable.management.unfinished_calls import (
     FAILED,
     CallQuery,
@@ -140,6 +141,7 @@ class PartitionFailures:
         self._since_us = 0 if query.since is None else microseconds_of(query.since, now_us)
         self._until_us = None if query.until is None else microseconds_of(query.until, now_us)
         self._actors: dict[str, ActorFailures] = {}
+        self._parents = Parents(access.parts)
 
     async def read(self, lists: Sequence[SessionBounds]) -> list[OpenFailedCall]:
         found: dict[tuple[str, int, int], OpenFailedCall] = {}
@@ -183,11 +185,14 @@ class PartitionFailures:
         await read_published(self._access, self._names, [*new.values()])
         unpublished = {one.session for one in entries if (one.seq, one.failed_us) not in actors[one.session].by_time}
         await read_failures(self._access, self._names, [actors[session] for session in unpublished])
-        found = {}
+        notes = {}
         for entry in entries:
             actor = actors[entry.session]
             note = actor.by_time.get((entry.seq, entry.failed_us))
             if note is not None and actor.next_seq(note) is None and self._query.method in (None, note.method):
-                call = OpenFailedCall(self._names.group, entry.session, note, actor.is_closed(note))
-                found[entry.session, entry.seq, entry.failed_us] = call
-        return found
+                notes[entry.session, entry.seq, entry.failed_us] = actor, note
+        await self._parents.read([note for actor, note in notes.values() if not actor.is_closed(note)])
+        return {
+            key: OpenFailedCall(self._names.group, actor.session, note, await self._parents.is_closed(actor, note))
+            for key, (actor, note) in notes.items()
+        }

@@ -3,6 +3,7 @@
 1. Closed calls and refusals are left out, unless the operator has selected them. The actor's present notes decide, because a
    call may have been closed since it was listed.
 2. A parked call is retried only while it is the one that holds up its actor.
+3. A parent that starts afresh closes its children and makes new ones. So a child does not start afresh beside its parent.
 """
 
 from __future__ import annotations
@@ -10,20 +11,24 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from functools import partial
 from typing import Final, Literal, NamedTuple, TypedDict
 
+from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import NoResult, UsageError, counted
 from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.client.calls.choices import Choice
 from trilogue.client.client import Client, parts_of
+from trilogue.client.commits.failures.kept import failures_of
 from trilogue.client.commits.failures.notes import ActorFailures, FailureNote
 from trilogue.client.commits.failures.resuming import parked_commit, resume_calls
+from trilogue.client.commits.partition_io import with_partition_for
 from trilogue.durable.management import operator_commands
 from trilogue.durable.management.failed_calls import microseconds_of
+from trilogue.durable.management.parents import Parents
 from trilogue.durable.management.timeline.evidence import unfinished_event
-from trilogue.durable.management.unfinished_calls import FAILED, PARKED, UnfinishedCall
+from trilogue.durable.management.unfinished_calls import FAILED, PARKED, UnfinishedCall, time_of
 
 logger = logging.getLogger("trilogue.client.client")
 
@@ -101,24 +106,40 @@ async def resume_listed(
             raise UsageError(f"{call!r:.200} is no failed call of this app, and no parked one: {advice}")
         by_actor.setdefault(f"{call.class_name}/{call.id}", []).append(at)
     results: dict[int, Result] = {}
-    remaining = iter(by_actor.items())
+    parents = Parents(parts_of(client))
+    afresh = {(f"{one.class_name}/{one.id}", one.failed_at) for one in calls if choice is Choice.AFRESH}
+    actors = {session: _Actor(client, classes[class_of(session)], session, choice) for session in by_actor}
 
-    async def resume_some() -> None:
-        for session, places in remaining:
-            actor = _Actor(client, classes[class_of(session)], session, choice)
-            if failed := [at for at in places if calls[at].status == FAILED]:
-                results.update(zip(failed, await actor.resume([calls[at] for at in failed], included), strict=True))
-            for at in places:
-                if calls[at].status == PARKED:
-                    results[at] = await actor.retry(calls[at])
+    async def judge(session: str) -> None:
+        places = [at for at in by_actor[session] if calls[at].status == FAILED and (calls[at].sender or "").startswith("@")]
+        omissions = await actors[session].judge([calls[at] for at in places], parents, included, afresh) if places else []
+        results.update({at: LeftOut(omission) for at, omission in zip(places, omissions, strict=True) if omission})
 
-    tasks = [asyncio.create_task(resume_some()) for _ in range(ACTORS_AT_ONCE_MAX)]
+    async def resume(session: str) -> None:
+        if failed := [at for at in by_actor[session] if calls[at].status == FAILED and at not in results]:
+            results.update(zip(failed, await actors[session].resume([calls[at] for at in failed], included), strict=True))
+        for at in by_actor[session]:
+            if calls[at].status == PARKED:
+                results[at] = await actors[session].retry(calls[at])
+
+    await _for_each(by_actor, judge)  # Resuming a parent changes what it says of its children.
+    await _for_each(by_actor, resume)
+    return [results[at] for at in range(len(calls))]
+
+
+async def _for_each(sessions: Iterable[str], work: Callable[[str], Awaitable[None]]) -> None:
+    remaining = iter(sessions)
+
+    async def work_on_some() -> None:
+        for session in remaining:
+            await work(session)
+
+    tasks = [asyncio.create_task(work_on_some()) for _ in range(ACTORS_AT_ONCE_MAX)]
     try:
         await asyncio.gather(*tasks)
     finally:
         for task in tasks:
             task.cancel()
-    return [results[at] for at in range(len(calls))]
 
 
 class _Actor:
@@ -131,8 +152,35 @@ class _Actor:
         self._choice = choice
         self._retried: set[object] = set()  # A call that is listed twice gets the choice once.
 
+    async def judge(
+        self, calls: Sequence[UnfinishedCall], parents: Parents, included: Included, afresh: Collection[object]
+    ) -> list[Omission | None]:
+        """Return which of these children their parents leave out (rules 1 and 3).
+
+        `afresh` has the session and the `failed_at` of each call that is to start afresh.
+        """
+        parts = parts_of(self._client)
+        await parts.links.layout()
+        parts.links.routes.trust.need_all_rights("resume calls")
+        read = partial(with_partition_for, parts, self._group, self._session, partial(failures_of, session=self._session))
+
+        async def omission_of(actor: ActorFailures, failure: FailureNote | None) -> Omission | None:
+            if failure is None or actor.next_seq(failure) is not None:
+                return None
+            if (holder := await parents.holder_of(actor, failure)) is not None:
+                failed_at = None if holder.failure is None else time_of(holder.failure.continuation.failed_us)
+                if (holder.actor.session, failed_at) in afresh:
+                    return "closed"
+            return included.omission(await parents.is_closed(actor, failure), is_refusal=False)
+
+        async def once() -> list[Omission | None]:
+            actor = await read()
+            return [await omission_of(actor, _failure_of(call, actor)) for call in calls]
+
+        return await retry_until(parts.links.deadline(), once)
+
     async def resume(self, calls: Sequence[UnfinishedCall], included: Included) -> list[Result]:
-        """Apply rule 1."""
+        """Apply rule 1 by the actor's own notes."""
         omissions: dict[int, Omission | None] = {}
 
         def pick(at: int, actor: ActorFailures) -> FailureNote | None:

@@ -29,15 +29,15 @@ def awaited_calls(work: FailedWork) -> set[tuple[str, int | None]]:
     return {(session, seq) for _, session, seq in outstanding_calls(journal_of(work.steps, work.entries), work.call_seqs)}
 
 
-def unsuccessful_calls(journal: CallJournal, call_seqs: Sequence[Any]) -> Iterator[tuple[str, int]]:
-    """Yield the session and the seq of each stored child, unless the journal has its result."""
+def unsuccessful_children(journal: CallJournal, call_seqs: Sequence[Any]) -> Iterator[tuple[int, str, int | None]]:
+    """Yield the index, the session and the seq, if that is known, of each child whose result the journal lacks."""
     first, listed = listed_seqs(call_seqs)
     seqs = dict(enumerate(listed, first))
     for index, call in enumerate(journal.calls):
         returned, stored = journal.get(Kind.RETURNED, index), journal.get(Kind.STORED, index)
         seq = seqs.get(index) if stored is None else stored.value
-        if isinstance(seq, int) and seq and (returned is None or (returned.value or ERROR).startswith(ERROR)):
-            yield call.session, seq
+        if returned is None or (returned.value or ERROR).startswith(ERROR):
+            yield index, call.session, seq if isinstance(seq, int) else None
 
 
 def continued(

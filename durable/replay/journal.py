@@ -237,6 +237,11 @@ class CallJournal:
         origin = self.origin_of(name)
         return StepBasis(origin.draws, origin.arguments)
 
+    def has_given_up(self, index: int) -> bool:
+        """Return whether the handler has acted on this call's failure, or on the end of its wait for the call."""
+        is_unwanted = index in self.failures and self.get(Kind.HANDED, index) is None
+        return is_unwanted or (self.get(Kind.CAUGHT, index) is not None and not self.is_void(index))
+
     def is_void(self, subject: Subject) -> bool:
         """Return whether this is a failed call that later attempts make again."""
         return isinstance(subject, int) and self.get(Kind.RETRIED, subject) is not None

@@ -149,6 +149,7 @@ class FailureNote(NamedTuple):
     signals: Sequence[CallSignal] = ()  # See rule 6.
     state_digest: bytes = b""  # Of the state from which the call began. Earlier releases noted none.
     is_expected: bool = False  # Set for a continuation's refusal too, which is kept among the errors.
+    is_awaited: bool = False  # Whether a parent has awaited the call, and not merely started it. Earlier releases noted none.
 
     @property
     def has_refused(self) -> bool:
@@ -280,6 +281,7 @@ def ended_call(
         signals=tuple(one for one in commit.signals if one.seq == event.seq and one.name == STOP),
         state_digest=state_digest_of(commit) if commit.steps else b"",
         is_expected=error.is_expected,
+        is_awaited=call.kind == CALL and bool(call.chain),
     )
     has_receivers = call.kind != CALL and (earlier is not None or is_handler_id(event.sender_id))
     body = pack_call(*without_continuation(call)._replace(detail=call.detail if has_receivers else None))
@@ -336,7 +338,7 @@ class ActorFailures:
         return self._by_seq.get(seq) if seq else None
 
     def is_closed(self, failure: FailureNote) -> bool:
-        """Return whether the failed call was cancelled or stopped, or its parent has acted on the failure."""
+        """Return whether a note closes the failure (rule 5). ``management.parents`` knows further reasons."""
         return (failure.seq, failure.continuation.failed_us) in self._closed
 
     def is_called_off(self, failure: FailureNote) -> bool:

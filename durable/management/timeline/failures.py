@@ -34,6 +34,7 @@ from trilogue.client.commits.failures.notes import (
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.durable.catalogue.readable import continuation_in
+from trilogue.durable.management.parents import Parents
 from trilogue.durable.management.timeline.evidence import Firing
 
 PAGE_NOTES: Final = 250
@@ -117,7 +118,7 @@ async def read_page_failures(
     failures = _selected(actor, page, continuations, newest.cursor)
     failures = failures._replace(settled_by=_settled_by(notes, continuations), has_more=has_more or failures.has_more)
     bytes_max = SINGLE_WORK_BYTES_MAX if page.limit == 1 else WORK_BYTES_MAX
-    return await _with_work(access, names, session, failures, bytes_max)
+    return await _completed(access, names, actor, failures, bytes_max)
 
 
 async def _read_back(
@@ -157,7 +158,7 @@ def _selected(actor: ActorFailures, page: PageBounds, continuations: Mapping[int
     """Return the page's failures without their work."""
 
     def kept(note: FailureNote) -> KeptFailure:
-        return KeptFailure(note, actor.next_seq(note), is_closed=actor.is_closed(note))
+        return KeptFailure(note, actor.next_seq(note))
 
     notes = [actor.by_time[key] for key in sorted(actor.by_time)]
     deleted = [*filter(page.is_deleted, notes)]
@@ -190,10 +191,10 @@ def _work_bytes(note: FailureNote) -> int:
     return manifest_of(note.work).cost_bytes
 
 
-async def _with_work(
-    access: PartitionAccess, names: GroupSessionNames, session: str, failures: PageFailures, bytes_max: int
+async def _completed(
+    access: PartitionAccess, names: GroupSessionNames, actor: ActorFailures, failures: PageFailures, bytes_max: int
 ) -> PageFailures:
-    """Add as much work as fits, the smallest first. A manifest identifies the work."""
+    """Add which failures are closed, and as much work as fits, the smallest first. A manifest identifies the work."""
     every = *failures.of_messages.values(), *failures.of_deleted, *failures.of_timers, *failures.inherited.values()
     notes = {(one.note.shelf, one.note.work): one.note for one in every}
     by_size = sorted(notes.values(), key=_work_bytes)
@@ -201,12 +202,15 @@ async def _with_work(
     works: dict[tuple[Shelf, bytes], FailedWork | None] = {}
     for at in range(0, len(wanted), WORKS_AT_ONCE_MAX):
         some = wanted[at : at + WORKS_AT_ONCE_MAX]
-        found = await asyncio.gather(*(read_work(access, names, session, note) for note in some))
+        found = await asyncio.gather(*(read_work(access, names, actor.session, note) for note in some))
         works |= {(note.shelf, note.work): work for note, work in zip(some, found, strict=True)}
+    parents, unresumed = Parents(access.parts), [one.note for one in every if one.resumed_as is None]
+    await parents.read(unresumed)
+    closed = {note.continuation for note in unresumed if await parents.is_closed(actor, note)}
 
     def whole(one: KeptFailure) -> KeptFailure:
         key = one.note.shelf, one.note.work
-        return one._replace(work=works.get(key), is_too_large=key not in works)
+        return one._replace(work=works.get(key), is_too_large=key not in works, is_closed=one.note.continuation in closed)
 
     return failures._replace(
         of_messages={seq: whole(one) for seq, one in failures.of_messages.items()},

@@ -10,7 +10,7 @@ from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.client.commits.cancelling import cancel_call
 from trilogue.client.parts import ClientParts
 from trilogue.durable.catalogue.entries import catalogue_of, owner_of
-from trilogue.durable.replay.continued_journals import unsuccessful_calls
+from trilogue.durable.replay.continued_journals import unsuccessful_children
 from trilogue.durable.replay.journal import CallJournal
 
 ACTORS_AT_ONCE_MAX: Final = 64
@@ -19,8 +19,9 @@ ACTORS_AT_ONCE_MAX: Final = 64
 async def abandon_children(parts: ClientParts, journal: CallJournal, call_seqs: Sequence[Any]) -> None:
     """`call_seqs` is as in the commit. Raises `Unavailable`, after which this can be repeated."""
     by_actor: dict[str, list[int]] = {}
-    for session, seq in unsuccessful_calls(journal, call_seqs):
-        by_actor.setdefault(session, []).append(seq)
+    for _, session, seq in unsuccessful_children(journal, call_seqs):
+        if seq:
+            by_actor.setdefault(session, []).append(seq)
     entries = (await catalogue_of(parts)).entries if by_actor else {}
     remaining = iter(by_actor.items())
 

@@ -70,11 +70,6 @@ class LeftChildren:
         returned = self._journal.get(Kind.RETURNED, index)
         return b"" if returned is None else returned.value or b""
 
-    def _is_given_up(self, index: int) -> bool:
-        journal = self._journal
-        is_unwanted = index in journal.failures and journal.get(Kind.HANDED, index) is None
-        return is_unwanted or (journal.get(Kind.CAUGHT, index) is not None and not journal.is_void(index))
-
     async def _stored(self, index: int) -> tuple[OutgoingCall, int] | None:
         """Return a child without its arguments, and its seq, unless it was not stored or its class is gone."""
         record, seq = self._journal.calls[index], recorded_seq(self._journal, self._commit.call_seqs, index)
@@ -92,7 +87,11 @@ class LeftChildren:
         children = []
         for index in range(len(journal.calls)):
             is_open = journal.get(Kind.RETURNED, index) is None or is_error(self._outcome_of(index))
-            if (journal.is_void(index) or (has_failed and is_open)) and index not in continued and not self._is_given_up(index):
+            if (
+                (journal.is_void(index) or (has_failed and is_open))
+                and index not in continued
+                and not journal.has_given_up(index)
+            ):
                 children.append(await self._stored(index))
         await asyncio.gather(*(self._host.stop_call(*child) for child in children if child is not None))
 
@@ -104,7 +103,9 @@ class LeftChildren:
 
     def _failed(self) -> Iterator[int]:
         for index in range(len(self._journal.calls)):
-            if continuation_in(self._outcome_of(index)) and not (self._journal.is_void(index) or self._is_given_up(index)):
+            if continuation_in(self._outcome_of(index)) and not (
+                self._journal.is_void(index) or self._journal.has_given_up(index)
+            ):
                 yield index
 
     async def _is_resumed(self, index: int) -> bool:

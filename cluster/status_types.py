@@ -268,6 +268,19 @@ class StuckSessions(TypedDict):
     needs_choice: NotRequired[bool]  # present only for parked calls that wait for `--anyway` or `--afresh`
 
 
+Severity = Literal["critical", "warning", "info"]
+
+
+class ProblemStatus(TypedDict):
+    """A problem (``health.kinds``)."""
+
+    kind: str
+    severity: Severity
+    subject: str  # the partition, actor, group or machine that it concerns, or ""
+    sentence: str
+    remedy: str
+
+
 class SystemStatus(RunFacts):
     """The data of `trilogue status --json`."""
 

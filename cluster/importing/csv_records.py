@@ -17,7 +17,7 @@ from functools import partial
 from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
-from trilogue.cluster.importing.dialects import CSV, POSTGRES, SPARK, Cells, Choice, HeaderShape, choose, rows_of
+from trilogue.cluster.importing.dialects import CSV, POSTGRES, SPARK, Cells, ChosenDialect, HeaderShape, choose, rows_of
 from trilogue.cluster.importing.findings import Unreadable
 from trilogue.cluster.importing.reading import EMPTY, Reading, Records
 
@@ -55,7 +55,7 @@ def csv_records(lines: Iterator[str], reading: Reading, dialect: str | None) -> 
         copy.writelines(chain(top[header.number :], lines))
         copy.flush()
         read = partial(_lines_in, copy.fileno())  # The file has no name, so that a killed import leaves nothing behind.
-        choice = Choice(dialect) if dialect else choose(read, header.shape, reading.name)
+        choice = ChosenDialect(dialect) if dialect else choose(read, header.shape, reading.name)
         if choice.doubt:
             reading.findings.warn(choice.doubt)
         with _as_text(reader := _OwnPosition(copy.fileno())) as file:

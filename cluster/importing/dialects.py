@@ -51,7 +51,7 @@ class Cells(NamedTuple):
         return not any(field is None or field.strip() for field in self.fields)
 
 
-class Choice(NamedTuple):
+class ChosenDialect(NamedTuple):
     """A file's dialect. `doubt` tells the user about another possible reading, or is ""."""
 
     dialect: str
@@ -130,7 +130,7 @@ def _is_continued(line: str) -> bool:
     return (len(text) - len(text.rstrip("\\"))) % 2 == 1
 
 
-def choose(read: Callable[[], Iterable[str]], shape: HeaderShape, file_name: str) -> Choice:
+def choose(read: Callable[[], Iterable[str]], shape: HeaderShape, file_name: str) -> ChosenDialect:
     """Return the dialect of the lines below the header. `read` yields them, and may be called several times."""
 
     def fits(dialect: str) -> bool:
@@ -149,17 +149,21 @@ def choose(read: Callable[[], Iterable[str]], shape: HeaderShape, file_name: str
         if is_escaped or fits(PLAIN):
             is_quoted, doubt = _quoting(rows_of(read(), PLAIN, shape))
             if not is_quoted and is_escaped:
-                return Choice(POSTGRES, "backslashes were read as PostgreSQL's escapes; if they are text, add --dialect plain")
+                return ChosenDialect(
+                    POSTGRES, "backslashes were read as PostgreSQL's escapes; if they are text, add --dialect plain"
+                )
             if not is_quoted:
-                return Choice(PLAIN, doubt)
+                return ChosenDialect(PLAIN, doubt)
     if (has('\\"') or (is_from_spark and has("\\\\"))) and fits(SPARK):
         if not fits(CSV):
-            return Choice(SPARK)
+            return ChosenDialect(SPARK)
         if any(ours.fields != theirs.fields for ours, theirs in _both_readings(read, shape)):
             if is_from_spark:
-                return Choice(SPARK, "backslashes in quotes were read as Spark's escapes; if they are text, add --dialect csv")
-            return Choice(CSV, "backslashes in quotes were read as text; if Spark wrote them, add --dialect spark")
-    return Choice(CSV, doubt)
+                return ChosenDialect(
+                    SPARK, "backslashes in quotes were read as Spark's escapes; if they are text, add --dialect csv"
+                )
+            return ChosenDialect(CSV, "backslashes in quotes were read as text; if Spark wrote them, add --dialect spark")
+    return ChosenDialect(CSV, doubt)
 
 
 def _both_readings(read: Callable[[], Iterable[str]], shape: HeaderShape) -> Iterator[tuple[Cells, Cells]]:

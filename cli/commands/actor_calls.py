@@ -134,7 +134,7 @@ def calls(
         str | None,
         option(
             "STATUS",
-            "Only waiting, running, hung, suspended, failing, parked or paused calls. "
+            "Only waiting, running, hung, suspended, failing, retrying, parked or paused calls. "
             "With failed, list instead the calls that have ended with an error or were skipped, and can be resumed.",
             "--status",
         ),
@@ -200,13 +200,15 @@ def _end_call(report: dict[str, Any], json: bool, fetch_command: Callable[[int],
 
 
 def _print_calls(report: dict[str, Any]) -> None:
+    from trilogue.durable.management.statuses import HELD_UP, CallStatus
+
     def row(one: dict[str, Any]) -> tuple[bool, list[object]]:
         waits = ", ".join(one["waits_for"][:WAITS_SHOWN_MAX]) + (", …" if one["waits_for"][WAITS_SHOWN_MAX:] else "")
         if one.get("needs_choice"):
             waits = "--anyway or --afresh"
         times = (one[key] and local_time(1000 * one[key]) for key in ("at_ms", "due_ms"))
         cells = [one["class"], one["id"], one["seq"], one["method"], one["status"], waits, *times, one["queued"]]
-        return one["status"] not in ("hung", "failing", "parked"), cells
+        return one["status"] not in HELD_UP or one["status"] == CallStatus.PAUSED, cells
 
     print_table(("class", "id", "seq", "method", "status", "waits for", "stored", "due", "queued"), map(row, report["calls"]))
     if report["more"]:

@@ -40,6 +40,7 @@ from trilogue.durable.management import operator_commands
 from trilogue.durable.management.failing_calls import FailingSession
 from trilogue.durable.management.group_status import BacklogStatus, GroupStatus, HungSession, ParkedSession
 from trilogue.durable.management.resuming import Included
+from trilogue.durable.management.statuses import CallStatus
 from trilogue.durable.management.unfinished_calls import FAILED
 
 app = Commands(help="Run a group of handlers, show its status, and manage its sessions.", no_args_is_help=True)
@@ -376,7 +377,7 @@ def _hung_in_words(group: str, hung: HungSession, named: Sequence[object]) -> li
 def _failing_in_words(group: str, failing: FailingSession, named: Sequence[object]) -> list[tuple[str, str | None]]:
     session = failing["session"]
     since = f"for {duration(failing['for_s'])}, with {counted(failing['waiting'], 'message')} waiting"
-    lines: list[tuple[str, str | None]] = [(f"  failing {session}{_event_in_words(failing)}, {since}", "yellow")]
+    lines: list[tuple[str, str | None]] = [(f"  {failing['status']} {session}{_event_in_words(failing)}, {since}", "yellow")]
     for step in failing["steps"]:
         when = f"is in {duration(step['retry_in_s'])}" if step["retry_in_s"] else "is due or running"
         lines.append((f"          step {step['name']!r} has failed in attempt {step['attempts']}; the next {when}", None))
@@ -394,12 +395,12 @@ def _parked_in_words(group: str, parked: ParkedSession, named: Sequence[object])
         shell_command_line("handlers", what, *named, names=(group, session)) for what in ("retry", "skip", "resume")
     )
     reason = [(f"          | {line}", "dim") for line in parked["reason"].split("\n")]
-    if parked["paused"]:
+    if parked["status"] == CallStatus.PAUSED:
         return [(f"  paused  {session} {since}: `{resume}`", "yellow"), *reason]
     at = _event_in_words(parked)
-    if parked["retry_in_s"] is None:
+    if parked["status"] == CallStatus.PARKED:
         remedy = f"choose {choices_in_words(group, session, named)}" if "needs_choice" in parked else f"fix it, then `{retry}`"
         return [(f"  parked  {session}{at}, {since}", "red"), *reason, (f"          {remedy}; or `{skip}`", None)]
     when = f"is in {duration(parked['retry_in_s'])}" if parked["retry_in_s"] else "is due or running"
-    heading = f"  retrying {session}{at}, {since}; attempt {parked['attempts'] + 1} {when}"
+    heading = f"  {parked['status']:7} {session}{at}, {since}; attempt {parked['attempts'] + 1} {when}"
     return [(heading, "yellow"), *reason, (f"          to try now, `{retry}`; or `{skip}`", None)]

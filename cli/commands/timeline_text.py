@@ -10,14 +10,20 @@ from trilogue.cli.commands.sessions import local_time
 from trilogue.cluster.health.groups import choices_in_words
 from trilogue.cluster.terminal import shell_command_line
 from trilogue.durable.catalogue.readable import duration_text
+from trilogue.durable.management.statuses import UNFINISHED, CallStatus
 from trilogue.durable.management.timeline.building import ScheduleEntry, Timeline, TimelineEntry
 from trilogue.durable.management.timeline.values import Value
 from trilogue.durable.workers.awaiting.sleeping_calls import WaitStatus
 
 VALUE_CHARACTERS_MAX: Final = 200
 _INDENT: Final = " " * 8
-_UNFINISHED: Final = ("waiting", "running", "hung", "suspended", "failing", "parked")
-_NEXT_COMMANDS: Final = {"parked": ("retry", "skip"), "failing": ("retry", "skip"), "hung": ("skip",), "paused": ("resume",)}
+_NEXT_COMMANDS: Final = {
+    CallStatus.PARKED: ("retry", "skip"),
+    CallStatus.RETRYING: ("retry", "skip"),
+    CallStatus.FAILING: ("retry", "skip"),
+    CallStatus.HUNG: ("skip",),
+    CallStatus.PAUSED: ("resume",),
+}
 
 
 def timeline_lines(timeline: Timeline, named: Sequence[object]) -> list[str]:
@@ -41,7 +47,7 @@ def timeline_lines(timeline: Timeline, named: Sequence[object]) -> list[str]:
     worker = f", and {group} has no worker" if timeline["has_worker"] is False else ""
     commands = [shell_command_line("handlers", what, *named, names=(group, session)) for what in _NEXT_COMMANDS.get(status, ())]
     advice = ": " + " or ".join(f"`{command}`" for command in commands) if commands else ""
-    if status == "parked" and timeline["needs_choice"]:
+    if status == CallStatus.PARKED and timeline["needs_choice"]:
         advice = f": choose {choices_in_words(group, session, named)}; or `{commands[-1]}`"
     return [*lines, f"{session} is {status}{reason}{worker}{advice}"]
 
@@ -70,22 +76,23 @@ def _entry_lines(entry: TimelineEntry) -> Iterator[str]:
         yield f"{_INDENT}its steps are too large for this page{advice}"
     if more := entry["steps_more"]:
         yield f"{_INDENT}omitted: {more:,} of {more + len(entry['steps']):,} steps"
-    if entry["awaited_calls"] > 1 and entry["status"] in _UNFINISHED:  # Children may outlive a call, which records no more.
+    if entry["awaited_calls"] > 1 and entry["status"] in UNFINISHED:  # Children may outlive a call, which records no more.
         yield f"{_INDENT}{entry['awaited_calls_ended']:,} of {entry['awaited_calls']:,} awaited calls have ended"
     for signal in entry["signals"]:
         yield f"{_INDENT}signal {signal['name']} is not received yet: {_text_of(signal['value'])}"
     yield _INDENT + _outcome_text(entry)
     if entry["failure"] is not None and entry["failure"]["is_refusal"]:
         yield f"{_INDENT}its error is a refusal:"
-    if (failure := entry["error"]) is not None and entry["status"] not in ("cancelled", "stopped"):
-        if entry["status"] in ("succeeded", "running", "suspended"):
+    if (failure := entry["error"]) is not None and entry["status"] not in (CallStatus.CANCELLED, CallStatus.STOPPED):
+        is_retry = entry["status"] == CallStatus.RETRYING and entry["retry_ms"] is None
+        if is_retry or entry["status"] in (CallStatus.SUCCEEDED, CallStatus.RUNNING, CallStatus.SUSPENDED):
             yield f"{_INDENT}earlier error:"
         text = failure["traceback"] or f"{failure['type']}: {failure['message']}"
         yield from (f"{_INDENT}| {line}" for line in text.split("\n"))
 
 
 def _outcome_text(entry: TimelineEntry) -> str:
-    text = "done: its outcome is no longer stored" if entry["status"] == "done" else entry["status"]
+    text = "done: its outcome is no longer stored" if entry["status"] == CallStatus.DONE else entry["status"]
     if entry["result"] is not None:
         text += f": {_text_of(entry['result'])}"
     if entry["running_s"] is not None:

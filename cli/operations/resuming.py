@@ -28,6 +28,7 @@ from trilogue.durable.management.failure_counts import classes_of_group
 from trilogue.durable.management.group_status import ParkedSession
 from trilogue.durable.management.parents import Parents
 from trilogue.durable.management.resuming import Included, LeftOut, Omission, resume_listed
+from trilogue.durable.management.statuses import CallStatus
 from trilogue.durable.management.unfinished_calls import CallQuery
 
 ParkedSeqs = Mapping[str, int | None]
@@ -93,7 +94,7 @@ async def parked_sessions(system: LocatedSystem, group: str) -> list[ParkedSessi
     async with client_of(system) as client:
         await groups_named(client, group)
         found = await group_status.status(client, group)
-    return [one for one in found["parked"] if not one["paused"] and one["retry_in_s"] is None]
+    return [one for one in found["parked"] if one["status"] == CallStatus.PARKED]
 
 
 async def parked_seq(system: LocatedSystem, group: str, session: str, seq: int) -> int | None:

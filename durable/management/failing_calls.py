@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from typing import Final, TypedDict
 
-from trilogue.client.commits.commits import HandlerCommit
+from trilogue.client.commits.commits import Claim, HandlerCommit
 from trilogue.client.commits.failing_steps import REPORTS_APART_S, FailingSteps, failing_steps_of
+from trilogue.durable.management.statuses import CallStatus
 
 
 class FailingStepStatus(TypedDict):
@@ -23,6 +23,7 @@ class FailingSession(TypedDict):
     """A session whose call has failing steps. The call is message `seq` or `timer`."""
 
     session: str
+    status: CallStatus
     seq: int | None
     timer: str | None
     for_s: float
@@ -35,12 +36,9 @@ class FailingSession(TypedDict):
 _NONE: Final = FailingSteps(())
 
 
-def failing_steps_in(commit: HandlerCommit, workers: Collection[str] | None) -> FailingSteps:
-    """Return the failing steps of the commit's call, unless its worker is known to be gone. The next one starts over."""
-    claim = commit.claim
-    if claim is None or not claim.failing or (workers is not None and claim.worker not in workers):
-        return _NONE
-    return failing_steps_of(claim.failing)
+def failing_steps_in(claim: Claim | None) -> FailingSteps:
+    """Return the failing steps that a claim reports. They end with its worker, because the next one starts over."""
+    return failing_steps_of(claim.failing) if claim is not None and claim.failing else _NONE
 
 
 def explains_stall(failing: FailingSteps, now_us: int, patience_s: float) -> bool:
@@ -51,9 +49,10 @@ def explains_stall(failing: FailingSteps, now_us: int, patience_s: float) -> boo
     return any(now_us < one.due_us + 2 * one.took_us + 1e6 * (patience_s + REPORTS_APART_S) for one in failing.steps)
 
 
-def failing_session(session: str, commit: HandlerCommit, failing: FailingSteps, waiting: int, now_us: int) -> FailingSession:
+def failing_session(session: str, status: CallStatus, commit: HandlerCommit, waiting: int, now_us: int) -> FailingSession:
     """Describe a session that has failing steps."""
     assert commit.claim is not None
+    failing = failing_steps_in(commit.claim)
     steps = [
         FailingStepStatus(
             name=one.name,
@@ -66,6 +65,7 @@ def failing_session(session: str, commit: HandlerCommit, failing: FailingSteps, 
     ]
     return FailingSession(
         session=session,
+        status=status,
         seq=None if commit.steps_timer else commit.cursor + 1,
         timer=commit.steps_timer or None,
         for_s=steps[0]["for_s"],

@@ -16,22 +16,20 @@ from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.ids import HIDDEN, sender_of
 from trilogue.actors.runtime.clocks import wall_us
-from trilogue.actors.status import BlockingCall
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, Parked, unpack
 from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions
 from trilogue.client.commits.timers import UnreadTimers
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER, Checkpoint, checkpoint_of
-from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of, parked_at_erased, read_from_both_ends
-from trilogue.durable.management.failing_calls import FailingSession, explains_stall, failing_session, failing_steps_in
+from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, parked_at_erased, read_from_both_ends
+from trilogue.durable.management.failing_calls import FailingSession, failing_session
+from trilogue.durable.management.observations import UNKNOWN_WORKERS, Observation, observe, read_workers
+from trilogue.durable.management.statuses import CallStatus
 from trilogue.durable.retries import needs_choice
 from trilogue.durable.workers.awaiting.queued_calls import read_limits
-from trilogue.durable.workers.awaiting.sleeping_calls import Sleep, sleeps_of
 from trilogue.durable.workers.group.notices import pattern_conflict, read_notices
 
-HUNG_S: Final = 10
-"""A running call that has made no progress (``sleeping_calls``) for this long is reported as hung."""
 _ERASED: Final = "the failed message was erased, so the next attempt passes over it"
 ENTRIES_PER_PARKED_MAX: Final = 10
 """A bounded status reads at most this many entries per wanted session, because listed sessions may have resumed."""
@@ -56,6 +54,7 @@ class ParkedSession(TypedDict):
     """A session that waits for a retry or for an operator."""
 
     session: str
+    status: CallStatus
     paused: bool
     seq: int | None
     timer: str | None
@@ -71,6 +70,7 @@ class HungSession(TypedDict):
     """A session whose call has made no progress for `HUNG_S`. The call is message `seq` or `timer`, if that is known."""
 
     session: str
+    status: CallStatus
     seq: int | None
     timer: str | None
     for_s: float
@@ -106,7 +106,10 @@ class FailedCounts(TypedDict):
 
 
 class GroupStatus(TypedDict):
-    """The data of `trilogue handlers status --json`. The lists of sessions begin with the longest wait."""
+    """The data of `trilogue handlers status --json`. The lists of sessions begin with the longest wait.
+
+    A session may be in two lists, as when the retry of its call hangs. Both entries then have the same `status`.
+    """
 
     group: str
     workers: dict[str, list[int]]  # The partitions in which each worker owns shares.
@@ -183,7 +186,7 @@ class _PartitionSurvey:
         self._access = access
         self._names = names
         self._begins_after: Mapping[str, int | None] = {}
-        self._blocking: dict[str, BlockingCall] = {}
+        self._present = UNKNOWN_WORKERS
         self._seen: set[str] = set()
         self.workers: Mapping[str, bool] = {}
         self.behind = BacklogStatus(sessions=0, messages=0, oldest_s=0.0, oldest="", exact=True)
@@ -194,11 +197,11 @@ class _PartitionSurvey:
 
     async def take(self, parked_max: int | None) -> None:
         """Look at the unfinished sessions, and at those in the list of parked sessions."""
-        self.workers, blocking = await self._access.workers_and_blocking_calls(self._names.group)
-        self._blocking = {call["session"]: call for call in sorted(blocking, key=lambda call: call["for_s"])}
+        self._present = await read_workers(self._access, self._names.group)
+        self.workers = self._present.workers or {}
         sessions_max = parked_max and max(self._access.limits.checkpoint_sessions_max, ENTRIES_PER_PARKED_MAX * parked_max)
         self._begins_after, self.behind["exact"] = await unfinished(self._access, self._names, sessions_max)
-        sessions = [*self._blocking, *self._begins_after]
+        sessions = [*self._present.blocking, *self._begins_after]
         for at in range(0, len(sessions), PAGE_SESSIONS):
             await self._look_at(sessions[at : at + PAGE_SESSIONS])
         await self._look_at_listed(parked_max)
@@ -220,31 +223,16 @@ class _PartitionSurvey:
     async def _look_at(self, page: Sequence[str]) -> None:
         sessions = [session for session in dict.fromkeys(page) if session not in self._seen]
         self._seen.update(sessions)
-        heads = await self._access.heads(sessions)
-        commits = await commits_of(self._access, self._names, sessions)
         now_us, firsts = wall_us(), list[SeqRange]()
-        slow = {session: commit for session, commit in commits.items() if may_sleep(commit, now_us)}
-        sleeps = await sleeps_of(self._access, self._names.group, slow, now_us)
-        for session, head in heads.items():
-            sleep = sleeps.get(session, Sleep())
-            begins_after = self._begins_after.get(session)
-            commit = commits.get(session) or HandlerCommit(head if begins_after is None else begins_after)
-            failing = failing_steps_in(commit, self.workers)
-            if sleep.wait is not None and session not in self._blocking and commit.parked is None and not failing.steps:
+        observed = await observe(self._access, self._names, sessions, self._present, self._begins_after, now_us)
+        for session, seen in observed.items():
+            if seen.is_asleep:
                 continue
-            waiting = max(0, head - commit.cursor)
-            if (served := commit.cursor + self._is_progressing(commit, sleep, now_us)) < head:
+            if (served := seen.commit.cursor + seen.is_progressing) < seen.head:
                 firsts.append(SeqRange(session, served, served + 1))
-                self.behind["messages"] += head - served
-            if commit.parked is not None:
-                self.parked[session] = _parked_session(session, commit.parked, commit.cursor, waiting, now_us)
-            hung = self._hung_session(session, commit, sleep, waiting, now_us)
-            may_hang = session in self._blocking or not explains_stall(failing, now_us, HUNG_S)
-            if hung is not None and hung["for_s"] >= HUNG_S and may_hang:
-                self.hung.append(hung)
-            elif failing.steps:
-                self.failing.append(failing_session(session, commit, failing, waiting, now_us))
-        parked = {session: one.parked for session, one in commits.items() if one.parked and session in self.parked}
+                self.behind["messages"] += seen.head - served
+            self._list_if_held_up(session, seen)
+        parked = {session: seen.commit.parked for session, seen in observed.items() if seen.commit.parked is not None}
         for session in await parked_at_erased(self._access, parked):
             self.parked[session]["reason"] = _ERASED  # The traceback may quote the message.
         behind = self.behind
@@ -252,31 +240,20 @@ class _PartitionSurvey:
         oldest = await _oldest(self._access, firsts, now_us)
         behind["oldest_s"], behind["oldest"] = max((behind["oldest_s"], behind["oldest"]), oldest)
 
-    def _is_progressing(self, commit: HandlerCommit, sleep: Sleep, now_us: int) -> bool:
-        """Return whether the next message is a long call that makes progress."""
-        if (claim := commit.claim) is None or claim.worker not in self.workers or commit.steps_timer:
-            return False
-        return sleep.stalled_s(claim, now_us) < HUNG_S <= (now_us - claim.since_us) / 1e6
-
-    def _hung_session(self, session: str, commit: HandlerCommit, sleep: Sleep, waiting: int, now_us: int) -> HungSession | None:
-        """Describe the session's running call, if it has one. A call that blocks its worker cannot write a claim."""
-        claim, blocking = commit.claim, self._blocking.get(session)
-        if claim is not None and claim.worker in self.workers and sleep.wait is None:
-            worker, for_s = claim.worker, sleep.stalled_s(claim, now_us)
-        elif blocking is not None:
-            worker, for_s = blocking["worker"], blocking["for_s"]
-        else:
-            return None
-        seq, timer = _running_event(commit, waiting, now_us)
-        found = HungSession(session=session, seq=seq, timer=timer, for_s=for_s, waiting=waiting, worker=worker)
-        if blocking is not None:
-            found["worker"], found["blocks_worker"] = blocking["worker"], True
-        return found
-
-
-def may_sleep(commit: HandlerCommit, now_us: int) -> bool:
-    """Return whether to ask if the commit's event is sleeping. That may take reads, which recent progress is not worth."""
-    return bool(commit.steps) if commit.claim is None else Sleep().stalled_s(commit.claim, now_us) >= HUNG_S
+    def _list_if_held_up(self, session: str, seen: Observation) -> None:
+        commit, waiting = seen.commit, max(0, seen.head - seen.commit.cursor)
+        if commit.parked is not None:
+            self.parked[session] = _parked_session(session, seen, commit.parked, waiting)
+        if (for_s := seen.hung_s) is not None:  # A call that is paused may still block its worker.
+            seq, timer = _running_event(commit, waiting, seen.now_us)
+            claim, blocking = seen.live_claim, self._present.blocking.get(session)
+            worker = blocking["worker"] if blocking else claim.worker if claim else ""
+            hung = HungSession(
+                session=session, status=seen.status, seq=seq, timer=timer, for_s=for_s, waiting=waiting, worker=worker
+            )
+            self.hung.append(hung if blocking is None else {**hung, "blocks_worker": True})
+        elif seen.failing.steps:
+            self.failing.append(failing_session(session, seen.status, commit, waiting, seen.now_us))
 
 
 def _running_event(commit: HandlerCommit, waiting: int, now_us: int) -> tuple[int | None, str | None]:
@@ -305,9 +282,11 @@ async def _oldest(access: PartitionAccess, messages: list[SeqRange], now_us: int
     return oldest
 
 
-def _parked_session(session: str, parked: Parked, cursor: int, waiting: int, now_us: int) -> ParkedSession:
+def _parked_session(session: str, seen: Observation, parked: Parked, waiting: int) -> ParkedSession:
+    cursor, now_us = seen.commit.cursor, seen.now_us
     found = ParkedSession(
         session=session,
+        status=seen.status,
         paused=parked.is_paused,
         seq=parked.seq if parked.seq > cursor else None,
         timer=parked.timer or None,

@@ -25,24 +25,25 @@ from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions
 from trilogue.client.commits.record_io import journal_of
 from trilogue.client.commits.signals import LISTED_NAMES_MAX
+from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange
-from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of, noted_as_parked
+from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, noted_as_parked
 from trilogue.durable.bookkeeping.suspended_list import possibly_suspended
 from trilogue.durable.handlers.group import Group
-from trilogue.durable.management.group_status import may_sleep, unfinished
-from trilogue.durable.management.timeline.building import actor_status
+from trilogue.durable.management.group_status import unfinished
+from trilogue.durable.management.observations import Observation, observe, read_workers, read_workers_if_allowed
+from trilogue.durable.management.statuses import UNFINISHED, CallStatus
 from trilogue.durable.management.timeline.evidence import EventKey, has_failed, unfinished_event
-from trilogue.durable.management.timeline.reading import ActorPast, Page
 from trilogue.durable.management.timeline.values import NAME_CHARACTERS_MAX
 from trilogue.durable.replay.matching.waits import wait_named_by
 from trilogue.durable.retries import needs_choice
 from trilogue.durable.workers.awaiting.queued_calls import read_limits
-from trilogue.durable.workers.awaiting.sleeping_calls import Sleep, open_requests, sleeps_of
+from trilogue.durable.workers.awaiting.sleeping_calls import open_requests
 from trilogue.durable.workers.rules.long_calls import is_due, kept_message
 
-STATUSES: Final = "waiting", "running", "hung", "suspended", "failing", "parked", "paused", "failed"
-FAILED: Final = "failed"
-PARKED: Final = "parked"
+STATUSES: Final = (*UNFINISHED, CallStatus.FAILED)
+FAILED: Final = CallStatus.FAILED.value
+PARKED: Final = CallStatus.PARKED.value
 _OF_FAILED: Final = "failed_at", "error_type", "error", "sender", "is_closed", "is_refusal"
 WAIT_KINDS: Final = "signal", "sleep", "actor", "limit"
 _EPOCH: Final = datetime.fromtimestamp(0, UTC)
@@ -62,7 +63,7 @@ class UnfinishedCall:
     seq: int | None
     """The seq for `ActorMethod.handle`, or None for a scheduled call."""
     status: str
-    """One of waiting, running, hung, suspended, failing, parked, paused and failed."""
+    """One of waiting, running, hung, suspended, failing, retrying, parked, paused and failed."""
     waits_for: tuple[str, ...]
     """Up to 32 of its waits, such as "signal:approval", "sleep:cooling off", "limit:model" or "actor:Order/17"."""
     stored_at: datetime | None
@@ -148,6 +149,20 @@ async def unfinished_calls(client: Client, query: CallQuery) -> list[UnfinishedC
     return [*islice(heapq.merge(*found, key=lambda one: f"{one.class_name}/{one.id}"), query.limit)]
 
 
+async def statuses_of(parts: ClientParts, group: str, sessions: Sequence[str]) -> dict[str, CallStatus]:
+    """Return the status of each of a few actors. One that has no commit yet counts as idle."""
+
+    async def read_one(access: PartitionAccess, names: GroupSessionNames, own: list[str]) -> dict[str, Observation]:
+        return await observe(access, names, own, await read_workers_if_allowed(access, group), {}, wall_us())
+
+    async def read(partitions: list[Partition]) -> list[dict[str, Observation]]:
+        shares = [(access, names, [*filter(names.has, sessions)]) for access, names in partitions]
+        return await asyncio.gather(*(read_one(access, names, own) for access, names, own in shares if own))
+
+    found = await with_all_partitions(parts, group, read)
+    return {session: one.status for observed in found for session, one in observed.items()}
+
+
 def calls_report(calls: Sequence[UnfinishedCall], limit: int) -> dict[str, Any]:
     """Return the first `limit` calls as the object that `trilogue calls --json` prints, whose keys are stable."""
     rows = [{key: value for key, value in asdict(one).items() if not key.startswith("_")} for one in calls[:limit]]
@@ -184,32 +199,27 @@ class _PartitionCalls:
         found: list[UnfinishedCall] = []
         for at in range(0, len(sessions), PAGE_SESSIONS):
             page = [*filter(partial(query.may_see, names.group), sessions[at : at + PAGE_SESSIONS])]
-            actors = [one for one in await self._actors(page, begins_after) if query.status in (None, actor_status(one))]
+            actors = await self._actors(page, begins_after)
             messages = await self._messages(actors)
             _, self._limits = await read_limits(access, names.group, page)
-            found += [call for one in actors if (call := await self._call_of(one, messages.get(one.page.session)))]
+            found += [call for key, one in actors.items() if (call := await self._call_of(key, one, messages.get(key)))]
             if query.limit is not None and len(found) >= query.limit:
                 break
         return found
 
-    async def _actors(self, sessions: list[str], begins_after: Mapping[str, int | None]) -> list[ActorPast]:
-        """Describe those of the sessions that have an unfinished call."""
-        access, group = self._access, self._names.group
-        workers, blocking = await access.workers_and_blocking_calls(group)
-        blocked_s = {one["session"]: one["for_s"] for one in blocking}
-        heads, commits = await access.heads(sessions), await commits_of(access, self._names, sessions)
-        now_us, found = wall_us(), []
-        sleeps = await sleeps_of(access, group, {key: one for key, one in commits.items() if may_sleep(one, now_us)}, now_us)
-        for session, head in heads.items():
-            commit = commits.get(session) or HandlerCommit(head if (seq := begins_after.get(session)) is None else seq)
-            if commit.unfinished_timer or _next_seq(commit) <= head:
-                page, sleep = Page(session, 0, head, []), sleeps.get(session, Sleep())
-                found.append(ActorPast(group, page, [commit], {}, [*workers], blocked_s.get(session), now_us, sleep))
-        return found
+    async def _actors(self, sessions: list[str], begins_after: Mapping[str, int | None]) -> dict[str, Observation]:
+        """Observe those of the sessions that have an unfinished call with the wanted status."""
+        workers, wanted = await read_workers(self._access, self._names.group), self._query.status
+        observed = await observe(self._access, self._names, sessions, workers, begins_after, wall_us())
+        return {
+            session: one
+            for session, one in observed.items()
+            if (one.commit.unfinished_timer or _next_seq(one.commit) <= one.head) and (not wanted or one.is_selected_by(wanted))
+        }
 
-    async def _messages(self, actors: Sequence[ActorPast]) -> dict[str, tuple[str | None, int]]:
+    async def _messages(self, actors: Mapping[str, Observation]) -> dict[str, tuple[str | None, int]]:
         """Return {session: (method, time)} for each actor's next message that is still stored."""
-        seqs = {one.page.session: _next_seq(one.commits[-1]) for one in actors if not one.commits[-1].unfinished_timer}
+        seqs = {session: _next_seq(one.commit) for session, one in actors.items() if not one.commit.unfinished_timer}
         unread, found = [SeqRange(session, seq - 1, seq) for session, seq in seqs.items()], {}
         while unread:
             read = await self._access.read(unread)
@@ -217,8 +227,8 @@ class _PartitionCalls:
             unread = unread[len(read) :]
         return found
 
-    async def _call_of(self, actor: ActorPast, message: tuple[str | None, int] | None) -> UnfinishedCall | None:
-        session, commit = actor.page.session, actor.commits[-1]
+    async def _call_of(self, session: str, actor: Observation, message: tuple[str | None, int] | None) -> UnfinishedCall | None:
+        commit = actor.commit
         waits, due_us = await self._waits_of(session, commit, actor.now_us)
         due_us = min(filter(None, (due_us, *(one.due_us for one in actor.failing.steps))), default=0)
         if self._query.waits_for is not None and not any(map(self._query.selects, waits)):
@@ -236,11 +246,11 @@ class _PartitionCalls:
             id=actor_id,
             method=method,
             seq=None if timer else _next_seq(commit),
-            status=actor_status(actor),
+            status=actor.status.value,  # Programs store and send it as a plain string.
             waits_for=tuple(sorted(waits, key=self._query.selects, reverse=True)[:LISTED_NAMES_MAX]),
             stored_at=time_of(stored_at_us),
             due=time_of(due_us),
-            queued=max(0, actor.page.last_seq - commit.cursor - len(commit.cancelled) - (not timer)),
+            queued=max(0, actor.head - commit.cursor - len(commit.cancelled) - (not timer)),
             needs_choice=commit.parked is not None and needs_choice(commit.parked.reason),
             _firing=unfinished_event(commit) if timer else None,
         )

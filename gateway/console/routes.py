@@ -16,16 +16,15 @@ from trilogue.client import Client
 from trilogue.client.calls.call_messages import session_of
 from trilogue.client.client import parts_of
 from trilogue.client.commits.chunked_log import manifest_of
-from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
-from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions, with_partition_for
+from trilogue.client.commits.commits import GroupSessionNames
+from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.commits.state_io import current_state
-from trilogue.client.parts import ClientParts
-from trilogue.durable.bookkeeping.parked_list import commits_of
 from trilogue.durable.catalogue.entries import Catalogue
 from trilogue.durable.management.failed_calls import listing_report, open_failures
 from trilogue.durable.management.resuming import resume_listed
+from trilogue.durable.management.statuses import HELD_UP
 from trilogue.durable.management.timeline.reading import read_page, read_past
-from trilogue.durable.management.unfinished_calls import FAILED, CallQuery
+from trilogue.durable.management.unfinished_calls import FAILED, CallQuery, statuses_of
 from trilogue.gateway.actor_calls import ActorRoutes
 from trilogue.gateway.authentication import AdmittedRequest
 from trilogue.gateway.console import access, actions, call_events, failures, views
@@ -109,7 +108,8 @@ class ConsoleRoutes:
             raise BadRequest(400, f"give 1 to {PAGE_ENTRIES} ids")
         sessions = [session_of(class_name, one) for one in ids]
         await call.access.require("read", sessions)
-        return json_response({"marks": await _read_marks(self._parts, await self._actors.group_of(class_name), sessions)})
+        statuses = await statuses_of(self._parts, await self._actors.group_of(class_name), sessions)
+        return json_response({"marks": {session: status for session, status in statuses.items() if status in HELD_UP}})
 
     async def _calls(self, call: AdmittedRequest) -> HttpResponse:
         """Respond with the unfinished calls of those actors whose commits the member may read."""
@@ -241,21 +241,6 @@ async def _read_state(session: str, bytes_max: int, partition: PartitionAccess, 
 def _stored_bytes(state_field: bytes) -> int:
     """Return the size of a state with its change log, which is the only size that is known without loading it."""
     return manifest_of(state_field).cost_bytes or len(state_field)
-
-
-async def _read_marks(parts: ClientParts, group: str, sessions: list[str]) -> dict[str, str]:
-    """Return {session: status} for those of the sessions that are parked, paused or failing."""
-
-    async def read(partitions: list[Partition]) -> list[dict[str, HandlerCommit]]:
-        shares = [(access, names, [*filter(names.has, sessions)]) for access, names in partitions]
-        return await asyncio.gather(*(commits_of(access, names, own) for access, names, own in shares if own))
-
-    return {
-        session: "paused" if commit.parked and commit.parked.is_paused else "parked" if commit.needs_operator else "failing"
-        for commits in await with_all_partitions(parts, group, read)
-        for session, commit in commits.items()
-        if commit.parked is not None or (commit.claim is not None and commit.claim.failing)
-    }
 
 
 def _number_of(query: dict[str, str], name: str) -> int | None:

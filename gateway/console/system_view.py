@@ -29,6 +29,7 @@ from trilogue.cluster.status import gather, record_in
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.durable.management import group_status, operator_commands
 from trilogue.durable.management.group_status import GroupStatus
+from trilogue.durable.management.statuses import HELD_UP
 from trilogue.durable.management.timeline.building import error_in
 from trilogue.gateway.console.access import is_operator, may_read_commits
 
@@ -42,7 +43,6 @@ SAMPLES_AGE_MS_MAX: Final = 300_000
 PARKED_READ_MAX: Final = 500
 ATTENTION_MAX: Final = 100
 ERROR_CHARACTERS_MAX: Final = 300
-_WORST_FIRST: Final = ("parked", "hung", "failing", "paused")
 
 
 class _Snapshot(Generic[T]):
@@ -110,7 +110,7 @@ class SystemView:
         status, groups = await asyncio.gather(self._status.get(None), self._groups_if_known())
         may_read, record = rights.may("read"), record_in(status)
         troubled = [one for group in groups or () for one in _troubled(group) if may_read(one["session"])]
-        troubled.sort(key=lambda one: (_WORST_FIRST.index(one["status"]), -one["for_s"]))
+        troubled.sort(key=lambda one: (HELD_UP.index(one["status"]), -one["for_s"]))
         partitions = len(status["partitions"]) or 1
         return {
             "at_ms": self._status.at_ms,
@@ -169,15 +169,14 @@ def _group(status: GroupStatus, rights: Rights) -> dict[str, Any]:
 def _troubled(status: GroupStatus) -> Iterator[dict[str, Any]]:
     listed = {one["session"] for one in status["hung"]}
     for running in status["hung"]:
-        yield {**running, "group": status["group"], "status": "hung", "attempts": 0, "reason": ""}
+        yield {**running, "group": status["group"], "attempts": 0, "reason": ""}
     for failing in status.get("failing", ()):
         listed.add(failing["session"])
         step = failing["steps"][0]
-        yield {**failing, "group": status["group"], "status": "failing", "attempts": step["attempts"], "reason": step["error"]}
+        yield {**failing, "group": status["group"], "attempts": step["attempts"], "reason": step["error"]}
     for parked in status["parked"]:
         if parked["session"] not in listed:
-            state = "paused" if parked["paused"] else "parked" if parked["retry_in_s"] is None else "failing"
-            yield {**parked, "group": status["group"], "status": state}
+            yield {**parked, "group": status["group"]}
 
 
 def _for_member(

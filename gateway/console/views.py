@@ -60,7 +60,7 @@ def timeline_response(past: ActorPast, limit: int, has_internals: bool, may_oper
         timeline["reason"] = ""
     class_name, _, actor_id = past.page.session.partition("/")
     more = {"class": class_name, "id": actor_id, "has_internals": has_internals, "may_operate": may_operate}
-    more |= {"is_sleeping": past.sleep.wait is not None, "may_resume": may_resume}
+    more |= {"is_sleeping": past.present.sleep.wait is not None, "may_resume": may_resume}
     return json_response({**timeline, **more, "state_version": version_of(past.commits[-1].state) if has_internals else ""})
 
 

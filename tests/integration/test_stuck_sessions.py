@@ -14,13 +14,13 @@ from trilogue.cli import main as cli
 from trilogue.client import SyncClient
 from trilogue.cluster import App, RetryPolicy, launch
 from trilogue.cluster.health import groups
-from trilogue.durable.management import group_status
+from trilogue.durable.management import group_status, observations
 
 
 @pytest.fixture
 def trilogue(tmp_path, monkeypatch, capsys):
     """Start a system, and return a function that runs a command on it and returns its exit code and its output."""
-    monkeypatch.setattr(group_status, "HUNG_S", 1)
+    monkeypatch.setattr(observations, "HUNG_S", 1)
     monkeypatch.setattr(groups, "LOOK_S_MAX", DEADLINE_S)
 
     def run(*words):

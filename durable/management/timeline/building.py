@@ -22,8 +22,7 @@ from trilogue.client.commits.commits import NO_LOGS
 from trilogue.client.commits.failures.notes import SKIPPED
 from trilogue.client.commits.signals import STOP, stop_of
 from trilogue.durable.catalogue.readable import continuation_in
-from trilogue.durable.management.failing_calls import explains_stall
-from trilogue.durable.management.group_status import HUNG_S
+from trilogue.durable.management.statuses import CallStatus
 from trilogue.durable.management.timeline.evidence import (
     EventEvidence,
     EventKey,
@@ -94,7 +93,7 @@ class TimelineEntry(CallSummary, TimelineSteps):
     seq: int | None
     at_ms: int | None
     caller: str
-    status: str
+    status: CallStatus
     is_answered: bool  # Whether the call has a stored outcome, which is its `result` or else its `error`.
     result: Value | None
     error: Error | None
@@ -131,7 +130,7 @@ class Timeline(TypedDict):
     first_seq: int
     last_seq: int
     handled_seq: int
-    status: str
+    status: CallStatus
     reason: str  # Why the actor waits for an operator, unless a call has failed.
     needs_choice: bool  # As in `UnfinishedCall`.
     has_worker: bool | None
@@ -154,43 +153,16 @@ def timeline_of(past: ActorPast, value_bytes_max: float) -> Timeline:
         first_seq=page.first_seq,
         last_seq=page.last_seq,
         handled_seq=commit.cursor,
-        status=actor_status(past),
+        status=past.present.status,
         reason=parked.reason if parked is not None and not has_failed(parked) else "",
         needs_choice=parked is not None and needs_choice(parked.reason),
-        has_worker=None if past.workers is None else bool(past.workers),
+        has_worker=None if past.present.workers is None else bool(past.present.workers),
         schedules=[_schedule_entry(one, value_bytes_max) for one in schedules],
         schedules_more=max(0, len(timers) - SCHEDULES_MAX),
         entries=[*_Entries(past, value_bytes_max)][::-1],
         older=first_shown if first_shown > page.first_seq else past.failures.older,
         failures_more=past.failures.has_more,
     )
-
-
-def _running_s(past: ActorPast) -> float | None:
-    """Return for how long the unfinished event has been running or awake. The claim of a worker that is gone does not count."""
-    claim = past.commits[-1].claim
-    if claim is None or (past.workers is not None and claim.worker not in past.workers):
-        return past.blocked_s
-    return max(0.0, (past.now_us - max(claim.since_us, past.sleep.woken_us)) / 1e6)
-
-
-def actor_status(past: ActorPast) -> str:
-    """Return the status of the actor, which is that of its first unfinished call."""
-    commit = past.commits[-1]
-    if commit.parked is not None and commit.needs_operator:
-        return "paused" if commit.parked.is_paused else "parked"
-    if (running_s := _running_s(past)) is not None:
-        is_asleep = past.sleep.wait is not None and past.blocked_s is None
-        stalled_s = running_s if commit.claim is None else min(running_s, past.sleep.stalled_s(commit.claim, past.now_us))
-        is_explained = past.blocked_s is None and explains_stall(past.failing, past.now_us, HUNG_S)
-        if stalled_s >= HUNG_S and not is_asleep and not is_explained:
-            return "hung"
-        return "failing" if past.failing.steps else "running"
-    if commit.suspension is not None and past.sleep.wait is not None:
-        return "suspended"
-    if commit.parked is not None:
-        return "failing"
-    return "waiting" if past.page.last_seq > commit.cursor or unfinished_event(commit) is not None else "idle"
 
 
 def _schedule_entry(schedule: PendingSchedule, bytes_max: float) -> ScheduleEntry:
@@ -217,7 +189,7 @@ class _Entries:
         self._commit = past.commits[-1]
         self._evidence = Evidence(past.commits)
         self._current = unfinished_event(self._commit)
-        if self._current is None and past.blocked_s is not None:
+        if self._current is None and past.present.blocked_s is not None:
             self._current = self._commit.cursor + 1
 
     def __iter__(self) -> Iterator[TimelineEntry]:
@@ -273,11 +245,15 @@ class _Entries:
 
     def _as_continuation(self, entry: TimelineEntry, seq: int, failed_seq: int) -> TimelineEntry:
         failures = self._past.failures
-        is_cancelled = entry["status"] == "cancelled"
+        is_cancelled = entry["status"] == CallStatus.CANCELLED
         settled = failures.settled_by.get(seq) if seq <= self._commit.cursor and not is_cancelled else None
         entry["continues"] = ContinuationFacts(seq=failed_seq or None, outcome_of=None if settled is None else settled.seq)
         if settled is not None:
-            return entry if entry["is_answered"] else {**entry, "status": "succeeded" if settled.outcome is None else "done"}
+            return (
+                entry
+                if entry["is_answered"]
+                else {**entry, "status": CallStatus.SUCCEEDED if settled.outcome is None else CallStatus.DONE}
+            )
         if is_cancelled or seq not in failures.inherited or (work := failures.inherited[seq].work) is None:
             return entry
         steps = with_inherited(entry, steps_of(work.steps, self._bytes_max, work.entries, has_ended=True))
@@ -319,24 +295,32 @@ class _Entries:
     def _entry(
         self, key: EventKey, record: EventEvidence, summary: CallSummary, caller: str, at_us: int, outcome: bytes | None
     ) -> TimelineEntry:
-        parked, is_current = self._commit.parked, key == self._current
-        status = record.ending or (actor_status(self._past) if is_current else "waiting")
+        parked, present, is_current = self._commit.parked, self._past.present, key == self._current
+        status = record.ending or (present.status if is_current else CallStatus.WAITING)
         result, error = None, error_in(record.reason)
         if outcome is not None and (failure := failure_in(outcome)) is not None:
-            status = "stopped" if outcome == STOPPED_OUTCOME else "cancelled" if is_cancellation(outcome) else "failed"
+            status = (
+                CallStatus.STOPPED
+                if outcome == STOPPED_OUTCOME
+                else CallStatus.CANCELLED
+                if is_cancellation(outcome)
+                else CallStatus.FAILED
+            )
             error = Error(type=failure.type_name, message=failure.message, traceback=failure.traceback)
         elif outcome is not None:
-            status, result = "succeeded", result_of(outcome, self._bytes_max)
+            status, result = CallStatus.SUCCEEDED, result_of(outcome, self._bytes_max)
         steps = steps_of(record.steps, self._bytes_max, record.entries, has_ended=record.ending is not None)
         retry_us = 0 if parked is None else parked.retry_us
-        if is_current and (failing := self._past.failing).steps:
+        if is_current and (failing := present.failing).steps:
             steps, retry_us = with_failing(steps, failing), min(one.due_us for one in failing.steps)
             error = Error(type=failing.steps[0].error_type, message=failing.steps[0].message, traceback="")
         failures = sum(record.failures.values())
-        has_further_attempt = status in ("succeeded", "running", "hung", "suspended") or (
-            status == "failed" and outcome is not None
-        )
-        wait = self._past.sleep.wait if is_current and status != "hung" else None
+        is_retried = status in (CallStatus.FAILING, CallStatus.RETRYING)
+        awaits_retry = is_retried and (present.running_s is None or bool(present.failing.steps))
+        is_running = status in (CallStatus.RUNNING, CallStatus.HUNG) or (is_retried and not awaits_retry)
+        is_answer = status == CallStatus.FAILED and outcome is not None
+        has_further_attempt = is_running or is_answer or status in (CallStatus.SUCCEEDED, CallStatus.SUSPENDED)
+        wait = present.sleep.wait if is_current and status != CallStatus.HUNG else None
         signals = [one for one in self._commit.signals if one.seq == key and one.name != STOP and outcome is None]
         return TimelineEntry(
             key=str(key) if isinstance(key, int) else f"{key.due_us} {key.timer}",
@@ -344,13 +328,13 @@ class _Entries:
             at_ms=at_us // 1000 if at_us > 0 else None,
             caller=caller,
             **summary,
-            status="waiting" if status == "paused" else status,
+            status=CallStatus.WAITING if status == CallStatus.PAUSED else status,
             is_answered=outcome is not None,
             result=result,
             error=error,
             attempts=failures + has_further_attempt if failures else None,
-            retry_ms=retry_us // 1000 if status == "failing" else None,
-            running_s=_running_s(self._past) if status in ("running", "hung") and wait is None else None,
+            retry_ms=retry_us // 1000 if awaits_retry else None,
+            running_s=present.running_s if is_running and wait is None else None,
             may_cancel=False,
             **steps,
             wait=wait,
@@ -365,8 +349,8 @@ def _with_failure(record: EventEvidence, failure: KeptFailure | None) -> EventEv
     """Add what is kept of a failure. Once its commits are gone, a call that was skipped with an error counts as failed."""
     if failure is None:
         return record
-    is_skipped = failure.note.error_type == SKIPPED.type_name or (record.ending == "skipped" and bool(record.reason))
-    record = replace(record, ending="skipped" if is_skipped else "failed")
+    is_skipped = failure.note.error_type == SKIPPED.type_name or (record.ending == CallStatus.SKIPPED and bool(record.reason))
+    record = replace(record, ending=CallStatus.SKIPPED if is_skipped else CallStatus.FAILED)
     if (work := failure.work) is None:
         return record
     return replace(record, steps=work.steps, entries=work.entries, reason=work.traceback or record.reason)

@@ -13,15 +13,14 @@ import contextlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.calls.call_messages import SCHEDULE, unpack_call
 from trilogue.client.commits.commits import HandlerCommit, Parked
 from trilogue.client.commits.trails import trail_of
+from trilogue.durable.management.statuses import CallStatus
 from trilogue.durable.retries import LETTER_START, DeadLetter
-
-Ending = Literal["succeeded", "failed", "skipped", "cancelled", "done"]
 
 
 class Firing(NamedTuple):
@@ -39,7 +38,7 @@ EventKey = int | Firing
 class EventEvidence:
     """What is known about one event. `cursor` and `body` are set for a timer: the seq that it followed, and its call."""
 
-    ending: Ending | None = None
+    ending: CallStatus | None = None
     steps: Mapping[str, bytes] = field(default_factory=dict)
     entries: Sequence[bytes] = ()  # The logged part of the steps.
     reason: str = ""  # The traceback of the last failed attempt.
@@ -72,20 +71,22 @@ class Evidence:
             record.ending = self._ending_of(seq)
         return record
 
-    def _ending_of(self, seq: int) -> Ending:
+    def _ending_of(self, seq: int) -> CallStatus:
         """Apply rule 2 to the first commit that has handled the message."""
         at = next(at for at, commit in enumerate(self._commits) if seq <= commit.cursor)
         commit = self._commits[at]
         if commit.trail is None or seq <= (trail := trail_of(commit.trail)).after:
-            return "done"
+            return CallStatus.DONE
         if any(first <= seq <= last for first, last in trail.skipped):
-            return "skipped"
+            return CallStatus.SKIPPED
         if at:
             earlier = self._commits[at - 1].trail
             digest = 0 if earlier is None else trail_of(earlier).more_skipped
-            return "skipped" if trail.more_skipped not in (0, digest) and seq == commit.cursor else "succeeded"
+            return (
+                CallStatus.SKIPPED if trail.more_skipped not in (0, digest) and seq == commit.cursor else CallStatus.SUCCEEDED
+            )
         is_listed = not trail.more_skipped or any(seq < last for _, last in trail.skipped)
-        return "succeeded" if is_listed and trail.timers is not None else "done"
+        return CallStatus.SUCCEEDED if is_listed and trail.timers is not None else CallStatus.DONE
 
     def _note_trail(self, oldest: HandlerCommit) -> None:
         """Note the timers that fired before the oldest commit. Of a repeating schedule, only the occurrences are calls."""
@@ -94,7 +95,7 @@ class Evidence:
         for at, (cursor, name, due_us) in enumerate(fired):
             if f"!{name}" not in names:
                 key = Firing(name, due_us or -at - 1)  # A skipped timer has no time, and may be listed several times.
-                self._records[key] = EventEvidence("succeeded" if due_us else "skipped", cursor=cursor)
+                self._records[key] = EventEvidence(CallStatus.SUCCEEDED if due_us else CallStatus.SKIPPED, cursor=cursor)
 
     def _note_unfinished(self, commit: HandlerCommit) -> None:
         key = unfinished_event(commit)
@@ -114,7 +115,7 @@ class Evidence:
             is_gone = later.cursor == earlier.cursor and later.timers.get(name) != earlier.timers[name]
             call = unpack_call(earlier.timer_body(name))
             ending = _timer_ending(earlier, later, name)
-            if is_gone and call is not None and (call.kind != SCHEDULE or ending == "cancelled"):
+            if is_gone and call is not None and (call.kind != SCHEDULE or ending == CallStatus.CANCELLED):
                 ended[name] = self._timer_record(earlier, Firing(name, earlier.timer_due_us(name)))
                 ended[name].ending = ending
         for letter in letters:
@@ -122,8 +123,8 @@ class Evidence:
             if earlier.cursor < letter.seq == later.cursor:
                 record = self._records[letter.seq] = self.of_message(letter.seq)
             # A method may send any text, so a letter counts only for an event that has not succeeded.
-            if record is not None and record.ending != "succeeded":
-                record.ending = "failed"
+            if record is not None and record.ending != CallStatus.SUCCEEDED:
+                record.ending = CallStatus.FAILED
                 record.reason = letter.error
                 record.failures[max(record.failures, default=0)] = letter.attempts
 
@@ -149,15 +150,15 @@ def _last_skipped_timer(commit: HandlerCommit) -> str:
     return "" if due_us else str(name)
 
 
-def _timer_ending(earlier: HandlerCommit, later: HandlerCommit, name: str) -> Ending:
+def _timer_ending(earlier: HandlerCommit, later: HandlerCommit, name: str) -> CallStatus:
     has_begun = name in (earlier.unfinished_timer, later.steps_timer)
     if later.trail is not None and trail_of(later.trail).timers is not None:
         if _last_skipped_timer(later) != name:
-            return "succeeded"
-        return "skipped" if has_begun else "cancelled"
+            return CallStatus.SUCCEEDED
+        return CallStatus.SKIPPED if has_begun else CallStatus.CANCELLED
     if earlier.needs_operator:
-        return "skipped" if has_begun else "cancelled"
-    return "done" if earlier.parked is not None and later.state == earlier.state else "succeeded"
+        return CallStatus.SKIPPED if has_begun else CallStatus.CANCELLED
+    return CallStatus.DONE if earlier.parked is not None and later.state == earlier.state else CallStatus.SUCCEEDED
 
 
 def _letters_in(commit: HandlerCommit) -> Iterator[DeadLetter]:

@@ -14,14 +14,13 @@ from trilogue.actors.protocol.messages import Message
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
-from trilogue.client.commits.failing_steps import FailingSteps
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.connection.queries import History
 from trilogue.client.parts import ClientParts
-from trilogue.durable.management.failing_calls import failing_steps_in
+from trilogue.durable.management.observations import Observation, read_workers_if_allowed
 from trilogue.durable.management.timeline.failures import PageBounds, PageFailures, read_page_failures
 from trilogue.durable.management.timeline.logged import with_logs
-from trilogue.durable.workers.awaiting.sleeping_calls import Sleep, sleeps_of
+from trilogue.durable.workers.awaiting.sleeping_calls import sleeps_of
 
 PAGE_BYTES: Final = 1 << 20
 """A page's messages, outcomes and earlier commits each take about this much. A page has at least one message."""
@@ -45,17 +44,9 @@ class ActorPast(NamedTuple):
     page: Page
     commits: list[HandlerCommit]
     outcomes: dict[int, bytes]
-    workers: list[str] | None  # None if the token may not list them.
-    blocked_s: float | None  # For how long the actor's call has blocked its worker, which cannot write a claim meanwhile.
-    now_us: int
-    sleep: Sleep = Sleep()
+    present: Observation
     failures: PageFailures = PageFailures()
     before: int | None = None
-
-    @property
-    def failing(self) -> FailingSteps:
-        """The steps of the unfinished event that are retried under their own policies."""
-        return failing_steps_in(self.commits[-1], self.workers)
 
 
 async def read_page(history: History, session: str, limit: int, *, before: int | None = None, after: int | None = None) -> Page:
@@ -121,10 +112,10 @@ async def _read_past(
 ) -> ActorPast:
     # The commit is read first, so the page has every message that it mentions.
     number, newest = await access.newest_commit(names, session)
-    earlier, page, (workers, blocked_s) = await asyncio.gather(
+    earlier, page, workers = await asyncio.gather(
         _last_of(access.history, names.commits(session), max(0, number - access.limits.commits_kept_max), number - 1),
         read_page(access.history, session, limit, before=before),
-        _workers(access, names.group, session),
+        read_workers_if_allowed(access, names.group),
     )
     handled = [message.seq for message in reversed(page.messages) if message.seq <= newest.cursor]
     outcomes, lowest = await _outcomes(access.parts, names.group, session, handled, newest)
@@ -136,15 +127,8 @@ async def _read_past(
         commits = [newest._replace(timers={})]  # The log is damaged, which the worker gives as its reason for parking.
     now_us = wall_us()
     sleeps = await sleeps_of(access, names.group, {session: commits[-1]}, now_us)
-    return ActorPast(names.group, page, commits, outcomes, workers, blocked_s, now_us, sleeps[session])
-
-
-async def _workers(access: PartitionAccess, group: str, session: str) -> tuple[list[str] | None, float | None]:
-    """Return the fields `workers` and `blocked_s`."""
-    with contextlib.suppress(Forbidden):
-        workers, blocking = await access.workers_and_blocking_calls(group)
-        return [*workers], next((one["for_s"] for one in blocking if one["session"] == session), None)
-    return None, None
+    present = Observation(commits[-1], page.last_seq, workers.workers, workers.blocked_s(session), sleeps[session], now_us)
+    return ActorPast(names.group, page, commits, outcomes, present)
 
 
 async def _outcomes(

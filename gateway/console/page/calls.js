@@ -5,7 +5,7 @@ import { count, fromNow } from "./format.js"
 import { Feed, get } from "./network.js"
 import { VERBATIM, badge, empty, linkTo, linkToActor, loaded, named, shortened, table, time } from "./parts.js"
 
-const STATUSES = ["waiting", "running", "hung", "suspended", "failing", "parked", "paused"]
+const STATUSES = ["waiting", "running", "hung", "suspended", "failing", "retrying", "parked", "paused"]
 
 function filterForm({ query }, classes) {
   function onsubmit(event) {

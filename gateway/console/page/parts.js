@@ -11,7 +11,7 @@ const JSON_TOKEN = /("(?:[^"\\]|\\.)*":?)/
 const KINDS = { schedule: "sets a schedule", unschedule: "cancels a schedule" }
 const TONES = {
   good: ["succeeded", "open", "passed", "up"],
-  bad: ["failing", "failed", "parked", "hung", "full", "silent", "not served", "not open", "no worker"],
+  bad: ["failing", "retrying", "failed", "parked", "hung", "full", "silent", "not served", "not open", "no worker"],
   busy: ["running", "suspended"],
   plain: ["idle", "done", "skipped", "cancelled", "stopped"],
 }

@@ -15,7 +15,7 @@ import { signalForm } from "./signal.js"
 const PAGE_ENTRIES = 50
 const KEPT_MAX_ENTRIES = 5
 const OLDER_POLL_MS = 3000  // An older page may need a long search for its failures.
-const STUCK = ["failing", "parked", "hung"]
+const STUCK = ["failing", "retrying", "parked", "hung"]
 const UNFINISHED = [...STUCK, "waiting", "running", "suspended"]
 
 const isStuck = ({ status }) => STUCK.includes(status)
@@ -95,7 +95,7 @@ function buttonsOf(entry, actor) {
   const { seq, status } = entry, what = [seq === null ? "the scheduled call " : `#${seq} `, named(entry.method ?? "")]
   const hasBegun = UNFINISHED.includes(status) && !entry.may_cancel, isInterrupted = actor.status === "paused" && hasBegun
   return [
-    ["failing", "parked"].includes(status) && actionButton("retry", actor),
+    ["failing", "retrying", "parked"].includes(status) && actionButton("retry", actor),
     status === "parked" && actor.needs_choice && choiceButtons(actor, what, seq),
     hasBegun && seq !== null && !entry.is_stopping && actionButton("stop", actor, what, { seq }),
     (isStuck(entry) || isInterrupted || status === "suspended") && actionButton("skip", actor, what, { seq }),
@@ -107,7 +107,9 @@ function buttonsOf(entry, actor) {
 
 function detailsOf(entry, actor, events, showAll) {
   const { error, steps } = entry, isUnfinished = UNFINISHED.includes(entry.status)
-  const errorTerm = ["succeeded", "running", "suspended"].includes(entry.status) ? "Earlier error" : "Error"
+  const isRetry = entry.status === "retrying" && entry.retry_ms === null
+  const isEarlier = isRetry || ["succeeded", "running", "suspended"].includes(entry.status)
+  const errorTerm = isEarlier ? "Earlier error" : "Error"
   return h("div.details",
     facts([
       ["Progress", [attemptsOf(entry), endedCalls(entry)].filter(Boolean).join(" · ")],

@@ -160,7 +160,7 @@ async def test_a_failing_call_shows_its_steps_and_attempts_and_keeps_them_after_
         await system.client.actor(Order, "17").pay.send()
         await asyncio.sleep(60)
         [failing] = (await console.actor())["entries"]
-        assert (failing["status"], failing["error"]["type"]) == ("failing", "ConnectionError")
+        assert (failing["status"], failing["error"]["type"]) == ("retrying", "ConnectionError")
         assert failing["error"]["message"] == "the bank is down\nsince noon"
         assert re.findall(r"line \d+, in (\w+)", failing["error"]["traceback"]) == ["pay", "charge"]
         assert failing["attempts"] > 3
@@ -289,7 +289,7 @@ async def test_the_list_of_actors_can_mark_those_that_are_held_up(system: System
         await asyncio.sleep(60)
         query = {"class": "Order", "id": range(17, 22)}
         marks = (await operator.get("marks", **query)).json["marks"]
-        assert marks == {"Order/17": "paused", "Order/19": "parked", "Order/20": "failing"}
+        assert marks == {"Order/17": "paused", "Order/19": "parked", "Order/20": "retrying"}
         assert (await console.member(read=["Order/17"]).get("marks", **query)).status == 403
         assert (await operator.get("marks", **{"class": "Order", "id": range(51)})).status == 400
 
@@ -426,7 +426,7 @@ async def test_the_systems_view_names_the_worst_actors_first_and_only_readable_o
         assert [(one["id"], one["status"], one["error"]) for one in (await everything.get("system")).json["attention"]] == [
             ("parked", "parked", "TerminalError: no"),
             ("hung", "hung", ""),
-            ("failing", "failing", "ConnectionError: the bank is down\nsince noon"),
+            ("failing", "retrying", "ConnectionError: the bank is down\nsince noon"),
         ]
         narrow = console.member(watch=True, read=["Order/parked"])
         assert [(one["id"], one["error"]) for one in (await narrow.get("system")).json["attention"]] == [("parked", "")]

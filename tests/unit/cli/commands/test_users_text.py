@@ -32,7 +32,7 @@ def group_with(session):
         "group": "shop",
         "workers": {TEXT: [0]},
         "behind": {"sessions": 1, "messages": 1, "oldest_s": 1, "oldest": TEXT, "exact": True},
-        "parked": [parked | {"reason": f"Traceback\nValueError: {TEXT}", "retry_in_s": None}],
+        "parked": [parked | {"reason": f"Traceback\nValueError: {TEXT}", "retry_in_s": None, "status": "parked"}],
         "hung": [hung, hung | {"blocks_worker": True}],
         "warnings": [TEXT],
         "patterns_differ": False,

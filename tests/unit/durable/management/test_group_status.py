@@ -57,6 +57,7 @@ async def test_calls_that_run_for_ten_seconds_are_hung_until_their_worker_is_gon
         await asyncio.sleep(11)
         first, second = await hung(system)
         about = pytest.approx(16, abs=1)
+        assert first.pop("status") == "hung"
         assert first == {"session": "Order/17", "seq": 1, "timer": None, "for_s": about, "waiting": 2, "worker": "w0"}
         assert second["session"] == "Order/16"
         worker.cancel()

@@ -103,7 +103,7 @@ async def test_calls_are_listed_by_class_status_and_wait(system):
         assert [(one.id, one.method, one.status, one.waits_for[:1], one.queued) for one in found.values()] == [
             ("job", "collect", "running", ("actor:Order/part 0",), 0),
             ("beside", "approve_while_working", "hung", (APPROVAL,), 0),
-            ("failing", "fail", "failing", (), 0),
+            ("failing", "fail", "retrying", (), 0),
             ("many", "approve", "suspended", ("signal:a0",), 0),
             ("nap", "nap", "suspended", ("sleep:nap",), 1),
             ("parked", "fail", "parked", (), 0),

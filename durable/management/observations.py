@@ -1,0 +1,157 @@
+"""What is known about a session's first unfinished call, and the one place that derives its `CallStatus`.
+
+The first of these rules that applies decides:
+
+1. A session that waits for an operator is paused or parked.
+2. A call is hung if it has made no progress for `HUNG_S`, unless it sleeps or waits for the retry of a step. Nothing excuses
+   a call that blocks its worker.
+3. A call with a failed attempt is retrying, also during its next attempt, so that its status does not flicker.
+4. A call that a connected worker runs is failing if one of its steps is retried, and is running otherwise.
+5. A call without a task is suspended until it is due. Any other call is waiting.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from typing import Final, NamedTuple
+
+from trilogue.actors.protocol.errors import Forbidden
+from trilogue.actors.status import BlockingCall
+from trilogue.client.commits.commits import Claim, GroupSessionNames, HandlerCommit
+from trilogue.client.commits.failing_steps import FailingSteps
+from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.durable.bookkeeping.parked_list import commits_of
+from trilogue.durable.management.failing_calls import explains_stall, failing_steps_in
+from trilogue.durable.management.statuses import CallStatus
+from trilogue.durable.workers.awaiting.sleeping_calls import Sleep, sleeps_of
+
+HUNG_S: Final = 10
+"""A running call that has made no progress (``sleeping_calls``) for this long is reported as hung."""
+
+
+class Observation(NamedTuple):
+    """A session at the time `now_us`: its newest commit, its last seq, and what its partition knows of the workers."""
+
+    commit: HandlerCommit
+    head: int
+    workers: Collection[str] | None  # None if the token may not list them.
+    blocked_s: float | None  # For how long the call has blocked its worker, which cannot write a claim meanwhile.
+    sleep: Sleep
+    now_us: int
+
+    @property
+    def status(self) -> CallStatus:
+        """The status of the first unfinished call, or `IDLE`."""
+        commit = self.commit
+        if commit.parked is not None and commit.needs_operator:
+            return CallStatus.PAUSED if commit.parked.is_paused else CallStatus.PARKED
+        if self.hung_s is not None:
+            return CallStatus.HUNG
+        if commit.parked is not None:
+            return CallStatus.RETRYING
+        if self.running_s is not None:
+            return CallStatus.FAILING if self.failing.steps else CallStatus.RUNNING
+        if commit.suspension is not None and self.sleep.wait is not None:
+            return CallStatus.SUSPENDED
+        return CallStatus.WAITING if self.head > commit.cursor or commit.steps or commit.claim else CallStatus.IDLE
+
+    def is_selected_by(self, wanted: str) -> bool:
+        """Return whether a filter for this status selects the call.
+
+        Programs find retrying calls as "failing", and as "running" during an attempt, so those filters include them.
+        """
+        if (status := self.status) != CallStatus.RETRYING:
+            return wanted == status
+        is_running = self.running_s is not None and not self.failing.steps
+        return wanted in (status, CallStatus.RUNNING if is_running else CallStatus.FAILING)
+
+    @property
+    def live_claim(self) -> Claim | None:
+        """The commit's claim, unless its worker is known to be gone."""
+        claim = self.commit.claim
+        return claim if claim is not None and (self.workers is None or claim.worker in self.workers) else None
+
+    @property
+    def failing(self) -> FailingSteps:
+        """The call's steps that are retried under their own policies."""
+        return failing_steps_in(self.live_claim)
+
+    @property
+    def running_s(self) -> float | None:
+        """For how long the call has been running or awake, if a worker is known to run it."""
+        if (claim := self.live_claim) is None:
+            return self.blocked_s
+        return max(0.0, (self.now_us - max(claim.since_us, self.sleep.woken_us)) / 1e6)
+
+    @property
+    def hung_s(self) -> float | None:
+        """For how long the call has made no progress, if it is hung (rule 2)."""
+        claim = self.live_claim
+        stalled_s = self.blocked_s if claim is None or self.sleep.wait else self.sleep.stalled_s(claim, self.now_us)
+        if stalled_s is None or stalled_s < HUNG_S:
+            return None
+        return None if self.blocked_s is None and explains_stall(self.failing, self.now_us, HUNG_S) else stalled_s
+
+    @property
+    def is_asleep(self) -> bool:
+        """Whether the call only waits on purpose, in a worker's memory or suspended, and nothing is wrong with it."""
+        return self.sleep.wait is not None and self.blocked_s is None and self.commit.parked is None and not self.failing.steps
+
+    @property
+    def is_progressing(self) -> bool:
+        """Whether the next message is a long call that makes progress."""
+        if (claim := self.live_claim) is None or self.commit.steps_timer:
+            return False
+        return self.sleep.stalled_s(claim, self.now_us) < HUNG_S <= (self.now_us - claim.since_us) / 1e6
+
+
+class PartitionWorkers(NamedTuple):
+    """A group's workers in one partition, each with whether it owns shares, and the calls that block them, by session."""
+
+    workers: Mapping[str, bool] | None  # None if the token may not list them.
+    blocking: Mapping[str, BlockingCall]
+
+    def blocked_s(self, session: str) -> float | None:
+        """Return for how long the session's call has blocked its worker, if it does."""
+        return self.blocking[session]["for_s"] if session in self.blocking else None
+
+
+UNKNOWN_WORKERS: Final = PartitionWorkers(None, {})
+
+
+async def read_workers(access: PartitionAccess, group: str) -> PartitionWorkers:
+    """Ask the partition's SessionActor. Raises `Unavailable` or `Forbidden`."""
+    workers, blocking = await access.workers_and_blocking_calls(group)
+    return PartitionWorkers(workers, {call["session"]: call for call in sorted(blocking, key=lambda call: call["for_s"])})
+
+
+async def read_workers_if_allowed(access: PartitionAccess, group: str) -> PartitionWorkers:
+    """Like `read_workers`, but a restricted token gets `UNKNOWN_WORKERS`."""
+    try:
+        return await read_workers(access, group)
+    except Forbidden:
+        return UNKNOWN_WORKERS
+
+
+async def observe(
+    access: PartitionAccess,
+    names: GroupSessionNames,
+    sessions: Sequence[str],
+    workers: PartitionWorkers,
+    begins_after: Mapping[str, int | None],
+    now_us: int,
+) -> dict[str, Observation]:
+    """Observe at most `PAGE_SESSIONS` sessions. One without a commit is idle, unless `begins_after` says where it begins."""
+    heads, commits = await access.heads(sessions), await commits_of(access, names, sessions)
+    sleeps = await sleeps_of(access, names.group, {key: one for key, one in commits.items() if _may_sleep(one, now_us)}, now_us)
+    found = {}
+    for session, head in heads.items():
+        commit = commits.get(session) or HandlerCommit(head if (seq := begins_after.get(session)) is None else seq)
+        sleep = sleeps.get(session, Sleep())
+        found[session] = Observation(commit, head, workers.workers, workers.blocked_s(session), sleep, now_us)
+    return found
+
+
+def _may_sleep(commit: HandlerCommit, now_us: int) -> bool:
+    """Return whether to ask if the commit's event is sleeping. That may take reads, which recent progress is not worth."""
+    return bool(commit.steps) if commit.claim is None else Sleep().stalled_s(commit.claim, now_us) >= HUNG_S

@@ -25,7 +25,7 @@ from trilogue.cli.commands.failed_calls import (
 )
 from trilogue.cli.commands.options import Address, Data, Json, flag, named_by, option
 from trilogue.cli.commands.output import PROBLEMS_SHOWN, end_with, print_lines
-from trilogue.cli.commands.retrying import Retry
+from trilogue.cli.commands.retrying import RetryCommand
 from trilogue.cli.console import OutputConsole
 from trilogue.cli.operations import handler_groups, resuming
 from trilogue.cli.operations.user_code import print_handler_logs
@@ -204,7 +204,7 @@ def retry(
         if not json:
             _point_to_failed_calls(group, changed, address, data)
         end_with({"group": group, "changed": changed}, json, _changes_in_words(changed, *ORDERS["retry"][1:]))
-    command = Retry(locate(address, data), group, choice, Confirmation(is_given=yes, is_quiet=json))
+    command = RetryCommand(locate(address, data), group, choice, Confirmation(is_given=yes, is_quiet=json))
     command.system.trust.need_all_rights("resume calls")
     parked = None if seq is None else command.parked_call(sessions[0], seq)
     if is_of_parked and choice is not None:

@@ -32,7 +32,7 @@ class Resumption(NamedTuple):
     left_out: LeftOutCounts
 
 
-class Retry(NamedTuple):
+class RetryCommand(NamedTuple):
     """One run of the command."""
 
     system: LocatedSystem

@@ -201,6 +201,7 @@ nav:
           - Metrics and alerts: reference/operations/metrics.md
           - The console: reference/operations/console.md
           - Rights: reference/operations/rights.md
+          - Kinds of stored data: reference/operations/stored-data.md
           - Backups: reference/operations/backups.md
           - Exports and datasets: reference/operations/exports.md
           - Imports: reference/operations/imports.md

@@ -589,7 +589,7 @@ class Client:
     async def _edit(self, session: str, seq: int, body: bytes | None, sender: str | None) -> None:
         session = check_writable(session)
         seq = check_count("seq", seq, 1, SEQ_MAX)
-        async with freeing_values(parts_of(self), session):
+        async with freeing_values(parts_of(self), session, seq):
             await parts_of(self).mutations.replace(session, seq, body, self._outbox.name(sender))
 
     # ------------------------------------------------------------------ read positions

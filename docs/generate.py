@@ -19,6 +19,7 @@ from typing import Any
 import typer
 
 from trilogue import client
+from trilogue.actors.protocol.format.stored_kinds import GRANT_KIND, STORED_KINDS, Eraser, Lifetime, Readers, Scope
 from trilogue.cli.main import app
 from trilogue.cluster import launch  # noqa: F401  (Defines `NeedsRescue`, which belongs in the hierarchy of errors.)
 
@@ -128,9 +129,47 @@ def _quantity(name: str, value: int) -> str:
     return f"{value:,}"
 
 
+_READERS = {
+    Readers.NAMED: "Its name",
+    Readers.COMMITS: "The commits",
+    Readers.ACTOR: "The actor",
+    Readers.ACTOR_OR_COMMITS: "The actor or the commits",
+    Readers.ACTOR_AND_COMMITS: "The actor and the commits",
+    Readers.MEMBER: "Sending as the member",
+}
+_ERASERS = {
+    Eraser.FORGET: "`forget`",
+    Eraser.MESSAGE: "`erase`, `replace`, `delete`",
+    Eraser.DISCARD: "`handlers discard`",
+    Eraser.REMOVE: "`handlers remove`",
+}
+_LIFETIMES = {
+    Lifetime.UNLIMITED: "",
+    Lifetime.UNTIL_SUPERSEDED: "Retention spares the newest.",
+    Lifetime.OF_RESULTS: "Retention removes them, but not within 24 hours.",
+}
+_DIVISIONS = {
+    Scope.SESSION: "Follows its session",
+    Scope.PARTITION: "Is copied",
+    Scope.FIRST_PARTITION: "Stays in partition 0",
+    Scope.OWN: "Moves by its name",
+}
+
+
+def stored_data() -> Iterator[str]:
+    yield "| Names begin with | Contents | Right to read | Removed by | Bound | In a division | In an export |"
+    yield "|---|---|---|---|---|---|---|"
+    for kind in STORED_KINDS:
+        names = "<br>".join(f"`{name}`" for name in kind.prefixes("GROUP") or [kind.prefix])
+        erasers = ", ".join(_ERASERS[one] for one in kind.erased_by) or "Nothing"
+        bound = f"{kind.bound} {_LIFETIMES[kind.lifetime]}".strip()
+        export = "Included" if kind is GRANT_KIND else f"Counted as `{kind.left_behind}`"
+        yield f"| {' | '.join([names, kind.holds, _READERS[kind.readers], erasers, bound, _DIVISIONS[kind.scope], export])} |"
+
+
 def main(only_checks: bool) -> None:
-    for generator in (cli, errors, settings):
-        path = REFERENCE / f"{generator.__name__}.md"
+    for page, generator in {"cli": cli, "errors": errors, "settings": settings, "operations/stored-data": stored_data}.items():
+        path = REFERENCE / f"{page}.md"
         old = path.read_text()
         new = "\n".join([old.partition(MARKER)[0] + MARKER, "", *generator()]).rstrip() + "\n"
         if not only_checks:

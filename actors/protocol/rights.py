@@ -3,14 +3,13 @@
 The system's own token may do everything. Any other token names a *principal* and carries `Rights`. Rules:
 
 1. A principal may send only the wire message types that this module lists, so a new type is forbidden by default.
-2. Patterns are shell globs (`room-*`). A principal can never write or trim `$trilogue/` sessions. It can read them only through
-   a pattern that starts with `$trilogue/`. Patterns do not apply to a user's read positions: any token that may send under the
+2. Patterns are shell globs (`room-*`). A principal can never write or trim `$trilogue/` sessions. ``stored_kinds`` says who
+   may read each kind. Patterns do not apply to a user's read positions: any token that may send under the
    user's name can access them. The right to trim is also needed to close or delete a session, and to edit another sender's
    message. ``restricted_calls`` has further rules for the sessions of durable actors.
 3. A request that names several sessions needs the right for all of them. Submitted runs are checked individually. If a request
    has a pattern, that pattern matches only the sessions that the principal may read.
 4. A principal needs the right to read a durable actor's session in order to get a call's result or to make a read-only call.
-   That right covers the internal sessions with the events and the large values of the actor's calls.
 5. A principal that exceeds its rates is delayed, not refused.
 """
 
@@ -26,15 +25,14 @@ from trilogue.actors.protocol.format.handler_sessions import (
     VALUES,
     commits_name_for,
     described_by,
-    is_events_name,
     plain_name,
     values_of,
     values_of_class,
 )
+from trilogue.actors.protocol.format.stored_kinds import Readers, stored_kind_of
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import (
     HIDDEN,
-    POSITIONS,
     RESERVED,
     SESSION_BYTES_MAX,
     is_handler_id,
@@ -162,15 +160,10 @@ class Rights:
         def is_allowed(session: str) -> object:
             if not session.startswith(HIDDEN):
                 return matches(session)
-            if session.startswith(POSITIONS):
-                return not self._sender_refusal(session.removeprefix(POSITIONS))
-            if what == "read" and is_events_name(session) and _covers_actor(patterns, described_by(session)):
-                return True
-            if what == "read" and session.startswith(VALUES) and _covers_value(patterns, session):
-                return True
-            # A commit may hold only a part of its state, steps and timers, so the right to read it covers the rest.
-            names = (session, commits_name_for(session)) if session.startswith(STATES) else (session,)
-            return what == "read" and any(map(matcher(tuple(one for one in patterns if one.startswith(RESERVED))), names))
+            kind = stored_kind_of(session)
+            if kind is not None and kind.readers is Readers.MEMBER:
+                return not self._sender_refusal(session.removeprefix(kind.prefix))
+            return what == "read" and _may_read(patterns, session, Readers.ACTOR_AND_COMMITS if kind is None else kind.readers)
 
         return is_allowed
 
@@ -189,6 +182,22 @@ class Rights:
 
     def _may_not(self, what: str, option: str) -> str:
         return f"the token of {self.name} may not {what}: ask for one that may (`trilogue tokens new {option} …`)"
+
+
+def _may_read(patterns: tuple[str, ...], session: str, readers: Readers) -> bool:
+    """Return whether the patterns let a principal read an internal session."""
+    is_named = matcher(tuple(one for one in patterns if one.startswith(RESERVED)))
+    if readers is Readers.NAMED or not session.startswith(STATES):
+        return bool(is_named(session))
+    has_actor = (
+        _covers_value(patterns, session) if session.startswith(VALUES) else _covers_actor(patterns, described_by(session))
+    )
+    if readers is Readers.ACTOR:
+        return has_actor
+    has_commits = bool(is_named(session) or is_named(commits_name_for(session)))
+    if readers is Readers.ACTOR_AND_COMMITS:
+        return has_actor and has_commits
+    return has_commits or (has_actor and readers is Readers.ACTOR_OR_COMMITS)
 
 
 def _covers_actor(patterns: tuple[str, ...], actor: str) -> bool:

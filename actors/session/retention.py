@@ -32,10 +32,10 @@ from typing import Final
 from trilogue.actors.config import SessionConfig
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.handler_sessions import COMMITS, RESULTS
 from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, Expiry, ExpiryRule, LowWatermark
+from trilogue.actors.protocol.format.stored_kinds import STORED_KINDS, Lifetime
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.ids import HIDDEN, RESERVED
+from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, RetentionRule, rules_of
 from trilogue.actors.session.open_partition import OpenPartition
 
@@ -44,20 +44,19 @@ logger = logging.getLogger(__name__)
 RETRY_S_MAX: Final = 1.0
 KEEP_ALL_BYTES: Final = 1 << 62
 ANY_AGE_US: Final = 1 << 62
-ALL_RESULTS: Final = f"{RESULTS}*"
+SUPERSEDED: Final = [f"{kind.prefix}*" for kind in STORED_KINDS if kind.lifetime is Lifetime.UNTIL_SUPERSEDED]
+[ALL_RESULTS] = [f"{kind.prefix}*" for kind in STORED_KINDS if kind.lifetime is Lifetime.OF_RESULTS]
 OTHERS: Final = "*"
 
 
 def expiry_rules(upto: int, results_upto: int, own: Sequence[ExpiryRule] = ()) -> tuple[ExpiryRule, ...]:
     """Return the rules that remove ordinary messages up to frame `upto`, and results up to frame `results_upto`.
 
-    A session of commits or checkpoints keeps its newest message, which supersedes all earlier ones. The other internal sessions
-    never expire, because the processes that write them also trim them. The user's `own` rules come after those for internal
-    sessions, so that even a user's `*` does not match an internal session.
+    Internal sessions expire by their `Lifetime`. The user's `own` rules come after those for internal sessions, so that even a
+    user's `*` does not match an internal session.
     """
     return (
-        ExpiryRule(f"{COMMITS}*", upto, kept=1),
-        ExpiryRule(f"{RESERVED}checkpoints/*", upto, kept=1),
+        *(ExpiryRule(pattern, upto, kept=1) for pattern in SUPERSEDED),
         ExpiryRule(ALL_RESULTS, results_upto),
         *(ExpiryRule(f"{prefix}*", 0) for prefix in HIDDEN),
         *own,

@@ -14,7 +14,7 @@ from trilogue.cli.commands.options import option, time_option
 from trilogue.cli.commands.output import PROBLEMS_SHOWN, print_lines, print_table
 from trilogue.cli.commands.sessions import local_time
 from trilogue.client.calls.choices import Choice
-from trilogue.cluster.terminal import shell_command_line
+from trilogue.cluster.terminal import shell_command_line, size
 
 if TYPE_CHECKING:
     from trilogue.durable.management.group_status import FailedCounts, FailedKind, ParkedSession
@@ -48,12 +48,14 @@ class CallOptions(NamedTuple):
 
 
 class Confirmation(NamedTuple):
-    """How a command asks before it resumes calls."""
+    """How a command asks before it resumes or discards calls."""
 
     is_given: bool
     is_quiet: bool  # A script may parse both streams as one.
 
-    def ask(self, many: str, lines: Sequence[str], choice: Choice | None) -> None:
+    def ask(
+        self, many: str, lines: Sequence[str], choice: Choice | None, verb: tuple[str, str] = ("Resume", "resumed")
+    ) -> None:
         """Show the lines and what the choice means, and return only if the user agrees."""
         if not (self.is_given and self.is_quiet):
             print_lines(*lines, *([] if choice is None else [_CONSEQUENCES[choice]]), stderr=True)
@@ -61,8 +63,8 @@ class Confirmation(NamedTuple):
             return
         if sys.stdin is None or not sys.stdin.isatty():
             raise UsageError("cannot prompt for confirmation without a terminal: pass --yes")
-        if not typer.confirm(f"Resume {many}?", default=False, err=True):
-            raise Unavailable("nothing was resumed")
+        if not typer.confirm(f"{verb[0]} {many}?", default=False, err=True):
+            raise Unavailable(f"nothing was {verb[1]}")
 
 
 def _as_typed(value: object) -> str:
@@ -112,6 +114,17 @@ def left_out_text(counts: LeftOutCounts) -> str:
 
 def counts_in_words(group: str, counts: FailedCounts | None, named: Sequence[object]) -> list[tuple[str, str | None]]:
     """Return the lines of `handlers status` about failed calls, each with its style."""
+    lines = _kinds_with_advice(group, counts, named)
+    if counts is not None and "bytes" in counts:
+        kept = f"{'' if counts['exact'] else 'at least '}{size(counts['bytes'])}"
+        discard = shell_command_line("handlers", "discard", *named, names=(group,))
+        lines.append((f"  kept    {kept} of failed calls; `{discard}` frees that", None))
+    if counts is not None and "dropped" in counts:
+        lines.append((f"  dropped {counted(counts['dropped'], 'failed call')} in the last day, for lack of room", "red"))
+    return lines
+
+
+def _kinds_with_advice(group: str, counts: FailedCounts | None, named: Sequence[object]) -> list[tuple[str, str | None]]:
     calls = shell_command_line("calls", *named, "--status", "failed")
     if counts is None:
         return [(f"  failed  could not be counted in time; `{calls}` waits longer", None)]
@@ -131,14 +144,20 @@ def counts_in_words(group: str, counts: FailedCounts | None, named: Sequence[obj
     return [*lines, (f"          `{calls}` lists them; to resume the first kind, `{retry}`", None)]
 
 
+def kinds_in_words(kinds: Sequence[FailedKind]) -> list[str]:
+    """Return the indented lines that a command shows before it asks."""
+    lines = [f"  {_kind_in_words(one)}" for one in kinds[:PROBLEMS_SHOWN]]
+    if rest := kinds[PROBLEMS_SHOWN:]:
+        lines.append(f"  {counted(sum(one['count'] for one in rest), 'call')} of {counted(len(rest), 'more kind')}")
+    return lines
+
+
 def confirm_resuming(
     kinds: Sequence[FailedKind], made_by_actors: int, left_out: LeftOutCounts, choice: Choice | None, confirmation: Confirmation
 ) -> None:
     """Show what is about to be resumed, and return only if the user agrees."""
     many = counted(sum(one["count"] for one in kinds), "failed call")
-    lines = [f"{many} to resume:", *(f"  {_kind_in_words(one)}" for one in kinds[:PROBLEMS_SHOWN])]
-    if rest := kinds[PROBLEMS_SHOWN:]:
-        lines.append(f"  {counted(sum(one['count'] for one in rest), 'call')} of {counted(len(rest), 'more kind')}")
+    lines = [f"{many} to resume:", *kinds_in_words(kinds)]
     if made_by_actors:
         lines.append(f"other actors have made {made_by_actors:,} of them, and their methods may already have handled the error")
     if not confirmation.is_given and (text := left_out_text(left_out)):  # The report says so too.

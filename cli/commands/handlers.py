@@ -11,6 +11,7 @@ import typer
 
 from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.actors.runtime.process import rare_collections
+from trilogue.cli.commands import discarding
 from trilogue.cli.commands.declaring import Commands
 from trilogue.cli.commands.failed_calls import (
     CallOptions,
@@ -256,6 +257,7 @@ def skip(
 
 _add_order("pause")
 _add_order("resume")
+app.command(help=discarding.HELP)(discarding.discard)
 
 
 @app.command(help="Stop the group's workers on all machines after their pending commits. States and timers are kept.")

@@ -22,7 +22,7 @@ from trilogue.client.commits.failures.notes import ActorFailures
 from trilogue.client.commits.failures.resuming import parked_run
 from trilogue.client.commits.partition_io import with_partition_for
 from trilogue.cluster.locate import LocatedSystem, client_of
-from trilogue.durable.management import group_status, operator_commands
+from trilogue.durable.management import discarding, group_status, operator_commands
 from trilogue.durable.management.failed_calls import OpenFailedCall, fair_share, open_failures
 from trilogue.durable.management.failure_counts import classes_of_group
 from trilogue.durable.management.group_status import ParkedSession
@@ -36,7 +36,13 @@ ParkedSeqs = Mapping[str, int | None]
 
 
 async def select(
-    system: LocatedSystem, group: str, sessions: Sequence[str], class_name: str | None, query: CallQuery
+    system: LocatedSystem,
+    group: str,
+    sessions: Sequence[str],
+    class_name: str | None,
+    query: CallQuery,
+    *,
+    with_settled: bool = False,
 ) -> list[OpenFailedCall]:
     """Return the failures that the query selects, each actor's in their order. Without `sessions`, any actor's match."""
     async with client_of(system) as client:
@@ -45,7 +51,7 @@ async def select(
             classes = {class_name: _group_of(classes, group, class_name)}
         if wanted := frozenset(sessions):
             query = replace(query, may_see=lambda _, session: session in wanted)
-        return fair_share(await open_failures(client, replace(query, classes=classes)), None)
+        return fair_share(await open_failures(client, replace(query, classes=classes), with_settled=with_settled), None)
 
 
 async def select_one(system: LocatedSystem, group: str, session: str, seq: int) -> tuple[OpenFailedCall, int | None]:
@@ -87,6 +93,12 @@ async def resume(
         else:
             report.resumed.append({**call, "new_seq": result})
     return report
+
+
+async def discard(system: LocatedSystem, group: str, failures: Sequence[OpenFailedCall]) -> list[OpenFailedCall]:
+    """Discard the failures, and return those that stay because they were resumed since the count."""
+    async with client_of(system) as client:
+        return await discarding.discard(client, group, failures)
 
 
 async def parked_sessions(system: LocatedSystem, group: str) -> list[ParkedSession]:

@@ -34,8 +34,20 @@ import msgpack
 from trilogue.actors.protocol.delivery.feeds import ALARMS
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.format.grants import GRANTS, restored_name
-from trilogue.actors.protocol.format.handler_sessions import COMMITS, RESULTS, STATES, Results, name_in_partition, plain_name
+from trilogue.actors.protocol.format.handler_sessions import (
+    CHECKPOINTS,
+    COMMITS,
+    PARKED,
+    RESULTS,
+    STATES,
+    TAKEOVERS,
+    WORKERS,
+    Results,
+    name_in_partition,
+    plain_name,
+)
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, joined, split
+from trilogue.actors.protocol.format.stored_kinds import StoredKind
 from trilogue.actors.protocol.ids import RESERVED, partition_of, sender_id_of
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.client.commits.failing_steps import failing_steps_of
@@ -43,10 +55,6 @@ from trilogue.client.commits.signals import CallSignal, Suspension, Taken, remai
 from trilogue.client.commits.timers import TimerIndex, Timers, first_of, without
 from trilogue.client.commits.trails import with_skipped, with_timer
 
-CHECKPOINTS: Final = f"{RESERVED}checkpoints/"
-PARKED: Final = f"{RESERVED}parked/"
-TAKEOVERS: Final = f"{RESERVED}takeovers/"
-WORKERS: Final = f"{RESERVED}workers/"
 WRITER: Final = sender_id_of("$", SHARED_ID)
 SPAN_US: Final = 600_000_000
 AT_ONCE: Final = 0
@@ -414,6 +422,7 @@ class GroupSessionNames:
         self.parked = self._here(f"{PARKED}{group}")
         self.suspended = self._here(f"{PARKED}{group}:suspended")  # Each release copies this prefix in a division.
         self.scans = self._here(f"{PARKED}{group}:scans")
+        self.dropped = self._here(f"{PARKED}{group}:dropped")
         self.takeovers = self._here(f"{TAKEOVERS}{group}")
         self.workers = self._here(f"{WORKERS}{group}")
         # Name prefixes.
@@ -433,6 +442,10 @@ class GroupSessionNames:
     def kept_outcomes(self, session: str) -> str:
         """Return the name of the session that holds the ``kept_outcomes`` of `session`."""
         return self._here(self.all_kept_outcomes + plain_name(session))
+
+    def sessions_of(self, kind: StoredKind, session: str) -> list[str]:
+        """Return the names of the sessions of this kind that describe `session`."""
+        return [self._here(prefix + plain_name(session)) for prefix in kind.prefixes(self.group)]
 
     def alarms(self, span: int) -> str:
         """Return the name of the session that holds the timer wake-ups of the ten-minute interval `span`."""

@@ -26,6 +26,7 @@ from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import InvalidSender, SessionClosed, Unavailable, UsageError
 from trilogue.actors.protocol.format.grants import GRANTS, GrantTable
 from trilogue.actors.protocol.format.handler_sessions import LogKind, values_of
+from trilogue.actors.protocol.format.stored_kinds import COMMIT_KIND, Eraser, kinds_of_groups
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, POSITIONS, check_session, check_writable, sender_id_of
 from trilogue.actors.protocol.sequencing.mutations import ANY, MutationOutcome
 from trilogue.actors.runtime.clocks import wall_us
@@ -69,16 +70,18 @@ async def delete_past(access: PartitionAccess, names: GroupSessionNames, session
     if result.outcome == MutationOutcome.OVERTAKEN:  # Later messages must stay, and an earlier release can only delete all.
         await access.history.trim(session, cursor + 1)
     commits = names.commits(session)
-    results = names.results(session)
-    logs = [states_of(names, session, kind) for kind in LogKind]
-    logs += names.kept_outcomes(session), *kept_sessions(names, session)
-    heads = await access.history.heads([results, *logs])
+    heads = await access.history.heads([*_beside_commits(names, session), *kept_sessions(names, session)])
     # Read the commits' head second. If it is unchanged, nothing in those sessions is newer than the forgetting.
     if (await access.history.heads([commits]))[commits] == number:
-        await access.delete(results, heads[results])
-        for chunks in filter(heads.get, logs):
-            await access.delete(chunks, heads[chunks])
+        for name in filter(heads.get, heads):
+            await access.delete(name, heads[name])
         await access.delete(commits, number)
+
+
+def _beside_commits(names: GroupSessionNames, session: str) -> list[str]:
+    """Return the group's sessions that are deleted before the commits. The copies of failed calls follow those."""
+    kinds = [kind for kind in kinds_of_groups(Eraser.FORGET) if kind is not COMMIT_KIND and not kind.is_copy]
+    return [name for kind in kinds for name in names.sessions_of(kind, session)]
 
 
 class _Forgetting:
@@ -110,10 +113,9 @@ class _Forgetting:
         }
         upto = await self._delete(session)
         for group, one in names.items():
-            await self._delete(one.results(session))
-            await self._delete(one.kept_outcomes(session))
-            for kind in LogKind:
-                await self._delete_chunks(states_of(one, session, kind), may_grow=group in holds)
+            growing = [states_of(one, session, kind) for kind in LogKind] if group in holds else []
+            for name in _beside_commits(one, session):
+                await self._delete_chunks(name, may_grow=name in growing)
             await self._delete(one.commits(session), holds.get(group, ANY))
             heads = await access.heads(kept_sessions(one, session))  # These follow the commits, which a slow worker checks.
             for kept in filter(heads.get, heads):

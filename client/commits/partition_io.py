@@ -18,6 +18,7 @@ from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.feeds import in_feed
 from trilogue.actors.protocol.errors import ConflictingRetry, NumberTooHigh, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import is_compacted, payload_of_records
+from trilogue.actors.protocol.format.handler_sessions import CHECKPOINTS
 from trilogue.actors.protocol.format.records import KEYED, RUN, Run, size_of, unpack_items
 from trilogue.actors.protocol.format.spans import last_index_in
 from trilogue.actors.protocol.format.wire_messages import MessageType
@@ -29,7 +30,6 @@ from trilogue.actors.status import BlockingCall
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import (
     AT_ONCE,
-    CHECKPOINTS,
     REMOVED,
     SPAN_US,
     WRITER,

@@ -314,8 +314,11 @@ async def review_for(access: PartitionAccess, session: str, *, honours_leases: b
 
 
 @asynccontextmanager
-async def freeing_values(parts: ClientParts, session: str) -> AsyncIterator[None]:
-    """Delete the values and kept copies of the messages that the block removes. A restricted token leaves that to workers."""
+async def freeing_values(parts: ClientParts, session: str, seq: int | None = None) -> AsyncIterator[None]:
+    """Delete the values and kept copies of the messages that the block removes. A restricted token leaves that to workers.
+
+    `seq` is the only message that the block changes, if there is only one.
+    """
 
     async def prepare(_: object) -> ValueReview | None:
         if parts.links.routes.trust.rights is not None:
@@ -329,7 +332,7 @@ async def freeing_values(parts: ClientParts, session: str) -> AsyncIterator[None
 
     review = await parts.links.across(prepare) if "/" in check_session(session) else None
     yield
-    await erase_copies(parts, session)
+    await erase_copies(parts, session, seq)
     if review is not None:
         with suppress(Unavailable, Divided):  # The block has taken effect, and the workers free what remains.
             await review.free_all(values_of(session))

@@ -1,6 +1,6 @@
 """Counts what a system has besides the messages and the grants of an export.
 
-An internal session that no rule here describes is counted as "other", so a new kind is reported even if it is not added here.
+An internal session that ``stored_kinds`` does not describe is counted as "other", so a later release's kinds are reported too.
 """
 
 from __future__ import annotations
@@ -12,26 +12,15 @@ from typing import Any, Final
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.grants import GRANTS
 from trilogue.actors.protocol.format.handler_sessions import (
-    ALARMS,
-    CHECKPOINTS,
-    CLASS_NAMES,
-    COMMITS,
-    PARKED,
-    RESULTS,
-    STATES,
-    TAKEOVERS,
-    VALUES,
-    WORKERS,
-    LogKind,
     described_by,
 )
 from trilogue.actors.protocol.format.records import Properties
+from trilogue.actors.protocol.format.stored_kinds import GRANT_KIND, Scope, prefixes_in, stored_kind_of
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import POSITIONS, RESERVED
 from trilogue.actors.protocol.layout import Layout
 from trilogue.client.parts import ClientParts
 from trilogue.cluster.export.grants import sessions_under
-from trilogue.durable.catalogue.entries import CATALOGUE
 
 KINDS: Final = {
     "states": "states of actors and handlers, with their schedules, signals, steps and latest results",
@@ -51,32 +40,13 @@ KINDS: Final = {
 }
 """The keys are part of the reports."""
 UNCOUNTED: Final = "settings, tokens, cursors, idempotency keys, and the revisions of edits"
-_PREFIXES: Final = {
-    "states": (COMMITS,),
-    "results": (RESULTS,),
-    "large_values": (VALUES,),
-    "timers": (ALARMS,),
-    "bookkeeping": (CHECKPOINTS, PARKED, TAKEOVERS, WORKERS, CLASS_NAMES, CATALOGUE),
-}
-_LOGS: Final = {
-    LogKind.STATE: "state_parts",
-    LogKind.JOURNAL: "state_parts",
-    LogKind.TIMERS: "timers",
-    LogKind.EVENTS: "call_events",
-    ":awaited": "results",
-    ":kept": "failed_calls",
-}
+_OF_ONE_SESSION: Final = prefixes_in(Scope.SESSION)
 
 
 def kind_of(session: str) -> str:
     """Return the key in `KINDS` of an internal session."""
-    for kind, prefixes in _PREFIXES.items():
-        if session.startswith(prefixes):
-            return kind
-    if not session.startswith(STATES):
-        return "other"
-    _, colon, log = session.removeprefix(STATES).partition("/")[0].partition(":")
-    return _LOGS.get(colon + log.partition("-")[0], "other")
+    kind = stored_kind_of(session)
+    return "other" if kind is None or kind is GRANT_KIND else kind.left_behind
 
 
 async def count_internal(parts: ClientParts, layout: Layout, covers: Callable[[str], bool]) -> Counter[str]:
@@ -87,7 +57,7 @@ async def count_internal(parts: ClientParts, layout: Layout, covers: Callable[[s
             continue
         owner = described_by(session)
         # A long name is replaced by a digest, which does not lead to its session.
-        if not session.startswith((COMMITS, RESULTS, STATES)) or owner.startswith("$") or covers(owner):
+        if not session.startswith(_OF_ONE_SESSION) or owner.startswith("$") or covers(owner):
             counts[kind_of(session)] += 1
     async for session, _, _ in sessions_under(parts, layout, POSITIONS):
         counts["read_positions"] += not covers(session)

@@ -1,11 +1,12 @@
-"""Bounds the space of failed calls (``commits.failures``), by *evicting* the oldest of a list. It only trims. Rules:
+"""Bounds the space of failed calls (``commits.failures``), by *evicting* the oldest of a list. Rules:
 
-1. Each list has its own bound, and always keeps its newest failure.
+1. Each list has its own bound, and a share of the partition's ``failure_budget``. It always keeps its newest failure.
 2. A trim removes the beginning of a session. So an actor loses its earlier failures on the same shelf with an evicted one.
 3. The work goes first, then the notes, and then the list's entries, so that the next eviction completes an interrupted one.
 4. Eviction stops at a recent entry whose note may still be published, because nothing else would lead to that note.
 5. A chain that began with a refusal loses that refusal before its later notes. A continuation would otherwise start from it.
-6. Besides the regular review, each worker checks a list whenever it has added a `CHECKS_PER_BOUND`th of the bound.
+6. Besides the regular review, each worker checks a list whenever it has added a `CHECKS_PER_BOUND`th of a bound.
+7. Eviction only trims, so it works on a full disk. The errors that were still open are recorded afterwards (``drops``).
 """
 
 from __future__ import annotations
@@ -13,9 +14,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import aclosing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from itertools import takewhile
 from typing import Final, NamedTuple
@@ -25,8 +27,10 @@ from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.client.commits.chunked_log import manifest_of
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
-from trilogue.client.commits.failures.kept import PAGE_ACTORS, log_time_us, runs_in
+from trilogue.client.commits.failures.drops import record_drop
+from trilogue.client.commits.failures.kept import PAGE_ACTORS, ListEntry, entries_in, log_time_us, read_published, runs_in
 from trilogue.client.commits.failures.notes import (
+    ActorFailures,
     FailureNote,
     ListedFailure,
     NoteKind,
@@ -34,12 +38,13 @@ from trilogue.client.commits.failures.notes import (
     all_lists,
     note_in,
     notes_of,
-    unpack_listed,
+    shelf_of,
     unpack_note,
     work_of,
 )
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.reading.bulk import SeqRange, SessionBounds
+from trilogue.durable.bookkeeping.failure_budget import PUBLISHED_WITHIN_US, Excess, FailureMeter, budget_bytes
 from trilogue.durable.bookkeeping.trimming import trim_each
 
 logger = logging.getLogger("trilogue.client.handlers.worker")
@@ -51,7 +56,7 @@ CHECKS_PER_BOUND: Final = 8
 COUNTED_LISTS_MAX: Final = 4_096
 PAGE_ENTRIES: Final = 2_000
 FIRST_READ_NOTES: Final = 16
-PUBLISHED_WITHIN_US: Final = 60_000_000
+BUDGET_KNOWN_S: Final = 10.0
 
 Warn = Callable[[str, str], object]
 
@@ -73,75 +78,107 @@ class _Growth:
         return CHECKS_PER_BOUND * self.failures >= failures_max or CHECKS_PER_BOUND * self.size_bytes >= bytes_max
 
 
+@dataclass
+class _Partition:
+    """What a worker knows of the failed calls in one log."""
+
+    meter: FailureMeter = field(default_factory=FailureMeter)
+    budget_bytes: int = 0
+    budget_read_s: float = -math.inf
+    added_bytes: int = 0
+
+
 class FloodGuard:
-    """Applies rule 6 for one worker."""
+    """Evicts failures for one worker, one list at a time."""
 
     def __init__(self, warn: Warn) -> None:
         self._warn = warn
         self._growths: dict[str, _Growth] = {}
+        self._partitions: defaultdict[int, _Partition] = defaultdict(_Partition)
+        self._unrecorded = 0  # The dropped errors of rule 7.
         self._evicting = asyncio.Lock()
 
     async def added(self, access: PartitionAccess, names: GroupSessionNames, shelf: Shelf, entry: ListedFailure) -> None:
-        """Count a new entry. While a check is due, all that add to its list wait, so that no flood outruns the eviction."""
-        name = entry.list_name(names, shelf)
+        """Count a new entry (rule 6). While a check is due, all that add to it wait, so that no flood outruns the eviction."""
+        name, partition = entry.list_name(names, shelf), self._partitions[access.log]
         if name not in self._growths and len(self._growths) >= COUNTED_LISTS_MAX:
             del self._growths[next(iter(self._growths))]
         growth = self._growths[name] = self._growths.pop(name, _Growth())
         growth.failures += 1
         growth.size_bytes += entry.size_bytes
-        if not growth.is_due(shelf):
-            return
+        partition.added_bytes += entry.kept_bytes
+        try:
+            budget = await self._budget_bytes(access) or math.inf
+            if not growth.is_due(shelf) and CHECKS_PER_BOUND * partition.added_bytes < budget:
+                return
+            async with self._evicting:
+                if growth.is_due(shelf):
+                    growth.failures = growth.size_bytes = 0
+                    await self._evict_under(access, names, shelf, name.rpartition("~")[0])
+                if CHECKS_PER_BOUND * partition.added_bytes >= budget:
+                    await self._fit_budget(access, names)
+            await self.record(access, names)
+        except TrilogueError as error:
+            logger.info("failed calls will be evicted later: %s", error)
+
+    async def bound_lists(self, access: PartitionAccess, names: GroupSessionNames) -> None:
+        """Apply the bounds of each of the group's lists in one partition."""
         async with self._evicting:
-            if growth.is_due(shelf):
-                growth.failures = growth.size_bytes = 0
-                try:
-                    await _evict_under(access, names, shelf, name.rpartition("~")[0], self._warn)
-                except TrilogueError as error:
-                    logger.info("failed calls will be evicted later: %s", error)
+            for shelf in Shelf:
+                await self._evict_under(access, names, shelf, all_lists(names, shelf))
 
+    async def fit_budget(self, access: PartitionAccess, names: GroupSessionNames) -> None:
+        """Apply ``failure_budget`` to the group's lists in one partition."""
+        async with self._evicting:
+            await self._fit_budget(access, names)
 
-async def evict_failures(access: PartitionAccess, names: GroupSessionNames, warn: Warn) -> None:
-    """Bound all of a group's lists in one partition."""
-    for shelf in Shelf:
-        await _evict_under(access, names, shelf, all_lists(names, shelf), warn)
+    async def record(self, access: PartitionAccess, names: GroupSessionNames) -> None:
+        """Apply rule 7."""
+        calls, self._unrecorded = self._unrecorded, 0
+        try:
+            if calls:
+                await record_drop(access, names, calls)
+        except TrilogueError:
+            self._unrecorded += calls
+            raise
 
+    async def _budget_bytes(self, access: PartitionAccess) -> int:
+        partition, now_s = self._partitions[access.log], asyncio.get_running_loop().time()
+        if now_s > partition.budget_read_s + BUDGET_KNOWN_S:
+            partition.budget_read_s = now_s
+            partition.budget_bytes = await budget_bytes(access)
+        return partition.budget_bytes
 
-async def _evict_under(access: PartitionAccess, names: GroupSessionNames, shelf: Shelf, prefix: str, warn: Warn) -> None:
-    for bounds in [one async for one in access.named(prefix)]:
-        name, first_seq, _ = bounds
-        upto = await _last_excess(access, shelf, bounds)
+    async def _fit_budget(self, access: PartitionAccess, names: GroupSessionNames) -> None:
+        partition = self._partitions[access.log]
+        partition.added_bytes = 0
+        if budget := await self._budget_bytes(access):
+            for excess in await partition.meter.excess(access, names.group, budget):
+                await self._evict(access, names, excess, "as much as half of --keep-bytes allows of the calls")
+
+    async def _evict_under(self, access: PartitionAccess, names: GroupSessionNames, shelf: Shelf, prefix: str) -> None:
+        for bounds in [one async for one in access.named(prefix)]:
+            excess = Excess(bounds, await _last_excess(access, shelf, bounds))
+            await self._evict(access, names, excess, f"the newest {LISTED_ERRORS_MAX:,} calls")
+
+    async def _evict(self, access: PartitionAccess, names: GroupSessionNames, excess: Excess, bound: str) -> None:
+        (name, first_seq, _), upto = excess
+        shelf = shelf_of(names, name)
         for after in range(first_seq - 1, upto, PAGE_ENTRIES):
-            entries = await _entries_in(access, SeqRange(name, after, min(upto, after + PAGE_ENTRIES)))
+            entries = await entries_in(access, SeqRange(name, after, min(upto, after + PAGE_ENTRIES)))
             if evicted := await _published(access, names, entries):
-                await _drop(access, names, shelf, [one.failure for one in evicted if names.has(one.failure.session)])
+                lost = await _drop(access, names, shelf, [one.failure for one in evicted if names.has(one.failure.session)])
+                if lost and shelf is Shelf.ERRORS:
+                    self._unrecorded += lost
+                    self._warn_of(evicted[-1].failure, bound)
                 await access.history.trim(name, evicted[-1].seq + 1)
-                if shelf is Shelf.ERRORS:
-                    _warn_of(evicted[-1].failure, warn)
             if len(evicted) < len(entries):
                 break
 
-
-def _warn_of(failure: ListedFailure, warn: Warn) -> None:
-    kind = f"{class_of(failure.session)}.{failure.method or '?'} with {failure.error_type}"
-    text = f"a partition keeps only the newest {LISTED_ERRORS_MAX:,} calls that have failed in {kind}"
-    warn(f"evicted {kind}", f"{text}, so older ones cannot be resumed: fix the error, or raise a TerminalError")
-
-
-class _Entry(NamedTuple):
-    """A message of a list."""
-
-    seq: int
-    stored_at_us: int
-    failure: ListedFailure
-
-
-async def _entries_in(access: PartitionAccess, span: SeqRange) -> list[_Entry]:
-    return [
-        _Entry(seq, run.stored_at_us, unpack_listed(body))
-        async for run in runs_in(access, [span])
-        for seq, body in enumerate(run.bodies, run.first_seq)
-        if body
-    ]
+    def _warn_of(self, failure: ListedFailure, bound: str) -> None:
+        kind = f"{class_of(failure.session)}.{failure.method or '?'} with {failure.error_type}"
+        text = f"a partition keeps only {bound} that have failed in {kind}"
+        self._warn(f"evicted {kind}", f"{text}, so older ones cannot be resumed: fix the error, or raise a TerminalError")
 
 
 async def _last_excess(access: PartitionAccess, shelf: Shelf, bounds: SessionBounds) -> int:
@@ -150,14 +187,14 @@ async def _last_excess(access: PartitionAccess, shelf: Shelf, bounds: SessionBou
     failures_max, room_bytes = _bounds_of(shelf)
     after = max(first_seq - 1, last_seq - failures_max)
     for upto in range(last_seq, after, -PAGE_ENTRIES) if room_bytes < math.inf else ():
-        for entry in reversed(await _entries_in(access, SeqRange(name, max(after, upto - PAGE_ENTRIES), upto))):
+        for entry in reversed(await entries_in(access, SeqRange(name, max(after, upto - PAGE_ENTRIES), upto))):
             room_bytes -= entry.failure.size_bytes
             if room_bytes < 0 and entry.seq < last_seq:
                 return entry.seq
     return after
 
 
-async def _published(access: PartitionAccess, names: GroupSessionNames, entries: Sequence[_Entry]) -> list[_Entry]:
+async def _published(access: PartitionAccess, names: GroupSessionNames, entries: Sequence[ListEntry]) -> list[ListEntry]:
     """Return the first entries, as far as rule 4 allows."""
     since_us = await log_time_us(access, names) - PUBLISHED_WITHIN_US
     recent = [*{one.failure.session for one in entries if one.stored_at_us > since_us and names.has(one.failure.session)}]
@@ -168,7 +205,7 @@ async def _published(access: PartitionAccess, names: GroupSessionNames, entries:
             commit = commit_of(body) if body else HandlerCommit(0)
             progress[session] = commit.cursor, note_in(commit)
 
-    def is_published(entry: _Entry) -> bool:
+    def is_published(entry: ListEntry) -> bool:
         failure = entry.failure
         if entry.stored_at_us <= since_us or failure.session not in progress:
             return True
@@ -190,28 +227,38 @@ def _is_after(note: FailureNote, end: _End) -> bool:
     return note.seq > end.seq if note.seq and end.seq else note.continuation.failed_us > end.failed_us
 
 
-async def _drop(access: PartitionAccess, names: GroupSessionNames, shelf: Shelf, failures: Sequence[ListedFailure]) -> None:
+async def _drop(access: PartitionAccess, names: GroupSessionNames, shelf: Shelf, failures: Sequence[ListedFailure]) -> int:
+    """Drop these failures, and return how many open errors that has taken."""
     ends = [*{one.session: _End(one.seq, one.failed_us) for one in failures}.items()]
-    for at in range(0, len(ends), PAGE_ACTORS):
-        await _drop_upto(access, names, shelf, dict(ends[at : at + PAGE_ACTORS]))
+    pages = (dict(ends[at : at + PAGE_ACTORS]) for at in range(0, len(ends), PAGE_ACTORS))
+    return sum([await _drop_upto(access, names, shelf, page) for page in pages])
 
 
-async def _drop_upto(access: PartitionAccess, names: GroupSessionNames, shelf: Shelf, ends: Mapping[str, _End]) -> None:
+async def _drop_upto(access: PartitionAccess, names: GroupSessionNames, shelf: Shelf, ends: Mapping[str, _End]) -> int:
     """Trim these actors' work and notes on one shelf (rules 2, 3 and 5)."""
     works: dict[str, int] = {}
     notes: dict[str, int] = {}
     origins: dict[str, _End] = {}
-    for session, dropped in (await _notes_upto(access, names, shelf, ends)).items():
+    found = await _notes_upto(access, names, shelf, ends)
+    for session, dropped in found.items():
         for seq, note in dropped:
             notes[notes_of(names, session, shelf)] = seq + 1
             if last_chunk := manifest_of(note.work).last_seq:
                 works[work_of(names, session, shelf)] = last_chunk + 1
             if shelf is Shelf.ERRORS and note.seq != note.continuation.seq:
                 origins[session] = _End(note.seq, note.continuation.failed_us)
+    actors = [ActorFailures(session) for session, dropped in found.items() if dropped and shelf is Shelf.ERRORS]
+    await read_published(access, names, actors)
     if origins:
         await _drop_upto(access, names, Shelf.REFUSALS, origins)
     await trim_each(access, works)
     await trim_each(access, notes)
+    return sum(len({note.continuation for _, note in found[one.session] if _is_open_error(one, note)}) for one in actors)
+
+
+def _is_open_error(actor: ActorFailures, note: FailureNote) -> bool:
+    is_error = note.kind == NoteKind.FAILED and not note.has_refused
+    return is_error and actor.next_seq(note) is None and not actor.is_closed(note)
 
 
 async def _notes_upto(

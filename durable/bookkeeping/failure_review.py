@@ -2,7 +2,8 @@
 
 1. Notes, work and lists *expire* by the log time of their messages. So does work whose commit was never written.
 2. The worker with share 0 of a partition reviews it regularly, and also applies ``failure_eviction`` and
-   ``withdrawn_failures``. Without failures, that costs five requests.
+   ``withdrawn_failures``. Without failures, that costs five requests. It checks the size limit more often, because an
+   operator may set one on a full disk.
 3. Nothing of an actor expires while a resumed call waits for its turn there, unless only a digest of its name is known.
 """
 
@@ -22,7 +23,7 @@ from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.commits.failures.kept import read_published
 from trilogue.client.commits.failures.notes import GRACE_US, ActorFailures, Shelf, all_kept, all_lists, shelf_of
 from trilogue.client.commits.partition_io import PartitionAccess
-from trilogue.durable.bookkeeping.failure_eviction import Warn, evict_failures
+from trilogue.durable.bookkeeping.failure_eviction import FloodGuard
 from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of
 from trilogue.durable.bookkeeping.trimming import trim_each
 from trilogue.durable.bookkeeping.withdrawn_failures import review_withdrawn
@@ -35,19 +36,21 @@ EXPIRY_AGES: Final = {shelf: timedelta(microseconds=shelf.kept_us + GRACE_US) fo
 
 
 async def keep_reviewing(
-    access: PartitionAccess, names: GroupSessionNames, is_responsible: Callable[[], object], warn: Warn
+    access: PartitionAccess, names: GroupSessionNames, is_responsible: Callable[[], object], floods: FloodGuard
 ) -> None:
     """Review the partition at intervals, whenever this worker `is_responsible` for it."""
-    pause_s = FIRST_PAUSE_S
+    clock, due_s = asyncio.get_running_loop().time, 0.0
     while True:
-        await asyncio.sleep(pause_s)
-        pause_s = FIRST_PAUSE_S
+        await asyncio.sleep(FIRST_PAUSE_S)
         try:
             if is_responsible():
-                await evict_failures(access, names, warn)
+                await floods.fit_budget(access, names)
+            if is_responsible() and clock() >= due_s:
+                await floods.bound_lists(access, names)
                 await review_failures(access, names)
                 await review_withdrawn(access, names)
-                pause_s = PAUSE_S
+                due_s = clock() + PAUSE_S
+            await floods.record(access, names)
         except TrilogueError as error:
             logger.info("failed calls will be reviewed again: %s", error)
 

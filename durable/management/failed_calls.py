@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commits import GroupSessionNames
+from trilogue.client.commits.failures.erasing import deletions_of, is_withdrawn
 from trilogue.client.commits.failures.kept import log_time_us, read_failures, read_published, runs_in
 from trilogue.client.commits.failures.notes import (
     ActorFailures,
@@ -48,6 +49,8 @@ class OpenFailedCall(NamedTuple):
     session: str
     note: FailureNote
     is_closed: bool = False
+    size_bytes: int = 0  # 0 unless it was found through its list.
+    is_settled: bool = False  # A continuation has ended its chain. Only `with_settled` finds these, which still take space.
 
     @property
     def kind(self) -> tuple[str, str, str]:
@@ -95,7 +98,7 @@ async def listing_report(client: Client, query: CallQuery, limit: int) -> dict[s
     return {"calls": [{**one, "group": query.classes[one["class"]]} for one in shown], "more": len(failures) > limit}
 
 
-async def open_failures(client: Client, query: CallQuery) -> list[OpenFailedCall]:
+async def open_failures(client: Client, query: CallQuery, *, with_settled: bool = False) -> list[OpenFailedCall]:
     """Return the selected failures in no order.
 
     The `limit` applies to each kind in each partition, and prefers the newest. Closed calls do not count towards it.
@@ -103,7 +106,9 @@ async def open_failures(client: Client, query: CallQuery) -> list[OpenFailedCall
 
     async def of_partition(access: PartitionAccess, names: GroupSessionNames) -> list[OpenFailedCall]:
         lists = [one async for one in access.named(all_lists(names)) if one.first_seq <= one.last_seq]
-        return await PartitionFailures(access, names, query, await log_time_us(access, names)).read(lists) if lists else []
+        if not lists:
+            return []
+        return await PartitionFailures(access, names, query, await log_time_us(access, names), with_settled).read(lists)
 
     async def of_group(partitions: list[Partition]) -> list[list[OpenFailedCall]]:
         return await asyncio.gather(*(of_partition(*one) for one in partitions))
@@ -133,11 +138,14 @@ def microseconds_of(time: datetime | timedelta, now_us: int) -> int:
 class PartitionFailures:
     """Reads the selected failures of one group and partition."""
 
-    def __init__(self, access: PartitionAccess, names: GroupSessionNames, query: CallQuery, now_us: int) -> None:
+    def __init__(
+        self, access: PartitionAccess, names: GroupSessionNames, query: CallQuery, now_us: int, with_settled: bool = False
+    ) -> None:
         self._access = access
         self._names = names
         self._query = query
         self._now_us = now_us
+        self._with_settled = with_settled
         self._since_us = 0 if query.since is None else microseconds_of(query.since, now_us)
         self._until_us = None if query.until is None else microseconds_of(query.until, now_us)
         self._actors: dict[str, ActorFailures] = {}
@@ -185,14 +193,24 @@ class PartitionFailures:
         await read_published(self._access, self._names, [*new.values()])
         unpublished = {one.session for one in entries if (one.seq, one.failed_us) not in actors[one.session].by_time}
         await read_failures(self._access, self._names, [actors[session] for session in unpublished])
-        notes = {}
+        notes, settled = {}, {}
+        sizes = {(one.session, one.seq, one.failed_us): one.kept_bytes for one in entries}
         for entry in entries:
             actor = actors[entry.session]
             note = actor.by_time.get((entry.seq, entry.failed_us))
-            if note is not None and actor.next_seq(note) is None and self._query.method in (None, note.method):
+            if note is None or self._query.method not in (None, note.method):
+                continue
+            if actor.next_seq(note) is None:
                 notes[entry.session, entry.seq, entry.failed_us] = actor, note
+            elif self._with_settled and actor.is_settled(note):
+                settled[entry.session, entry.seq, entry.failed_us] = note
+        deletions = await deletions_of(self._access, self._names, {actor.session for actor, _ in notes.values()})
+        for key, (actor, note) in [*notes.items()]:  # No worker may have erased these yet.
+            if await is_withdrawn(self._access, self._names, actor, note.continuation, deletions[actor.session]):
+                del notes[key]
         await self._parents.read([note for actor, note in notes.values() if not actor.is_closed(note)])
-        return {
-            key: OpenFailedCall(self._names.group, actor.session, note, await self._parents.is_closed(actor, note))
-            for key, (actor, note) in notes.items()
-        }
+        group = self._names.group
+        found = {key: OpenFailedCall(group, key[0], note, False, sizes[key], is_settled=True) for key, note in settled.items()}
+        for key, (actor, note) in notes.items():
+            found[key] = OpenFailedCall(group, actor.session, note, await self._parents.is_closed(actor, note), sizes[key])
+        return found

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections import ChainMap
 from collections.abc import Sequence
 from functools import partial
 from itertools import chain
@@ -16,6 +17,7 @@ from typing import Final, NamedTuple
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commits import GroupSessionNames
+from trilogue.client.commits.failures.drops import recent_drops
 from trilogue.client.commits.failures.kept import log_time_us
 from trilogue.client.commits.failures.notes import ListedFailure, all_lists
 from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions
@@ -66,7 +68,9 @@ async def classes_of_group(client: Client, group: str) -> dict[str, str]:
 
 async def _counts(client: Client, partitions: list[Partition]) -> FailedCounts:
     samples = await asyncio.gather(*(_sample(client, *one) for one in partitions))
-    failures = [*chain.from_iterable(one.failures for one in samples)]
+    drops = await asyncio.gather(*(recent_drops(*one) for one in partitions))
+    kept = [*chain.from_iterable(one.failures for one in samples)]
+    failures = [one for one in kept if not one.is_settled]
     kinds = kinds_among([one for one in failures if not one.is_closed])
     for kind, newest in kinds:
         entries = [ListedFailure(newest.session, method, kind["error_type"], 0, 0) for method in (kind["method"], "")]
@@ -81,6 +85,10 @@ async def _counts(client: Client, partitions: list[Partition]) -> FailedCounts:
     )
     if closed := sum(one.is_closed for one in failures):
         counts["closed"] = closed
+    if kept:
+        counts["bytes"] = sum(one.size_bytes for one in kept)
+    if dropped := sum(ChainMap(*drops).values()):
+        counts["dropped"] = dropped
     return counts
 
 
@@ -97,7 +105,7 @@ async def _sample(client: Client, access: PartitionAccess, names: GroupSessionNa
             read[at] = bounds._replace(first_seq=first_seq)
             cut_lists.add(bounds.session)
     classes, now_us = await asyncio.gather(classes_of_group(client, names.group), log_time_us(access, names))
-    failures = await PartitionFailures(access, names, CallQuery(classes, FAILED), now_us).read(read)
+    failures = await PartitionFailures(access, names, CallQuery(classes, FAILED), now_us, with_settled=True).read(read)
     return _Sample(names, failures, frozenset(cut_lists))
 
 
@@ -122,6 +130,7 @@ def kinds_among(failures: Sequence[OpenFailedCall]) -> list[CountedKind]:
             "error_type": error_type,
             "refusal": is_refusal,
             "count": len(some),
+            "bytes": sum(one.size_bytes for one in some),
             "exact": True,
             "error": newest.note.message,
             "failed_ms": newest.note.continuation.failed_us // 1000,

@@ -87,6 +87,7 @@ FailedKind = TypedDict(
         "error_type": str,
         "refusal": bool,
         "count": int,
+        "bytes": int,
         "exact": bool,
         "error": str,
         "failed_ms": int,
@@ -101,6 +102,8 @@ class FailedCounts(TypedDict):
     errors: int
     refusals: int
     closed: NotRequired[int]  # These count nowhere else. Present only if not 0.
+    bytes: NotRequired[int]  # What is kept of all failed calls, including closed and resumed ones. Present only if not 0.
+    dropped: NotRequired[int]  # The errors that workers have dropped in the last day. Present only if not 0.
     exact: bool
     kinds: list[FailedKind]
 

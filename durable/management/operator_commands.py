@@ -13,18 +13,18 @@ from typing import Any, Final, Literal
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, SessionParked, Unavailable, UsageError, VersionMismatch
-from trilogue.actors.protocol.format.handler_sessions import LogKind, values_of_class
+from trilogue.actors.protocol.format.handler_sessions import values_of_class
+from trilogue.actors.protocol.format.stored_kinds import COMMIT_KIND, Eraser, kinds_of_groups
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.calls.choices import Choice
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.amending import NumberedCommit, amend_commit
 from trilogue.client.commits.cancelling import cancel_call
-from trilogue.client.commits.chunked_log import all_states
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import FORGETTING, REMOVED, SIGNALLED, GroupSessionNames, HandlerCommit
 from trilogue.client.commits.failing_steps import failing_steps_of
-from trilogue.client.commits.failures.notes import all_kept, all_lists
+from trilogue.client.commits.failures.notes import all_kept
 from trilogue.client.commits.partition_io import (
     Partition,
     PartitionAccess,
@@ -77,24 +77,22 @@ async def _remove(client: Client, group: str, partitions: list[Partition]) -> in
     classes = [name for name, entry in (await read_catalogue(client)).entries.items() if owner_of(entry) == group]
     for access, names in partitions:  # Kept journals would hold large values.
         await trim_all(access, all_kept(names))
-        await trim_all(access, all_lists(names))
     for access, _ in partitions:  # This comes early, because a repeated removal would no longer find the classes.
         for name in await classes_with_values(access, classes):
             await ValueReview(access, ()).free_all(values_of_class(name))
     await free_class_names(client, group)
+    prefixes = [prefix for kind in kinds_of_groups(Eraser.REMOVE) if kind is not COMMIT_KIND for prefix in kind.prefixes(group)]
     for access, names in reversed(partitions):  # Partition 0 goes last, so that `groups` lists the group until the end.
         removed += await trim_all(access, names.all_commits)
-        for kind in LogKind:
-            await trim_all(access, all_states(names, kind))
-        await trim_all(access, names.all_results)
-        await trim_all(access, names.all_kept_outcomes)
-        await trim_all(access, names.all_alarms)
-        notices = [] if names.partition else [names.workers]
-        heads = await access.heads([names.checkpoints, names.parked, names.suspended, names.scans, names.takeovers, *notices])
+        for prefix in prefixes:
+            if not prefix.endswith("~"):
+                await trim_all(access, prefix)
+        single = [names.renamed(prefix) for prefix in prefixes if prefix.endswith("~")]
+        heads = await access.heads(single)
         if not await access.write_next(names.checkpoints, heads[names.checkpoints] + 1, REMOVED):
             raise UsageError(f"a worker of {group} has started meanwhile: stop it, and remove the group again")
-        for session, head in heads.items():
-            await access.history.trim(session, head + 1)
+        for session in filter(heads.get, heads):
+            await access.history.trim(session, heads[session] + 1)
     return removed
 
 

@@ -122,12 +122,13 @@ async def resume_listed(
             if calls[at].status == PARKED:
                 results[at] = await actors[session].retry(calls[at])
 
-    await _for_each(by_actor, judge)  # Resuming a parent changes what it says of its children.
-    await _for_each(by_actor, resume)
+    await for_each_actor(by_actor, judge)  # Resuming a parent changes what it says of its children.
+    await for_each_actor(by_actor, resume)
     return [results[at] for at in range(len(calls))]
 
 
-async def _for_each(sessions: Iterable[str], work: Callable[[str], Awaitable[None]]) -> None:
+async def for_each_actor(sessions: Iterable[str], work: Callable[[str], Awaitable[None]]) -> None:
+    """Run `work` for each session, a few at a time. The first error ends all."""
     remaining = iter(sessions)
 
     async def work_on_some() -> None:

@@ -42,7 +42,8 @@ async def keeping_skipped(
         return skipped
     if (earlier := note_in(last)) is not None:
         await publish(access, names, session, earlier)
-    note, _ = await keep_work(access, names, session, ended)
+    [number] = (await access.heads([names.commits(session)])).values()  # If `last` is older, its successor is refused.
+    note, _ = await keep_work(access, names, session, ended, number)
     with suppress(VersionMismatch):
         await check_resuming(access, names.group, CONTINUATIONS_SINCE)
         note = note._replace(may_continue=True)

@@ -465,7 +465,8 @@ class _PartitionWorker:
         self._following = self.tasks.spawn(self._follow(), f"trilogue-feed-{names.partition}")
         self.tasks.spawn(self._collect_values(), "trilogue-values")
         self.tasks.spawn(keep_sweeping(access, names, lambda: self._dispatcher.shares & 1), "trilogue-chunks")
-        self.tasks.spawn(keep_reviewing(access, names, lambda: self._dispatcher.shares & 1, self.warn), "trilogue-review")
+        floods = worker.failures.floods
+        self.tasks.spawn(keep_reviewing(access, names, lambda: self._dispatcher.shares & 1, floods), "trilogue-review")
 
     @property
     def is_divided(self) -> bool:

@@ -121,6 +121,18 @@ def test_failed_calls_are_listed_and_counted_and_no_flood_hides_a_kind(trilogue,
     assert (code, "could not be counted" in text) == (0, True)
 
 
+def test_discarding_asks_first_and_takes_only_the_selected_calls(trilogue, client):
+    assert re.search(r"kept +[\d.]+ \w+ of failed calls; `trilogue handlers discard", trilogue("handlers status")[1])
+    code, text = trilogue("handlers discard shop")
+    assert (code, "10 failed calls to discard" in text, "pass --yes" in text) == (2, True, True)
+    assert trilogue("handlers discard shop --seq 1 --yes")[0] == 2
+    assert trilogue("handlers discard shop Order/b --seq 1 --yes --json")[1]["discarded"] == 1
+    code, report = trilogue("handlers discard shop --method refuse --yes --json")
+    assert (code, report["discarded"], report["kept"], report["bytes"]) == (0, 6, [], report["kinds"][0]["bytes"])
+    assert listed(trilogue) == ["Order/a.pay", "Order/child.pay", "Zone/z.order"]
+    assert trilogue("handlers discard shop --method refuse") == (0, "no failed call matches\n")
+
+
 def test_the_suggested_commands_resume_what_was_counted_once(trilogue, client, monkeypatch):
     bugs.clear()
     assert trilogue("handlers retry shop --all") == (0, "no session is eligible\n")

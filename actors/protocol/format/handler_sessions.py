@@ -1,7 +1,8 @@
 """The parts of the handlers' stored data that a SessionActor or a store reads.
 
 A SessionActor needs the names of the reserved sessions that hold commits and results. It also extracts call results from the
-messages of those sessions. ``trilogue.client.commits.commits`` defines the rest of the format.
+messages of those sessions. ``trilogue.client.commits.commits`` defines the rest of the format, and ``stored_kinds`` lists
+what applies to each kind of session.
 
 The *outcome* of a call is its encoded return value or exception. The SessionActor treats it as opaque bytes. It knows only the
 outcome of a cancelled call, so that the caller need not wait until the actor has reached that call.
@@ -28,6 +29,7 @@ VALUES: Final = f"{STATES}:values:"
 ALARMS: Final = f"{RESERVED}alarms/"
 CHECKPOINTS: Final = f"{RESERVED}checkpoints/"
 PARKED: Final = f"{RESERVED}parked/"
+VALUE_MARKERS: Final = f"{PARKED}:values:"
 TAKEOVERS: Final = f"{RESERVED}takeovers/"
 WORKERS: Final = f"{RESERVED}workers/"
 CLASS_NAMES: Final = f"{RESERVED}class-names"
@@ -73,16 +75,6 @@ def described_by(name: str) -> str:
     return name.split("/", 3)[-1].rpartition("~")[0]
 
 
-def is_events_name(name: str) -> bool:
-    """Return whether this session holds the events of an actor's calls."""
-    return name.startswith(STATES) and name.removeprefix(STATES).partition("/")[0].endswith(LogKind.EVENTS)
-
-
-def is_kept_session(session: str) -> bool:
-    """Return whether the session holds copies of failed calls. Of all internal sessions, only these allow erasures."""
-    return session.startswith(STATES) and ":kept-" in session.removeprefix(STATES).partition("/")[0]
-
-
 def plain_name(session: str) -> str:
     """Return a form of the session name that can be embedded in other names.
 
@@ -113,7 +105,7 @@ def values_marker(class_name: str, partition: int, partitions: int) -> str:
 
     It is under `PARKED`, because a division copies that prefix to each new partition.
     """
-    return name_in_partition(PARKED + values_of_class(class_name).removeprefix(STATES), partition, partitions)
+    return name_in_partition(VALUE_MARKERS + values_of_class(class_name).removeprefix(VALUES), partition, partitions)
 
 
 def values_of_class(class_name: str) -> str:

@@ -3,7 +3,7 @@
 1. The child's frame k has those records of the parent's frame k that concern the child, in order and unchanged, except that
    internal sessions are renamed (`name_in_partition`).
 2. The commits, results and states of a session follow that session. A handler group's other internal sessions describe the
-   whole partition, so each child gets a copy, and ignores what concerns the others.
+   whole partition, so each child gets a copy, and ignores what concerns the others (``stored_kinds``).
 3. Each such frame begins with an `Inherited` record, which keeps positions and marks valid.
 4. A parent's log ends with frames that hold only a `Sealed` record. The first one becomes the child's last inherited frame.
 5. So the first record of a log's last frame tells whether the log may take messages (`ending_of`).
@@ -20,15 +20,6 @@ import msgpack
 from trilogue.actors.protocol.format.compacted_frame import header_of, items_of, payload_of_records
 from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES
 from trilogue.actors.protocol.format.handler_sessions import (
-    ALARMS,
-    CHECKPOINTS,
-    CLASS_NAMES,
-    COMMITS,
-    PARKED,
-    RESULTS,
-    STATES,
-    TAKEOVERS,
-    WORKERS,
     name_in_partition,
     plain_name,
 )
@@ -49,12 +40,14 @@ from trilogue.actors.protocol.format.records import (
     pack_records,
     unpack_record,
 )
+from trilogue.actors.protocol.format.stored_kinds import Scope, prefixes_in
 from trilogue.actors.protocol.ids import HIDDEN, RESERVED, partition_of
 from trilogue.actors.protocol.layout import Layout
 
 CACHED_NAMES_MAX: Final = 65_536
-_OF_ONE_SESSION: Final = COMMITS, RESULTS, STATES
-_OF_A_PARTITION: Final = CHECKPOINTS, ALARMS, PARKED, TAKEOVERS, WORKERS, CLASS_NAMES
+_OF_ONE_SESSION: Final = prefixes_in(Scope.SESSION)
+_OF_A_PARTITION: Final = prefixes_in(Scope.PARTITION, Scope.FIRST_PARTITION)
+_OF_THE_FIRST_PARTITION: Final = prefixes_in(Scope.FIRST_PARTITION)
 _FIRST_KINDS: Final = bytes([INHERITED]), bytes([SEALED])
 
 
@@ -113,7 +106,7 @@ class ChildFilter:
             *_, handled = name.split("/", 3)
             if not (handled in self._digests if handled.startswith(RESERVED) else self._is_here(handled)):
                 return None
-        elif name.startswith(WORKERS) and self._partition:
+        elif name.startswith(_OF_THE_FIRST_PARTITION) and self._partition:
             return None
         return name_in_partition(name, self._partition, self._layout.partitions)
 

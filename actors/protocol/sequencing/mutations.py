@@ -31,7 +31,6 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import InvalidBatch, MessageTooLarge, ProtocolError
 from trilogue.actors.protocol.format.grants import is_revocation
-from trilogue.actors.protocol.format.handler_sessions import is_kept_session
 from trilogue.actors.protocol.format.headers import check_packed
 from trilogue.actors.protocol.format.records import (
     CLEARED,
@@ -46,6 +45,7 @@ from trilogue.actors.protocol.format.records import (
     Skip,
     TrimmedRun,
 )
+from trilogue.actors.protocol.format.stored_kinds import stored_kind_of
 from trilogue.actors.protocol.ids import EPOCH_NUMBERS, HIDDEN, follows, has_epochs
 from trilogue.actors.protocol.limits import CONTENT_TYPE_BYTES_MAX, TIME_END_US, Limits
 
@@ -284,7 +284,7 @@ def _refusal(mutation: Mutation, now: MutationResult) -> MutationOutcome | None:
             return MutationOutcome.EXISTS
     elif action == REPLACE:
         is_stored = (0 if mutation.erases_anything else properties.after) < mutation.seq <= now.head
-        is_kept_copy = mutation.erases_anything and is_kept_session(mutation.session)
+        is_kept_copy = mutation.erases_anything and (kind := stored_kind_of(mutation.session)) is not None and kind.is_copy
         if not is_stored or (mutation.session.startswith(HIDDEN) and not is_kept_copy):
             return MutationOutcome.MISSING
     elif not now.exists and (action != APPEND or mutation.content_type or mutation.closes):

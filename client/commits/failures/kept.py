@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Sequence
+from collections import OrderedDict
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from datetime import timedelta
-from typing import Final
+from typing import Final, Generic, NamedTuple, TypeVar
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.records import Run
@@ -24,7 +25,7 @@ from trilogue.client.commits.failures.notes import (
     Shelf,
     note_in,
     notes_of,
-    unpack_note,
+    unpack_listed,
     work_in,
     work_of,
 )
@@ -35,7 +36,34 @@ from trilogue.client.commits.state_io import once, read_chunks
 from trilogue.client.reading.bulk import SeqRange
 
 PAGE_ACTORS: Final = 250
+CACHED_ACTORS_MAX: Final = 64
+CACHED_S_MAX: Final = 60.0
 _SENDER: Final = "$"
+
+Notes = TypeVar("Notes", bound=ActorFailures)
+
+
+class NotesCache(Generic[Notes]):
+    """The notes of recent actors, so that working on each of an actor's failures does not read all its notes each time.
+
+    A reader adds the new notes. The cache may still have notes that were trimmed or erased since.
+    """
+
+    def __init__(self, create: Callable[[str], Notes]) -> None:
+        self._create = create
+        self._cached: OrderedDict[tuple[str, str], tuple[asyncio.TimerHandle, Notes]] = OrderedDict()
+
+    def of(self, names: GroupSessionNames, session: str) -> Notes:
+        """Return what has been read of an actor's notes."""
+        cached, key = self._cached, (names.group, session)
+        if key not in cached:
+            if len(cached) >= CACHED_ACTORS_MAX:
+                _, (expiry, _) = cached.popitem(last=False)
+                expiry.cancel()
+            cached[key] = asyncio.get_running_loop().call_later(CACHED_S_MAX, cached.pop, key), self._create(session)
+        cached.move_to_end(key)
+        _, actor = cached[key]
+        return actor
 
 
 async def append(access: PartitionAccess, name: str, body: bytes) -> int:
@@ -52,10 +80,10 @@ async def log_time_us(access: PartitionAccess, names: GroupSessionNames) -> int:
 
 
 async def keep_work(
-    access: PartitionAccess, names: GroupSessionNames, session: str, ended: EndedCall
+    access: PartitionAccess, names: GroupSessionNames, session: str, ended: EndedCall, number: int
 ) -> tuple[FailureNote, ListedFailure]:
-    """Write what precedes the commit (``notes``, rule 1). Return the note for that commit, and the list's new entry."""
-    note = ended.note
+    """Write what precedes the successor of commit `number` (``notes``, rule 1). Return its note, and the list's new entry."""
+    note = ended.note._replace(commit_number=number + 1)
     logged = await journal_of(access, names, session, ended.commit)
     work = ended.work._replace(entries=[*(logged or ()), *(ended.commit.logs or NO_LOGS).new_entries])
     size_bytes = len(work.body) + len(work.traceback) + sum(map(len, (*work.steps.values(), *work.entries)))
@@ -93,8 +121,8 @@ async def read_published(access: PartitionAccess, names: GroupSessionNames, acto
         spans = [SeqRange(name, actor.read_upto[shelf], heads[name]) for name, (actor, shelf) in page.items()]
         async with aclosing(runs_in(access, spans)) as runs:
             async for run in runs:
-                actor, _ = page[run.session]
-                actor.add(unpack_note(body) for body in run.bodies if body)
+                actor, shelf = page[run.session]
+                actor.add_published(shelf, run.first_seq, run.bodies)
         for name, (actor, shelf) in page.items():
             actor.read_upto[shelf] = heads[name]
 
@@ -113,6 +141,24 @@ async def failures_of(access: PartitionAccess, names: GroupSessionNames, session
     actor = ActorFailures(session)
     await read_failures(access, names, [actor])
     return actor
+
+
+class ListEntry(NamedTuple):
+    """A message of a list."""
+
+    seq: int
+    stored_at_us: int
+    failure: ListedFailure
+
+
+async def entries_in(access: PartitionAccess, span: SeqRange) -> list[ListEntry]:
+    """Return the untrimmed entries in a range of a list."""
+    return [
+        ListEntry(seq, run.stored_at_us, unpack_listed(body))
+        async for run in runs_in(access, [span])
+        for seq, body in enumerate(run.bodies, run.first_seq)
+        if body
+    ]
 
 
 async def runs_in(access: PartitionAccess, spans: Sequence[SeqRange]) -> AsyncGenerator[Run, None]:

@@ -28,6 +28,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from trilogue.actors.protocol.format.handler_sessions import PARKED, STATES, class_of, name_in_partition, plain_name
+from trilogue.actors.protocol.format.stored_kinds import STORED_KINDS
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
 from trilogue.client.calls.call_messages import CALL, SEND, pack_call, unpack_call
 from trilogue.client.calls.continuations import Continuation, continuation_of, party_of, without_continuation
@@ -41,6 +42,8 @@ ERRORS_KEPT_DAYS: Final = 30
 REFUSALS_KEPT_DAYS: Final = 7
 GRACE_US: Final = 3_600 * 1_000_000
 """An expired failure stays this much longer, for a continuation that was stored just before."""
+NOTE_BYTES: Final = 1_024
+"""About what a failure takes besides its work: its note, its entry, and the records around them."""
 NAME_CHARACTERS_MAX: Final = 255
 MESSAGE_CHARACTERS_MAX: Final = 500
 _ERROR_LINE: Final = re.compile(r'^  File ".*\n(?:\s.*\n)*(?:[\w<>]+\.)*(\w+)(?:: |$)', re.MULTILINE)
@@ -80,7 +83,7 @@ def work_of(names: GroupSessionNames, session: str, shelf: Shelf) -> str:
 
 def kept_sessions(names: GroupSessionNames, session: str) -> list[str]:
     """Return the names of all sessions that hold an actor's work and notes."""
-    return [name_of(names, session, shelf) for name_of in (work_of, notes_of) for shelf in Shelf]
+    return [name for kind in STORED_KINDS if kind.is_copy for name in names.sessions_of(kind, session)]
 
 
 def all_lists(names: GroupSessionNames, shelf: Shelf | None = None) -> str:
@@ -103,6 +106,11 @@ class ListedFailure(NamedTuple):
     seq: int
     failed_us: int
     size_bytes: int = 0  # Of its work, including large arguments.
+
+    @property
+    def kept_bytes(self) -> int:
+        """About how much the failure takes in all."""
+        return self.size_bytes + NOTE_BYTES
 
     def list_name(self, names: GroupSessionNames, shelf: Shelf) -> str:
         """Return the name of the list that gets this entry."""
@@ -150,6 +158,7 @@ class FailureNote(NamedTuple):
     state_digest: bytes = b""  # Of the state from which the call began. Earlier releases noted none.
     is_expected: bool = False  # Set for a continuation's refusal too, which is kept among the errors.
     is_awaited: bool = False  # Whether a parent has awaited the call, and not merely started it. Earlier releases noted none.
+    commit_number: int = 0  # The commit that was to hold this note. Earlier releases noted none.
 
     @property
     def has_refused(self) -> bool:
@@ -333,6 +342,10 @@ class ActorFailures:
             if note.kind in (NoteKind.FAILED, NoteKind.SETTLED):
                 self._last[origin] = max(note, self._last.get(origin, note), key=_progress_of)
 
+    def add_published(self, shelf: Shelf, first_seq: int, bodies: Sequence[bytes]) -> None:
+        """Take in consecutive messages of the actor's notes."""
+        self.add(unpack_note(body) for body in bodies if body)
+
     def failure_of(self, seq: int) -> FailureNote | None:
         """Return the failure of the call with this seq."""
         return self._by_seq.get(seq) if seq else None
@@ -340,6 +353,10 @@ class ActorFailures:
     def is_closed(self, failure: FailureNote) -> bool:
         """Return whether a note closes the failure (rule 5). ``management.parents`` knows further reasons."""
         return (failure.seq, failure.continuation.failed_us) in self._closed
+
+    def is_settled(self, failure: FailureNote) -> bool:
+        """Return whether a continuation has ended the failure's chain."""
+        return (last := self.last_end(failure.continuation)) is not None and last.kind == NoteKind.SETTLED
 
     def is_called_off(self, failure: FailureNote) -> bool:
         """Return whether the failed call was cancelled or stopped."""

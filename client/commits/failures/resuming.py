@@ -25,7 +25,7 @@ from trilogue.client.calls.continuations import Continuation, continuing
 from trilogue.client.calls.large_values import detach_arguments
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, pack
 from trilogue.client.commits.failures.chains import find_present_run
-from trilogue.client.commits.failures.erasing import erase, erase_withdrawn, is_withdrawn, removals_of
+from trilogue.client.commits.failures.erasing import erase, erase_withdrawn, is_withdrawn
 from trilogue.client.commits.failures.kept import failures_of, log_time_us, publish, read_failures, read_work
 from trilogue.client.commits.failures.notes import SKIPPED, ActorFailures, FailureNote, Shelf
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
@@ -89,7 +89,7 @@ async def _resume(
         periods = f"errors are kept for {Shelf.ERRORS.kept_days} days, and refusals for {Shelf.REFUSALS.kept_days}"
         return NoResult(f"{session!r} keeps no such failed call: it has not failed, was cancelled, or has expired ({periods})")
     work = await read_work(access, names, session, failure)
-    is_gone = await is_withdrawn(access, names, actor, failure.continuation, await removals_of(access, session))
+    is_gone = await is_withdrawn(access, names, actor, failure.continuation)
     if is_gone or work is None or (call := unpack_call(work.body)) is None:
         return NoResult(f"the arguments or the journal of the failed call of {failure.method} to {session!r} were deleted")
     packed = failure.continuation.packed(choice)
@@ -102,8 +102,8 @@ async def _resume(
     ack = await access.writes.write(session, RESUMING_SENDER, 1, body, outbox_id, access.layout)
     await publish(access, names, session, note := failure.resumed_by(ack.seq))
     actor.add([note])
-    if await is_withdrawn(access, names, actor, failure.continuation, removals := await removals_of(access, session)):
-        await erase(access, session, [ack.seq] if ack.seq > removals.deleted_upto else [])  # ``erasing``, rule 3
+    if await is_withdrawn(access, names, actor, failure.continuation):  # ``erasing``, rule 3
+        await erase(access, session, [ack.seq] if ack.seq > (await access.history.extent(session)).deleted_upto else [])
         await erase_withdrawn(access, names, session)
     return ack.seq
 

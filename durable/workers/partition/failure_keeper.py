@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
 from functools import partial
 from typing import Final
 
@@ -16,7 +15,15 @@ from trilogue.client.calls.continuations import FailedChild, choice_in, without_
 from trilogue.client.calls.large_values import ref_of_outcome
 from trilogue.client.commits.commits import GroupSessionNames, pack
 from trilogue.client.commits.failures.erasing import check_published, check_written, is_withdrawn, removals_of
-from trilogue.client.commits.failures.kept import append, keep_work, publish, read_failures, read_published, read_work
+from trilogue.client.commits.failures.kept import (
+    NotesCache,
+    append,
+    keep_work,
+    publish,
+    read_failures,
+    read_published,
+    read_work,
+)
 from trilogue.client.commits.failures.notes import GRACE_US, ActorFailures, FailureNote, NoteKind, note_in, state_digest_of
 from trilogue.client.commits.failures.resuming import was_resumed
 from trilogue.client.commits.partition_io import PartitionAccess, retry_forever, with_partition_for
@@ -32,26 +39,23 @@ from trilogue.durable.workers.rules.effects import CloseFailuresEffect, FindChai
 from trilogue.durable.workers.rules.endings import InheritedWork, ResumedLongAgo, called_off, lost_chain, without_chain
 
 WRITERS_MAX: Final = 32  # Each has a sender id, which the sessions remember forever.
-CACHED_ACTORS_MAX: Final = 64
-CACHED_S_MAX: Final = 60.0
 
 
 class FailureKeeper:
     """Serves all partitions of a worker. Each method takes the partition that has the effect's session now."""
 
     def __init__(self, warn: Warn) -> None:
-        self._floods = FloodGuard(warn)
+        self.floods = FloodGuard(warn)
         self._writers = asyncio.Semaphore(WRITERS_MAX)
-        # Resuming all failures of one actor would otherwise read its notes once for each.
-        self._cached: OrderedDict[str, tuple[asyncio.TimerHandle, ActorFailures]] = OrderedDict()
+        self._notes = NotesCache(ActorFailures)
 
     async def keep(self, effect: KeepFailureEffect, access: PartitionAccess, names: GroupSessionNames) -> FailureNote:
         """Write the failure's work, and return its note."""
         session = effect.handled.session
         async with self._writers:
-            note, entry = await keep_work(access, names, session, effect.ended)
+            note, entry = await keep_work(access, names, session, effect.ended, effect.handled.number)
         await check_written(access, names, session, note, effect.handled.number)
-        await self._floods.added(access, names, note.shelf, entry)
+        await self.floods.added(access, names, note.shelf, entry)
         return note
 
     async def publish(self, effect: PublishNoteEffect, access: PartitionAccess, names: GroupSessionNames) -> None:
@@ -71,7 +75,7 @@ class FailureKeeper:
     ) -> None:
         """Keep a chain's outcome for as long as its parent may ask for that, which may outlast the notes."""
         assert settled.outcome is not None
-        chain, actor = settled.continuation, self._notes_of(session)
+        chain, actor = settled.continuation, self._notes.of(names, session)
         await read_published(access, names, [actor])
         if (ref := ref_of_outcome(settled.outcome)) is not None:
             await access.parts.values.add_note(session, ref, ValueNote(ValueUse.RESULT, settled.seq, chain.sender))
@@ -82,7 +86,7 @@ class FailureKeeper:
         """Note that the session's call has acted on the failures of its own children."""
 
         async def close_some(some: list[FailedChild], access: PartitionAccess, names: GroupSessionNames) -> None:
-            actor = self._notes_of(some[0].session)
+            actor = self._notes.of(names, some[0].session)
             await read_failures(access, names, [actor])
             for child in some:
                 failure = actor.by_time.get((child.continuation.failed_seq, child.continuation.failed_us))
@@ -106,14 +110,14 @@ class FailureKeeper:
     ) -> InheritedWork | FailureNote | TerminalError:
         """Return what the continuation inherits, or the note that has settled its chain, or why it must not run."""
         session, chain = effect.handled.session, effect.continuation
-        removals = await removals_of(access, session)
-        actor = ActorFailures(session) if removals.touch([chain.seq, chain.failed_seq]) else self._notes_of(session)
+        removals = await removals_of(access, names, session, [chain.seq, chain.failed_seq])
+        actor = ActorFailures(session) if removals.touch([chain.seq, chain.failed_seq]) else self._notes.of(names, session)
         await read_published(access, names, [actor])
         last = actor.last_end(chain)
         if last is not None and last.kind == NoteKind.SETTLED:
             await _share_outcome(access, effect, last)
             return last
-        if await is_withdrawn(access, names, actor, chain, removals):
+        if await is_withdrawn(access, names, actor, chain):
             return lost_chain(session, chain)
         is_parents = is_handler_id(effect.event.sender_id)
         has_expired = last is None or (is_parents and not last.is_kept(wall_us() - GRACE_US))
@@ -142,17 +146,6 @@ class FailureKeeper:
         has_changed = last.state_digest not in (b"", state_digest_of(effect.handled.commit))
         entries = continued(journal, former.arguments, without_continuation(call).arguments, has_changed, choice)
         return InheritedWork(*stored_form(entries, is_logged=bool(work.entries)), work.call_seqs, [*work.signals, *signals])
-
-    def _notes_of(self, session: str) -> ActorFailures:
-        cached, loop = self._cached, asyncio.get_running_loop()
-        if session not in cached:
-            if len(cached) >= CACHED_ACTORS_MAX:
-                _, (expiry, _) = cached.popitem(last=False)
-                expiry.cancel()
-            cached[session] = loop.call_later(CACHED_S_MAX, cached.pop, session), ActorFailures(session)
-        cached.move_to_end(session)
-        _, actor = cached[session]
-        return actor
 
 
 async def _share_outcome(access: PartitionAccess, effect: FindChainEffect, settled: FailureNote) -> None:

@@ -22,10 +22,13 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.session.retention import expiry_rules
 from trilogue.client import Client, InvalidRange, Rights, new_token
 from trilogue.client.client import parts_of
+from trilogue.client.commits import forgetting
+from trilogue.client.commits.failures import kept as keeping
 from trilogue.client.commits.failures import notes
 from trilogue.client.commits.failures.notes import all_kept, all_lists
 from trilogue.client.commits.partition_io import all_partitions, partition_for
 from trilogue.client.commits.value_review import ValueReview, value_pages
+from trilogue.client.reading.bulk import BulkReader
 from trilogue.cluster.gateway import Gateway
 from trilogue.cluster.locate import ask
 from trilogue.durable.bookkeeping import failure_review
@@ -239,6 +242,38 @@ async def test_a_worker_erases_what_it_writes_after_the_actor_was_forgotten(syst
             await until_off_disk(system, SECRET, b"the receipt")
 
 
+@pytest.mark.parametrize("has_numbers", [True, False], ids=["this worker", "worker of 0.7.0"])
+@in_system
+async def test_a_scheduled_call_is_gone_after_a_forgetting_that_knows_no_failed_calls(system, has_numbers):
+    async def fail_later(card: bytes) -> None:
+        async with system.working(app):
+            await order(system).pay_later.schedule(after=1)(card)
+            while not await failed(system):
+                await asyncio.sleep(1)
+            await asyncio.sleep(1)
+
+    async def without_number(*arguments):
+        note, entry = await keeping.keep_work(*arguments)
+        return note._replace(commit_number=0), entry
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(forgetting, "kept_sessions", lambda *_: [])
+        if not has_numbers:
+            patch.setattr(failure_keeper, "keep_work", without_number)
+        await fail_later(SECRET)
+        [forgotten] = await failed(system)
+        await system.client.forget("Order/1")
+        assert await failed(system) == []
+        assert await app.resume(system.client, [forgotten]) == [None]
+        await fail_later(b"new")
+    world.broken.clear()
+    async with system.working(app):
+        await asyncio.sleep(failure_review.FIRST_PAUSE_S + 1)
+        assert SECRET not in await kept(system)
+        await app.resume(system.client, await failed(system))
+        assert await order(system).count() == 1
+
+
 @in_system
 async def test_removing_a_group_frees_its_notes_work_and_lists(system):
     async with system.working(app):
@@ -418,6 +453,33 @@ async def test_erasing_covers_copies_that_have_expired(system):
     for access, bounds in await kept_sessions(system):  # Only a deletion makes the stores rewrite other segments too.
         assert (await access.history.extent(bounds.session)).deleted_upto == bounds.last_seq
     await until_off_disk(system, SECRET)
+
+
+@in_system
+async def test_an_erasure_reads_no_more_after_many_earlier_ones(system):
+    async with system.working(app):
+        await asyncio.gather(*(order(system).refuse(SECRET) for _ in range(12)), return_exceptions=True)
+        await asyncio.sleep(1)
+    ask_store, runs, counts = BulkReader.edits, BulkReader.runs, []
+
+    async def counting_edits(*arguments):
+        edits, more = await ask_store(*arguments)
+        counts[-1] += len(edits)
+        return edits, more
+
+    async def counting_runs(*arguments, **options):
+        async for page in runs(*arguments, **options):
+            counts[-1] += sum(len(run.bodies) for run in page)
+            yield page
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(BulkReader, "edits", counting_edits)
+        patch.setattr(BulkReader, "runs", counting_runs)
+        for seq in range(1, 13):
+            counts.append(0)
+            await remove(system.client, "erase", seq)
+    assert max(counts[1:]) <= 6
+    assert (await kept(system), await failed(system)) == (b"", [])
 
 
 @in_system

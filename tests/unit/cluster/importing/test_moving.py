@@ -13,7 +13,7 @@ from unittest import mock
 import polars
 import pytest
 
-from trilogue.actors.protocol.format import handler_sessions
+from trilogue.actors.protocol.format.stored_kinds import STORED_KINDS
 from trilogue.actors.protocol.sequencing.mutations import CREATE, Mutation
 from trilogue.client import InvalidImport, Rights, new_token
 from trilogue.client.client import Client, parts_of
@@ -188,9 +188,6 @@ def test_both_reports_count_what_stays_behind(old, new, tmp_path) -> None:
 
 def test_every_kind_of_internal_session_is_described() -> None:
     assert kind_of("$trilogue/new/a~0") == kind_of("$trilogue/states/g:new/a~0") == "other"
-    prefixes = [one for one in vars(handler_sessions).values() if isinstance(one, str) and one.startswith("$trilogue/")]
-    names = [f"{prefix}g/a~0" for prefix in prefixes if prefix != "$trilogue/"]
-    names += [f"$trilogue/states/g{log}/a~0" for log in (*handler_sessions.LogKind, ":awaited", ":kept-1", ":kept-1d")]
-    assert [name for name in names if kind_of(name) == "other"] == []
+    assert {kind.left_behind for kind in STORED_KINDS} <= KINDS.keys()
     page = (Path(__file__).parents[4] / "docs/reference/operations/exports.md").read_text()
     assert [kind for kind in KINDS if f"| `{kind}` |" not in page] == []

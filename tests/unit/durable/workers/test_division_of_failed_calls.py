@@ -88,5 +88,5 @@ async def test_each_copy_of_a_list_evicts_the_failures_of_its_own_partition(syst
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(failure_eviction, "LISTED_REFUSALS_MAX", 1)
         for partition in await all_partitions(parts_of(system.client), "shop"):
-            await failure_eviction.evict_failures(*partition, print)
+            await failure_eviction.FloodGuard(print).bound_lists(*partition)
     assert [one.seq for one in await app.calls(system.client, status="failed")] == [3, 3]

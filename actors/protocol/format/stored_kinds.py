@@ -1,0 +1,209 @@
+"""The table of all kinds of internal sessions: who may read each, what erases it, what bounds it, and how it moves. Pure.
+
+Rights, retention, forgetting, erasing, the removal of a group, divisions and exports read this table, and the manual's page is
+generated from it. Rules:
+
+1. Every internal session has a kind. A backup has all kinds, because it copies whole logs.
+2. Earlier releases know only the prefixes. So kinds with the same prefix have the same `Scope` and the same `Lifetime`.
+3. A later release may write a kind that is missing here. Its prefix divides and expires it, and it has the strictest readers.
+"""
+
+from __future__ import annotations
+
+import re
+from enum import Enum, Flag, auto
+from typing import Final, NamedTuple
+
+from trilogue.actors.protocol.format.grants import GRANTS
+from trilogue.actors.protocol.format.handler_sessions import (
+    ALARMS,
+    CHECKPOINTS,
+    CLASS_NAMES,
+    COMMITS,
+    PARKED,
+    RESULTS,
+    STATES,
+    TAKEOVERS,
+    VALUE_MARKERS,
+    VALUES,
+    WORKERS,
+    LogKind,
+)
+from trilogue.actors.protocol.ids import CATALOGUE, POSITIONS
+
+
+class Scope(Enum):
+    """What a session describes. That decides where a division puts it."""
+
+    SESSION = auto()  # One handled session, which it follows.
+    PARTITION = auto()  # Each new partition gets a copy.
+    FIRST_PARTITION = auto()  # It exists only in partition 0.
+    OWN = auto()  # It is placed by its own name, like an ordinary session.
+
+
+class Readers(Enum):
+    """What a restricted token needs in order to read a session. None may write one, except for its own read positions."""
+
+    NAMED = auto()  # A pattern that starts with `RESERVED`, and matches the session.
+    COMMITS = auto()  # That, or the right to read the commits to which the session belongs.
+    ACTOR = auto()  # The right to read the actor. Every kind with the arguments of ended calls needs it.
+    ACTOR_OR_COMMITS = auto()
+    ACTOR_AND_COMMITS = auto()
+    MEMBER = auto()  # The right to send under the member's name.
+
+
+class Eraser(Flag):
+    """What removes a session's contents on request."""
+
+    NOTHING = 0
+    FORGET = auto()  # Forgetting the session or the member that it describes.
+    MESSAGE = auto()  # Erasing, replacing or deleting the message that it repeats.
+    DISCARD = auto()  # `trilogue handlers discard`
+    REMOVE = auto()  # `trilogue handlers remove`
+
+
+class Lifetime(Enum):
+    """What retention removes. Apart from that, a session's writers keep to its `bound`."""
+
+    UNLIMITED = auto()
+    UNTIL_SUPERSEDED = auto()  # All but the newest message expire like ordinary messages.
+    OF_RESULTS = auto()  # Messages expire like ordinary ones, but not before `key_honoured_ms`.
+
+
+class StoredKind(NamedTuple):
+    """One kind of internal session.
+
+    Attributes:
+        holds: What its messages are, in the manual's words.
+        prefix: How its names begin.
+        suffixes: What may follow the prefix and a group's name. A kind that belongs to no group has none.
+        bound: What limits its bytes, in the manual's words.
+        left_behind: The key under which an export counts it as missing.
+    """
+
+    holds: str
+    prefix: str
+    suffixes: tuple[str, ...]
+    scope: Scope
+    readers: Readers
+    erased_by: Eraser
+    lifetime: Lifetime
+    bound: str
+    left_behind: str
+
+    def prefixes(self, group: str) -> list[str]:
+        """Return how the names of a group's sessions of this kind begin."""
+        return [f"{self.prefix}{group}{suffix}" for suffix in self.suffixes]
+
+    @property
+    def is_copy(self) -> bool:
+        """Whether it holds copies of failed calls. Of all internal sessions, only these allow erasures of single messages."""
+        return Eraser.MESSAGE in self.erased_by and bool(self.suffixes)
+
+
+def _of_session(holds: str, suffix: str, *, bound: str, left_behind: str, readers: Readers = Readers.COMMITS) -> StoredKind:
+    erased_by = Eraser.FORGET | Eraser.REMOVE
+    return StoredKind(holds, STATES, (f"{suffix}/",), Scope.SESSION, readers, erased_by, Lifetime.UNLIMITED, bound, left_behind)
+
+
+def _of_failures(holds: str, *suffixes: str) -> StoredKind:
+    kind = _of_session(holds, "", bound=_FAILURES_BOUND, left_behind="failed_calls", readers=Readers.ACTOR_AND_COMMITS)
+    return kind._replace(suffixes=suffixes, erased_by=kind.erased_by | Eraser.MESSAGE | Eraser.DISCARD)
+
+
+def _of_partition(holds: str, prefix: str, *suffixes: str, bound: str, left_behind: str = "bookkeeping") -> StoredKind:
+    erased_by = Eraser.REMOVE if suffixes else Eraser.NOTHING
+    return StoredKind(
+        holds, prefix, suffixes, Scope.PARTITION, Readers.NAMED, erased_by, Lifetime.UNLIMITED, bound, left_behind
+    )
+
+
+def _of_member(holds: str, prefix: str, readers: Readers, *, left_behind: str) -> StoredKind:
+    bound = "A snapshot regularly replaces the changes."
+    return StoredKind(holds, prefix, (), Scope.OWN, readers, Eraser.FORGET, Lifetime.UNLIMITED, bound, left_behind)
+
+
+_FAILURES_BOUND: Final = "They expire, and workers drop the oldest beyond a count or half of `--keep-bytes`."
+_LOG_BOUND: Final = "It is rewritten at about twice the size of its contents."
+_NEWEST_BOUND: Final = "Workers trim all but the newest messages."
+_LIST_BOUND: Final = "Workers trim obsolete entries."
+
+COMMIT_KIND: Final = _of_session(
+    "Commits: a state with its timers, steps, unfinished call and latest results",
+    "",
+    bound=_NEWEST_BOUND,
+    left_behind="states",
+    readers=Readers.NAMED,
+)._replace(prefix=COMMITS, lifetime=Lifetime.UNTIL_SUPERSEDED)
+VALUE_KIND: Final = _of_session(
+    "A large argument or result",
+    "",
+    bound="It is deleted when nothing refers to it.",
+    left_behind="large_values",
+    readers=Readers.ACTOR,
+)._replace(prefix=VALUES, suffixes=(), erased_by=Eraser.FORGET | Eraser.MESSAGE | Eraser.REMOVE)
+GRANT_KIND: Final = _of_member("A member's grants", GRANTS, Readers.NAMED, left_behind="grants")
+
+STORED_KINDS: Final = (
+    COMMIT_KIND,
+    _of_session("The parts of a large state", LogKind.STATE, bound=_LOG_BOUND, left_behind="state_parts"),
+    _of_session(
+        "The steps of a long call", LogKind.JOURNAL, bound="It is trimmed when the call ends.", left_behind="state_parts"
+    ),
+    _of_session("A long list of timers and scheduled calls", LogKind.TIMERS, bound=_LOG_BOUND, left_behind="timers"),
+    _of_session(
+        "The events of calls",
+        LogKind.EVENTS,
+        bound="Workers trim a call's events once retention has removed its message, and it has ended 24 hours ago.",
+        left_behind="call_events",
+        readers=Readers.ACTOR_OR_COMMITS,
+    ),
+    _of_session("Older results", "", bound="", left_behind="results", readers=Readers.NAMED)._replace(
+        prefix=RESULTS, lifetime=Lifetime.OF_RESULTS
+    ),
+    _of_session(
+        "Results that other actors await", ":awaited", bound="Each is trimmed when its caller ends.", left_behind="results"
+    ),
+    VALUE_KIND,
+    _of_failures("The arguments, steps and tracebacks of failed calls", ":kept-ed/", ":kept-rd/"),
+    _of_failures("The errors of failed calls, and what has continued them", ":kept-e/", ":kept-r/"),
+    _of_partition("Which actors have failed calls", PARKED, ":kept-e:", ":kept-r:", bound=_FAILURES_BOUND),
+    _of_partition("How many failed calls were dropped", PARKED, ":dropped~", bound=_NEWEST_BOUND),
+    _of_partition("Which sessions are parked", PARKED, "~", bound=_LIST_BOUND),
+    _of_partition("Which actors are suspended", PARKED, ":suspended~", ":scans~", bound=_LIST_BOUND),
+    _of_partition("Which sessions have timers", ALARMS, "/", bound="Workers trim past alarms.", left_behind="timers"),
+    _of_partition("A group's progress", CHECKPOINTS, "~", bound=_NEWEST_BOUND)._replace(lifetime=Lifetime.UNTIL_SUPERSEDED),
+    _of_partition("Unfinished takeovers", TAKEOVERS, "~", bound=_NEWEST_BOUND),
+    _of_partition("The workers' patterns and warnings", WORKERS, "~", bound=_NEWEST_BOUND)._replace(
+        scope=Scope.FIRST_PARTITION
+    ),
+    _of_partition("That a class has large values", VALUE_MARKERS, bound="Its messages are empty."),
+    _of_partition("The names of the actor classes", CLASS_NAMES, bound=_NEWEST_BOUND),
+    _of_partition("The catalogue of actor classes", CATALOGUE, bound=_NEWEST_BOUND)._replace(scope=Scope.OWN),
+    GRANT_KIND,
+    _of_member("A member's read positions", POSITIONS, Readers.MEMBER, left_behind="read_positions"),
+)
+
+
+def _pattern_of(kind: StoredKind) -> str:
+    of_group = f"[^:/~]+(?:{'|'.join(map(re.escape, kind.suffixes))})" if kind.suffixes else ""
+    return f"({re.escape(kind.prefix)}{of_group})"
+
+
+_ANY_KIND: Final = re.compile("|".join(map(_pattern_of, STORED_KINDS)))
+
+
+def stored_kind_of(session: str) -> StoredKind | None:
+    """Return the kind of an internal session, or None for an ordinary session and under rule 3."""
+    found = _ANY_KIND.match(session)
+    return STORED_KINDS[found.lastindex - 1] if found and found.lastindex else None
+
+
+def prefixes_in(*scopes: Scope) -> tuple[str, ...]:
+    """Return the prefixes of all kinds with these scopes (rule 2)."""
+    return (*dict.fromkeys(kind.prefix for kind in STORED_KINDS if kind.scope in scopes),)
+
+
+def kinds_of_groups(eraser: Eraser) -> list[StoredKind]:
+    """Return the kinds that belong to a group, and that `eraser` removes."""
+    return [kind for kind in STORED_KINDS if kind.suffixes and eraser in kind.erased_by]

@@ -11,7 +11,8 @@
 5. For trimmed messages a store may keep only the numbers (`TrimmedRun`), which are checked too. A trim record must cover those
    messages. That record may come after the checked frames, because a running system can trim during the check.
 6. Within its lifetime, an idempotency key belongs to one message of its session. An alias (a deduplicated send) refers to such
-   a message and has the same body.
+   a message and has the same body, as far as compaction has left the key and the body's digest. A deletion frees its keys, and
+   may itself be folded: a fold of the key's first message then stands for it.
 7. A session's revisions are 1, 2, 3 …, and a closed session gets no more messages. Unlike a sender's numbers, mutation
    numbers may have a gap where an HTTP producer starts a new epoch of its own.
 8. Records may be missing only if a fold covers them (``fold_checker``). A span counts as all its frames.
@@ -32,7 +33,7 @@ from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import header_of, payload_of_records
 from trilogue.actors.protocol.format.frames import Header
 from trilogue.actors.protocol.format.handler_sessions import may_be_actor
-from trilogue.actors.protocol.format.idempotency_keys import digest_of
+from trilogue.actors.protocol.format.idempotency_keys import ERASED_DIGEST, digest_of
 from trilogue.actors.protocol.format.records import (
     NO_PROPERTIES,
     Alias,
@@ -135,11 +136,12 @@ class PartitionChecker:
         self._waiting: dict[int, dict[str, int | None]] = {}
         self._unsettled: list[int] = []  # The keys of `_waiting`, as a heap.
         self._read_upto = 0
+        self._last_stored_at_us = 0
         self._folds = FoldChecker(findings.add)
         self._last_seq: dict[str, int] = {}
         self._last_n: dict[tuple[str, str], int] = {}
         self._properties: dict[str, Properties] = {}
-        self._keys = KeyChecker(findings)
+        self._keys = KeyChecker(findings, self._folds)
         self._trims = TrimChecker(findings)
 
     def next_index(self, store: str) -> int:
@@ -261,8 +263,9 @@ class PartitionChecker:
                 self._keys.take(where, record, keys, self._properties.get(record.session, NO_PROPERTIES).after)
             elif isinstance(record, TrimmedRun):
                 self._keys.take_gone(record)
-            elif isinstance(record, Alias) and not self._is_gone(record.session, record.seq):
-                self._keys.take_alias(where, record)  # Check only if the original message exists: else its key may be gone.
+            elif isinstance(record, Alias):
+                self._keys.take_alias(where, record, may_lack_key=self._is_gone(record.session, record.seq))
+            self._last_stored_at_us = max(self._last_stored_at_us, record.stored_at_us)
         return True
 
     def _is_gone(self, session: str, seq: int) -> bool:
@@ -274,7 +277,7 @@ class PartitionChecker:
             self._trims.retention_trim(where, index, record)
             return
         if isinstance(record, ClockJumps):
-            self._keys.take_jumps(record)
+            self._keys.take_jumps(record, self._last_stored_at_us)
             return
         if isinstance(record, Omitted):
             self._folds.omitted()
@@ -423,8 +426,9 @@ class TrimChecker:
 class KeyChecker:
     """Checks one partition's idempotency keys in log order, and forgets each key when it expires."""
 
-    def __init__(self, findings: Findings) -> None:
+    def __init__(self, findings: Findings, folds: FoldChecker) -> None:
         self.findings, self._lifetime_us = findings, DEFAULT_LIMITS.key_honoured_ms * 1000
+        self._folds = folds
         self._jumps: Times = ()  # the clock jumps from the log's latest `ClockJumps` record
         # After a clock jump, a key that this checker has dropped may still be valid. Until this time, accept unknown keys.
         self._unsure_until_us = 0
@@ -441,7 +445,7 @@ class KeyChecker:
             seq, name = run.first_seq + k, (run.session, key)
             if self._seqs.get(name, 0) > deleted_upto:
                 text = f"session {run.session!r}: key {key!r} is at seq {self._seqs[name]}, and again at {seq}"
-                self.findings.add("key-duplicate", where, text)
+                self._folds.gap(run.session, "", UnfoldedGap("key-duplicate", where, text, before=self._seqs[name] + 1))
             self._seqs[name] = seq
             self._keyed[run.session, seq] = key, run.stored_at_us, digest_of(run.bodies[k])
 
@@ -452,22 +456,27 @@ class KeyChecker:
             self._seqs[record.session, key] = record.first_seq + k
             self._keyed[record.session, record.first_seq + k] = key, record.stored_at_us, digest
 
-    def take_jumps(self, record: ClockJumps) -> None:
-        """Use the record's clock jumps from now on when computing how old an idempotency key is."""
+    def take_jumps(self, record: ClockJumps, previous_us: int) -> None:
+        """Use the record's clock jumps from now on for the ages of keys. `previous_us` is the time of the record before it."""
+        self._forget(previous_us)  # A jump in the past makes old keys valid again, but the stores may have dropped them.
         self._jumps = record.jumps
         self._unsure_until_us = record.stored_at_us + self._lifetime_us
 
-    def take_alias(self, where: str, alias: Alias) -> None:
-        """Check that an `Alias` (a deduplicated send) refers to a message with an unexpired key and the same body."""
+    def take_alias(self, where: str, alias: Alias, *, may_lack_key: bool) -> None:
+        """Check that an `Alias` (a deduplicated send) refers to a message with an unexpired key and the same body.
+
+        With `may_lack_key`, that message is trimmed, so compaction may have removed its key.
+        """
         self._forget(alias.stored_at_us)
         known = self._keyed.get((alias.session, alias.seq))
         if known is None:
-            if alias.stored_at_us < self._unsure_until_us or may_be_actor(alias.session):  # A long call's key lasts longer.
+            is_unsure = may_lack_key or alias.stored_at_us < self._unsure_until_us
+            if is_unsure or may_be_actor(alias.session):  # A long call's key lasts longer.
                 return
             why = "has no unexpired key"
         else:
             _, _, digest = known
-            if digest == alias.digest:
+            if digest in (alias.digest, ERASED_DIGEST):
                 return
             why = "has a different body"
         text = f"sender {alias.sender_id!r} in {alias.session!r}: n {alias.n} refers to seq {alias.seq}, which {why}"

@@ -20,6 +20,8 @@ from hashlib import blake2b
 from typing import NamedTuple
 
 DIGEST_BYTES = 16
+ERASED_DIGEST = b""
+"""What `digest_of` returns for a body that was erased after its key had expired. Compaction keeps no digest of it."""
 
 
 class KnownKey(NamedTuple):

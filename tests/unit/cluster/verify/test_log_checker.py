@@ -251,9 +251,22 @@ def test_the_checker_accepts_deduplication_before_a_key_expires_and_reuse_of_the
     assert (findings.messages, findings.aliases, findings.skips) == (3, 2, 0)
 
 
+def test_an_alias_is_accepted_after_its_message_was_erased_with_or_without_a_digest() -> None:
+    for left in ("", blake2b(b"x", digest_size=16).hexdigest()):
+        assert kinds(judged(chain([[[KEYED, SESSION, ALICE, 1, 1, 1, [1], [left], ["k"]], alias(2, 1)]]))) == []
+
+
+def test_a_key_that_had_expired_may_be_used_again_although_a_later_jump_makes_it_younger() -> None:
+    later = [SKIP, SESSION, BOB, 1, 2 * DAY_US]
+    jumps = [JUMPS, [[2, 2 * DAY_US]], 2 * DAY_US]
+    assert kinds(judged(chain([[keyed(1, 1, "k"), later, jumps, keyed(2, 2, "k", 2 * DAY_US)]]))) == []
+
+
 @pytest.mark.parametrize(
     ("kind", "records"),
     [
+        ("alias", [[KEYED, SESSION, ALICE, 1, 1, 1, [1], ["00" * 16], ["k"]], alias(2, 1)]),
+        ("alias", [[GONE, SESSION, ALICE, 1, 1, 1, 1, [[0, "k", bytes(16)]]], alias(2, 1), [TRIM, SESSION, 2, 1]]),
         ("key-duplicate", [keyed(1, 1, "k"), keyed(2, 2, "k", DAY_US)]),
         ("alias", [keyed(1, 1, "k"), alias(2, 1, DAY_US + 1)]),
         ("alias", [keyed(1, 1, "k"), alias(2, 1, body=b"another")]),

@@ -28,6 +28,7 @@ from pyarrow import fs
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.runtime import system_calls
+from trilogue.cluster.destinations import local_path
 from trilogue.cluster.files import sync
 from trilogue.cluster.object_stores import ObjectStoreRequests, file_system_at
 from trilogue.cluster.urls import has_unescaped_secret, shown_url, without_secrets
@@ -57,13 +58,15 @@ class FileTree:
         name = shown_url(where)
         if has_unescaped_secret(where):
             raise UsageError(f"the secret in {name!a} has a /, ? or #: write these as %2F, %3F and %23")
-        if "://" not in where:
-            system, root = fs.LocalFileSystem(), os.path.abspath(where)
+        if (path := local_path(where)) is not None:
+            system, root = fs.LocalFileSystem(), os.path.abspath(path)
         else:
             try:
                 system, root = file_system_at(where)
             except (pa.lib.ArrowException, OSError, UnicodeError) as error:
                 raise UsageError(f"{name!a} is not a writable destination: {without_secrets(str(error), where)}") from None
+        if system.type_name == "mock":
+            raise UsageError(f"{name!a} is not a writable destination: Arrow keeps such files only in memory")
         try:
             root.encode()
         except UnicodeError:

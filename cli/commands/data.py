@@ -14,7 +14,18 @@ import typer
 
 from trilogue.actors.protocol.errors import Unavailable, UsageError, counted
 from trilogue.cli.commands.declaring import Commands
-from trilogue.cli.commands.options import Address, Data, Json, flag, named_by, named_path, option, time_option, warn_deprecated
+from trilogue.cli.commands.options import (
+    Address,
+    Data,
+    Json,
+    flag,
+    named_by,
+    named_path,
+    named_place,
+    option,
+    time_option,
+    warn_deprecated,
+)
 from trilogue.cli.commands.output import PROBLEMS_SHOWN, console, end_with, print_lines, progress_bars, steps_with_bar
 from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.config.keep_rules import NONE
@@ -79,11 +90,6 @@ def _print_exported_messages(report: dict[str, Any]) -> None:
     )
 
 
-def _named_place(text: str) -> str:
-    named_path(text)
-    return text
-
-
 @app.command(
     help="""Back up all data while the system runs. Later runs to the same place add only what is new.
 
@@ -92,7 +98,7 @@ def _named_place(text: str) -> str:
 )
 def backup(
     to: Annotated[
-        str, option("DIR_OR_URL", "The backup's own place: a directory, s3://… or gs://….", "--to", parser=_named_place)
+        str, option("DIR_OR_URL", "The backup's own place: a directory, s3://… or gs://….", "--to", parser=named_place)
     ],
     address: Address = None,
     data: Data = None,
@@ -144,7 +150,7 @@ def _print_backed_up(report: dict[str, Any]) -> None:
     "the steps and the scheduled calls that have run since the backup."
 )
 def restore(
-    source: Annotated[str, typer.Argument(metavar="FROM", help="The backup: a directory or a URL.", parser=_named_place)],
+    source: Annotated[str, typer.Argument(metavar="FROM", help="The backup: a directory or a URL.", parser=named_place)],
     data: Annotated[Path, option("DIR", "An empty or new directory for the data.", "--data", parser=named_path)],
     json: Json = False,
     at: Annotated[
@@ -185,7 +191,7 @@ def verify(
     export: Annotated[str | None, option("DIR_OR_URL", "Compare an export with the stores instead.", "--export")] = None,
     repair: Annotated[bool, typer.Option("--repair", hidden=True)] = False,
     accept_loss: Annotated[bool, typer.Option("--accept-loss", hidden=True)] = False,
-    backup: Annotated[str | None, option("DIR_OR_URL", "Check a backup instead.", "--backup", parser=_named_place)] = None,
+    backup: Annotated[str | None, option("DIR_OR_URL", "Check a backup instead.", "--backup", parser=named_place)] = None,
 ) -> None:
     from trilogue.cli.operations.verifying import verify_up_or_down
 

@@ -25,6 +25,7 @@ from trilogue.cluster.settings_warnings import SettingsWarning, warn
 from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, write_lines
 
 if TYPE_CHECKING:
+    from trilogue.cli.operations.remembered_apps import AppChanges
     from trilogue.cli.operations.up_down import UpResult
 
 app = Commands()
@@ -101,7 +102,10 @@ HttpAddress = Annotated[
 ]
 Apps = Annotated[
     list[str] | None,
-    option("MODULE:APP", "Run this App's workers, also after every restart; repeatable. `none` forgets the apps.", "--app"),
+    option("MODULE:APP", "Deploy this App, and start it with each later `up`; repeatable. `none` forgets all apps.", "--app"),
+]
+ForgottenApps = Annotated[
+    list[str] | None, option("APP", "No longer start this app, given as MODULE:APP or by its name; repeatable.")
 ]
 AppWorkers = Annotated[int | None, option("N", "Workers of each --app. Default: as before, or 1.", min=1, max=WORKERS_MAX)]
 AllowTmpfs = Annotated[bool, flag("Allow a data directory in RAM, which a power cut erases.", "--allow-tmpfs")]
@@ -168,6 +172,7 @@ def up(
     targets: Apps = None,
     workers: AppWorkers = None,
     move: Move = False,
+    forget_app: ForgottenApps = None,
 ) -> None:
     from trilogue.cli.operations import gateway_launcher as gateway
     from trilogue.cli.operations import project_records, ray_move, remembered_apps, up_down
@@ -176,7 +181,7 @@ def up(
         warn_deprecated("--spread" if spread else "--no-spread", spread_advice(spread))
     if store and stores not in (None, len(store)):
         raise UsageError(f"--stores {stores} and {counted(len(store), '--store option')} disagree: omit --stores")
-    apps = remembered_apps.parse_apps(targets, workers)
+    apps = remembered_apps.parse_apps(targets, workers, forget_app)
     options = gateway.parse_up_http_options(
         http, http_key, http_origin, http_audience, http_issuer, http_leeway, http_certificate, http_certificate_key
     )
@@ -207,18 +212,18 @@ def up(
         reporting_interruption("moving the system" if move else "starting the system", state_left),
         step_progress() as progress,
     ):
-        if apps:
+        if apps.deployed:
             remembered_apps.check_deployable(settings.data)
         moved = ray_move.move_actors_and_gateways(settings, ray_address, apps, timeout, progress) if move else None
         result = up_down.up(settings, ray_address, timeout, progress)
         if http:
             result = result._replace(http=gateway.replace_gateway_actor(result.run, options))
         has_workers = result.was_running and moved is None
-        started = remembered_apps.start_apps(result.run, apps, progress, was_running=has_workers, timeout_s=timeout)
+        changes = remembered_apps.start_apps(result.run, apps, progress, was_running=has_workers, timeout_s=timeout)
         if moved is not None:
             result = result._replace(changed=result.changed | ray_move.finish(moved, timeout, progress))
     _warn_of(result, is_on_new_ray=ray_address is not None and not has_workers)
-    end_with(result.report | ({"apps": started} if started else {}), json, lambda _: _print_started(result, started))
+    end_with(result.report | changes.report, json, lambda _: _print_started(result, changes))
 
 
 def _state_left(data: Path, is_moving: bool) -> str:
@@ -242,7 +247,7 @@ def _warn_of(result: UpResult, *, is_on_new_ray: bool) -> None:
             warn(lack, SettingsWarning)
 
 
-def _print_started(result: UpResult, apps: list[str]) -> None:
+def _print_started(result: UpResult, apps: AppChanges) -> None:
     system = result.run
     data = ("--data", result.run.data)
     changes = result.changed.items()
@@ -252,8 +257,13 @@ def _print_started(result: UpResult, apps: list[str]) -> None:
         optional.append(f"  TLS      {system.tls}")
     if result.http:
         optional.append(f"  HTTP     {result.http}   (open this URL for the chat page, or {result.http}/console/)")
-    if apps:
-        optional.append(f"  apps     {', '.join(apps)}")
+    if apps.started:
+        optional.append(f"  apps     {', '.join(app.target for app in apps.started)}")
+    if apps.kept:
+        optional.append(f"  kept     {', '.join(app.target for app in apps.kept)}   (unchanged, and started with the system)")
+    for one in apps.forgotten:
+        stop = shell_command_line("handlers", "stop", *data, one.group or "NAME")
+        optional.append(f"  forgot   {one.target}" + (f"   (`{stop}` stops its workers)" if result.was_running else ""))
     print_lines(
         f"trilogue {'is already running' if result.was_running else 'is up'}: "
         f"{counted(stores, 'store')}, {counted(sessions, 'SessionActor')}",

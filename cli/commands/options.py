@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import os
 import sys
 from collections.abc import Callable
 from datetime import datetime, timedelta
@@ -15,14 +16,25 @@ import typer
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.config.quantities import SECONDS, parse_duration, parse_size, parse_time
+from trilogue.cluster.destinations import resembles_url
 from trilogue.cluster.terminal import write_lines
 
 
 def named_path(text: str) -> Path:
-    """Parse a file or directory option. An empty value is refused, because it would select the working directory."""
+    """Parse a file or directory option. An empty value is refused, because it would select the working directory.
+
+    So is a URL, which would create a directory such as `s3:`.
+    """
+    if resembles_url(named_place(text)) and not os.path.exists(text):
+        raise typer.BadParameter("this must be a local path, not a URL: put ./ before a path that looks like one")
+    return Path(text)
+
+
+def named_place(text: str) -> str:
+    """Parse an option that names a directory or a URL."""
     if not text:
         raise typer.BadParameter("the path is empty: name a file or a directory")
-    return Path(text)
+    return text
 
 
 def named_by(address: str | None, data: Path | None) -> tuple[object, ...]:

@@ -16,7 +16,7 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cli.operations import remembered_apps
 from trilogue.cli.operations.gateway_launcher import create_gateway_actor, is_installed, url_of
-from trilogue.cli.operations.remembered_apps import RememberedApp
+from trilogue.cli.operations.remembered_apps import AppRequest
 from trilogue.client.extras import install_advice
 from trilogue.cluster.config.hosts import is_same_address
 from trilogue.cluster.config.settings import Settings
@@ -33,7 +33,7 @@ from trilogue.cluster.terminal import Progress, run
 
 
 def move_actors_and_gateways(
-    settings: Settings, ray_address: str | None, apps: list[RememberedApp] | None, timeout_s: float, progress: Progress
+    settings: Settings, ray_address: str | None, apps: AppRequest, timeout_s: float, progress: Progress
 ) -> RayMove | None:
     """Begin or continue the move. Return None if the system is not running. Raises `UsageError` or `LaunchError`."""
     if ray_address is None or ray_address == AUTO:
@@ -50,8 +50,7 @@ def move_actors_and_gateways(
             leave_former_ray(settings.data)
             return None
         move = RayMove(settings, known, ray_address, timeout_s, progress)
-        if apps is None:
-            remembered_apps.check_directories(settings.data)
+        remembered_apps.check_directories(settings.data, apps)
         if _former_gateways(move) and not is_installed():
             raise UsageError(f"the system's gateways need more packages: {install_advice('http')}")
         move.move_actors()

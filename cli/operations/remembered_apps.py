@@ -1,7 +1,13 @@
-"""`trilogue up --app`: remembers apps in DATA/apps.json, and has each `up` start those that have no workers."""
+"""`trilogue up --app`: remembers apps in DATA/apps.json, and has each `up` start those that have no workers. Rules:
+
+1. A deploy replaces the remembered app with the same name, or with the same MODULE:APP in the same directory. The others stay
+   until `--forget-app` or `--app none`.
+2. A deploy to a running system starts no other app, because an operator may have stopped it.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 from collections.abc import Sequence
@@ -18,6 +24,7 @@ from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.machines import living_nodes, on_each, others
 from trilogue.cluster.on_ray.startup import is_responding
 from trilogue.cluster.on_ray.worker_homes import join_system
+from trilogue.cluster.settings_warnings import SettingsWarning, warn
 from trilogue.cluster.status import gather_running
 from trilogue.cluster.terminal import Progress, shell_command_line
 
@@ -33,19 +40,54 @@ class RememberedApp(NamedTuple):
     workers: int  # 0 if `--workers` was omitted
     group: str = ""  # empty until the app has started, and in the files of release 0.3.0
 
+    def is_named(self, name: str) -> bool:
+        """Return whether `name` is the app's MODULE:APP, or its name."""
+        return name in (self.target, self.group or self.target)
 
-def parse_apps(targets: Sequence[str] | None, workers: int | None) -> list[RememberedApp] | None:
-    """Validate `--app` and `--workers`. Return None if no app is given. Raises `UsageError`."""
+    def is_replaced_by(self, new: RememberedApp) -> bool:
+        """Return whether `new` is a deploy of this app (rule 1)."""
+        if self.group and self.group == new.group:
+            return True
+        return self.target == new.target and (self.directory == new.directory or not self.group)
+
+
+class AppRequest(NamedTuple):
+    """What `--app` and `--forget-app` ask for."""
+
+    deployed: Sequence[RememberedApp] = ()
+    forgotten: Sequence[str] = ()
+    forgets_all: bool = False
+
+    def forgets(self, app: RememberedApp) -> bool:
+        """Return whether the request forgets this app."""
+        return self.forgets_all or any(map(app.is_named, self.forgotten))
+
+
+class AppChanges(NamedTuple):
+    """What one `up` has done with each app. `kept` are the remembered apps that it has left alone."""
+
+    started: list[RememberedApp]
+    kept: list[RememberedApp]
+    forgotten: list[RememberedApp]
+
+    @property
+    def report(self) -> dict[str, list[str]]:
+        """The keys of `trilogue up --json`. Empty lists are left out."""
+        lists = {"apps": self.started, "kept_apps": self.kept, "forgotten_apps": self.forgotten}
+        return {key: [app.target for app in apps] for key, apps in lists.items() if apps}
+
+
+def parse_apps(targets: Sequence[str] | None, workers: int | None, forgotten: Sequence[str] | None = None) -> AppRequest:
+    """Validate `--app`, `--workers` and `--forget-app`. Raises `UsageError`."""
+    targets = targets or ()
     if workers is not None and (not targets or NONE in targets):
         raise UsageError("--workers is the number of workers of each app: also pass --app MODULE:APP")
-    if not targets:
-        return None
     if NONE in targets and len(targets) > 1:
         raise UsageError(f"--app {NONE} forgets all apps: give it alone")
     apps = [RememberedApp(target, os.getcwd(), workers or 0) for target in dict.fromkeys(targets) if target != NONE]
     for app in apps:
         check_module(app.target)
-    return apps
+    return AppRequest(apps, forgotten or (), NONE in targets)
 
 
 def check_deployable(data: Path) -> None:
@@ -54,10 +96,12 @@ def check_deployable(data: Path) -> None:
         _check_ray(run)
 
 
-def check_directories(data: Path) -> None:
-    """Raise `LaunchError` if this machine lacks the directory of a remembered app."""
-    for app in _read(data):
-        if not os.access(app.directory, os.R_OK | os.X_OK):
+def check_directories(data: Path, request: AppRequest) -> None:
+    """Raise `LaunchError` if this machine lacks the directory of a remembered app that the request does not name."""
+    apps, _ = _read_for(data, request)
+    for app in apps:
+        is_named = request.forgets(app) or any(new.target == app.target for new in request.deployed)
+        if not is_named and not os.access(app.directory, os.R_OK | os.X_OK):
             raise LaunchError(
                 f"{app.target} was started in {app.directory}, which cannot be read here: use another machine, or pass --app"
             )
@@ -70,44 +114,68 @@ def _check_ray(run: RunFile) -> None:
         )
 
 
-def start_apps(
-    run: RunFile, given: list[RememberedApp] | None, progress: Progress, *, was_running: bool, timeout_s: float
-) -> list[str]:
-    """Deploy the `given` apps and remember them instead of the earlier ones. Without any, start the remembered apps that have
-    no worker. Return the apps that were started. Each has `timeout_s`.
+def start_apps(run: RunFile, request: AppRequest, progress: Progress, *, was_running: bool, timeout_s: float) -> AppChanges:
+    """Forget and deploy the requested apps, and start the other remembered ones (rule 2). Each has `timeout_s`.
 
-    Raises `LaunchError` after trying all of them. The earlier apps then stay remembered, beside those that have started.
+    Raises `UsageError` for an unknown app, and `LaunchError` after trying all apps. Those that have started are remembered.
     """
-    try:
-        earlier = {app.target: app for app in _read(Path(run.data))}
-    except DirectoryUnusable:
-        if given is None:
-            raise
-        earlier = {}
-    if given is None:
-        served = _groups_with_workers(run) if earlier and was_running else set()
-        apps = [app for app in earlier.values() if app.group not in served]
-    else:
-        apps = [app._replace(workers=app.workers or earlier.get(app.target, app).workers or 1) for app in given]
-    if apps:
+    earlier, is_damaged = _read_for(Path(run.data), request)
+    for name in request.forgotten:
+        if not any(app.is_named(name) for app in earlier):
+            known = ", ".join(app.target for app in earlier) or "none"
+            raise UsageError(f"the system is up, but --forget-app {name} names none of its apps, which are: {known}")
+    forgotten = [app for app in earlier if request.forgets(app)]
+    apps = [app for app in earlier if app not in forgotten]
+    deploys = [app._replace(workers=app.workers or _workers_before(app, earlier)) for app in request.deployed]
+    idle = [] if request.deployed and was_running else apps
+    if idle and was_running:
+        served = _groups_with_workers(run)
+        idle = [app for app in idle if app.group not in served]
+    idle = [app for app in idle if not any(app.is_replaced_by(new) for new in deploys)]
+    if deploys or idle:
         _check_ray(run)
-    started: dict[str, RememberedApp] = {}
+    started = []
     problems = []
-    for app in apps:
+    for app in (*deploys, *idle):
+        if app not in deploys and app not in apps:  # A deploy has replaced it.
+            continue
         progress(f"starting the workers of {app.target}")
         try:
-            started[app.target] = app._replace(
-                group=deploy_in_child(run.data, app.target, app.directory, app.workers, timeout_s)
-            )
+            new = app._replace(group=deploy_in_child(run.data, app.target, app.directory, app.workers, timeout_s))
         except LaunchError as error:
-            problems.append(f"{app.target} does not start: {error}")
-    replaces = given is not None and not problems
-    if started or replaces:
-        _remember(run, [*(started if replaces else earlier | started).values()])
+            forget = shell_command_line("up", "--data", run.data, "--forget-app", app.group or app.target)
+            problems.append(f"{app.target} does not start: {error}" + ("" if app in deploys else f" (`{forget}` forgets it)"))
+            continue
+        started.append(new)
+        apps = [*(one for one in apps if not one.is_replaced_by(new)), new]
+    if started or forgotten or (is_damaged and not problems):
+        _remember(run, apps)
     if problems:
-        forget = shell_command_line("up", "--data", run.data, "--app", NONE)
-        raise LaunchError(f"the system is up, but {'; '.join(problems)}" + ("" if given else f"; `{forget}` forgets the apps"))
-    return [*started]
+        raise LaunchError(f"the system is up, but {'; '.join(problems)}")
+    return AppChanges(started, [app for app in apps if app not in started], forgotten)
+
+
+def remembered_as(data: Path | None, group: str) -> RememberedApp | None:
+    """Return the remembered app of a group, as far as this machine can tell."""
+    with contextlib.suppress(DirectoryUnusable):
+        return next((app for app in (_read(data) if data is not None else ()) if app.group == group), None)
+    return None
+
+
+def _workers_before(app: RememberedApp, earlier: list[RememberedApp]) -> int:
+    alike = [one for one in earlier if one.target == app.target]
+    return next((one.workers for one in alike if one.directory == app.directory), alike[-1].workers if alike else 0) or 1
+
+
+def _read_for(data: Path, request: AppRequest) -> tuple[list[RememberedApp], bool]:
+    """Return the remembered apps, and whether their file is damaged. Only a request with `--app` may replace such a file."""
+    try:
+        return _read(data), False
+    except DirectoryUnusable:
+        if not (request.deployed or request.forgets_all):
+            raise
+        warn(f"{data / FILE} was damaged, so only the apps of this command are remembered", SettingsWarning)
+        return [], True
 
 
 def _groups_with_workers(run: RunFile) -> set[str]:

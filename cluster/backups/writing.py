@@ -26,6 +26,7 @@ from trilogue.cluster.backups.log_source import LogDivided
 from trilogue.cluster.backups.manifest import APPS, RECORD, TOKEN, BackupManifest, KeptState, LogCopy, Piece, time_of
 from trilogue.cluster.backups.places import BackupPlace, Directory, read_file
 from trilogue.cluster.backups.succession import HOLD_S, Succession, home_of, succession_of
+from trilogue.cluster.destinations import check_destination, local_path
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import MEMORY_DEFAULT, ClusterRecord, record_text
 from trilogue.cluster.locate import LocatedSystem, connection_to
@@ -34,8 +35,8 @@ from trilogue.cluster.terminal import Bars, duration, size
 
 def open_place(where: str) -> BackupPlace:
     """Return the place that a directory's name or a URL names. Raises `UsageError`."""
-    if "://" not in where:
-        return Directory(Path(where).absolute())
+    if (path := local_path(where)) is not None:
+        return Directory(path)
     from trilogue.cluster.backups.remote_place import place_at
 
     return place_at(where)
@@ -49,6 +50,8 @@ async def write_backup(system: LocatedSystem, place: BackupPlace, bars: Bars, ke
     if isinstance(place, Directory):
         refuse_root(place.path, source=system.data)
     run = _BackupRun(system, await read_cut(system), bars, keep_s)
+    if isinstance(place, Directory):
+        run.warnings += check_destination(place.path, run.cut.record.cluster, run.cut.record)
     with place.lock() as is_locked:
         manifest = await run.make_pass(place, None, is_locked=is_locked)
         owed = {piece.path for piece in _stale_pieces(manifest)}

@@ -24,6 +24,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 import secrets
 import time
@@ -38,7 +39,15 @@ import pyarrow as pa
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.fan_out import MESSAGE_COST_BYTES
-from trilogue.actors.protocol.errors import InvalidRange, TrilogueError, Unavailable, UsageError, WrongCluster, counted
+from trilogue.actors.protocol.errors import (
+    DataError,
+    InvalidRange,
+    TrilogueError,
+    Unavailable,
+    UsageError,
+    WrongCluster,
+    counted,
+)
 from trilogue.actors.protocol.format.marks import NO_MARK, Mark
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.layout import Layout
@@ -48,6 +57,7 @@ from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.client.client import parts_of
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange, each
+from trilogue.cluster.destinations import check_destination
 from trilogue.cluster.export.editing import Bodies, delete_rows, edit_file
 from trilogue.cluster.export.file_writer import FileWriter
 from trilogue.cluster.export.formats import migrate, read_manifest, read_ranges, write_ranges
@@ -72,6 +82,7 @@ from trilogue.cluster.export.survey import Surveyed, take_survey
 from trilogue.cluster.export.target import MARKER, ExportTarget
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.file_trees import UNFINISHED
+from trilogue.cluster.files import read_record
 from trilogue.cluster.locate import LocatedSystem, client_of
 from trilogue.cluster.terminal import Progress
 
@@ -107,6 +118,7 @@ async def export(
         layout = await parts.links.layout()
         if chosen.partition is not None and not 0 <= chosen.partition < layout.partitions:
             raise UsageError(f"there is no partition {chosen.partition}: the partitions are 0 to {layout.partitions - 1}")
+        warnings = _check_directory(target, tables.cluster, system.data)
         await asyncio.to_thread(_check, target, tables.cluster, layout)
         selector = Selector(parts, tables, chosen, layout)
         await selector.resolve()
@@ -130,7 +142,17 @@ async def export(
 
         with target.lock() as is_alone:
             await parts.links.across(export_in)
-    return work.report() | {"warnings": selector.warnings + work.warnings, "seconds": round(time.monotonic() - started, 3)}
+    warnings += selector.warnings + work.warnings
+    return work.report() | {"warnings": warnings, "seconds": round(time.monotonic() - started, 3)}
+
+
+def _check_directory(target: ExportTarget, cluster: str, data: Path | None) -> list[str]:
+    if not target.is_local:
+        return []
+    record = None
+    with contextlib.suppress(DataError, OSError):  # The user of a restricted token may not be allowed to read it.
+        record = read_record(data) if data is not None else None
+    return check_destination(Path(target.root), cluster, record)
 
 
 def _outage_deadline() -> float:

@@ -374,7 +374,7 @@ def test_a_new_system_can_be_started_from_the_backup_of_a_running_system(running
     copy = ("--data", str(tmp_path / "copy"))
     assert "`trilogue restore " in running("backup", "--to", copy[1]).stdout
     running("send", "kept", "later")
-    assert "is not empty" in running("backup", "--to", str(running.data), code=1).stderr
+    assert "this system's data" in running("backup", "--to", str(running.data), code=1).stderr
     assert json.loads(running("verify", *copy, "--json").stdout)["ok"]
     running("up", *copy, "--allow-tmpfs")
     try:

@@ -117,6 +117,7 @@ class SessionConfig:
     layouts: tuple[int, ...] = ()
     restore_id: str = ""
     ray_moves: int = 0
+    setbacks: tuple[int, ...] = ()  # `Setbacks` as a plain tuple
     __reduce__ = by_name
 
     def ensemble(self, partition: int) -> tuple[str, ...]:

@@ -38,12 +38,14 @@ from trilogue.actors.protocol.errors import (
     Unavailable,
     WrongCluster,
 )
+from trilogue.actors.protocol.format.setbacks import Setbacks
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.actors.protocol.layout import Layouts
 from trilogue.actors.protocol.limits import STORES_MAX
 from trilogue.actors.protocol.retention_policy import GracePeriod, RetentionPolicy, RetentionRule, grace_of, rules_of
 from trilogue.actors.release import RELEASE
 from trilogue.actors.runtime import system_calls
+from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.text_files import TextFileError, read_text
 from trilogue.client.connection.discovery import SUPERVISORS, namespace_of
 from trilogue.client.connection.projects import all_projects, default_run_file, enclosing
@@ -81,6 +83,7 @@ MEMORY_DEFAULT: Final = 1 << 20
 """Bytes that Ray reserves per actor. Without a reservation, Ray's autoscaler considers the node idle and terminates it."""
 
 # ---------------------------------------------------------------------- cluster record
+SETBACK_JITTER_US: Final = 100_000
 
 
 class Places(NamedTuple):
@@ -126,6 +129,7 @@ class ClusterRecord(NamedTuple):
         restore_id: A random id for the last restore from a backup, by which clients notice it. Empty if there was none.
         ray_moves: How many moves to another Ray cluster have begun. An actor that was created with fewer must not start.
         drill_id: A random id that restored data gets if it starts without its token. It keeps the backups apart.
+        restored_us, moved_us: The system's `setbacks`.
         later: Fields added by a later version, preserved for that version.
     """
 
@@ -162,6 +166,8 @@ class ClusterRecord(NamedTuple):
     restore_id: str = ""
     ray_moves: int = 0
     drill_id: str = ""
+    restored_us: int = 0
+    moved_us: int = 0
     later: Mapping[str, Any] = MappingProxyType({})
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -188,8 +194,19 @@ class ClusterRecord(NamedTuple):
 
     def started_at(self, places: Places) -> ClusterRecord:
         """Return the record for a start at these places."""
-        restore_id = secrets.token_hex(8) if self.is_from_backup else self.restore_id
-        return self._replace(places=places, changes=self.changes + 1, restore_id=restore_id)
+        record = self.set_back()._replace(restore_id=secrets.token_hex(8)) if self.is_from_backup else self
+        return record._replace(places=places, changes=self.changes + 1)
+
+    @property
+    def setbacks(self) -> Setbacks:
+        return Setbacks(self.restored_us, self.moved_us)
+
+    def set_back(self, *, is_move: bool = False) -> ClusterRecord:
+        """Return the record of a system that goes back in time now."""
+        # A clock that is behind must neither precede the backup's calls, nor give two restores the same time.
+        now_us = max(wall_us(), 1000 * (self.backed_up_ms + 1) + secrets.randbelow(SETBACK_JITTER_US))
+        setbacks = self.setbacks.including(Setbacks(moved_us=now_us) if is_move else Setbacks(restored_us=now_us))
+        return self._replace(restored_us=setbacks.restored_us, moved_us=setbacks.moved_us)
 
     def with_layouts(self, layouts: Layouts) -> ClusterRecord:
         """Return the record with these layouts, unless it has later ones."""
@@ -220,7 +237,7 @@ class ClusterRecord(NamedTuple):
     def is_sound(self) -> bool:
         """Whether the fields are valid and consistent with each other."""
         numbers = (self.log_id, self.partitions, self.copies, self.stores, *self[6:11], self.changes, self.memory)
-        later_numbers = self.token_changes, self.backed_up_ms, self.ray_moves
+        later_numbers = self.token_changes, self.backed_up_ms, self.ray_moves, *self.setbacks
         if not all(type(number) is int and number >= 0 for number in (*numbers, *later_numbers)):
             return False
         if self.stores > STORES_MAX or max(self.partitions, self.spare_sessions) > PARTITIONS_MAX:
@@ -331,7 +348,7 @@ def fields_of(record: ClusterRecord) -> dict[str, Any]:
     """
     fields = record._asdict()
     grace = fields.pop("keep_grace")
-    for name in ("divisions", "is_adding_copies", "backed_up_ms", "restore_id", "ray_moves", "drill_id"):
+    for name in ("divisions", "is_adding_copies", "backed_up_ms", "restore_id", "ray_moves", "drill_id", *Setbacks._fields):
         if not fields[name]:
             del fields[name]
     if rules := fields.pop("keep_rules"):

@@ -32,6 +32,7 @@ from trilogue.actors.protocol.delivery.permits import PermitTable, declaration_o
 from trilogue.actors.protocol.delivery.result_waiters import ResultWaiters
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.records import Sealed
+from trilogue.actors.protocol.format.setbacks import Setbacks
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.layout import DIVISION_SINCE, Layout, Layouts, generation_of, partition_number
 from trilogue.actors.protocol.register.voter_set import voter_set_from
@@ -71,6 +72,7 @@ class SessionActor:
                 MessageType.MOVE: self._on_placement,
                 MessageType.RELEASE: self._on_placement,
                 MessageType.ZONES: self._on_placement,
+                MessageType.SETBACKS: self._on_setbacks,
                 MessageType.LISTEN: self._listen,
                 MessageType.PERMITS: self._declare_permits,
                 MessageType.USES: self._declare_uses,
@@ -86,9 +88,10 @@ class SessionActor:
             },
         )
         info = {"role": "session", "name": config.name, "cluster": config.cluster_id, "pid": os.getpid()}
+        self._info = {**info, "restore": config.restore_id, "setbacks": config.setbacks}
         self._server = Server(
             trust_of(config),
-            {**info, "restore": config.restore_id},
+            self._info,
             guarded(self._router.route),
             guarded(self._on_opened),
             guarded(self._on_closed),
@@ -425,6 +428,17 @@ class SessionActor:
                 self._log.order(log, ReleaseOrderedEvent(store))
             case [MessageType.ZONES, {**zones}]:
                 self._log.learn_zones({str(store): str(zone) for store, zone in zones.items()})
+            case _:
+                raise UnknownShape
+
+    def _on_setbacks(self, _connection: Connection, message: list[Any]) -> None:
+        match message:
+            case [_, [int(), int(), *_] as times]:
+                setbacks = Setbacks.of(self._config.setbacks).including(Setbacks.of(times))
+                self._config = replace(self._config, setbacks=(*setbacks,))
+                self._info["setbacks"] = self._config.setbacks
+                if self._services is not None:
+                    self._services.partition.set_back(setbacks)
             case _:
                 raise UnknownShape
 

@@ -22,6 +22,7 @@ from trilogue.actors.protocol.delivery.feeds import Feeds
 from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.actors.protocol.format.headers import HEADERS_SINCE
 from trilogue.actors.protocol.format.records import ClockJumps, Numbered, Run, Unnumbered, unpack_record
+from trilogue.actors.protocol.format.setbacks import Setbacks
 from trilogue.actors.protocol.format.wire_messages import LARGE_BODIES_SINCE, SINCE, Code, MessageType
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.layout import Layout, partition_number
@@ -106,6 +107,13 @@ class OpenPartition:
         self._loading = asyncio.Semaphore(limits.loads_at_once_max)
         self._loading_one = asyncio.Semaphore(min(SINGLE_LOADS_MAX, limits.subscribe_sessions_max))
         self._lease_ends_s = self._loop.time() + LEASE_WAIT_S if end.last_us else 0.0  # in event loop time (rule 3)
+        self.set_back(Setbacks.of(config.setbacks))
+
+    def set_back(self, setbacks: Setbacks) -> None:
+        """Store all further messages with a time after these setbacks."""
+        self.setbacks = setbacks
+        if any(setbacks):
+            self.sequencer.store_after(max(setbacks))
 
     def now_ms(self) -> int:
         """Return the event loop's time, which the feed's timeouts use."""

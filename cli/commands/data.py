@@ -171,7 +171,8 @@ def _print_restored(report: dict[str, Any]) -> None:
     made = f" of {report['made_at']}" if report["made_at"] else ""
     print_lines(f"the backup{made} ({size(report['bytes'])}) is restored in {report['data']}")
     print_lines("it has whatever was erased, deleted or forgotten since that backup: erase that again")
-    print_lines("its workers will repeat the steps and the scheduled calls that have run since that backup")
+    print_lines("its workers will repeat the steps and the scheduled calls that have run since that backup:")
+    print_lines(*(f"  {line}" for line in report["may_run_twice"]))
     up = shell_command_line("up", "--data", report["data"])
     print_lines(f"to replace the original system, stop it, then run `{up}`")
     first = "its token, and apps.json, whose apps would repeat their work" if report["has_apps"] else "its token"

@@ -20,7 +20,7 @@ from trilogue.actors.protocol.errors import LaunchError
 from trilogue.actors.status import StoreStatus
 from trilogue.cli.operations.verifying import verify_directory
 from trilogue.cluster.config.settings import settings_of
-from trilogue.cluster.files import read_record
+from trilogue.cluster.files import read_record, write_record
 from trilogue.cluster.locate import LocatedSystem, data_unless_running, locate
 from trilogue.cluster.on_ray.launcher import start_isolated
 from trilogue.cluster.on_ray.migration import migrate_data
@@ -59,6 +59,8 @@ def repair_stores(address: str | None, data: Path | None, bars: Bars, *, accept_
         return before | {"notes": [*before["notes"], f"nothing was repaired: {refusal}"]}
     kept = {store: _keep_copies(directory, store, files) for store, files in before["damaged_files"].items()}
     if not before["mendable"]:
+        if (record := read_record(directory)) is not None:
+            write_record(directory, record.set_back())
         with contextlib.suppress(LaunchError):
             _backfill(directory, LOSSY_START_TIMEOUT_S + before["seconds"], bars)
         record = read_record(directory)

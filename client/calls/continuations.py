@@ -45,6 +45,7 @@ class Continuation(NamedTuple):
     failed_seq: int
     failed_us: int
     has_journal: bool
+    stamp_us: int = 0  # That of a scheduled origin's timer.
 
     @property
     def origin(self) -> int | tuple[str, int]:
@@ -69,7 +70,7 @@ def unpack_continuation(packed: object) -> Continuation | None:
     """Decode `Continuation.packed`, or return None for anything else."""
     with suppress(ValueError, TypeError, msgpack.UnpackException):
         found = Continuation(*msgpack.unpackb(packed)[: len(Continuation._fields)])
-        if [*map(type, found)] == [int, str, int, str, bool, int, int, bool]:
+        if [*map(type, found)] == [int, str, int, str, bool, int, int, bool, int]:
             return found
     return None
 

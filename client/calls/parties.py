@@ -1,7 +1,7 @@
 """Who has caused a call, and how a timer remembers that.
 
-The body of an actor's timer is a call (``call_messages``) with one more item: the `Party` that has set the schedule. Only a
-worker writes timers. In a message, that item means nothing.
+The body of an actor's timer is a call (``call_messages``) with one more item: the `Party` that has set the schedule. A further
+item is the stamp of its keys, if it has one. Only a worker writes timers. In a message, these items mean nothing.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ UNKNOWN: Final = Party("", True)
 """The caller of a read-only call whose SessionActor is too old to name it."""
 
 
-def pack_timer(call: CallMessage, party: Party) -> bytes:
+def pack_timer(call: CallMessage, party: Party, stamp_us: int = 0) -> bytes:
     """Encode a scheduled call as the body of its timer."""
-    body: bytes = msgpack.packb((*call, party))
+    body: bytes = msgpack.packb((*call, party, stamp_us) if stamp_us else (*call, party))
     return body
 
 
@@ -38,6 +38,14 @@ def party_of_timer(body: bytes) -> Party | None:
         case [[str(sender), bool(is_restricted), *_], *_]:
             return Party(sender, is_restricted)
     return None
+
+
+def stamp_of_timer(body: bytes) -> int:
+    """Return the stamp of the call that has set an actor's timer, or 0 if it had none."""
+    match msgpack.unpackb(body)[len(CallMessage._fields) :]:
+        case [_, int(stamp_us), *_]:
+            return stamp_us
+    return 0
 
 
 class StoredEvent(NamedTuple):

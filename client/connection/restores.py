@@ -14,6 +14,7 @@ from typing import Final
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import ProofOfLoss
+from trilogue.actors.protocol.format.setbacks import NO_SETBACKS, Setbacks
 
 RESTORE_IDS_SINCE: Final = 10
 RESTORED: Final = (
@@ -28,6 +29,7 @@ class RestoreWatch:
     def __init__(self) -> None:
         self.restore_id: str | None = None  # None until an actor has been reached, and "" if the system was never restored.
         self.has_noticed = False
+        self.setbacks = NO_SETBACKS  # As far as the writers have reported them.
         self.listeners: list[Callable[[], object]] = []  # Called once, when a restore is noticed.
 
     def admits(self, connection: Connection, cluster: str | None) -> bool:
@@ -40,7 +42,13 @@ class RestoreWatch:
                 self.has_noticed = True
                 for notify in self.listeners:
                     notify()
+            if not self.has_noticed:
+                self.learn(connection.peer_info.get("setbacks"))
         return not self.has_noticed
+
+    def learn(self, setbacks: object) -> None:
+        """Note the `Setbacks` that a writer has sent."""
+        self.setbacks = self.setbacks.including(Setbacks.of(setbacks))
 
     def check(self) -> None:
         """Raise `ProofOfLoss` if a restore was noticed."""

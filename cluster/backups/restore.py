@@ -6,7 +6,7 @@ import contextlib
 import os
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from trilogue.actors.protocol.errors import Corrupt, DataError, DirectoryInUse, DirectoryUnusable, UsageError
 from trilogue.actors.runtime import system_calls
@@ -21,6 +21,11 @@ from trilogue.cluster.file_owners import other_owner, refuse_root, user_word
 from trilogue.cluster.files import make_directory, read_record, store_name, sync
 from trilogue.cluster.terminal import Bars, shell_command_line, shell_word
 from trilogue.cluster.verify.stopped_system import verify_down
+
+MAY_RUN_TWICE: Final = (
+    "the backup's unfinished calls and its schedules run with their former ctx.key, so other systems can recognize them",
+    "a call or message that they make again, or that a client sends again, has a new ctx.key: its effect may happen twice",
+)
 
 
 def restore_backup(place: BackupPlace, data: Path, bars: Bars, at: datetime | None = None) -> dict[str, Any]:
@@ -59,6 +64,7 @@ def restore_backup(place: BackupPlace, data: Path, bars: Bars, at: datetime | No
         "made_at": manifest.made_at if manifest is not None else None,
         "bytes": size,
         "has_apps": (data / APPS).exists(),
+        "may_run_twice": [*MAY_RUN_TWICE],
         "warnings": [*filter(None, warnings)],
     }
 

@@ -30,6 +30,7 @@ def session_config(desired: Desired, name: str) -> SessionConfig:
         keep_s=record.keep_s,
         keep_bytes=record.keep_bytes,
         keep_rules=tuple((pattern, keep_s, last) for pattern, keep_s, last in record.keep_rules),
+        setbacks=(*record.setbacks,),
         **_shared_config(desired, name),
     )
 

@@ -18,6 +18,7 @@ from typing import Any
 
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.format.setbacks import SETBACKS_SINCE
 from trilogue.actors.protocol.format.wire_messages import MOVES_SINCE, Code, MessageType
 from trilogue.actors.protocol.layout import DIVISION_SINCE, LAYOUTS_LOG, generation_of, partition_number
 from trilogue.actors.protocol.register.voter_set import FOUNDERS
@@ -106,6 +107,8 @@ class Coordinator:
             return
         if state.layouts.step and connection.version >= DIVISION_SINCE:
             connection.send([MessageType.LAYOUTS, state.layouts.numbers])
+        if any(record.setbacks) and connection.version >= SETBACKS_SINCE:
+            connection.send([MessageType.SETBACKS, record.setbacks])
         if self._leadership.leads:
             stores = [store for store in state.stores if store not in self.retired_stores]
             plan = record.changes, state.address, *self.voter_set, stores, sorted(self.leaving_stores)

@@ -147,6 +147,13 @@ class Reconfigurer:
         at_ms = max(1, wall_us() // 1000 - age_ms)
         await self.change_newest(lambda record: record._replace(backed_up_ms=at_ms))
 
+    async def note_setback(self, is_move: bool) -> None:
+        """Record that the system goes back in time, and wait until its SessionActors know. Raises the errors of `change`."""
+        await self.change_newest(lambda record: record.set_back(is_move=is_move))
+        # A response shows that an actor has read what was sent before. One that is absent is told when it connects.
+        connections = self._state.connections(self._state.all_sessions).values()
+        await asyncio.gather(*(one.request(MessageType.PING) for one in connections), return_exceptions=True)
+
     async def rotate_token(self, is_new: bool) -> None:
         """Add a second token or retire the older token, and wait for all actors to confirm. Raises the errors of `change`."""
         state = self._state

@@ -24,7 +24,13 @@ from trilogue.cluster.metrics.gateway_reports import GatewayList
 from trilogue.cluster.status_types import SupervisorStatus
 
 _MESSAGE_TYPES: Final = frozenset(one.value for one in MessageType)
-_FOR_THE_LEADER: Final = (MessageType.CHANGE, MessageType.DRAIN, MessageType.ROTATE, MessageType.BACKED_UP)
+_FOR_THE_LEADER: Final = (
+    MessageType.CHANGE,
+    MessageType.DRAIN,
+    MessageType.ROTATE,
+    MessageType.BACKED_UP,
+    MessageType.SET_BACK,
+)
 
 
 @dataclass
@@ -70,6 +76,8 @@ class SupervisorRequests:
                 respond_later(connection, request, lambda: reconfigurer.drain(machine, empty))
             case [MessageType.BACKED_UP, int(request), int(age_ms)] if age_ms >= 0:
                 respond_later(connection, request, lambda: reconfigurer.note_backup(age_ms))
+            case [MessageType.SET_BACK, int(request), bool(is_move)]:
+                respond_later(connection, request, lambda: reconfigurer.note_setback(is_move))
             case [int(message_type), int(request), *_] if message_type in _MESSAGE_TYPES:
                 connection.refuse(request, Code.NOT_HERE, "the Supervisor keeps no messages: ask WHERE")
             case _:

@@ -49,6 +49,7 @@ from trilogue.actors.protocol.errors import (
     counted,
 )
 from trilogue.actors.protocol.format.marks import NO_MARK, Mark
+from trilogue.actors.protocol.format.setbacks import NO_SETBACKS, Setbacks
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
@@ -129,7 +130,8 @@ async def export(
             manifest, _ = await asyncio.to_thread(_check, target, tables.cluster, layout)
             marks = {one: await _checked_mark(checks, target, manifest, one) for one in selector.partitions(layout)}
             await asyncio.to_thread(migrate, target, progress)
-            work.manifest = await asyncio.to_thread(begin, target, tables.cluster, layout, is_alone=is_alone)
+            setbacks = parts.links.routes.restores.setbacks  # The writers have reported them with their marks.
+            work.manifest = await asyncio.to_thread(begin, target, tables.cluster, layout, setbacks, is_alone=is_alone)
             if not is_alone:
                 await work.remove_leftovers()
             for done, (partition, mark) in enumerate(marks.items()):
@@ -186,7 +188,9 @@ def _check(target: ExportTarget, cluster: str, layout: Layout) -> tuple[ExportMa
     return manifest.continued_in(cluster, layout, target.name), present - manifest.names
 
 
-def begin(target: ExportTarget, cluster: str, layout: Layout, *, is_alone: bool) -> ExportManifest:
+def begin(
+    target: ExportTarget, cluster: str, layout: Layout, setbacks: Setbacks = NO_SETBACKS, *, is_alone: bool
+) -> ExportManifest:
     """Start an export and write its manifest.
 
     `is_alone` means that the caller holds the lock. In that case, the files left by interrupted exports are removed first.
@@ -195,6 +199,8 @@ def begin(target: ExportTarget, cluster: str, layout: Layout, *, is_alone: bool)
     for leftover in leftovers if is_alone else ():
         target.remove(leftover)
     manifest = manifest.next_run(secrets.token_hex(4))
+    if any(setbacks):
+        manifest = replace(manifest, setbacks=(*setbacks,))
     target.write(MANIFEST, manifest.as_json())
     return manifest
 

@@ -132,6 +132,8 @@ class ExportManifest:
     shared_upto: dict[int, int] = field(default_factory=dict)
     """For each partition, a frame up to which the shared files include the edits of its sessions."""
     survey: Survey | None = None
+    setbacks: tuple[int, ...] = ()
+    """The system's `Setbacks`, if it has any. They decide which of its calls had keys with a stamp."""
 
     def as_json(self) -> bytes:
         """Serialize the manifest. The inverse of `of_json`."""
@@ -142,6 +144,8 @@ class ExportManifest:
                 del file["partitions"]
         if self.survey is None:
             del value["survey"]
+        if not self.setbacks:
+            del value["setbacks"]
         return json.dumps({"trilogue_export": GRANTS_FORMAT if self.grant_files else FORMAT, **value}, indent=1).encode()
 
     @classmethod

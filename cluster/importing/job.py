@@ -17,6 +17,7 @@ from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageErr
 from trilogue.actors.protocol.format.headers import unpack_headers
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.client.client import Client, parts_of
+from trilogue.cluster.export.manifest import ExportManifest
 from trilogue.cluster.importing.columns import ORDER, Columns
 from trilogue.cluster.importing.findings import InputFindings, Unreadable
 from trilogue.cluster.importing.grants import GrantImport
@@ -28,6 +29,8 @@ from trilogue.cluster.importing.rows import Row, RowParser
 from trilogue.cluster.importing.sources import InputSource
 from trilogue.cluster.importing.staging import StagedMessage, Staging
 from trilogue.cluster.importing.times import TimeReader
+from trilogue.cluster.locate import LocatedSystem
+from trilogue.cluster.setbacks import note_setback
 from trilogue.cluster.terminal import run
 from trilogue.cluster.urls import shown_url, without_secrets
 
@@ -233,6 +236,8 @@ class ImportJob:
                 await loader.check(meter.tick)
                 await loader.warn_about_deleted(self._source.deletions(), meter.tick)
                 warn_about_workers(staging, findings, meter.tick)
+                if export is not None and not self._options.dry_run and (warning := await _note_move(client, export[1])):
+                    meter.warn([warning])
                 meter.warn(findings.new_warnings())
                 if not self._options.dry_run:
                     meter.begin("storing", *_share(lambda: loader.present + loader.stored, staging.message_count, "message"))
@@ -242,6 +247,16 @@ class ImportJob:
             except Unavailable as error:
                 raise Unavailable(f"{error}; a repeated import stores only what is missing") from None
         return loader
+
+
+async def _note_move(client: Client, manifest: ExportManifest) -> str:
+    """Keep new calls from the keys that the export's system has used. Return "", or a warning. Raises `Unavailable`."""
+    routes = parts_of(client).links.routes
+    if manifest.cluster == routes.cluster:
+        return ""
+    system = LocatedSystem([*routes.addresses], routes.trust.token, None, routes.trust.token_file, routes.trust.tls)
+    # If that system had gone back itself, even an imported call's seq may be that of a lost call.
+    return await note_setback(system, is_move=not manifest.setbacks)
 
 
 @contextmanager

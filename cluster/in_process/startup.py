@@ -23,6 +23,7 @@ from trilogue.cluster.in_process.actor_thread import ActorThread
 from trilogue.cluster.in_process.deployment import ThreadDeployment, hosts_of
 from trilogue.cluster.in_process.logs import embedded_logs
 from trilogue.cluster.machines import stores_in
+from trilogue.cluster.setbacks import noting_copy, witness
 from trilogue.cluster.status_types import SupervisorStatus
 
 LOOK_S: Final = 0.005
@@ -80,9 +81,10 @@ def _desired(settings: Settings) -> Desired:
     if is_from_backup := record.is_from_backup:
         copy_restored_store(str(settings.data), record, credentials, settings.allow_tmpfs)
     before = record.places.ports if record.places is not None else {}
-    record = record.started_at(Places(hosts_of(record), before))
+    record = noting_copy(record, settings.data).started_at(Places(hosts_of(record), before))
     record = record._replace(places=Places(hosts_of(record), choose_ports(files.actor_names(record), host, first, before)))
     files.write_record(settings.data, record)
+    witness(settings.data)
     if is_from_backup:
         remove_restored_store(str(settings.data), record)
     run_files = tuple(str(path) for path in (files.data_run_file(settings.data), run_file()) if path is not None)

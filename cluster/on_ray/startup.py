@@ -65,6 +65,7 @@ from trilogue.cluster.machines import (
 )
 from trilogue.cluster.node_tasks import wait_until_installed
 from trilogue.cluster.on_ray.head import AUTO, alive, boot_mark, end_head, keep_logs, members, name_of, wait_for_actors
+from trilogue.cluster.setbacks import noting_copy, witness
 from trilogue.cluster.settings_warnings import SettingsWarning, warn
 from trilogue.cluster.status_types import STILL_STARTING, RegisterStatus, SupervisorStatus
 from trilogue.cluster.terminal import Progress, one_line, run, shell_command_line, write_lines
@@ -399,11 +400,12 @@ def _desired(settings: Settings, run_files: tuple[str, ...], started_by: str) ->
         warn_of_autoscaler(settings, record, hosts, nodes)
         host, first = listening(settings.listen, len({here.host, *hosts.values()}), here.host)
         before = record.places.ports if record.places is not None else {}
-        record = record.started_at(files.Places(hosts, before))
+        record = noting_copy(record, settings.data).started_at(files.Places(hosts, before))
         record = record._replace(places=files.Places(hosts, choose_ports(files.actor_names(record), host, first, before)))
         if record.tls:
             on_all(others(record, nodes), check_tls, record)
         files.write_record(settings.data, record)
+        witness(settings.data)
         keep_on_all(others(record, nodes), settings.data, System(record, token))
     return Desired(record, str(settings.data), token, host, run_files, started_by, settings.allow_tmpfs, credentials)
 

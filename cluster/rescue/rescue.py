@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import uuid
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
 from typing import Any, Final, NamedTuple
 
@@ -46,6 +46,7 @@ from trilogue.actors.replication.register_client import RegisterClient
 from trilogue.actors.status import StoreStatus
 from trilogue.cluster.locate import LocatedSystem, connection_to
 from trilogue.cluster.rescue.rescue_plan import Recovery, SurvivingLog, least_ensemble, recover
+from trilogue.cluster.setbacks import note_setback
 from trilogue.cluster.status import gather, leading
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Progress
@@ -125,7 +126,12 @@ async def rescue(
             )
         if not confirm(facts):
             return None
-        return {"data": status["data"], **await work.carry_out(facts, progress, accept_loss=accept_loss)}
+
+        async def note_loss() -> None:
+            if warning := await note_setback(system, is_move=False):
+                progress(f"warning: {warning}")
+
+        return {"data": status["data"], **await work.carry_out(facts, progress, note_loss, accept_loss=accept_loss)}
 
 
 def describe_possible_loss(facts: RescueFacts) -> str:
@@ -297,7 +303,9 @@ class Rescue:
                     uncertain.add(name)
         return tuple(sorted(uncertain))
 
-    async def carry_out(self, facts: RescueFacts, progress: Progress, *, accept_loss: bool) -> dict[str, Any]:
+    async def carry_out(
+        self, facts: RescueFacts, progress: Progress, note_loss: Callable[[], Awaitable[None]], *, accept_loss: bool
+    ) -> dict[str, Any]:
         """Perform the confirmed rescue. Raises `Unavailable` if it would lose data and `accept_loss` is false."""
         writer = f"rescue {uuid.uuid4().hex}"
         epochs: dict[int, int] = {}
@@ -309,6 +317,8 @@ class Rescue:
             vacant = Replica(self._lost[0] if self._lost else "nobody", VACANT + uuid.uuid4().hex, 0)
             recoveries[partition] = recover(logs, self._layout.copies, self._layout.min_copies, vacant)
         self._check_recoveries(recoveries, accept_loss=accept_loss)
+        if not facts.whole or any(one.doubts for one in recoveries.values()):
+            await note_loss()  # No partition opens before its writer knows that seqs may be reused.
         voter_set = facts.voter_set if facts.resumed else rescued(facts.voter_set.number, self._new_voters(facts))
         progress(f"forming the new metadata quorum (voter set {voter_set.number}) on {', '.join(voter_set.acceptors)}")
         await self._register.adopt(voter_set)

@@ -24,6 +24,7 @@ class CallStart(NamedTuple):
     state: bytes = b""  # Set only if no commit had a state.
     arguments: Mapping[str, bytes] = {}  # Those that the message alone does not determine (`Parameter.dump_seen`).
     afresh_us: int = 0  # When an operator last let the call start afresh (``continued_journals``).
+    stamp_us: int = 0  # `RunningCall.stamp_us`.
 
 
 NO_START: Final = CallStart()

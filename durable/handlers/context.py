@@ -85,12 +85,14 @@ class Context:
     def key(self) -> str:
         """A unique id of this event that is the same on every attempt. Use it as an idempotency key for other systems.
 
-        A call that is resumed keeps its key, unless it starts afresh. The key is printable ASCII, so it is valid in an HTTP
-        header.
+        A call that is resumed keeps its key, unless it starts afresh. After a restore, a new call never gets the key of a lost
+        one. The key is printable ASCII, so it is valid in an HTTP header.
         """
         event = self._call.origin or self._call.event
         position = f"{event.timer}@{event.at_us}" if event.timer else event.seq
         key = f"{self._call.own_sender.removeprefix('@')}/{position}"
+        if stamp_us := self._call.stamp_us():
+            key = f"{key}.{stamp_us}"
         if afresh_us := self._call.start.afresh_us:
             key = f"{key}!{afresh_us}"
         if key.isascii() and key.isprintable():

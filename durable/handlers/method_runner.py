@@ -224,7 +224,7 @@ class ActorRunner:
             self._decode(running, call, party.is_restricted)
         running.is_refused = party.is_restricted
         before_count, before_bytes = len(timers), timers.size_bytes
-        scheduled_calls.apply(timers, call, party, scheduled_calls.SetAt(at_us, at_us, at_us))
+        scheduled_calls.apply(timers, call, party, scheduled_calls.SetAt(at_us, at_us, at_us, running.stamp_us()))
         # The other half is kept free, so that the calls of all other parties still succeed.
         room_bytes = running.limits.commit_bytes_max - commit_bytes_of(running.committed_state, running.limits)
         count_max, bytes_max = timers.restricted_limits(room_bytes)
@@ -301,7 +301,7 @@ class ActorRunner:
             call = call._replace(detail=unpack(pack(call.detail)))  # It must compare equal to a stored one.
         event_us, now_us = running.event_us, running.now_us()
         # A scheduled call that keeps scheduling itself for a past time must let the waiting calls run.
-        set_at = scheduled_calls.SetAt(event_us, now_us, now_us if running.event.timer else event_us)
+        set_at = scheduled_calls.SetAt(event_us, now_us, now_us if running.event.timer else event_us, running.stamp_us())
         scheduled_calls.apply(running.timers, call, OWN, set_at)
 
     # ------------------------------------------------------------------ failures, for the dispatcher

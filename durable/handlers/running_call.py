@@ -109,6 +109,9 @@ class RunningCall(Protocol):
     def committed_state(self) -> State:
         """The serialized state before the current event."""
 
+    def stamp_us(self) -> int:
+        """Return the stamp of the current event's key (``protocol.format.setbacks``), or 0 if it has none."""
+
     def now_us(self) -> int:
         """Return the Unix time in microseconds."""
 

@@ -20,17 +20,18 @@ from typing import NamedTuple
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.calls.call_messages import SEND, UNSCHEDULE, CallMessage, unpack_call
-from trilogue.client.calls.parties import OWN, Party, pack_timer, party_of_timer
+from trilogue.client.calls.parties import OWN, Party, pack_timer, party_of_timer, stamp_of_timer
 from trilogue.client.calls.schedules import UNSET, Schedule, check_schedule_name, schedule_of
 from trilogue.durable.handlers.timer_table import VARIANT, TimerTable
 
 
 class SetAt(NamedTuple):
-    """When a schedule is set. For a stored SCHEDULE message, all three are the time of that message."""
+    """When a schedule is set. For a stored SCHEDULE message, all three times are that of that message."""
 
     event_us: int  # The time of the current event.
     now_us: int  # Delays count from here.
     soonest_us: int  # When a call is due whose time had passed by `event_us`.
+    stamp_us: int = 0  # That of the current event. A lost schedule may have had the same name and due times.
 
 
 def apply(timers: TimerTable, call: CallMessage, party: Party, set_at: SetAt) -> None:
@@ -53,14 +54,14 @@ def apply(timers: TimerTable, call: CallMessage, party: Party, set_at: SetAt) ->
         timers.drop_variants(name)
     if not schedule.repeats:
         due_us = due_us if due_us > set_at.event_us else set_at.soonest_us
-        timers.set(_name_for(party, name), due_us, _occurrence(call, party))
+        timers.set(_name_for(party, name), due_us, _occurrence(call, party, set_at.stamp_us))
     elif not (party.is_restricted and _is_set_by_earlier_release(timers, name, call)):
-        _set_repeating(timers, _name_for(party, name), call, party, schedule, due_us, set_at.soonest_us)
+        _set_repeating(timers, _name_for(party, name), call, party, schedule, due_us, set_at)
 
 
 def split_occurrence(timers: TimerTable, name: str, call: CallMessage, body: bytes, due_us: int, now_us: int) -> None:
     """Replace a repeating call's timer, which has fired, by one for this occurrence and one for the next due time."""
-    timers.set(f"!{name}", due_us, _occurrence(call, party_of_timer(body) or OWN), is_limited=False)
+    timers.set(f"!{name}", due_us, _occurrence(call, party_of_timer(body) or OWN, stamp_of_timer(body)), is_limited=False)
     if (next_us := schedule_of(call.detail).next_us(due_us, now_us)) is not None:
         timers.set(name, next_us, body, keeps_place=True, is_limited=False)
 
@@ -77,8 +78,8 @@ def _name_for(party: Party, name: str) -> str:
     return f"{name}{VARIANT}{party.sender}" if party.is_restricted else name
 
 
-def _occurrence(call: CallMessage, party: Party) -> bytes:
-    return pack_timer(CallMessage(SEND, call.method, call.arguments, call.is_json), party)
+def _occurrence(call: CallMessage, party: Party, stamp_us: int) -> bytes:
+    return pack_timer(CallMessage(SEND, call.method, call.arguments, call.is_json), party, stamp_us)
 
 
 def _is_set_by_earlier_release(timers: TimerTable, name: str, call: CallMessage) -> bool:
@@ -90,19 +91,18 @@ def _is_set_by_earlier_release(timers: TimerTable, name: str, call: CallMessage)
 
 
 def _set_repeating(
-    timers: TimerTable, name: str, call: CallMessage, party: Party, schedule: Schedule, due_us: int, soonest_us: int
+    timers: TimerTable, name: str, call: CallMessage, party: Party, schedule: Schedule, due_us: int, set_at: SetAt
 ) -> None:
-    body = pack_timer(call, party)
     if (replaced := timers.get(name)) is not None:
         replaced_us, replaced_body = replaced
-        if unpack_call(replaced_body) == call:  # Setting the same schedule again must not postpone it.
-            if replaced_body != body:
+        if unpack_call(replaced_body) == call:  # Setting the same schedule again must not postpone it, or change its keys.
+            if replaced_body != (body := pack_timer(call, party, stamp_of_timer(replaced_body))):
                 timers.set(name, replaced_us, body, keeps_place=True)
             return
         # The times that have passed belong to the replaced schedule, except for one that it has not run yet.
-        if due_us <= (passed_us := min(soonest_us, replaced_us - 1)) and (schedule.at_us != UNSET or schedule.cron):
+        if due_us <= (passed_us := min(set_at.soonest_us, replaced_us - 1)) and (schedule.at_us != UNSET or schedule.cron):
             due_us = schedule.next_us(due_us, passed_us) or due_us
-    timers.set(name, max(due_us, 1), body)
+    timers.set(name, max(due_us, 1), pack_timer(call, party, set_at.stamp_us))
 
 
 def _unschedule(timers: TimerTable, call: CallMessage, party: Party) -> None:

@@ -18,6 +18,7 @@ from typing import Any, NoReturn, TypeVar
 from trilogue.actors.protocol.delivery.named_limits import LimitSettings
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.records import ERASED, Run, part_of
+from trilogue.actors.protocol.format.setbacks import Setbacks
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.provenance import original_times_us
 from trilogue.client.calls.call_messages import OutgoingCall
@@ -219,6 +220,10 @@ class Replay:
     def _refuse(self, reason: str) -> NoReturn:
         self._refusal = reason
         raise Refusal(reason)
+
+    @property
+    def setbacks(self) -> Setbacks:
+        return self._access.links.routes.restores.setbacks
 
     def now_us(self) -> int:
         return self._now_us

@@ -40,6 +40,7 @@ from trilogue.actors.protocol.delivery.shares import ALL_SHARES, SHARES_SINCE
 from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.grants import GRANTS
 from trilogue.actors.protocol.format.records import Run, unpack_items
+from trilogue.actors.protocol.format.setbacks import Setbacks
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import sender_id_of
 from trilogue.actors.protocol.invariants import violated
@@ -144,7 +145,7 @@ from trilogue.durable.workers.rules.effects import (
     WriteEffect,
     WriteValuesEffect,
 )
-from trilogue.durable.workers.rules.group_version import GroupVersion, shares_and_version
+from trilogue.durable.workers.rules.group_version import FEED_SETBACKS_AT, GroupVersion, shares_and_version
 from trilogue.durable.workers.rules.log_keeper import RECORD_LOGS_SINCE
 from trilogue.durable.workers.rules.partition_progress import NEVER
 from trilogue.durable.workers.values.state_loader import StateLoader
@@ -532,6 +533,8 @@ class _PartitionWorker:
                 self._worker.stop()
                 return
             shares, version = shares_and_version(*more)
+            if len(more) > FEED_SETBACKS_AT:
+                self._routes.restores.learn(more[FEED_SETBACKS_AT])
             self._worker.version.report(self._names.partition, version)
             self._set_shares(shares if ownership == FeedOwnership.ON else 0, upto)
             if tenure != (tenure := (link.connection, dispatcher.shares)) and dispatcher.busy:
@@ -994,6 +997,10 @@ class _PartitionWorker:
 
     def warn(self, key: str, text: str) -> None:
         self._worker.notices.warn(key, text)
+
+    @property
+    def setbacks(self) -> Setbacks:
+        return self._routes.restores.setbacks
 
     def now_us(self) -> int:
         return wall_us()

@@ -6,6 +6,7 @@ import shutil
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -40,7 +41,10 @@ def rescue(
                     continue
             one = Rescue(RescueSettings(system.stores, 1, COPIES, min_copies), connections, lost)
             facts = await one.look()
-            return facts, await one.carry_out(facts, lambda _: None, accept_loss=accept_loss)
+            note_loss = AsyncMock()
+            report = await one.carry_out(facts, lambda _: None, note_loss, accept_loss=accept_loss)
+            assert note_loss.called == (not report["whole"] or any(each["given_up"] for each in report["partitions"]))
+            return facts, report
 
     done: tuple[RescueFacts, dict[str, Any]] = run(work())
     return done

@@ -123,7 +123,7 @@ class MessageType(IntEnum):
     # that were committed after the frame `above`. It gets them only if it owns the partition, which `turn` reports. `place` is
     # the worker's slot among its group's `places` slots (``feeds``). Since version 9, the response also has the worker's packed
     # ``shares`` of the partition, and whether its group has a worker before version 9. Since version 10, it ends with the
-    # lowest version among the group's workers and this SessionActor
+    # lowest version among the group's workers and this SessionActor. Since version 15, the `Setbacks` follow if there are any
     FEED = 92
     # [id, group, alone] -> None: instruct the group's workers to exit, or only the requesting worker if `alone` is true
     DISMISS = 93
@@ -368,6 +368,8 @@ class MessageType(IntEnum):
     RELEASE = 221
     # [{store: zone}]: the stores' zones, where known. Since version 10
     ZONES = 222
+    # [`Setbacks` as an array]: when the system went back in time (``setbacks``). Since version 15
+    SETBACKS = 223
 
     # ---------------------------------------------------------------- a backup to a SessionActor. Since version 10
 
@@ -397,6 +399,8 @@ class MessageType(IntEnum):
     BACKED_UP = 242
     # [id] -> the text of the data directory's apps.json, or "" if there is none. Since version 10
     APPS = 245
+    # [id, is_move] -> None: the system has gone back in time, and its SessionActors now know that. Since version 15
+    SET_BACK = 246
 
     # ---------------------------------------------------------------- a gateway to each Supervisor
 
@@ -464,6 +468,7 @@ SINCE: Final = {
     MessageType.USES: 11,
     MessageType.LIMITS: 11,
     MessageType.PAGES: 13,
+    MessageType.SET_BACK: 15,
 }
 """Requests that older peers do not support, with the wire version that introduced each."""
 

@@ -250,6 +250,10 @@ class Sequencer:
 
     # ------------------------------------------------------------------ numbering
 
+    def store_after(self, time_us: int) -> None:
+        """Give all further records a later time than this, even if the clock is behind."""
+        self._last_stored_at_us = max(self._last_stored_at_us, time_us + 1)
+
     def submit(self, source: Source, runs: list[list[Any]], now_us: int) -> list[Effect]:
         """Assign seqs to runs without keys. This is the hot path, so it loops over runs, not over messages."""
         refusals: list[RunRefusal] = []

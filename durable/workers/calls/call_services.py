@@ -9,7 +9,8 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any, Final, TypeVar
 
 from trilogue.actors.protocol.format.headers import Content
-from trilogue.actors.protocol.ids import sender_of
+from trilogue.actors.protocol.format.setbacks import NO_SETBACKS
+from trilogue.actors.protocol.ids import is_imported_id, sender_of
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import OutgoingCall
@@ -17,6 +18,7 @@ from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.continuations import Continuation
 from trilogue.client.calls.early_results import Listening
 from trilogue.client.calls.large_values import ValueRef
+from trilogue.client.calls.parties import stamp_of_timer
 from trilogue.client.calls.unfinished import Expression
 from trilogue.client.direct.value_store import ValueStore
 from trilogue.durable.call_machine import RUNNING, CallPhase
@@ -104,6 +106,19 @@ class CallServices(CommitDraft):
         """See `RunningCall`."""
         return self.host.now_us()
 
+    def stamp_us(self) -> int:
+        """See `RunningCall`. An event keeps the stamp of its first request, even if an earlier release has given it none."""
+        if self.start.stamp_us or (self._requests is not None and self._requests.attempt.journal.requests):
+            return self.start.stamp_us
+        if (setbacks := self.host.setbacks) == NO_SETBACKS:
+            return 0
+        event, origin = self.event, self.origin
+        if origin is not None and origin.timer:
+            return origin.stamp_us
+        if event.timer:  # A plain handler's timer is never due in the past, so its time is as good as a stamp.
+            return 0 if self.runner is None else stamp_of_timer(event.body)
+        return setbacks.stamp_of(event.at_us, is_imported=is_imported_id(self.sender_id))
+
     def has_newer(self) -> bool:
         """See `RunningCall`."""
         seq = self.event.seq or self.cursor
@@ -135,6 +150,8 @@ class CallServices(CommitDraft):
     def whole_start(self) -> CallStart:
         """See `RequestsHost`."""
         start = self.start
+        if stamp_us := self.stamp_us():
+            start = start._replace(stamp_us=stamp_us)
         if not (self._done_state or start.state):
             start = start._replace(state=constant_new_state(self.handled.handler.state) or b"")
         loaded = () if self._values is None else self._values.argument_names

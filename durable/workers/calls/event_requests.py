@@ -134,10 +134,15 @@ class EventRequests:
     def _record_start(self) -> None:
         host, recorded = self._host, self.recorded_start
         if (start := host.whole_start()) != recorded:
-            with suppress(MessageTooLarge):
+            try:
                 self.attempt.recorder.check_room(
                     len(start.state) + sum(map(len, start.arguments.values())) + len(pack([*start.arguments]))
                 )
+            except MessageTooLarge:
+                if start.stamp_us != recorded.stamp_us:  # The key depends on it.
+                    self.attempt.recorder.add(JournalEntry(Kind.STARTED, "", 0, recorded._replace(stamp_us=start.stamp_us)))
+                    host.start = host.start._replace(stamp_us=start.stamp_us)
+            else:
                 self.attempt.recorder.add(JournalEntry(Kind.STARTED, "", 0, start), is_decisive=host.start != recorded)
                 host.start = start
 

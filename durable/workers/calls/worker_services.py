@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Protocol, TypeVar
 
+from trilogue.actors.protocol.format.setbacks import Setbacks
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.calls.call_messages import OutgoingCall
@@ -25,6 +26,10 @@ class Host(Protocol):
 
     limits: Limits
     resources: Resources
+
+    @property
+    def setbacks(self) -> Setbacks:
+        """When the system went back in time."""
 
     def now_us(self) -> int:
         """Return the Unix time in microseconds."""

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from trilogue.actors.protocol.delivery.feeds import BEFORE_SHARES
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, SHARES_SINCE, unpack_shares
 from trilogue.actors.protocol.format.wire_messages import CONTINUATIONS_SINCE, LARGE_VALUES_SINCE
+
+FEED_SETBACKS_AT: Final = 3
+"""The position of the `Setbacks` in the end of a FEED response."""
 
 
 class GroupVersion:

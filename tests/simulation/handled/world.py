@@ -28,6 +28,7 @@ from trilogue.actors.protocol.format.records import (
     Unnumbered,
     unpack_items,
 )
+from trilogue.actors.protocol.format.setbacks import NO_SETBACKS
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import MIB, Limits
 from trilogue.actors.protocol.sequencing import sequencer_events as submissions
@@ -400,6 +401,8 @@ class Shell:
                 for _ in range(self._world.dice.choice((0, 0, 30))):  # The response may be delayed for a long time.
                     await Answer(None)
                 self.happen(dispatcher.progress.alarms_loaded, effect, *found, upto)
+
+    setbacks = NO_SETBACKS
 
     def now_us(self) -> int:
         return self._world.now_us + self._worker.wrong_us

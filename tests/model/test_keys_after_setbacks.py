@@ -1,0 +1,263 @@
+"""A key names one request, however often a system goes back in time.
+
+A provider remembers the request of each key, as a payment service does, and is never set back. Random histories of payments
+are saved at random moments, and continued from any earlier save.
+"""
+
+from __future__ import annotations
+
+import random
+import shutil
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from copy import deepcopy
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from itertools import count
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from trilogue import App, Context, SyncClient, launch
+from trilogue.cluster import import_messages
+from trilogue.cluster.backups.places import Directory
+from trilogue.cluster.backups.restore import restore_backup
+from trilogue.cluster.backups.writing import write_backup
+from trilogue.cluster.export.exporting import ExportSelection, export
+from trilogue.cluster.locate import locate
+from trilogue.cluster.terminal import run
+
+ANCHOR = datetime(2020, 1, 1, tzinfo=UTC)
+ACCOUNTS = "ann", "bob"
+PATIENCE_S = 60
+
+app = App("bank")
+
+
+@dataclass
+class Provider:
+    requests: dict[str, str] = field(default_factory=dict)  # The first one of each key.
+    keys: dict[str, list[str]] = field(default_factory=lambda: defaultdict(list))  # By request, one for each run.
+    mixed_up: list[str] = field(default_factory=list)
+    is_refusing: bool = True
+
+    def pay(self, key: str, request: str) -> None:
+        if (first := self.requests.setdefault(key, request)) != request:
+            self.mixed_up.append(f"{request} got the result of {first} for the key {key}")
+        self.keys[request].append(key)
+
+
+provider = Provider()
+
+
+def pay(key: str, request: str) -> None:
+    provider.pay(key, request)
+
+
+@pytest.fixture(autouse=True)
+def new_provider(monkeypatch):
+    monkeypatch.setitem(globals(), "provider", Provider())
+
+
+@app.actor
+@dataclass
+class Account:
+    async def pay(self, ctx: Context, request: str) -> str:
+        await ctx.once("uuid", pay, str(ctx.uuid()), f"uuid of {request}")
+        await ctx.once("random", pay, str(ctx.random.random()), f"number of {request}")
+        await ctx.once("pay", pay, ctx.key, request)
+        return ctx.key
+
+    def pay_without_step(self, ctx: Context, request: str) -> None:
+        pay(ctx.key, request)
+
+    def pay_and_fail(self, ctx: Context, request: str) -> None:
+        pay(ctx.key, request)
+        if provider.is_refusing:
+            raise RuntimeError(request)
+
+
+@app.actor
+@dataclass
+class Order:
+    async def place(self, ctx: Context, account: str, request: str) -> None:
+        await ctx.once("deposit", pay, ctx.key, request)
+        await ctx.receive("go")
+        await ctx.actor(Account, account).pay(f"child of {request}")
+        await ctx.once("tip", pay, f"{ctx.key}/tip", f"tip of {request}")
+
+
+@app.on("invoices")
+def invoice(event, ctx: Context) -> None:
+    pay(ctx.key, event.body.decode())
+
+
+def until(condition: Callable[[], object]) -> None:
+    deadline_s = time.monotonic() + PATIENCE_S
+    while not condition():
+        assert time.monotonic() < deadline_s
+        time.sleep(0.005)
+
+
+@contextmanager
+def running(data: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[SyncClient]:
+    with launch(data=data, in_process=True, allow_tmpfs=True, partitions=2) as system:
+        monkeypatch.setenv("TRILOGUE_ADDRESS", system.address)
+        monkeypatch.setenv("TRILOGUE_TOKEN_FILE", str(data / "token"))
+        with SyncClient("clerk") as client:
+            yield client
+
+
+def back_up(data: Path, to: Path) -> None:
+    run(write_backup(locate(None, data), Directory(to), Mock()))
+
+
+def restore(backup: Path, data: Path) -> None:
+    restore_backup(Directory(backup), data, Mock())
+
+
+@dataclass
+class Books:
+    """What one state of the system has left to do."""
+
+    queued: list[str] = field(default_factory=list)
+    orders: list[tuple[str, int]] = field(default_factory=list)
+    failed: list[tuple[str, int]] = field(default_factory=list)
+    scheduled: set[str] = field(default_factory=set)
+    order_count: int = 0
+
+
+class History:
+    def __init__(self, seed: int, root: Path) -> None:
+        self.random = random.Random(seed)
+        self.books = Books()
+        self.saves: list[tuple[Callable[[Path, Path], object], Path, Books]] = []
+        self._paths = (root / str(number) for number in count())
+        self._requests = (f"request {number}" for number in count())
+        self.data = next(self._paths)
+
+    def live(self, client: SyncClient) -> None:
+        for _ in range(2):
+            runs_before = {request: len(provider.keys[request]) for request in self.books.queued}
+            self._queue(client)
+            with app.start():
+                self._work_off(client, runs_before)
+                self._finish_some(client)
+            self._queue(client)
+            back_up(self.data, backup := next(self._paths))
+            self.saves.append((restore, backup, deepcopy(self.books)))
+        with app.start():  # No save has this work.
+            self._queue(client)
+            self._work_off(client, {})
+
+    def go_back(self) -> None:
+        bring_back, source, books = self.random.choice(self.saves)
+        self.books, self.data = deepcopy(books), next(self._paths)
+        bring_back(source, self.data)
+
+    def _queue(self, client: SyncClient) -> None:
+        books = self.books
+        for kind in self.random.choices(["call", "no step", "order", "failure", "schedule", "message"], k=4):
+            name, request = self.random.choice(ACCOUNTS), next(self._requests)
+            account = client.actor(Account, name)
+            if kind == "order":
+                books.order_count += 1
+                order = str(books.order_count)
+                books.orders.append((order, client.actor(Order, order).place.start(name, request).seq))
+            elif kind == "failure":
+                books.failed.append((name, account.pay_and_fail.start(request).seq))
+            elif kind == "schedule" and name not in books.scheduled:
+                books.scheduled.add(name)
+                account.pay.schedule(at=ANCHOR, every=timedelta(days=36_000), name="rent")(request)
+            elif kind == "message":
+                client.send("invoices", request.encode())
+            else:
+                (account.pay_without_step if kind == "no step" else account.pay).send(request)
+            books.queued.append(request)
+
+    def _work_off(self, client: SyncClient, runs_before: dict[str, int]) -> None:
+        until(lambda: all(len(provider.keys[one]) > runs_before.get(one, 0) for one in self.books.queued))
+        self.books.queued.clear()
+        for name, seq in self.books.failed:
+            with pytest.raises(RuntimeError):
+                client.actor(Account, name).pay_and_fail.handle(seq).result()
+
+    def _finish_some(self, client: SyncClient) -> None:
+        books = self.books
+        for order, seq in self.random.sample(books.orders, (len(books.orders) + 1) // 2):
+            books.orders.remove((order, seq))
+            handle = client.actor(Order, order).place.handle(seq)
+            handle.signal("go")
+            handle.result()
+        provider.is_refusing = False
+        for name, seq in self.random.sample(books.failed, len(books.failed) // 2):
+            books.failed.remove((name, seq))
+            client.actor(Account, name).pay_and_fail.handle(seq).resume().result()
+        provider.is_refusing = True
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_a_provider_never_answers_one_request_with_the_result_of_another(seed, tmp_path, monkeypatch):
+    history = History(seed, tmp_path)
+    for life in range(4):
+        if life:
+            history.go_back()
+        with running(history.data, monkeypatch) as client:
+            history.live(client)
+    assert provider.mixed_up == []
+    # Only a child is made anew. Everything else was stored once, and so has one key.
+    stored_once = {request: keys for request, keys in provider.keys.items() if "child of" not in request}
+    assert {request: keys for request, keys in stored_once.items() if len({*keys}) > 1} == {}
+    assert any(len(keys) > 1 for keys in stored_once.values())
+
+
+def paid(data: Path, monkeypatch: pytest.MonkeyPatch, request: str) -> str:
+    with running(data, monkeypatch) as client, app.start():
+        return client.actor(Account, "ann").pay(request)
+
+
+def test_a_copy_of_a_data_directory_has_new_keys_but_a_renamed_one_does_not(tmp_path, monkeypatch):
+    assert paid(tmp_path / "data", monkeypatch, "first") == "bank/Account/ann/1"
+    shutil.copytree(tmp_path / "data", tmp_path / "snapshot")
+    (tmp_path / "data").rename(tmp_path / "renamed")
+    assert paid(tmp_path / "renamed", monkeypatch, "lost") == "bank/Account/ann/2"
+    shutil.copytree(tmp_path / "snapshot", tmp_path / "data")
+    assert paid(tmp_path / "data", monkeypatch, "new").startswith("bank/Account/ann/2.")
+    assert provider.mixed_up == []
+
+
+def test_after_a_move_imported_messages_keep_their_keys_and_no_other_gets_one_that_was_used(tmp_path, monkeypatch):
+    def move(source: Path, target: Path) -> None:
+        """Move the invoices. Then handle an invoice and a payment in the old system, and others in the new one."""
+        where = f"{source} export"
+        with running(source, monkeypatch) as client, app.start():
+            client.send("invoices", f"moved from {source.name}".encode())
+            run(export(locate(None, source), where, ExportSelection(["invoices"], None, 0), Mock()))
+            client.actor(Account, "ann").pay(f"payment in {source.name}")
+            client.send("invoices", f"left in {source.name}".encode())
+            until(lambda: provider.keys[f"left in {source.name}"])
+        with running(target, monkeypatch) as client, app.start():
+            import_messages(where)
+            client.actor(Account, "ann").pay(f"first payment in {target.name}")
+            client.send("invoices", f"new in {target.name}".encode())
+            until(lambda: provider.keys[f"new in {target.name}"])
+
+    move(tmp_path / "a", tmp_path / "b")
+    assert provider.keys["moved from a"] == ["bank/invoices/1"] * 2
+    move(tmp_path / "b", tmp_path / "c")
+    assert provider.mixed_up == []
+
+
+def test_a_restore_with_a_clock_that_is_behind_the_backup_still_separates_the_keys(tmp_path, monkeypatch):
+    with running(tmp_path / "data", monkeypatch) as client:
+        client.actor(Account, "ann").pay.send("queued")
+        back_up(tmp_path / "data", tmp_path / "backup")
+    paid(tmp_path / "data", monkeypatch, "lost")
+    restore(tmp_path / "backup", tmp_path / "restored")
+    monkeypatch.setattr("trilogue.cluster.files.wall_us", lambda: 1)
+    paid(tmp_path / "restored", monkeypatch, "new")
+    assert provider.keys["queued"] == ["bank/Account/ann/1"] * 2
+    assert provider.mixed_up == []

@@ -7,12 +7,14 @@ import json
 import shutil
 import signal
 from collections.abc import Iterator
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
 
 from local_system.system import LocalSystem
 from local_system.waiting import eventually
+from trilogue import App, Context, SyncClient
 
 pytestmark = pytest.mark.long
 
@@ -124,3 +126,25 @@ def test_rescue_recovers_from_quorum_loss_in_a_stopped_system(system: LocalSyste
     send(system, "and on")
     assert system.verify()["ok"]
     system.down()
+
+
+def test_after_a_rescue_with_loss_a_running_worker_stamps_its_keys(system: LocalSystem, monkeypatch) -> None:
+    app = App("bank")
+
+    @app.actor
+    @dataclass
+    class Account:
+        def key(self, ctx: Context) -> str:
+            return ctx.key
+
+    monkeypatch.setenv("TRILOGUE_ADDRESS", ",".join(system.status()["addresses"]))
+    monkeypatch.setenv("TRILOGUE_TOKEN_FILE", str(system.data / "token"))
+    with app.start():
+        with SyncClient() as client:
+            assert client.actor(Account, "ann").key() == "bank/Account/ann/1"
+        lose(system, "store-1", "store-2", "store-3")
+        lost = "--lost", "store-1", "--lost", "store-2", "--lost", "store-3"
+        done = system.run("rescue", *lost, "--yes", "--accept-loss")
+        eventually(lambda: is_whole(system), BACK_S, f"the system has recovered after {done.stdout} {done.stderr}")
+        with SyncClient() as client:
+            assert client.actor(Account, "bob").key().startswith("bank/Account/bob/1.")

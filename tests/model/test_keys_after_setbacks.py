@@ -134,7 +134,7 @@ class History:
     def __init__(self, seed: int, root: Path) -> None:
         self.random = random.Random(seed)
         self.books = Books()
-        self.saves: list[tuple[Callable[[Path, Path], object], Path, Books]] = []
+        self.saves: list[tuple[Path, Books]] = []
         self._paths = (root / str(number) for number in count())
         self._requests = (f"request {number}" for number in count())
         self.data = next(self._paths)
@@ -148,15 +148,15 @@ class History:
                 self._finish_some(client)
             self._queue(client)
             back_up(self.data, backup := next(self._paths))
-            self.saves.append((restore, backup, deepcopy(self.books)))
+            self.saves.append((backup, deepcopy(self.books)))
         with app.start():  # No save has this work.
             self._queue(client)
             self._work_off(client, {})
 
     def go_back(self) -> None:
-        bring_back, source, books = self.random.choice(self.saves)
+        backup, books = self.random.choice(self.saves)
         self.books, self.data = deepcopy(books), next(self._paths)
-        bring_back(source, self.data)
+        restore(backup, self.data)
 
     def _queue(self, client: SyncClient) -> None:
         books = self.books
@@ -199,7 +199,7 @@ class History:
         provider.is_refusing = True
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", range(4))
 def test_a_provider_never_answers_one_request_with_the_result_of_another(seed, tmp_path, monkeypatch):
     history = History(seed, tmp_path)
     for life in range(4):

@@ -26,6 +26,7 @@ PARTS = {
         *files("e2e", "readme tutorial examples guarded_system"),
         *files("fault", "kills lost_machine handlers_under_kills long_calls_under_kills"),
         "model/test_random_resumptions.py::test_no_history_of_the_agency",
+        "model/test_keys_after_setbacks.py::test_a_restore_with_a_clock",
         "simulation/test_simulation.py::test_no_seeded_run_violates_a_guarantee",
         "simulation/test_real_shells.py::test_real_calls_keep_their_guarantees",
         "simulation/test_real_shells.py::test_real_gateways_behave_like_the_reference_model",

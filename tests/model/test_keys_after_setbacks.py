@@ -21,7 +21,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from trilogue import App, Context, SyncClient, launch
+from trilogue import App, Context, RetryPolicy, SyncClient, launch, retried
 from trilogue.cluster import import_messages
 from trilogue.cluster.backups.places import Directory
 from trilogue.cluster.backups.restore import restore_backup
@@ -88,6 +88,22 @@ class Order:
         await ctx.receive("go")
         await ctx.actor(Account, account).pay(f"child of {request}")
         await ctx.once("tip", pay, f"{ctx.key}/tip", f"tip of {request}")
+
+
+@app.actor
+@dataclass
+class Diary:
+    key: str = ""
+
+    def note(self, ctx: Context) -> str:
+        self.key = ctx.key
+        return self.key
+
+    @retried(RetryPolicy(attempts=1, dead_letter="unpaid"))
+    def bill(self, ctx: Context) -> None:
+        pay(ctx.key, "bill")
+        if provider.is_refusing:
+            raise RuntimeError("refused")
 
 
 @app.on("invoices")
@@ -249,6 +265,26 @@ def test_after_a_move_imported_messages_keep_their_keys_and_no_other_gets_one_th
     assert provider.keys["moved from a"] == ["bank/invoices/1"] * 2
     move(tmp_path / "b", tmp_path / "c")
     assert provider.mixed_up == []
+
+
+def test_a_stamp_survives_the_resumption_of_a_scheduled_call_and_a_rebuild(tmp_path, monkeypatch):
+    with running(tmp_path / "data", monkeypatch):
+        back_up(tmp_path / "data", tmp_path / "backup")
+    restore(tmp_path / "backup", tmp_path / "restored")
+    with running(tmp_path / "restored", monkeypatch) as client, app.start():
+        client.actor(Diary, "ann").bill.schedule(after=0)()
+        until(lambda: app.calls(client, status="failed"))
+        provider.is_refusing = False
+        app.resume(client, app.calls(client, status="failed"))
+        until(lambda: len(provider.keys["bill"]) == 2)
+        first, resumed = provider.keys["bill"]
+        assert first == resumed
+        assert "." in first.rpartition("@")[2]
+
+        key = client.actor(Diary, "bob").note()
+        assert not app.rebuild(client, "Diary/bob").refused
+        assert app.state(client, "Diary/bob").key == key
+        assert key.startswith("bank/Diary/bob/1.")
 
 
 def test_a_restore_with_a_clock_that_is_behind_the_backup_still_separates_the_keys(tmp_path, monkeypatch):

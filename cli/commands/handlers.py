@@ -38,8 +38,9 @@ from trilogue.cluster.locate import check_system_responds, locate
 from trilogue.cluster.on_ray.worker_homes import join_system
 from trilogue.cluster.terminal import duration, reporting_interruption, run, shell_command_line, write_lines
 from trilogue.durable.management import operator_commands
+from trilogue.durable.management.backlog import BacklogStatus
 from trilogue.durable.management.failing_calls import FailingSession
-from trilogue.durable.management.group_status import BacklogStatus, GroupStatus, HungSession, ParkedSession
+from trilogue.durable.management.group_status import GroupStatus, HungSession, ParkedSession
 from trilogue.durable.management.resuming import Included
 from trilogue.durable.management.statuses import CallStatus
 from trilogue.durable.management.unfinished_calls import FAILED
@@ -354,8 +355,11 @@ def _print_groups(groups: Sequence[GroupStatus], named: Sequence[object]) -> Non
 def _behind_in_words(behind: BacklogStatus) -> str:
     if not behind["messages"]:
         return "nothing" if behind["exact"] else "unknown: too much was stored since the last checkpoint"
-    much = f"{counted(behind['messages'], 'message')} in {counted(behind['sessions'], 'session')}"
-    oldest = f"; the oldest arrived {duration(behind['oldest_s'])} ago, in {behind['oldest']!r}" if behind["oldest"] else ""
+    timers = behind.get("timers", 0)
+    counts = {"message": behind["messages"] - timers, "overdue timer": timers}
+    work = " and ".join(counted(count, noun) for noun, count in counts.items() if count)
+    much = f"{work} in {counted(behind['sessions'], 'session')}"
+    oldest = f"; the oldest has waited for {duration(behind['oldest_s'])}, in {behind['oldest']!r}" if behind["oldest"] else ""
     return f"{'' if behind['exact'] else 'at least '}{much}{oldest}"
 
 

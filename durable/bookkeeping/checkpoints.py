@@ -31,6 +31,7 @@ class CheckpointPart(NamedTuple):
     frame: int
     span: int
     patterns: Sequence[str]
+    fired_before_us: int = 0
 
 
 class Checkpoint(NamedTuple):
@@ -51,11 +52,12 @@ class Checkpoint(NamedTuple):
     parts: Sequence[CheckpointPart] = ()
     bookmarked_span: int = 0  # No later span has bookmarks that this checkpoint needs.
     listed_since: int = 0  # From this checkpoint on, all writers have kept the ``suspended_list``. 0 if this one's has not.
+    fired_before_us: int = 0  # The alarms up to `frame` that are due before this time have fired. 0 if that is unknown.
 
     def parts_for(self, shares: int, number: int) -> list[CheckpointPart]:
         """Return the parts that have any of these shares. `number` is this checkpoint's."""
-        parts = self.parts or [CheckpointPart(pack_shares(ALL_SHARES), number, self.frame, self.span, self.patterns)]
-        return [part for part in parts if unpack_shares(part.shares) & shares]
+        whole = CheckpointPart(pack_shares(ALL_SHARES), number, self.frame, self.span, self.patterns, self.fired_before_us)
+        return [part for part in self.parts or [whole] if unpack_shares(part.shares) & shares]
 
     def merged(self, own: Checkpoint, shares: int, number: int) -> Checkpoint:
         """Return the successor of this checkpoint, which has `number`, with the progress `own` for these shares (rule 2)."""
@@ -65,7 +67,7 @@ class Checkpoint(NamedTuple):
                 part._replace(shares=pack_shares(unpack_shares(part.shares) & others))
                 for part in self.parts_for(others, number)
             ),
-            CheckpointPart(pack_shares(shares), number + 1, own.frame, own.span, own.patterns),
+            CheckpointPart(pack_shares(shares), number + 1, own.frame, own.span, own.patterns, own.fired_before_us),
         ]
         busy = {session: seq for session, seq in self.busy.items() if others >> share_of(session) & 1}
         return Checkpoint(
@@ -77,6 +79,7 @@ class Checkpoint(NamedTuple):
             parts,
             max(self.bookmarked_span, own.bookmarked_span),
             self.listed_since or number + 1,
+            min(part.fired_before_us for part in parts),
         )
 
 

@@ -13,6 +13,7 @@ from typing import Final, NotRequired, TypedDict
 
 from trilogue.actors.protocol.delivery.named_limits import LimitStatus
 from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.ids import HIDDEN, sender_of
 from trilogue.actors.runtime.clocks import wall_us
@@ -20,9 +21,10 @@ from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, Parked, unpack
 from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions
 from trilogue.client.commits.timers import UnreadTimers
-from trilogue.client.reading.bulk import SeqRange
 from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER, Checkpoint, checkpoint_of
 from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, parked_at_erased, read_from_both_ends
+from trilogue.durable.management.backlog import GRACE_S, BacklogStatus, backlog_of, total
+from trilogue.durable.management.due_alarms import DueAlarms
 from trilogue.durable.management.failing_calls import FailingSession, failing_session
 from trilogue.durable.management.observations import UNKNOWN_WORKERS, Observation, observe, read_workers
 from trilogue.durable.management.statuses import CallStatus
@@ -33,21 +35,10 @@ from trilogue.durable.workers.group.notices import pattern_conflict, read_notice
 _ERASED: Final = "the failed message was erased, so the next attempt passes over it"
 ENTRIES_PER_PARKED_MAX: Final = 10
 """A bounded status reads at most this many entries per wanted session, because listed sessions may have resumed."""
+ALARMS_TIME_SHARE: Final = 1 / 3
+"""The part of `Limits.status_ms` that may go to reading alarms."""
 SCAN_RUNS: Final = 4_000
 """A bounded status aims at this many runs in each read of the log, so that decoding them does not block the event loop."""
-
-
-class BacklogStatus(TypedDict):
-    """The messages that wait for a group, except in sleeping sessions, and except long calls that make progress.
-
-    If `exact` is false, the counts are lower bounds.
-    """
-
-    sessions: int
-    messages: int
-    oldest_s: float
-    oldest: str  # The session of the oldest waiting message.
-    exact: bool
 
 
 class ParkedSession(TypedDict):
@@ -148,14 +139,6 @@ async def _status(group: str, parked_max: int | None, partitions: list[Partition
             owned = workers.setdefault(name, [])
             if is_owner:
                 owned.append(number)
-    oldest_s, oldest = max((one.behind["oldest_s"], one.behind["oldest"]) for one in parts)
-    behind = BacklogStatus(
-        sessions=sum(one.behind["sessions"] for one in parts),
-        messages=sum(one.behind["messages"] for one in parts),
-        oldest_s=oldest_s,
-        oldest=oldest,
-        exact=all(one.behind["exact"] for one in parts),
-    )
     access, names = partitions[0]
     notices = await read_notices(access, names, workers)
     limits, _ = await read_limits(access, group)
@@ -165,7 +148,7 @@ async def _status(group: str, parked_max: int | None, partitions: list[Partition
     found = GroupStatus(
         group=group,
         workers=workers,
-        behind=behind,
+        behind=total(*(one.behind for one in parts)),
         hung=sorted((item for one in parts for item in one.hung), key=lambda item: -item["for_s"]),
         parked=sorted((item for one in parts for item in one.parked.values()), key=lambda item: -item["for_s"]),
         warnings=[f"{group}: {text}" for text in warnings],
@@ -190,21 +173,27 @@ class _PartitionSurvey:
         self._names = names
         self._begins_after: Mapping[str, int | None] = {}
         self._present = UNKNOWN_WORKERS
+        self._due_by_us = 0
         self._seen: set[str] = set()
         self.workers: Mapping[str, bool] = {}
-        self.behind = BacklogStatus(sessions=0, messages=0, oldest_s=0.0, oldest="", exact=True)
+        self.behind = total()
         self.hung: list[HungSession] = []
         self.failing: list[FailingSession] = []
         self.parked: dict[str, ParkedSession] = {}
         self.parked_more = 0
 
     async def take(self, parked_max: int | None) -> None:
-        """Look at the unfinished sessions, and at those in the list of parked sessions."""
+        """Look at the unfinished sessions, at those with due alarms, and at those in the list of parked sessions."""
         self._present = await read_workers(self._access, self._names.group)
         self.workers = self._present.workers or {}
-        sessions_max = parked_max and max(self._access.limits.checkpoint_sessions_max, ENTRIES_PER_PARKED_MAX * parked_max)
-        self._begins_after, self.behind["exact"] = await unfinished(self._access, self._names, sessions_max)
-        sessions = [*self._present.blocking, *self._begins_after]
+        self._due_by_us = wall_us() - (GRACE_S * 1_000_000 if self.workers else 0)
+        access, names, limits = self._access, self._names, self._access.limits
+        sessions_max = parked_max and max(limits.checkpoint_sessions_max, ENTRIES_PER_PARKED_MAX * parked_max)
+        alarms = DueAlarms(access, names, self._due_by_us, min(sessions_max or sys.maxsize, limits.status_sessions_max))
+        self._begins_after, is_complete = await unfinished(access, names, sessions_max, alarms=alarms)
+        due, has_all_due = alarms.sessions(self._begins_after)
+        self.behind["exact"] = is_complete and has_all_due
+        sessions = [*self._present.blocking, *self._begins_after, *due]
         for at in range(0, len(sessions), PAGE_SESSIONS):
             await self._look_at(sessions[at : at + PAGE_SESSIONS])
         await self._look_at_listed(parked_max)
@@ -226,22 +215,13 @@ class _PartitionSurvey:
     async def _look_at(self, page: Sequence[str]) -> None:
         sessions = [session for session in dict.fromkeys(page) if session not in self._seen]
         self._seen.update(sessions)
-        now_us, firsts = wall_us(), list[SeqRange]()
-        observed = await observe(self._access, self._names, sessions, self._present, self._begins_after, now_us)
+        observed = await observe(self._access, self._names, sessions, self._present, self._begins_after, wall_us())
         for session, seen in observed.items():
-            if seen.is_asleep:
-                continue
-            if (served := seen.commit.cursor + seen.is_progressing) < seen.head:
-                firsts.append(SeqRange(session, served, served + 1))
-                self.behind["messages"] += seen.head - served
             self._list_if_held_up(session, seen)
         parked = {session: seen.commit.parked for session, seen in observed.items() if seen.commit.parked is not None}
         for session in await parked_at_erased(self._access, parked):
             self.parked[session]["reason"] = _ERASED  # The traceback may quote the message.
-        behind = self.behind
-        behind["sessions"] += len(firsts)
-        oldest = await _oldest(self._access, firsts, now_us)
-        behind["oldest_s"], behind["oldest"] = max((behind["oldest_s"], behind["oldest"]), oldest)
+        self.behind = total(self.behind, await backlog_of(self._access, self._names, observed, self._due_by_us))
 
     def _list_if_held_up(self, session: str, seen: Observation) -> None:
         commit, waiting = seen.commit, max(0, seen.head - seen.commit.cursor)
@@ -275,16 +255,6 @@ def _running_event(commit: HandlerCommit, waiting: int, now_us: int) -> tuple[in
     return (None, timer) if timer else (commit.cursor + 1, None)
 
 
-async def _oldest(access: PartitionAccess, messages: list[SeqRange], now_us: int) -> tuple[float, str]:
-    """Return the age in seconds and the session of the oldest of these messages."""
-    oldest = (0.0, "")
-    while messages:
-        read = await access.read(messages)
-        oldest = max([oldest, *(((now_us - runs[0].stored_at_us) / 1e6, runs[0].session) for runs in read if runs)])
-        messages = messages[len(read) :]
-    return oldest
-
-
 def _parked_session(session: str, seen: Observation, parked: Parked, waiting: int) -> ParkedSession:
     cursor, now_us = seen.commit.cursor, seen.now_us
     found = ParkedSession(
@@ -303,15 +273,21 @@ def _parked_session(session: str, seen: Observation, parked: Parked, waiting: in
 
 
 async def unfinished(
-    access: PartitionAccess, names: GroupSessionNames, sessions_max: int | None = None, *, patterns: Sequence[str] = ()
+    access: PartitionAccess,
+    names: GroupSessionNames,
+    sessions_max: int | None = None,
+    *,
+    patterns: Sequence[str] = (),
+    alarms: DueAlarms | None = None,
 ) -> tuple[dict[str, int | None], bool]:
     """Return the sessions that a new worker would check, and whether that list is complete.
 
     As in `Checkpoint.busy`, each session maps to the seq just before the first message that was seen in it. With
     `sessions_max`, the log is read in small steps, and only that many sessions are returned, the busy ones first.
     With `patterns`, the log is searched only for those, and to its end, however long that takes.
+    `alarms` gets the alarms that such a worker would fire.
     """
-    [(_, body)] = await access.newest([names.checkpoints])
+    [(number, body)] = await access.newest([names.checkpoints])
     checkpoint, upto = checkpoint_of(body, wall_us()), await access.committed()
     found = {session: seq for session, seq in checkpoint.busy.items() if names.has(session)}
     frame = checkpoint.frame
@@ -322,12 +298,17 @@ async def unfinished(
         end_s, most = math.inf, sys.maxsize
     bookmarked = await _bookmarked(access, names, checkpoint)
     found |= {session: None for session in bookmarked[:most] if session not in found}
+    if alarms is not None:
+        await alarms.read(number, checkpoint, ALARMS_TIME_SHARE * access.limits.status_ms / 1000)
     step = 4 if sessions_max or patterns else upto
     while frame < upto and len(found) < most and clock() < end_s:
         frame, runs = await access.frames(frame, min(upto, frame + step))
         if sessions_max or patterns:
             step = max(1, min(4 * step, step * SCAN_RUNS // (len(runs) + 1), upto))
-        for _, session, _, _, first_seq, *_ in runs:
+        for item in runs:
+            _, session, _, _, first_seq, *_ = item
+            if alarms is not None and session.startswith(names.all_alarms):
+                alarms.take(Run._make(item[: len(Run._fields)]))
             is_new = found.get(session) is None and not session.startswith(HIDDEN)
             if is_new and any(matches(session, pattern) for pattern in patterns or checkpoint.patterns):
                 found[session] = first_seq - 1

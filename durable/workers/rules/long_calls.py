@@ -26,8 +26,14 @@ from trilogue.durable.workers.rules.pending_events import next_message
 def is_due(commit: HandlerCommit, now_us: int) -> bool:
     """Return whether the commit's suspended event must run again (rule 34)."""
     assert commit.suspension is not None
-    signals = 0 if commit.steps_timer else sum(one.seq == commit.cursor + 1 for one in commit.signals)
-    return 0 < commit.suspension.due_us <= now_us or signals > commit.suspension.seen
+    return 0 < commit.suspension.due_us <= now_us or unseen_signals(commit) > 0
+
+
+def unseen_signals(commit: HandlerCommit) -> int:
+    """Count the signals and stops that have come since the commit's event was suspended, if it is."""
+    if commit.suspension is None or commit.steps_timer:
+        return 0
+    return max(0, sum(one.seq == commit.cursor + 1 for one in commit.signals) - commit.suspension.seen)
 
 
 def has_progressed(last: HandlerCommit, result: CallResult) -> bool:

@@ -310,7 +310,10 @@ class PartitionProgress:
             busy = {session: seq for session, seq in busy.items() if session not in preceded}
             frame = min([frame, *preceded.values()])
         bookmarked_span = self._span if self._bookmarked else 0
-        checkpoint = Checkpoint(frame, self._span, busy, self._patterns, self.begin, (), bookmarked_span, self._listed_since)
+        fired_before_us = min((self._span + 1) * SPAN_US, self._alarms[0].due_us if self._alarms else NEVER)
+        checkpoint = Checkpoint(
+            frame, self._span, busy, self._patterns, self.begin, (), bookmarked_span, self._listed_since, fired_before_us
+        )
         if newest is not None:
             checkpoint = newest.merged(checkpoint, sessions.shares, number)
         self._checkpoint_us = sessions.now_us

@@ -73,10 +73,11 @@ const stores = system => card("Stores", lastBackup(system),
     "#Free disk": one => sizeIfKnown(one.disk_bytes_free),
   }))
 
-function backlog({ sessions, messages, exact, oldest, oldest_s: oldestS }) {
+function backlog({ sessions, messages, timers = 0, exact, oldest, oldest_s: oldestS }) {
   if (!messages) return "none"
+  const work = [messages > timers && counted(messages - timers, "message"), timers > 0 && counted(timers, "overdue timer")]
   return [
-    `${exact ? "" : "at least "}${counted(messages, "message")} in ${counted(sessions, "session")}`,
+    `${exact ? "" : "at least "}${work.filter(Boolean).join(" and ")} in ${counted(sessions, "session")}`,
     h("div.faint", `oldest ${duration(oldestS)}`,
       oldest && [", in ", h("a", { href: linkTo("session", { name: oldest }) }, named(oldest))]),
   ]

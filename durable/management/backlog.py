@@ -1,0 +1,125 @@
+"""Measures a group's *backlog*: the work that waits for a worker. Rules:
+
+1. Each unhandled message counts, unless it is a long call that makes progress, or its session's call is sleeping.
+2. A timer counts while it is *overdue*: it is due, or its retry or its suspended event is, and no worker runs the session. The
+   timers of a session that waits for an operator do not count.
+3. While the partition has a worker, a timer is overdue only after `GRACE_S`.
+4. Work does not age while it waits on purpose. A message's age begins no earlier than the end of its session's last sleep.
+   A timer's age begins no earlier than its session's last commit, because it may have waited for another call.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final, NotRequired, TypedDict
+
+from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
+from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commits.timers import NEVER_US, UnreadTimers, first_due_us
+from trilogue.client.reading.bulk import SeqRange
+from trilogue.durable.management.observations import Observation
+from trilogue.durable.workers.awaiting.sleeping_calls import open_requests
+from trilogue.durable.workers.rules.long_calls import unseen_signals
+
+GRACE_S: Final = 10
+"""This covers a worker's usual delay, and the difference between the clocks."""
+
+
+class BacklogStatus(TypedDict):
+    """A group's backlog. If `exact` is false, the figures are lower bounds."""
+
+    sessions: int
+    messages: int  # This includes `timers`.
+    timers: NotRequired[int]  # The overdue timers and scheduled calls. Present only if not 0.
+    oldest_s: float
+    oldest: str  # The session of the oldest work.
+    exact: bool
+
+
+def total(*parts: BacklogStatus) -> BacklogStatus:
+    """Add up the backlogs of distinct sessions."""
+    oldest_s, oldest = max([(0.0, ""), *((one["oldest_s"], one["oldest"]) for one in parts)])
+    found = BacklogStatus(
+        sessions=sum(one["sessions"] for one in parts),
+        messages=sum(one["messages"] for one in parts),
+        oldest_s=oldest_s,
+        oldest=oldest,
+        exact=all(one["exact"] for one in parts),
+    )
+    if timers := sum(one.get("timers", 0) for one in parts):
+        found["timers"] = timers
+    return found
+
+
+async def backlog_of(
+    access: PartitionAccess, names: GroupSessionNames, observed: Mapping[str, Observation], due_by_us: int
+) -> BacklogStatus:
+    """Return the backlog of a page of sessions. A timer is overdue if it has been waiting since `due_by_us` (rule 3)."""
+    awake = {session: seen for session, seen in observed.items() if not seen.is_asleep}
+    served = {session: seen.commit.cursor + seen.is_progressing for session, seen in awake.items()}
+    arrived_us = await stored_at(access, {session: seq + 1 for session, seq in served.items() if seq < awake[session].head})
+    due_since_us = await _due_since(access, names, awake)
+    parts = []
+    for session, seen in awake.items():
+        messages, timers, since_us = max(0, seen.head - served[session]), 0, NEVER_US
+        if session in arrived_us:
+            has_woken = seen.commit.suspension is not None and session in due_since_us
+            since_us = max(arrived_us[session], due_since_us[session] if has_woken else _woken_us(seen))
+        if due_since_us.get(session, NEVER_US) <= due_by_us and (timers := _count_timers(seen.commit, due_by_us)):
+            since_us = min(since_us, due_since_us[session])
+        if messages or timers:
+            age_s, oldest = (0.0, "") if since_us == NEVER_US else (max(0.0, (seen.now_us - since_us) / 1e6), session)
+            count = messages + timers
+            parts.append(BacklogStatus(sessions=1, messages=count, timers=timers, oldest_s=age_s, oldest=oldest, exact=True))
+    return total(*parts)
+
+
+async def stored_at(access: PartitionAccess, seqs: Mapping[str, int]) -> dict[str, int]:
+    """Return when the message with each session's seq was stored, in µs, if it still is."""
+    unread, found = [SeqRange(session, seq - 1, seq) for session, seq in seqs.items() if seq > 0], dict[str, int]()
+    while unread:
+        read = await access.read(unread)
+        found |= {runs[0].session: runs[0].stored_at_us for runs in read if runs}
+        unread = unread[len(read) :]
+    return found
+
+
+async def _due_since(access: PartitionAccess, names: GroupSessionNames, awake: Mapping[str, Observation]) -> dict[str, int]:
+    """Return since when a timer, a retry or a suspended event has been due, for the sessions that no worker runs (rule 4)."""
+    due_us = {session: at_us for session, seen in awake.items() if (at_us := _due_us(seen)) <= seen.now_us}
+    if not due_us:
+        return {}
+    logs = {session: names.commits(session) for session in due_us}
+    numbers = await access.heads(logs.values())
+    # Each signal is a commit, and the later ones must not make the first look new. Retention may have removed that commit.
+    firsts = {log: numbers[log] - later for key, log in logs.items() if (later := unseen_signals(awake[key].commit) - 1) > 0}
+    committed_us = await stored_at(access, numbers) | await stored_at(access, firsts)
+    return {key: max(at_us, committed_us.get(logs[key], awake[key].now_us)) for key, at_us in due_us.items()}
+
+
+def _due_us(seen: Observation) -> int:
+    """Return when a worker is to begin the session's next event, other than a new message. A signal has no time."""
+    commit = seen.commit
+    if seen.running_s is not None:
+        return NEVER_US
+    if commit.parked is not None:
+        return commit.parked.retry_us or NEVER_US
+    if commit.suspension is not None:
+        return 0 if unseen_signals(commit) else commit.suspension.due_us or NEVER_US
+    return first_due_us(commit.timers)
+
+
+def _count_timers(commit: HandlerCommit, due_by_us: int) -> int:
+    """Count the overdue timers of a session whose next event is overdue. Those that are in a log count as one."""
+    if commit.parked is not None or commit.suspension is not None:
+        return int(bool(commit.unfinished_timer))
+    if isinstance(commit.timers, UnreadTimers):
+        return 1
+    return sum(commit.timer_due_us(name) <= due_by_us for name in commit.timers)
+
+
+def _woken_us(seen: Observation) -> int:
+    """Return when the session's call last woke, as far as that is known without a further read, or 0."""
+    if seen.sleep.woken_us or not seen.commit.steps:
+        return seen.sleep.woken_us
+    return open_requests(seen.commit, (), seen.now_us).woken_us

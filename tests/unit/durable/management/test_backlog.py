@@ -1,0 +1,165 @@
+"""Overdue work counts as backlog, and work that waits on purpose does not. Real workers on a virtual clock."""
+
+import asyncio
+import time
+from dataclasses import dataclass
+
+import pytest
+
+from in_process_system import in_system
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.runtime import clocks
+from trilogue.client.commits.commits import pack
+from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.cluster import App, Context, RetryPolicy, retried
+from trilogue.cluster.metrics.definitions import OF_GROUPS
+from trilogue.durable.management import group_status, operator_commands
+from trilogue.durable.workers.rules import partition_progress
+from virtual_time import monotonic_ns
+
+app = App("g")
+DUE_S = 30
+NOTHING = {"sessions": 0, "messages": 0, "oldest_s": 0, "oldest": "", "exact": True}
+
+
+@app.actor
+@dataclass
+class Order:
+    def tick(self) -> None:
+        pass
+
+    @retried(RetryPolicy(first_delay_s=DUE_S, jitter=0))
+    def fail(self) -> None:
+        raise OSError("no route")
+
+    async def nap(self, ctx: Context, seconds: float, parts: int = 0) -> None:
+        await ctx.sleep("nap", seconds)
+        await self.work(ctx, parts)
+
+    async def work(self, ctx: Context, parts: int) -> None:
+        for k in range(parts):
+            await ctx.once(f"part {k}", asyncio.sleep, 4)
+
+    async def approve(self, ctx: Context, timeout: float | None = None) -> None:
+        await ctx.receive("approval", timeout=timeout)
+
+
+@pytest.fixture(autouse=True)
+def one_clock(monkeypatch):
+    """Give the log the virtual time too."""
+    ahead_us = (time.time_ns() - monotonic_ns()) // 1000
+    monkeypatch.setattr(clocks._thread, "now_us", None)
+    clocks.use_clock(lambda: monotonic_ns() // 1000 + ahead_us)
+
+
+@pytest.fixture
+def patches(monkeypatch):
+    """`in_system` keeps the name `monkeypatch` to itself."""
+    return monkeypatch
+
+
+async def behind(system, **options):
+    return (await group_status.status(system.client, "g", **options))["behind"]
+
+
+def order(system, key="1"):
+    return system.client.actor(Order, key)
+
+
+CAUSES = {
+    "schedule": lambda one: one.tick.schedule(after=DUE_S)(),
+    "repeating schedule": lambda one: one.tick.schedule(every=DUE_S)(),
+    "sleep": lambda one: one.nap.start(DUE_S),
+    "timeout": lambda one: one.approve.start(DUE_S),
+    "sleep of a scheduled call": lambda one: one.nap.schedule(after=0)(DUE_S),
+    "retry of a scheduled call": lambda one: one.fail.schedule(after=0)(),
+}
+
+
+@in_system
+async def test_each_kind_of_due_work_counts_from_its_due_time_until_a_worker_begins_it(system):
+    async with system.working(app):
+        for key, cause in CAUSES.items():
+            await cause(order(system, key))
+        await order(system, "later").tick.schedule(after=1_000)()
+        await order(system, "paused").tick.schedule(after=DUE_S)()
+        await asyncio.sleep(1)
+        await operator_commands.order(system.client, "g", "Order/paused", "pause")
+        await asyncio.sleep(9)
+    assert await behind(system) == NOTHING
+    await asyncio.sleep(DUE_S - 10 + 20)
+    found = await group_status.status(system.client, "g", parked_max=200)
+    metrics = {one.name: one.value(found) for one in OF_GROUPS}
+    assert (metrics["handler_behind_sessions"], metrics["handler_behind_messages"]) == (len(CAUSES), len(CAUSES))
+    assert metrics["handler_oldest_seconds"] == pytest.approx(20, abs=2)
+    assert (found["behind"]["timers"], found["behind"]["exact"]) == (4, True)
+    async with system.working(app):
+        await asyncio.sleep(2)
+        assert await behind(system) == NOTHING
+
+
+@in_system
+async def test_a_signal_and_a_stop_count_from_the_first_ones_arrival(system):
+    async with system.working(app):
+        signalled, stopped, _ = [await order(system, key).approve.start() for key in "123"]
+        await asyncio.sleep(20)
+    await signalled.signal("first")
+    await asyncio.sleep(5)
+    await stopped.cancel(running=True)
+    await signalled.signal("second")
+    await asyncio.sleep(1)
+    found = await behind(system)
+    assert (found["messages"], found["oldest"], found["oldest_s"]) == (2, "Order/1", pytest.approx(6, abs=1))
+
+
+@in_system
+async def test_a_stuck_worker_is_noticed_beside_one_that_works(system, patches):
+    progress, alarmed = partition_progress.PartitionProgress, []
+    take_alarms, has_room = progress.take_alarms, progress.has_room.fget
+    patches.setattr(progress, "take_alarms", lambda self, run: alarmed.append(self) or take_alarms(self, run))
+    async with system.working(app, 0, 4), system.working(app, 1, 4), system.working(app, 2, 4), system.working(app, 3, 4):
+        await asyncio.gather(*(order(system, str(k)).tick.schedule(after=10)() for k in range(20)))
+        await asyncio.sleep(3)
+        with patches.context() as patch:  # Without room, a worker fires no alarm and writes no checkpoint.
+            patch.setattr(progress, "has_room", property(lambda self: self is not alarmed[0] and has_room(self)))
+            await asyncio.sleep(12)
+            assert await behind(system) == NOTHING, "a worker may be a little late"
+            await asyncio.sleep(10)
+            found = await behind(system)
+    assert 0 < found["timers"] == found["messages"] < 10
+    assert found["oldest_s"] == pytest.approx(15, abs=1)
+
+
+@in_system
+async def test_a_healthy_group_has_no_old_backlog_and_its_alarms_are_not_read(system, patches):
+    read, original = [], PartitionAccess.read
+    async with system.working(app):
+        await asyncio.gather(*(order(system, f"tick {k}").tick.schedule(every=7)() for k in range(3)))
+        await order(system, "cancelled").tick.schedule(after=5, name="n")()
+        await order(system, "cancelled").tick.unschedule(name="n")
+        for key, start in {"asleep": lambda one: one.nap.start(25, 3), "busy": lambda one: one.work.start(7)}.items():
+            await order(system, key).tick.schedule(after=2)()
+            await start(order(system, key))
+        await order(system, "asleep").tick.send()
+        patches.setattr(PartitionAccess, "read", lambda self, spans: read.extend(spans) or original(self, spans))
+        for second in range(0, 36, 2):
+            found = await behind(system)
+            assert ("timers" in found, found["exact"]) == (False, True), second
+            assert found["oldest_s"] < 12, second
+            await asyncio.sleep(2)
+    assert not [span for span in read if "/alarms/" in span.session and "/alarms/g/0~" not in span.session]
+
+
+@in_system
+async def test_a_checkpoint_of_an_earlier_release_and_a_bounded_status_show_overdue_work(system, patches):
+    patches.setattr(partition_progress, "pack", lambda checkpoint: pack(checkpoint[:8]))
+    async with system.working(app):
+        await asyncio.gather(*(order(system, f"early {k}").tick.schedule(after=1)() for k in range(60)))
+        await asyncio.gather(*(order(system, f"late {k}").tick.schedule(after=5 + k / 10)() for k in range(60)))
+        await asyncio.sleep(3)
+    await asyncio.sleep(12)
+    whole = await behind(system)
+    assert (whole["timers"], whole["oldest"], whole["exact"]) == (60, "Order/late 0", True)
+    async with system.new_client(Limits(checkpoint_sessions_max=10)) as client:
+        bounded = (await group_status.status(client, "g", parked_max=1))["behind"]
+    assert (bounded["timers"], bounded["oldest"], bounded["exact"]) == (20, "Order/late 0", False)

@@ -92,7 +92,7 @@ def _entry_lines(entry: TimelineEntry) -> Iterator[str]:
 
 
 def _outcome_text(entry: TimelineEntry) -> str:
-    text = "done: its outcome is no longer stored" if entry["status"] == CallStatus.DONE else entry["status"]
+    text: str = "done: its outcome is no longer stored" if entry["status"] == CallStatus.DONE else entry["status"]
     if entry["result"] is not None:
         text += f": {_text_of(entry['result'])}"
     if entry["running_s"] is not None:

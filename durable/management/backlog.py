@@ -6,11 +6,13 @@
 3. While the partition has a worker, a timer is overdue only after `GRACE_S`.
 4. Work does not age while it waits on purpose. A message's age begins no earlier than the end of its session's last sleep.
    A timer's age begins no earlier than its session's last commit, because it may have waited for another call.
+5. Work is *delayed* if only the workers keep it waiting, and not a call of its session that is held up. An overdue retry is
+   delayed too.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final, NotRequired, TypedDict
 
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
@@ -18,6 +20,7 @@ from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.commits.timers import NEVER_US, UnreadTimers, first_due_us
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.durable.management.observations import Observation
+from trilogue.durable.management.statuses import HELD_UP
 from trilogue.durable.workers.awaiting.sleeping_calls import open_requests
 from trilogue.durable.workers.rules.long_calls import unseen_signals
 
@@ -34,6 +37,18 @@ class BacklogStatus(TypedDict):
     oldest_s: float
     oldest: str  # The session of the oldest work.
     exact: bool
+
+
+class Delay(TypedDict):
+    """The work that has been delayed the longest (rule 5)."""
+
+    session: str
+    for_s: float
+
+
+def longest(delays: Iterable[Delay | None]) -> Delay | None:
+    """Return the longest of these delays, if there is any."""
+    return max(filter(None, delays), key=lambda one: one["for_s"], default=None)
 
 
 def total(*parts: BacklogStatus) -> BacklogStatus:
@@ -53,13 +68,13 @@ def total(*parts: BacklogStatus) -> BacklogStatus:
 
 async def backlog_of(
     access: PartitionAccess, names: GroupSessionNames, observed: Mapping[str, Observation], due_by_us: int
-) -> BacklogStatus:
-    """Return the backlog of a page of sessions. A timer is overdue if it has been waiting since `due_by_us` (rule 3)."""
+) -> tuple[BacklogStatus, Delay | None]:
+    """Return a page's backlog and longest delay. A timer is overdue if it has been waiting since `due_by_us` (rule 3)."""
     awake = {session: seen for session, seen in observed.items() if not seen.is_asleep}
     served = {session: seen.commit.cursor + seen.is_progressing for session, seen in awake.items()}
     arrived_us = await stored_at(access, {session: seq + 1 for session, seq in served.items() if seq < awake[session].head})
     due_since_us = await _due_since(access, names, awake)
-    parts = []
+    parts, delays = [], []
     for session, seen in awake.items():
         messages, timers, since_us = max(0, seen.head - served[session]), 0, NEVER_US
         if session in arrived_us:
@@ -71,7 +86,11 @@ async def backlog_of(
             age_s, oldest = (0.0, "") if since_us == NEVER_US else (max(0.0, (seen.now_us - since_us) / 1e6), session)
             count = messages + timers
             parts.append(BacklogStatus(sessions=1, messages=count, timers=timers, oldest_s=age_s, oldest=oldest, exact=True))
-    return total(*parts)
+            if oldest and seen.status not in HELD_UP:
+                delays.append(Delay(session=session, for_s=age_s))
+            elif due_since_us.get(session, NEVER_US) <= due_by_us:
+                delays.append(Delay(session=session, for_s=(seen.now_us - due_since_us[session]) / 1e6))
+    return total(*parts), longest(delays)
 
 
 async def stored_at(access: PartitionAccess, seqs: Mapping[str, int]) -> dict[str, int]:

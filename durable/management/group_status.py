@@ -23,7 +23,7 @@ from trilogue.client.commits.partition_io import Partition, PartitionAccess, wit
 from trilogue.client.commits.timers import UnreadTimers
 from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER, Checkpoint, checkpoint_of
 from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, parked_at_erased, read_from_both_ends
-from trilogue.durable.management.backlog import GRACE_S, BacklogStatus, backlog_of, total
+from trilogue.durable.management.backlog import GRACE_S, BacklogStatus, Delay, backlog_of, longest, total
 from trilogue.durable.management.due_alarms import DueAlarms
 from trilogue.durable.management.failing_calls import FailingSession, failing_session
 from trilogue.durable.management.observations import UNKNOWN_WORKERS, Observation, observe, read_workers
@@ -116,6 +116,7 @@ class GroupStatus(TypedDict):
     limits: NotRequired[list[LimitStatus]]  # The named limits that are in use. Present only if there are any.
     held_back: NotRequired[list[str]]  # The work that waits because of a worker's bound. Likewise.
     failing: NotRequired[list[FailingSession]]  # The calls whose steps are retried under their own policies. Likewise.
+    delayed: NotRequired[Delay]  # The oldest work that waits only for the workers. Likewise.
     failed: NotRequired[FailedCounts | None]  # Added by ``failure_counts``. None if they could not be counted.
 
 
@@ -156,6 +157,8 @@ async def _status(group: str, parked_max: int | None, partitions: list[Partition
     )
     if failing := sorted((item for one in parts for item in one.failing), key=lambda item: -item["for_s"]):
         found["failing"] = failing
+    if delayed := longest(one.delayed for one in parts):
+        found["delayed"] = delayed
     if limits:
         found["limits"] = limits
     if held_back := sorted({text for one in notices.values() for text in one.held_back}):
@@ -177,6 +180,7 @@ class _PartitionSurvey:
         self._seen: set[str] = set()
         self.workers: Mapping[str, bool] = {}
         self.behind = total()
+        self.delayed: Delay | None = None
         self.hung: list[HungSession] = []
         self.failing: list[FailingSession] = []
         self.parked: dict[str, ParkedSession] = {}
@@ -221,7 +225,8 @@ class _PartitionSurvey:
         parked = {session: seen.commit.parked for session, seen in observed.items() if seen.commit.parked is not None}
         for session in await parked_at_erased(self._access, parked):
             self.parked[session]["reason"] = _ERASED  # The traceback may quote the message.
-        self.behind = total(self.behind, await backlog_of(self._access, self._names, observed, self._due_by_us))
+        behind, delayed = await backlog_of(self._access, self._names, observed, self._due_by_us)
+        self.behind, self.delayed = total(self.behind, behind), longest([self.delayed, delayed])
 
     def _list_if_held_up(self, session: str, seen: Observation) -> None:
         commit, waiting = seen.commit, max(0, seen.head - seen.commit.cursor)

@@ -163,3 +163,19 @@ async def test_a_checkpoint_of_an_earlier_release_and_a_bounded_status_show_over
     async with system.new_client(Limits(checkpoint_sessions_max=10)) as client:
         bounded = (await group_status.status(client, "g", parked_max=1))["behind"]
     assert (bounded["timers"], bounded["oldest"], bounded["exact"]) == (20, "Order/late 0", False)
+
+
+@in_system
+async def test_an_older_backlog_behind_a_paused_or_retrying_call_hides_no_delay(system):
+    async with system.working(app):
+        await order(system, "paused").tick()
+        await operator_commands.order(system.client, "g", "Order/paused", "pause")
+        await order(system, "paused").tick.send()
+        await order(system, "retrying").fail.send()
+        await order(system, "scheduled").tick.schedule(after=DUE_S + 5)()
+        await asyncio.sleep(3)
+    assert "delayed" not in await group_status.status(system.client, "g")
+    await asyncio.sleep(DUE_S + 7)
+    found = await group_status.status(system.client, "g")
+    assert found["behind"]["oldest_s"] == pytest.approx(DUE_S + 10, abs=1)
+    assert found["delayed"] == {"session": "Order/retrying", "for_s": pytest.approx(10, abs=1)}

@@ -28,6 +28,14 @@ class CountsStatus(TypedDict):
     waited_s: float
 
 
+class ExpiringCredential(TypedDict):
+    """A certificate or a token that expires soon."""
+
+    what: str  # "certificate", "authority", "client certificate" or "token"
+    name: str  # the peer that uses it, or "" if it is the actor's own
+    end_s: int  # the Unix time
+
+
 class ServerStatus(TypedDict):
     """The keys that describe an actor's port. The Supervisor's status has them too."""
 
@@ -37,6 +45,7 @@ class ServerStatus(TypedDict):
     tokens: int
     strangers: int  # connections that have not authenticated yet
     counts: CountsStatus
+    expiring: NotRequired[list[ExpiringCredential]]  # only if there are any
 
 
 class ProcessStatus(ServerStatus):

@@ -19,7 +19,7 @@ import os
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.config import SessionConfig, StoreConfig, by_name
 from trilogue.actors.net.addresses import join_address
@@ -33,10 +33,10 @@ from trilogue.cluster.config.ports import outward_address
 from trilogue.cluster.config.settings import ANY_HOST, LOOPBACK
 from trilogue.cluster.control.ray_deployment import RayDeployment
 from trilogue.cluster.control.state import NoResponseYet
-from trilogue.cluster.files import NO_NAME, Desired
+from trilogue.cluster.files import Desired
 from trilogue.cluster.former_ray import BookWithFormerRay, refuse_if_moved
 from trilogue.cluster.machines import host_of_unstarted, this_host
-from trilogue.cluster.metrics.definitions import PARKED_COUNTED_MAX, MetricSample, RayExport, samples_of, samples_of_group
+from trilogue.cluster.metrics.definitions import MetricSample, RayExport, samples_of
 from trilogue.cluster.node_tasks import setup_s
 from trilogue.cluster.runtime_envs import RUNTIME_ENV, setup_failure
 from trilogue.cluster.status_types import AnyActorStatus
@@ -46,9 +46,12 @@ if TYPE_CHECKING:
     from trilogue.actors.session import actor as session_actor
     from trilogue.actors.store import actor as store_actor
     from trilogue.cluster.control import supervisor
+    from trilogue.cluster.metrics.exporter import LeaderSampler
 
 logger = logging.getLogger(__name__)
 forward(__name__)
+
+PROBLEMS_EVERY_MS: Final = 15_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,6 +160,7 @@ class Supervisor(_Remote):
         own, book = replace(desired, host=_host_here(desired.host)), RayAddressBook(desired.record.namespace)
         book.names_slow_nodes = True
         self._actor = supervisor.Supervisor(own, book, deployment_of(desired, here), name=name)
+        spawn(_export_whole_system(self._actor, desired.record.label), "metrics of the whole system")
 
     async def where(self) -> dict[str, Any]:
         return await self._actor.where()
@@ -191,8 +195,6 @@ class Worker:
         spreads = bool(self._may_run_anywhere or self._preferred) and 0 < place == places - 1
         spawn(_move_when_due(self, namespace, group.name if spreads else None), "watch of the node")
         spawn(self._live(ray.get_runtime_context().current_actor), f"worker of {group.name}")
-        if place == 0:
-            spawn(_export_group(group.name, name_of_system(namespace)), "metrics")
 
     async def _live(self, handle: Any) -> None:
         import ray
@@ -228,16 +230,27 @@ async def _move_when_due(worker: Worker, namespace: str, group_to_spread: str | 
     worker._thread.stop()
 
 
-async def _export_group(group: str, system: str) -> None:
-    from trilogue.client import Client
-    from trilogue.durable.management.failure_counts import status_with_failures
+async def _export_whole_system(actor: supervisor.Supervisor, system: str) -> None:
+    """While this Supervisor leads, export the groups' metrics and the problems. No worker could report that none is left."""
+    sampler: LeaderSampler | None = None
+
+    def sample_in_thread(leads: bool, address: str) -> list[MetricSample]:
+        nonlocal sampler
+        from trilogue.cluster.locate import LocatedSystem
+        from trilogue.cluster.metrics.exporter import LeaderSampler
+
+        trust = actor.trust
+        sampler = sampler or LeaderSampler(LocatedSystem([address], trust.token, None, trust.token_file, trust.tls), system)
+        return sampler.sample(leads=leads)
 
     async def sample() -> list[MetricSample]:
-        async with Client() as client:
-            status = await status_with_failures(client, group, parked_max=PARKED_COUNTED_MAX)
-        return list(samples_of_group(system or NO_NAME, status))
+        status = await actor.status()
+        if not status["leads"] and sampler is None:
+            return []
+        return await asyncio.to_thread(sample_in_thread, status["leads"], status["address"])
 
-    await _export(sample, DEFAULT_LIMITS.handlers_metrics_ms)
+    await asyncio.sleep(PROBLEMS_EVERY_MS / 1000)  # The start of a system has priority.
+    await _export(sample, PROBLEMS_EVERY_MS)
 
 
 class RayAddressBook:

@@ -296,6 +296,7 @@ class SystemStatus(RunFacts):
     unexamined: NotRequired[list[str]]  # likewise: the groups whose sessions could not be read in time
     limits: NotRequired[dict[str, list[LimitStatus]]]  # likewise: the named limits in use, by group
     held_back: NotRequired[dict[str, list[str]]]  # likewise: the work that waits because of a worker's bound, by group
+    problems: NotRequired[list[ProblemStatus]]  # only in `trilogue status`, the worst first
     spare_sessions: list[str]
     failovers: int | None  # None if no Supervisor responds
     stores: list[StoreSummary]

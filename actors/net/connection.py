@@ -157,6 +157,11 @@ class Connection(asyncio.BufferedProtocol):
         """The rights of the peer's token, or None if unrestricted."""
         return self._authentication.handshake.rights
 
+    @property
+    def client_certificate(self) -> tuple[int, str] | None:
+        """The end and the name of an authenticated client's certificate, or None without mutual TLS."""
+        return None if self._stream.tls is None else self._stream.tls.client_certificate
+
     # ------------------------------------------------------------------ sending
 
     def send(self, message: list[Any]) -> None:

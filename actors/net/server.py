@@ -24,6 +24,7 @@ from typing import Any, Final
 from trilogue.actors.net import in_memory
 from trilogue.actors.net.addresses import join_address, split_address
 from trilogue.actors.net.connection import Connection, OnClosed, OnMessage, Principal
+from trilogue.actors.net.expiry import expiring_credentials
 from trilogue.actors.net.handshake import OLDEST
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, TrilogueError, UsageError, VersionMismatch
@@ -114,7 +115,7 @@ class Server:
         tls: TlsMode = "off"
         if self._trust.tls:
             tls = "mutual" if self._trust.mutual else "on"
-        return {
+        status: ServerStatus = {
             "address": self.address,
             "connections": len(self.connections),
             "tls": tls,
@@ -122,6 +123,9 @@ class Server:
             "strangers": self._unauthenticated_count,
             "counts": self.counts.status(),
         }
+        if expiring := expiring_credentials(self._trust.tls, self.connections):
+            status["expiring"] = expiring
+        return status
 
     # ------------------------------------------------------------------ called by its connections (`ConnectionAcceptor`)
 

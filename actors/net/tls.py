@@ -19,8 +19,9 @@ import os
 import ssl
 import tempfile
 from collections.abc import Callable, Iterator
+from functools import cached_property
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, TrilogueError
 from trilogue.actors.text_files import TextFileError, read_text
@@ -47,6 +48,7 @@ class Tls:
     ) -> None:
         context, name = _context(directory, accepts, mutual)
         self._directory = directory
+        self._actors_name = name
         self._write = write
         self._in = ssl.MemoryBIO()
         self._out = ssl.MemoryBIO()
@@ -72,6 +74,15 @@ class Tls:
     def is_handshaking(self) -> bool:
         """Whether the TLS handshake is still in progress."""
         return self._early is not None
+
+    @cached_property
+    def client_certificate(self) -> tuple[int, str] | None:
+        """After the handshake: the Unix time at which the peer's certificate expires, and its name. None for an actor."""
+        fields: Any = self._ssl.getpeercert()
+        if not fields or ("DNS", self._actors_name) in fields.get("subjectAltName", ()):
+            return None
+        names = (value for part in fields["subject"] for key, value in part if key == "commonName")
+        return int(ssl.cert_time_to_seconds(fields["notAfter"])), next(names, "without a name")
 
     def prepare(self, data: bytes) -> None:
         """Process handshake bytes on the accepting side, in any thread. The caller must then call `take(b"")`."""

@@ -33,9 +33,13 @@ from trilogue.cli.operations.user_code import print_handler_logs
 from trilogue.client.calls.choices import Choice, choice_of
 from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.cluster.app import start_workers
-from trilogue.cluster.health.groups import choices_in_words, limit_in_words
+from trilogue.cluster.health import kinds
+from trilogue.cluster.health.groups import choices_in_words, limit_in_words, problems_of_group
+from trilogue.cluster.health.kinds import Problem, passes, worst_first
+from trilogue.cluster.health.problems import system_problems
 from trilogue.cluster.locate import check_system_responds, locate
 from trilogue.cluster.on_ray.worker_homes import join_system
+from trilogue.cluster.status import gather_running
 from trilogue.cluster.terminal import duration, reporting_interruption, run, shell_command_line, write_lines
 from trilogue.durable.management import operator_commands
 from trilogue.durable.management.backlog import BacklogStatus
@@ -69,6 +73,11 @@ ORDERS: Final[dict[operator_commands.Order, tuple[str, str, str]]] = {
     ),
 }
 """For each command: its help text, its output for a changed session, and its output for an unchanged session."""
+_SHOWN_IN_DETAIL: Final = (
+    *(kinds.NO_WORKER, kinds.APP_STOPPED, kinds.PATTERNS_DIFFER, kinds.WORKER_WARNING, kinds.CALLS_FAILED),
+    *(kinds.WORKER_BLOCKED, kinds.CALL_HUNG, kinds.STEP_FAILING, kinds.SESSIONS_PARKED),
+)
+"""The problems for which `status` has lines of its own."""
 
 
 @app.command("run", help="Run the handlers of an App until Ctrl-C, or until they are stopped or replaced.")
@@ -110,11 +119,14 @@ def status(
     json: Json = False,
 ) -> None:
     with reporting_interruption("querying the handlers' status"):
-        groups = run(handler_groups.status(locate(address, data), group))
-    is_healthy = all(
-        one["workers"] and not one["patterns_differ"] and all(parked["paused"] for parked in one["parked"]) for one in groups
-    )
-    end_with({"groups": groups}, json, lambda _: _print_groups(groups, named_by(address, data)), is_healthy)
+        system = locate(address, data)
+        groups = run(handler_groups.status(system, group))
+        of_system = [one for one in system_problems(run(gather_running(system))) if one.kind.about == "group"]
+    named = named_by(address, data)
+    of_system = [one for one in of_system if group in (None, one.subject)]
+    problems = worst_first([*of_system, *(problem for one in groups for problem in problems_of_group(one, named))])
+    report = {"groups": groups, "problems": [one.as_json() for one in problems]}
+    end_with(report, json, lambda _: _print_groups(groups, problems, named), passes("handlers status", problems))
 
 
 def _add_order(what: operator_commands.Order) -> None:
@@ -312,7 +324,7 @@ def rebuild(
     end_with({"group": group.name, **report._asdict()}, json, lines, not refused)
 
 
-def _print_groups(groups: Sequence[GroupStatus], named: Sequence[object]) -> None:
+def _print_groups(groups: Sequence[GroupStatus], problems: Sequence[Problem], named: Sequence[object]) -> None:
     write = OutputConsole().write_line
     if not groups:
         write("no group of handlers has run here: start one with `trilogue handlers run MODULE:APP`")
@@ -325,6 +337,9 @@ def _print_groups(groups: Sequence[GroupStatus], named: Sequence[object]) -> Non
         if not one["workers"]:
             write(f"  worker  none: start some with `{shell_command_line('handlers', 'run', *named)} MODULE:APP`", "red")
         write(f"  behind  {_behind_in_words(one['behind'])}")
+        for problem in problems:
+            if problem.subject == one["group"] and problem.kind not in _SHOWN_IN_DETAIL:
+                write(f"  problem {problem.text}", "yellow")
         for limit in one.get("limits", ()):
             write(f"  limit   {limit_in_words(limit)}")
         for work in one.get("held_back", ()):

@@ -19,10 +19,11 @@ from trilogue.cli.commands.output import console, end_with, print_lines, print_t
 from trilogue.cli.operations.merged_logs import recent_events
 from trilogue.cluster.config.descriptions import describe_policy
 from trilogue.cluster.config.settings import split_listen
-from trilogue.cluster.health.groups import group_problems_in_words, limit_in_words, with_group_problems
-from trilogue.cluster.health.problems import margins_in_words, register_in_words, warnings_in_words
+from trilogue.cluster.health.groups import all_problems, limit_in_words, read_groups, with_group_facts
+from trilogue.cluster.health.kinds import Problem, passes
+from trilogue.cluster.health.problems import margins_in_words, notes_in_words, register_in_words
 from trilogue.cluster.locate import locate
-from trilogue.cluster.status import gather, healthy, weakness
+from trilogue.cluster.status import gather, weakness
 from trilogue.cluster.status_types import GatewayStatus, PartitionSummary, RetentionStatus, StoreSummary, SystemStatus
 from trilogue.cluster.terminal import duration, json_text, reporting_interruption, run, size, write_lines
 
@@ -30,7 +31,7 @@ app = Commands()
 
 
 @app.command(
-    help="Show the state of every partition and store, and name hung and parked sessions. "
+    help="Show the state of every partition and store, and list the problems of the system and its apps. "
     "Exit code 1 unless all partitions and stores are open and every actor responds."
 )
 def status(
@@ -41,13 +42,18 @@ def status(
 ) -> None:
     with reporting_interruption("querying the actors' status"):
         system = locate(address, data)
-        found = run(with_group_problems(system, run(gather(system))))
+        found = run(gather(system))
+        groups = run(read_groups(system, found))
+    named = named_by(address, data)
+    problems = all_problems(found, groups, named)
+    found = with_group_facts(found, groups)
+    found["problems"] = [one.as_json() for one in problems]
     if why := weakness(found) if strict else "":
         write_lines(f"trilogue: no machine should be switched off now: {why}", stderr=True)
-    end_with(found, json, lambda _: _print_status(found, named_by(address, data)), healthy(found) and not why)
+    end_with(found, json, lambda _: _print_status(found, problems, named), passes("status", problems) and not why)
 
 
-def _print_status(found: SystemStatus, named: Sequence[object]) -> None:
+def _print_status(found: SystemStatus, problems: Sequence[Problem], named: Sequence[object]) -> None:
     ray, kept = found["ray"], _retention_lines(found["retention"])
     facts = (
         ("cluster", found["cluster"]),
@@ -88,8 +94,10 @@ def _print_status(found: SystemStatus, named: Sequence[object]) -> None:
             map(_gateway_row, gateways),
         )
     print_lines("", f"spare SessionActors: {', '.join(found['spare_sessions']) or 'none'}")
-    of_groups = (": ".join(filter(None, (one.found, one.advice))) for one in group_problems_in_words(found))
-    for text in (*warnings_in_words(found), *of_groups):
+    for one in problems:
+        style = "red" if one.kind.severity == "critical" else "yellow"
+        console().print("\n" + printable_text(one.text), style=style, soft_wrap=True)
+    for text in notes_in_words(found).values():
         console().print("\n" + printable_text(text), style="yellow", soft_wrap=True)
 
 
@@ -159,7 +167,7 @@ def doctor(address: Address = None, data: Data = None, json: Json = False) -> No
     with reporting_interruption("running the checks"):
         findings = run(examine(address, data))
     ok = not any(one.advice for one in findings)
-    end_with({"ok": ok, "findings": [one._asdict() for one in findings]}, json, _print_findings, ok)
+    end_with({"ok": ok, "findings": [one.as_json() for one in findings]}, json, _print_findings, ok)
 
 
 def _print_findings(report: dict[str, Any]) -> None:
@@ -170,7 +178,7 @@ def _print_findings(report: dict[str, Any]) -> None:
 
     table = Table(box=None, pad_edge=False, show_header=False)
     for one in report["findings"]:
-        mark = Text("fix", "bold yellow") if one["advice"] else Text("ok", "green")
+        mark = Text("fix", "bold yellow") if one["advice"] else Text("note", "yellow") if one["kind"] else Text("ok", "green")
         advice = ("\n", plain(f"-> {one['advice']}", "yellow")) if one["advice"] else ()
         table.add_row(mark, one["topic"], plain(one["where"]), Text.assemble(plain(one["found"]), *advice))
     console().print(table)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import defaultdict, deque
 from collections.abc import Iterator, Sequence
 from typing import Final
@@ -17,36 +18,41 @@ from trilogue.actors.protocol.errors import Unavailable, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cli.console import OutputConsole, plain
 from trilogue.cli.operations.nodes import machines_of
-from trilogue.cluster.health.problems import problems_in_words
+from trilogue.cluster.health.problems import ALL_SERVED, is_all_served
+from trilogue.cluster.health.watch import Look, Watch
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.metrics.activity import ActorActivity, activity_between
-from trilogue.cluster.status import StatusPoller, writer_of
+from trilogue.cluster.status import writer_of
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import size
 
 BARS: Final = "▁▂▃▄▅▆▇█"
 POLLS_KEPT_MAX: Final = 60
 WIDTH_WITHOUT_GRAPHS: Final = 68
+GROUPS_EVERY_S: Final = 10.0
 
 
 class Top:
-    """The screen of `top`, as a Rich renderable. Pass each new status to `update`."""
+    """The screen of `top`, as a Rich renderable. Pass each new look to `update`."""
 
-    def __init__(self, name: str, status: SystemStatus, now_s: float) -> None:
+    def __init__(self, name: str, look: Look, now_s: float) -> None:
         self.error = ""  # the error from the last poll, if it failed
         self._name = name
-        self._status = status
+        self._status = look.status
+        self._problems = look.problems
         self._at_s = now_s
         # Keyed by partition number or store name.
         self._history = defaultdict[object, deque[ActorActivity]](lambda: deque([ActorActivity()], POLLS_KEPT_MAX))
 
-    def update(self, status: SystemStatus, now_s: float) -> None:
+    def update(self, look: Look, now_s: float) -> None:
+        status = look.status
         before, now = self._status["actors"], status["actors"]
         actors: dict[int | str, str] = {one["partition"]: one["actor"] or "" for one in status["partitions"]}
         actors.update({name: name for name in _stores(status)})
         for row, name in actors.items():
             self._history[row].append(activity_between(before.get(name), now.get(name), now_s - self._at_s))
         self._status = status
+        self._problems = look.problems
         self._at_s = now_s
         self.error = ""
 
@@ -64,10 +70,10 @@ class Top:
             counted(status["failovers"] or 0, "failover"),
             "\n",
         )
-        problems = [self.error] if self.error else problems_in_words(status)
+        problems = [self.error] if self.error else [one.text for one in self._problems]
         yield from (plain(f" ▲ {text}", "bold yellow") for text in problems)
-        if not problems:
-            yield Text(" ● every partition takes messages, and has all its copies", "green")
+        if not self.error and is_all_served(self._problems):
+            yield Text(f" ● {ALL_SERVED}", "green")
         width = max(1, min(POLLS_KEPT_MAX, (options.max_width - WIDTH_WITHOUT_GRAPHS - 4) // 2))
         for table in (self._partitions(width), self._stores(width), self._machines()):
             yield from ("", table)
@@ -145,16 +151,17 @@ async def watch(system: LocatedSystem, seconds: int | None) -> None:
 
     If `seconds` is given or there is no terminal, poll for a fixed time and print only the result.
     """
-    poller = StatusPoller(system)
+    watched = Watch(system, GROUPS_EVERY_S, set_up_in_s=math.inf)
     console = OutputConsole()
     clock = asyncio.get_running_loop().time
-    status = await poller.status()
-    screen = Top(poller.name, status, clock())
+    await watched.look()  # This one waits for the groups, so its counters are too old for a rate.
+    look = await watched.look()
+    screen = Top(watched.poller.name, look, clock())
 
     async def poll() -> None:
         await asyncio.sleep(DEFAULT_LIMITS.watch_ms / 1000)
         try:
-            screen.update(await poller.status(), clock())
+            screen.update(await watched.look(), clock())
         except Unavailable as error:
             screen.error = str(error)
 

@@ -127,6 +127,11 @@ class Supervisor:
     async def desired(self) -> Desired:
         return self._state.desired
 
+    @property
+    def trust(self) -> Trust:
+        """The system's current credentials."""
+        return self._state.trust
+
     async def status(self) -> SupervisorStatus:
         """Return the state of the watched actors and each partition's owner. `trilogue status` and startup call this."""
         state = self._state

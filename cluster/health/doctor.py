@@ -11,12 +11,11 @@ from typing import Any, Final, NamedTuple
 from cryptography import x509
 
 from trilogue.actors.net.addresses import split_address
+from trilogue.actors.net.expiry import CERTIFICATE_NOTICE_DAYS
 from trilogue.actors.protocol.errors import Unavailable, counted
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.clocks import wall_us
-from trilogue.cluster.changes import copies_in_words, division_in_words
-from trilogue.cluster.config.descriptions import grace_in_words
 from trilogue.cluster.config.hosts import is_same_host
 from trilogue.cluster.config.placement import machine_of
 from trilogue.cluster.config.ray_settings import (
@@ -30,50 +29,73 @@ from trilogue.cluster.config.ray_settings import (
     lacks_without_head,
 )
 from trilogue.cluster.config.settings import LOOPBACK
-from trilogue.cluster.health.groups import failed_calls_in_words, group_problems_in_words, with_group_problems
+from trilogue.cluster.health import kinds
+from trilogue.cluster.health.groups import all_problems, read_groups
 from trilogue.cluster.health.kept_nodes import kept_nodes_in_words
-from trilogue.cluster.health.problems import crowded_groups_in_words, niceness_in_words, problems_in_words, saturation_in_words
+from trilogue.cluster.health.kinds import FREE_SHARE_MIN, KINDS, Kind, Problem, passes
+from trilogue.cluster.health.problems import ALL_SERVED, is_all_served, low_priority, notes_in_words, system_problems
 from trilogue.cluster.locate import LocatedSystem, ask, connection_to
-from trilogue.cluster.status import gather, leading, record_in
-from trilogue.cluster.status_types import AnyActorStatus, RunFacts
+from trilogue.cluster.status import gather, leading
+from trilogue.cluster.status_types import AnyActorStatus, RunFacts, SystemStatus
 from trilogue.cluster.terminal import size
 
 SYNC_SLOW_S, SYNC_TOO_FAST_S = 0.02, 0.000_01
-FREE_SHARE_MIN: Final = 0.15
-CERTIFICATE_DAYS_MIN: Final = 14
 OPEN_FILES_MIN: Final = 2 * DEFAULT_LIMITS.connections_max
 SILENT_HEAD: Final = "the head does not respond, so its guards were not checked"
 
 
 class Finding(NamedTuple):
-    """The result of one check. An empty `advice` means that the check passed."""
+    """The result of one check. `kind` names the problem, if there is one. With `advice`, `doctor` exits with 1."""
 
     topic: str
     where: str
     found: str
     advice: str = ""
+    kind: str = ""
+
+    def as_json(self) -> dict[str, str]:
+        return {**self._asdict(), "severity": KINDS[self.kind].severity if self.kind else ""}
+
+
+def _check(kind: Kind, where: str, found: str, advice: str = "") -> Finding:
+    """Return the result of the check for this kind of problem. Without `advice`, it has passed."""
+    return Finding(kind.topic, where, found, advice, kind.name if advice else "")
+
+
+def _finding_of(problem: Problem) -> Finding:
+    kind = problem.kind
+    if passes("doctor", [problem]):
+        return Finding(kind.topic, "", problem.text, kind=kind.name)
+    return _check(kind, "", problem.sentence, problem.remedy)
 
 
 async def examine_system(system: LocatedSystem) -> list[Finding]:
     """Check a running system and its machines. Raises `Unavailable` if no actor responds, or `NotAuthorized`."""
     system.trust.need_all_rights("examine the machines")
-    status = await with_group_problems(system, await gather(system))
-    problems = problems_in_words(status)
-    findings = [Finding("system", "", text, "see `trilogue status` and `trilogue logs`") for text in problems]
-    if not problems:
-        findings.append(Finding("system", "", "every partition takes messages, and has all its copies"))
-    if copies := copies_in_words(status):
-        findings.append(Finding("copies", "", copies))
-    findings += (Finding("workers", "", *text.split(": ", 1)) for text in crowded_groups_in_words(status))
-    findings += (Finding(one.topic, "", one.found, one.advice) for one in group_problems_in_words(status))
-    findings += (Finding("autoscaler", *words) for words in kept_nodes_in_words(status))
-    findings += [Finding("calls", "", text) for text in await failed_calls_in_words(system, status)]
-    if division := division_in_words(status):
-        findings.append(Finding("partitions", "", division))
-    if saturation := saturation_in_words(status):
-        findings.append(Finding("partitions", "", *saturation.split(": ", 1)))
-    if grace := grace_in_words(record_in(status), status["data"]):
-        findings.append(Finding("retention", "", grace))
+    status = await gather(system)
+    problems = all_problems(status, await read_groups(system, status))
+    findings = [*map(_finding_of, problems)]
+    if is_all_served(problems):
+        findings.append(Finding("system", "", ALL_SERVED))
+    findings += (Finding(topic, "", text) for topic, text in notes_in_words(status).items())
+    if not any(one.kind is kinds.LOW_PRIORITY for one in problems):
+        findings.append(Finding("Ray", "", "the actors run at niceness 0"))
+    return [*findings, *await _examine_set_up(system, status)]
+
+
+async def set_up_problems(system: LocatedSystem, status: SystemStatus) -> list[Problem]:
+    """Return the problems that only a measurement on the machines finds. That needs the system's token."""
+    problems = []
+    for one in await _examine_set_up(system, status):
+        if one.advice:
+            kind = KINDS[one.kind]
+            problems.append(kind.problem(one.found, one.advice, one.where if kind.about else ""))
+    return problems
+
+
+async def _examine_set_up(system: LocatedSystem, status: SystemStatus) -> list[Finding]:
+    """Check the machines and Ray. A problem that the status shows too is left out."""
+    findings = [_check(kinds.NODES_KEPT, *words) for words in kept_nodes_in_words(status)]
     machines: dict[str, Any] = {}
     for store in status["stores"]:  # Check the stores one at a time, because they may share a disk.
         try:
@@ -83,7 +105,7 @@ async def examine_system(system: LocatedSystem) -> list[Finding]:
                 after_us = wall_us()
                 facts = await connection.request(MessageType.CHECKUP)
         except Unavailable as error:
-            findings.append(Finding("disk", store["name"], "not examined", str(error)))
+            findings.append(_check(kinds.DISK_UNUSABLE, store["name"], "not examined", str(error)))
             continue
         findings += of_disk(store["name"], facts)
         if (actor := status["actors"].get(store["name"])) is not None and actor["role"] == "store" and actor["url"]:
@@ -92,7 +114,9 @@ async def examine_system(system: LocatedSystem) -> list[Finding]:
             machines[connection.machine] = facts
             findings.append(of_clock(connection.machine, before_us, clock_us + round(store["clock_jump_s"] * 1e6), after_us))
     of_head = await asyncio.to_thread(lambda: [*of_head_loss(status, machines)])
-    return [*findings, *of_machines(machines), *of_head, *of_actors(status["actors"])]
+    findings += [*of_machines(machines), *of_head, *of_actors(status["actors"])]
+    shown = {(one.kind.name, one.subject) for one in system_problems(status)}
+    return [one for one in findings if not one.kind or (one.kind, one.where if KINDS[one.kind].about else "") not in shown]
 
 
 async def examine_ray(system: LocatedSystem) -> list[str]:
@@ -108,7 +132,7 @@ async def examine_ray(system: LocatedSystem) -> list[str]:
     machines = {host: facts for host, facts in zip(stores, responses, strict=True) if isinstance(facts, dict)}
     of_memory = (one for host, facts in machines.items() if "ray_memory_monitor" in facts for one in _of_memory(host, facts))
     of_ray = (one for one in of_actors(status["actors"]) if one.topic == "Ray")
-    findings = [*of_head_loss(status, machines), *of_memory, *of_ray]
+    findings = [*of_head_loss(status, machines), *of_memory, *map(_finding_of, low_priority(status["actors"])), *of_ray]
     return [*dict.fromkeys(f"{one.found}: {one.advice}" for one in findings if one.advice and one.found != SILENT_HEAD)]
 
 
@@ -125,50 +149,62 @@ def of_head_loss(status: RunFacts, machines: Mapping[str, Mapping[str, Any]]) ->
     for host, variables in nodes.items():
         for lack in lacks_without_head(variables, is_head=host == head):
             lacking[lack].append(host)
-    yield from (Finding("Ray", ", ".join(hosts), lack.cost, lack.advice) for lack, hosts in lacking.items())
+    yield from (_check(kinds.HEAD_UNPROTECTED, ", ".join(hosts), lack.cost, lack.advice) for lack, hosts in lacking.items())
     if patient := [host for host, variables in nodes.items() if not any(lacks_without_head(variables, is_head=False))]:
-        yield Finding("Ray", ", ".join(patient), "the actors outlive the loss of the head")
+        yield _check(kinds.HEAD_UNPROTECTED, ", ".join(patient), "the actors outlive the loss of the head")
     reports = [facts["head_guard"] for facts in machines.values() if "head_guard" in facts]
     fresh = next((one for one in reports if one and wall_us() / 1e6 - one["at_s"] < GUARD_REPORT_AGE_S_MAX), None)
     if fresh or keeps_tables(nodes.get(head, {})):
-        yield Finding("Ray", head, "the head keeps its tables across a restart")
+        yield _check(kinds.HEAD_UNPROTECTED, head, "the head keeps its tables across a restart")
     if fresh:
         yield from _of_guarded_head(head, fresh["others"])
     elif reports and all(one is None for one in reports):
-        yield Finding("Ray", head, SILENT_HEAD, "see whether `trilogue node` runs there, and what it prints")
+        yield _check(kinds.RAY_HEAD_DOWN, head, SILENT_HEAD, "see whether `trilogue node` runs there, and what it prints")
     elif head not in nodes or NODE_MARK in nodes[head]:
         advice = "start each node with `trilogue node` of this release, and see what the head's node prints"
-        yield Finding("Ray", head, f"the head reports neither a guard nor its settings. Without a guard, {CUT_COST}", advice)
+        yield _check(
+            kinds.HEAD_UNPROTECTED,
+            head,
+            f"the head reports neither a guard nor its settings. Without a guard, {CUT_COST}",
+            advice,
+        )
 
 
 def _of_guarded_head(head: str, others: int) -> Iterator[Finding]:
-    yield Finding("Ray", head, "a head that has lost its tables waits until the former nodes have stopped")
+    yield _check(kinds.HEAD_UNPROTECTED, head, "a head that has lost its tables waits until the former nodes have stopped")
     if others >= WITNESSES_MIN:
-        yield Finding("Ray", head, "the head stops itself while it is cut off")
+        yield _check(kinds.HEAD_UNPROTECTED, head, "the head stops itself while it is cut off")
     else:
-        yield Finding("Ray", head, CUT_COST, "run `trilogue node` on a third machine, so that the head can detect a cut")
+        yield _check(
+            kinds.HEAD_UNPROTECTED, head, CUT_COST, "run `trilogue node` on a third machine, so that the head can detect a cut"
+        )
 
 
 def of_disk(where: str, facts: Mapping[str, Any]) -> Iterator[Finding]:
     """Evaluate the disk measurements that `checkup` took on one machine."""
     if "disk_problem" in facts:
-        yield Finding("disk", where, f"{facts['directory']}: {facts['disk_problem']}", "make it writable, and free some space")
+        yield _check(
+            kinds.DISK_UNUSABLE,
+            where,
+            f"{facts['directory']}: {facts['disk_problem']}",
+            "make it writable, and free some space",
+        )
         return
     median_s, advice = facts["syncs_s"][len(facts["syncs_s"]) // 2], ""
     if median_s > SYNC_SLOW_S:
         advice = "every ack waits for fsync: use an SSD, and keep other writers off it"
     elif median_s < SYNC_TOO_FAST_S:
         advice = "too fast for a real disk, so a power cut would lose data: avoid tmpfs and mounts that ignore fsync"
-    yield Finding("fsync", where, f"{1000 * median_s:.2f} ms, at most {1000 * facts['syncs_s'][-1]:.2f}", advice)
+    yield _check(kinds.FSYNC, where, f"{1000 * median_s:.2f} ms, at most {1000 * facts['syncs_s'][-1]:.2f}", advice)
     yield from of_space("disk", where, facts["bytes_free"], facts["bytes"])
 
 
 def of_space(topic: str, where: str, free_bytes: int | None, total_bytes: int | None) -> Iterator[Finding]:
     """Evaluate the free space of a disk or a Redis server, unless it is unlimited."""
     if free_bytes is not None and total_bytes is not None:
-        advice = "add space, or limit retention: `trilogue up --keep-bytes SIZE`"
-        is_short = free_bytes < FREE_SHARE_MIN * total_bytes
-        yield Finding(topic, where, f"{size(free_bytes)} of {size(total_bytes)} are free", advice if is_short else "")
+        kind = kinds.DISK_ALMOST_FULL
+        advice = kind.remedy if free_bytes < FREE_SHARE_MIN * total_bytes else ""
+        yield _check(kind, where, f"{size(free_bytes)} of {size(total_bytes)} are free", advice)._replace(topic=topic)
 
 
 def of_clock(where: str, before_us: int, clock_us: int, after_us: int) -> Finding:
@@ -177,7 +213,7 @@ def of_clock(where: str, before_us: int, clock_us: int, after_us: int) -> Findin
     is_wrong = abs(ahead_ms) - error_ms > DEFAULT_LIMITS.clock_tolerance_ms
     found = f"{round(ahead_ms):+,} ± {error_ms:.0f} ms relative to this machine's clock"
     advice = "run NTP on both machines: timestamps and token expiry depend on it" if is_wrong else ""
-    return Finding("clock", where, found, advice)
+    return _check(kinds.CLOCKS_DIFFER, where, found, advice)
 
 
 def of_machines(machines: Mapping[str, Mapping[str, Any]]) -> Iterator[Finding]:
@@ -187,45 +223,43 @@ def of_machines(machines: Mapping[str, Mapping[str, Any]]) -> Iterator[Finding]:
         versions[", ".join(f"{name} {number}" for name, number in facts["versions"].items())].append(where)
         advice = f"each connection uses a file: `ulimit -n {OPEN_FILES_MIN}` before Ray starts, or LimitNOFILE= for systemd"
         most = facts["open_files_max"]
-        yield Finding("open files", where, f"{most:,} at most", advice if 0 <= most < OPEN_FILES_MIN else "")
+        yield _check(kinds.FEW_OPEN_FILES, where, f"{most:,} at most", advice if 0 <= most < OPEN_FILES_MIN else "")
         if "ray_memory_monitor" in facts:
             yield from _of_memory(where, facts)
         if "certificate" in facts:
             yield _of_certificate(where, facts["certificate"])
     advice = "install the same versions on all machines" if len(versions) > 1 else ""
     for found, hosts in versions.items():
-        yield Finding("versions", ", ".join(hosts), found, advice)
+        yield _check(kinds.VERSIONS_DIFFER, ", ".join(hosts), found, advice)
 
 
 def _of_memory(where: str, facts: Mapping[str, Any]) -> Iterator[Finding]:
     """Check whether the actors would be the first processes killed if another program filled the machine's memory."""
     if facts["ray_memory_monitor"]:
         found = "Ray's memory monitor kills actors when any program exhausts the machine's memory"
-        yield Finding("memory", where, found, "start Ray with RAY_memory_monitor_refresh_ms=0 on each node")
+        yield _check(kinds.KILLED_FIRST, where, found, "start Ray with RAY_memory_monitor_refresh_ms=0 on each node")
     if facts.get("oom_score_raised_by", 0) > 0:
         found = "the kernel kills the actors first when memory runs out"
-        yield Finding("memory", where, found, "start Ray with RAY_worker_oom_score_adjustment=0 on each node")
+        yield _check(kinds.KILLED_FIRST, where, found, "start Ray with RAY_worker_oom_score_adjustment=0 on each node")
 
 
 def _of_certificate(where: str, pem: bytes) -> Finding:
-    advice = "renew it (`trilogue certs DIR`), and copy it to each machine"
+    kind = kinds.CERTIFICATE_EXPIRING
     try:
         end = x509.load_pem_x509_certificate(pem).not_valid_after_utc
     except ValueError:
-        return Finding("certificate", where, "it cannot be read", advice)
+        return _check(kind, where, "it cannot be read", kind.remedy)
     days_left = (end - datetime.now(UTC)).days
-    return Finding("certificate", where, f"it expires on {end:%F}", advice if days_left < CERTIFICATE_DAYS_MIN else "")
+    return _check(kind, where, f"it expires on {end:%F}", kind.remedy if days_left < CERTIFICATE_NOTICE_DAYS else "")
 
 
 def of_actors(actors: Mapping[str, AnyActorStatus]) -> Iterator[Finding]:
     """Evaluate Ray's settings, the actors' ports, TLS and the tokens."""
-    niceness, _, advice = niceness_in_words(actors).partition("; ")
-    yield Finding("Ray", "", niceness or "the actors run at niceness 0", advice)
     addresses = {name: split_address(one["address"]) for name, one in actors.items()}
     is_open, leader = any(host not in LOOPBACK for host, _ in addresses.values()), leading(actors)
     if leader is not None and leader.get("ray_has_token") is False and (leader.get("run") or {"ray": True})["ray"]:
         advice = "anyone who can reach Ray can read trilogue's token: start Ray 2.52 or newer with RAY_AUTH_MODE=token"
-        yield Finding("Ray", "", "it runs without a token", advice)
+        yield _check(kinds.RAY_WITHOUT_TOKEN, "", "it runs without a token", advice)
     wanted = leader["record"]["places"]["ports"] if leader is not None else {}
     moved = [
         f"{name} has {port}, not {wanted[name]}"
@@ -233,11 +267,11 @@ def of_actors(actors: Mapping[str, AnyActorStatus]) -> Iterator[Finding]:
         if wanted.get(name) not in (None, 0, port)
     ]
     advice = "another program took that port: free it, or open the new port in your firewall"
-    yield Finding("ports", "", ", ".join(moved) or "each actor has its assigned port", advice if moved else "")
+    yield _check(kinds.PORT_TAKEN, "", ", ".join(moved) or "each actor has its assigned port", advice if moved else "")
     tls = min(one.get("tls", "off") for one in actors.values())
     advice = "messages cross the network unencrypted: `trilogue certs DIR`, then start with --tls DIR/system"
     found = tls if is_open else f"{tls}, and only this machine can connect"
-    yield Finding("TLS", "", found, advice if is_open and tls == "off" else "")
+    yield _check(kinds.NO_TLS, "", found, advice if is_open and tls == "off" else "")
     tokens = max(one.get("tokens", 1) for one in actors.values())
     advice = "once all clients have the new token: `trilogue tokens retire`"
-    yield Finding("tokens", "", counted(tokens, "valid token"), advice if tokens > 1 else "")
+    yield _check(kinds.ROTATION_UNFINISHED, "", counted(tokens, "valid token"), advice if tokens > 1 else "")

@@ -1,16 +1,20 @@
-"""Finds the handler groups that need attention, for `status` and `doctor`: those without a worker, or with stuck sessions."""
+"""Reads the status of all handler groups, and finds their problems."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.delivery.named_limits import LimitStatus
 from trilogue.actors.protocol.errors import TrilogueError, counted
 from trilogue.client import Client
 from trilogue.cluster.failing_steps import persistently_failing
+from trilogue.cluster.health import kinds
+from trilogue.cluster.health.deadlines import utc_minute
+from trilogue.cluster.health.kinds import BACKLOG_AGE_MINUTES_MAX, Problem, worst_first
+from trilogue.cluster.health.problems import system_problems
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.status import session_actors_in
 from trilogue.cluster.status_types import StuckKind, StuckSessions, SystemStatus, UnservedGroup
@@ -25,56 +29,77 @@ GROUPS_AT_ONCE: Final = 8
 PARKED_READ_MAX: Final = 200  # Per partition.
 SESSIONS_NAMED_MAX: Final = 3
 KINDS_NAMED_MAX: Final = 3
+_KIND_OF_STUCK: Final = {
+    "blocking": kinds.WORKER_BLOCKED,
+    "parked": kinds.SESSIONS_PARKED,
+    "retrying": kinds.SESSIONS_PARKED,
+    "failing": kinds.STEP_FAILING,
+    "hung": kinds.CALL_HUNG,
+}
 
 
-class GroupProblem(NamedTuple):
-    """A problem in words. `advice` is empty if it is not known that anything is wrong."""
+class Groups(NamedTuple):
+    """The status of each group, which is None if it could not be read in time."""
 
-    topic: str
-    found: str
-    advice: str
+    statuses: Mapping[str, GroupStatus | None]
+    unlisted_because: str = ""  # Why not even the names of the groups are known.
+
+    @property
+    def known(self) -> list[GroupStatus]:
+        return [one for one in self.statuses.values() if one is not None]
 
 
-async def with_group_problems(system: LocatedSystem, status: SystemStatus) -> SystemStatus:
-    """Return the status with the keys `unserved`, `stuck`, `unexamined` and `limits`, as far as they are not empty.
-
-    This takes at most `LOOK_S_MAX`. It adds nothing while a partition is closed, or if the token is restricted.
-    """
+async def read_groups(system: LocatedSystem, status: SystemStatus, parked_max: int = 0, timeout_s: float = 0) -> Groups:
+    """Read each group's status, with its failed calls. The bounds default to `PARKED_READ_MAX` and `LOOK_S_MAX`."""
+    if system.trust.rights is not None:
+        return Groups({}, "that needs the system's token")
     if {one["state"] for one in status["partitions"]} != {"open"}:
-        return status
-    groups = await _statuses(system._replace(addresses=status["addresses"]))
-    writers = session_actors_in(status["actors"]).values()
-    served = {group for one in writers for group, workers in one.get("workers", {}).items() if workers}
-    waiting = {group: _waiting(one) for group, one in groups.items() if group not in served}
+        return Groups({}, "a partition is closed")
+    timeout_s = timeout_s or LOOK_S_MAX
+    names: list[str] | None = None
+    found: dict[str, GroupStatus] = {}
+    failed: dict[str, FailedCounts | None] = {}
+    reads, counts = asyncio.Semaphore(GROUPS_AT_ONCE), asyncio.Semaphore(GROUPS_AT_ONCE)
+
+    async def read(client: Client, group: str) -> None:
+        async with reads:
+            with contextlib.suppress(TrilogueError):
+                found[group] = await group_status.status(client, group, parked_max=parked_max or PARKED_READ_MAX)
+
+    async def count(client: Client, group: str) -> None:
+        async with counts:
+            failed[group] = await failure_counts(client, group, timeout_s)
+
+    with contextlib.suppress(TrilogueError, TimeoutError):
+        async with asyncio.timeout(timeout_s), system._replace(addresses=status["addresses"]).client() as client:
+            names = await operator_commands.groups(client)
+            await asyncio.gather(*(step(client, group) for step in (read, count) for group in names))
+    if names is None:
+        return Groups({}, "their list could not be read in time")
+    for group, one in found.items():
+        one["failed"] = failed.get(group)
+    return Groups({group: found.get(group) for group in names})
+
+
+def with_group_facts(status: SystemStatus, groups: Groups) -> SystemStatus:
+    """Return the status with the keys `unserved`, `stuck`, `unexamined`, `limits` and `held_back`, unless they are empty."""
+    waiting = {group: _waiting(one) for group, one in groups.statuses.items() if not _is_served(group, status)}
     found = status.copy()
     if unserved := [UnservedGroup(group=group, waiting=count) for group, count in waiting.items() if count != 0]:
         found["unserved"] = unserved
-    if stuck := [item for one in groups.values() if one is not None for item in stuck_sessions(one)]:
+    if stuck := [item for one in groups.known for item in stuck_sessions(one)]:
         found["stuck"] = stuck
-    if unexamined := [group for group, one in groups.items() if one is None]:
+    if unexamined := [group for group, one in groups.statuses.items() if one is None]:
         found["unexamined"] = unexamined
-    if limits := {group: one["limits"] for group, one in groups.items() if one is not None and "limits" in one}:
+    if limits := {one["group"]: one["limits"] for one in groups.known if "limits" in one}:
         found["limits"] = limits
-    if held_back := {group: one["held_back"] for group, one in groups.items() if one is not None and "held_back" in one}:
+    if held_back := {one["group"]: one["held_back"] for one in groups.known if "held_back" in one}:
         found["held_back"] = held_back
     return found
 
 
-async def _statuses(system: LocatedSystem) -> dict[str, GroupStatus | None]:
-    """Return each group's status, or None for a group that could not be read in time."""
-    found: dict[str, GroupStatus | None] = {}
-    turns = asyncio.Semaphore(GROUPS_AT_ONCE)
-
-    async def read(client: Client, group: str) -> None:
-        async with turns:
-            with contextlib.suppress(TrilogueError):
-                found[group] = await group_status.status(client, group, parked_max=PARKED_READ_MAX)
-
-    with contextlib.suppress(TrilogueError, TimeoutError):  # A restricted token may not list the groups.
-        async with asyncio.timeout(LOOK_S_MAX), system.client() as client:
-            found |= dict.fromkeys(await operator_commands.groups(client))
-            await asyncio.gather(*(read(client, group) for group in found))
-    return found
+def _is_served(group: str, status: SystemStatus) -> bool:
+    return any(one.get("workers", {}).get(group) for one in session_actors_in(status["actors"]).values())
 
 
 def _waiting(group: GroupStatus | None) -> int | None:
@@ -87,7 +112,7 @@ def stuck_sessions(group: GroupStatus) -> Iterator[StuckSessions]:
     """Summarize each kind of stuck session that the group has, the most severe first. Paused sessions are not stuck."""
     failed = [one for one in group["parked"] if not one["paused"]]
     undecided = [one for one in failed if "needs_choice" in one]
-    kinds: list[tuple[StuckKind, Sequence[HungSession | ParkedSession | FailingSession]]] = [
+    by_kind: list[tuple[StuckKind, Sequence[HungSession | ParkedSession | FailingSession]]] = [
         ("blocking", [one for one in group["hung"] if one.get("blocks_worker")]),
         ("parked", [one for one in failed if one["retry_in_s"] is None and "needs_choice" not in one]),
         ("parked", undecided),
@@ -95,7 +120,7 @@ def stuck_sessions(group: GroupStatus) -> Iterator[StuckSessions]:
         ("failing", persistently_failing(group)),
         ("hung", [one for one in group["hung"] if not one.get("blocks_worker")]),
     ]
-    for kind, sessions in kinds:
+    for kind, sessions in by_kind:
         if sessions:
             is_whole = group["behind"]["exact"] if kind in ("hung", "failing") else "parked_more" not in group
             stuck = StuckSessions(
@@ -109,51 +134,79 @@ def stuck_sessions(group: GroupStatus) -> Iterator[StuckSessions]:
             yield {**stuck, "needs_choice": True} if sessions is undecided else stuck
 
 
-def group_problems_in_words(status: SystemStatus) -> Iterator[GroupProblem]:
-    """Describe what `with_group_problems` has found."""
-    data = ("--data", status["data"]) if status["data"] else ()
-    for group in status.get("unserved", ()):
-        yield _unserved_in_words(group, data, is_up=status["started_by"] == "up")
-    for stuck in status.get("stuck", ()):
-        yield _stuck_in_words(stuck, data)
-    if groups := status.get("unexamined"):
-        command = shell_command_line("handlers", "status", *data)
-        text = f"{_listed(groups[:SESSIONS_NAMED_MAX], len(groups))} could not be checked for hung and parked sessions in time"
-        yield GroupProblem("handlers", f"{text}; `{command}` waits longer", "")
+def all_problems(status: SystemStatus, groups: Groups, named: Sequence[object] = ()) -> list[Problem]:
+    """Return the problems of the system and of its groups, the worst first. ``doctor`` adds those of the set-up."""
+    return worst_first([*system_problems(status, named), *_group_problems(status, groups)])
 
 
-async def failed_calls_in_words(system: LocatedSystem, status: SystemStatus) -> list[str]:
-    """Describe each group's errors that are not closed. They hold nothing up, so they are no problem of the system."""
-    found: dict[str, FailedCounts | None] = {}
-    turns = asyncio.Semaphore(GROUPS_AT_ONCE)
+def _group_problems(status: SystemStatus, groups: Groups) -> Iterator[Problem]:
+    """Yield the problems of all groups. What could not be read is a problem too."""
+    named = ("--data", status["data"]) if status["data"] else ()
+    is_up = status["started_by"] == "up"
+    for one in groups.known:
+        yield from problems_of_group(one, named, is_up=is_up)
+    details = shell_command_line("handlers", "status", *named)
+    if groups.unlisted_because:
+        sentence = f"the apps were not checked, because {groups.unlisted_because}"
+        yield kinds.APPS_UNEXAMINED.problem(sentence, f"run `{details}` with the system's token")
+    if unread := [group for group, one in groups.statuses.items() if one is None]:
+        listed = _listed(unread[:SESSIONS_NAMED_MAX], len(unread))
+        sentence = f"{listed} could not be checked for hung and parked sessions in time"
+        yield kinds.APPS_UNEXAMINED.problem(sentence, f"`{details}` waits longer")
+        yield from (_unserved(group, None, named, is_up=is_up) for group in unread if not _is_served(group, status))
 
-    async def count(client: Client, group: str) -> None:
-        async with turns:
-            found[group] = await failure_counts(client, group)
 
-    if {one["state"] for one in status["partitions"]} == {"open"}:
-        with contextlib.suppress(TrilogueError, TimeoutError):
-            async with asyncio.timeout(LOOK_S_MAX), system._replace(addresses=status["addresses"]).client() as client:
-                found |= dict.fromkeys(await operator_commands.groups(client))
-                await asyncio.gather(*(count(client, group) for group in found))
-    calls = shell_command_line("calls", *(("--data", status["data"]) if status["data"] else ()), "--status", "failed")
-    lines = []
-    for group, counts in found.items():
-        if counts is None:
-            lines.append(f"the failed calls of {group} could not be counted in time; `{calls}` waits longer")
-        elif counts["errors"]:
-            lines.append(f"{group} has {_failed_in_words(counts)}; `{calls}` lists them, and says how to resume them")
-    return lines
+def problems_of_group(status: GroupStatus, named: Sequence[object] = (), *, is_up: bool = False) -> Iterator[Problem]:
+    """Yield a group's problems. The options in `named` name the system, and `is_up` says that `trilogue up` has started it."""
+    group, behind = status["group"], status["behind"]
+    details = shell_command_line("handlers", "status", *named, group)
+    if not status["workers"]:
+        yield _unserved(group, _waiting(status), named, is_up=is_up)
+    elif behind["oldest_s"] > 60 * BACKLOG_AGE_MINUTES_MAX and behind["oldest"] not in _held_up(status):
+        sentence = f"work has been waiting for {group} for {duration(behind['oldest_s'])}, in {behind['oldest']!r}"
+        yield kinds.BACKLOG_OLD.problem(sentence, f"add workers, or see `{details}` for a limit that holds it back", group)
+    yield from (_of_stuck(stuck, named) for stuck in stuck_sessions(status))
+    if status["patterns_differ"]:
+        yield kinds.PATTERNS_DIFFER.problem(f"the workers of {group} have different patterns", subject=group)
+    if count := len(status["warnings"]) - status["patterns_differ"]:
+        sentence = f"the workers of {group} have {counted(count, 'warning')}"
+        yield kinds.WORKER_WARNING.problem(sentence, f"`{details}` shows them", group)
+    if "failed" in status:
+        yield from _of_failed_calls(group, status["failed"], named)
+
+
+def _held_up(status: GroupStatus) -> set[str]:
+    """Return the sessions whose messages wait because they are stuck or paused, and not for lack of a worker's time."""
+    sessions: list[HungSession | ParkedSession | FailingSession] = [
+        *status["hung"],
+        *status["parked"],
+        *status.get("failing", ()),
+    ]
+    return {one["session"] for one in sessions}
+
+
+def _of_failed_calls(group: str, counts: FailedCounts | None, named: Sequence[object]) -> Iterator[Problem]:
+    calls = shell_command_line("calls", *named, "--status", "failed")
+    if counts is None:
+        sentence = f"the failed calls of {group} could not be counted in time"
+        yield kinds.APPS_UNEXAMINED.problem(sentence, f"`{calls}` waits longer")
+        return
+    remedy = f"`{calls}` lists them, and says how to resume them"
+    if counts["errors"]:
+        yield kinds.CALLS_FAILED.problem(f"{group} has {_failed_in_words(counts)}", remedy, group)
+    if expires_ms := counts.get("expires_ms"):
+        sentence = f"the oldest failed calls of {group} can be resumed only until {utc_minute(expires_ms / 1000)}"
+        yield kinds.FAILED_CALLS_EXPIRING.problem(sentence, remedy, group)
 
 
 def _failed_in_words(counts: FailedCounts) -> str:
     errors = [one for one in counts["kinds"] if not one["refusal"]]
-    kinds = [
+    named = [
         f"{'' if one['exact'] else 'at least '}{one['count']:,} of {one['class']}.{one['method']} with {one['error_type']}"
         for one in errors[:KINDS_NAMED_MAX]
     ]
     many = f"{'' if counts['exact'] else 'at least '}{counted(counts['errors'], 'failed call')}"
-    return f"{many} ({', '.join(kinds)}{', and other kinds' if errors[KINDS_NAMED_MAX:] else ''})"
+    return f"{many} ({', '.join(named)}{', and other kinds' if errors[KINDS_NAMED_MAX:] else ''})"
 
 
 def choices_in_words(group: str, session: str, named: Sequence[object]) -> str:
@@ -172,17 +225,17 @@ def limit_in_words(limit: LimitStatus) -> str:
     return f"{limit['name']}: {spent}{running} running, {limit['waiting']:,} waiting{since}"
 
 
-def _unserved_in_words(group: UnservedGroup, data: Sequence[str], *, is_up: bool) -> GroupProblem:
-    waiting = "an unknown number" if group["waiting"] is None else f"{group['waiting']:,}"
-    command = shell_command_line("up", *data, "--app") if is_up else shell_command_line("handlers", "run", *data)
-    return GroupProblem(
-        "workers",
-        f"{group['group']} has no worker for its waiting calls and messages ({waiting})",
-        f"start its program, or run `{command} MODULE:APP`",
-    )
+def _unserved(group: str, waiting: int | None, named: Sequence[object], *, is_up: bool) -> Problem:
+    command = shell_command_line("up", *named, "--app") if is_up else shell_command_line("handlers", "run", *named)
+    remedy = f"start its program, or run `{command} MODULE:APP`"
+    if waiting == 0:
+        remedy += f"; if it is retired, `{shell_command_line('handlers', 'remove', *named, group)}` deletes its states"
+        return kinds.APP_STOPPED.problem(f"{group} has no worker, but nothing waits for it yet", remedy, group)
+    many = "an unknown number" if waiting is None else f"{waiting:,}"
+    return kinds.NO_WORKER.problem(f"{group} has no worker for its waiting calls and messages ({many})", remedy, group)
 
 
-def _stuck_in_words(stuck: StuckSessions, data: Sequence[str]) -> GroupProblem:
+def _of_stuck(stuck: StuckSessions, data: Sequence[object]) -> Problem:
     group, count, first = stuck["group"], stuck["count"], stuck["sessions"][0]
     details = shell_command_line("handlers", "status", *data, group)
     pause, retry = (shell_command_line("handlers", what, *data, names=(group, first)) for what in ("pause", "retry"))
@@ -201,9 +254,8 @@ def _stuck_in_words(stuck: StuckSessions, data: Sequence[str]) -> GroupProblem:
         advice = f"`{details}` shows why; then choose {choices_in_words(group, first, data)}"
     many = f"{'' if stuck['exact'] else 'at least '}{counted(count, 'session')}"
     since = f"for {'up to ' if count > 1 else ''}{duration(stuck['for_s'])}"
-    return GroupProblem(
-        "handlers", f"{group} has {many} {what} {since} ({_listed([*map(repr, stuck['sessions'])], count)})", advice
-    )
+    sentence = f"{group} has {many} {what} {since} ({_listed([*map(repr, stuck['sessions'])], count)})"
+    return _KIND_OF_STUCK[stuck["kind"]].problem(sentence, advice, group)
 
 
 def _listed(names: Sequence[str], count: int) -> str:

@@ -15,7 +15,7 @@ from typing import Final, Literal, NamedTuple
 from trilogue.cluster.status_types import ProblemStatus, Severity
 
 Command = Literal["status", "handlers status", "doctor"]
-Label = Literal["", "actor", "partition", "group", "gateway", "machine"]
+Label = Literal["", "actor", "partition", "group", "machine"]
 SEVERITIES: Final[tuple[Severity, ...]] = ("critical", "warning", "info")
 FREE_SHARE_MIN: Final = 0.15
 CLOCK_ERROR_S_MAX: Final = 5

@@ -1,4 +1,4 @@
-"""Describe the problems in a system's status, and what to do about them, for `status`, `top` and `doctor`."""
+"""Finds the problems that a system's status shows: those of its processes, its copies and its versions. Pure."""
 
 from __future__ import annotations
 
@@ -7,14 +7,17 @@ from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
+from trilogue.actors.protocol.errors import counted
+from trilogue.actors.protocol.format.wire_messages import CONTINUATIONS_SINCE
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.actors.protocol.retention_policy import RULES_SINCE
-from trilogue.actors.status import SessionActorStatus
 from trilogue.cluster.changes import balance_in_words, copies_in_words, division_in_words, partitions_command
-from trilogue.cluster.config.descriptions import grace_in_words
 from trilogue.cluster.config.placement import machine_of
+from trilogue.cluster.health import kinds
+from trilogue.cluster.health.deadlines import deadline_problems
+from trilogue.cluster.health.kinds import CLOCK_ERROR_S_MAX, RETENTION_BEHIND_S_MAX, Problem
 from trilogue.cluster.locate import restart_command
-from trilogue.cluster.status import backfilling_replicas, former_actors, leading, record_in, session_actors_in
+from trilogue.cluster.status import backfilling_replicas, former_actors, leading, session_actors_in, stores_in
 from trilogue.cluster.status_types import (
     STILL_STARTING,
     AnyActorStatus,
@@ -26,107 +29,122 @@ from trilogue.cluster.status_types import (
 )
 from trilogue.cluster.terminal import shell_command_line
 
-CLOCK_SHOWN_S: Final = 5
 MACHINES_TO_LOSE_ONE: Final = 3
 SATURATED_CORES: Final = 0.85
-RETENTION_BEHIND_SHOWN_S: Final = 60
+ALL_SERVED: Final = "every partition takes messages, and has all its copies"
+_SEE_LOGS: Final = "see `trilogue logs --level warning`"
 
 
-def warnings_in_words(found: SystemStatus) -> list[str]:
-    """Return the warnings that `trilogue status` prints below its tables."""
-    warnings = [*clocks_in_words(found), niceness_in_words(found["actors"]), head_in_words(found), missing_in_words(found)]
-    retention = [retention_in_words(found["actors"]), *_overdue_retention(found["actors"])]
-    return [
-        *filter(
-            None,
-            [
-                *warnings,
-                *retention,
-                *_full_partitions(found["actors"]),
-                *crowded_groups_in_words(found),
-                move_in_words(found),
-                copies_in_words(found),
-                division_in_words(found),
-                balance_in_words(found),
-                saturation_in_words(found),
-                grace_in_words(record_in(found), found["data"]),
-            ],
-        )
-    ]
+def system_problems(found: SystemStatus, named: Sequence[object] = ()) -> Iterator[Problem]:
+    """Yield all problems that the status shows. The options in `named` name the system in a suggested command."""
+    actors = found["actors"]
+    yield from _of_register(found, named)
+    yield from _of_partitions(found)
+    yield from _of_stores(found)
+    yield from head_problems(found)
+    yield from missing_actors(found)
+    yield from _silent_gateways(found)
+    yield from _copies_together(found)
+    yield from unfinished_move(found)
+    yield from saturation(found)
+    yield from paused_retention(actors)
+    yield from _overdue_retention(actors)
+    yield from clock_problems(found)
+    yield from low_priority(actors)
+    yield from _earlier_releases(actors)
+    yield from crowded_groups(found)
+    yield from deadline_problems(found)
 
 
-def problems_in_words(found: SystemStatus) -> list[str]:
-    """Describe all current problems, the most severe first."""
-    register, problems = found["register"], list[str]()
+def notes_in_words(found: SystemStatus) -> dict[str, str]:
+    """Describe, by topic, what is worth knowing but needs nobody: a system of one copy, and the changes under way."""
+    division = "" if found.get("division", {}).get("problem") else division_in_words(found)
+    notes = {"copies": copies_in_words(found), "partitions": division, "balance": balance_in_words(found)}
+    return {topic: text for topic, text in notes.items() if text}
+
+
+def is_all_served(problems: Sequence[Problem]) -> bool:
+    """Return whether `ALL_SERVED` may be said."""
+    return not any(one.kind.topic == "system" for one in problems)
+
+
+def _of_register(found: SystemStatus, named: Sequence[object]) -> Iterator[Problem]:
+    register = found["register"]
     if (register["may_lose"] or 0) < 0:
-        problems.append(f"the metadata quorum is {register_in_words(register, found['missing'])}")
-    problems += (f"partition {one['partition']}: {one['state']}" for one in found["partitions"] if one["state"] != "open")
-    problems += _full_partitions(found["actors"])
-    problems += (f"{one['name']}: {one['state']}" for one in found["stores"] if one["state"] != "open")
-    if head := head_in_words(found):
-        problems.append(head)
-    if move := move_in_words(found):
-        problems.append(move)
-    if found["missing"]:
-        problems.append(f"not responding: {', '.join(found['missing'])}")
-    for name, actor in found["actors"].items():
-        if actor["role"] == "session":
-            problems += _problems_of_writer(actor)
-        elif actor["role"] == "store" and actor.get("frames_bad"):
-            problems.append(f"{name} has damaged frames, which are being restored from other stores")
-    problems += filter(None, [retention_in_words(found["actors"]), *_overdue_retention(found["actors"])])
-    if found.get("division", {}).get("problem"):
-        problems.append(division_in_words(found))
-    return [*problems, *clocks_in_words(found)]
+        sentence = f"the metadata quorum is {_voters_in_words(register)}"
+        yield kinds.NO_MAJORITY.problem(sentence, _unavailable_in_words(register, found["missing"], named))
 
 
-def saturation_in_words(found: SystemStatus) -> str:
-    """Advise more partitions if a SessionActor uses all of its core, and return an empty string otherwise."""
-    writers = session_actors_in(found["actors"]).values()
-    busy = sorted(one["partition"] or 0 for one in writers if one.get("busy_cores", 0) >= SATURATED_CORES)
-    if not busy or "division" in found or 2 * len(found["partitions"]) > PARTITIONS_MAX:
-        return ""
-    which = f"partition {busy[0]} is" if len(busy) == 1 else f"partitions {', '.join(map(str, busy))} are"
-    more = partitions_command(found, 2 * len(found["partitions"]))
-    return f"{which} limited by the one core of its SessionActor: if cores are idle and many sessions are busy, run `{more}`"
-
-
-def _problems_of_writer(one: SessionActorStatus) -> Iterator[str]:
-    if one["state"] == "open" and one.get("whole_copies", 0) < one.get("copies_wanted", 0):
-        replicas = backfilling_replicas(one)
-        filling = f"; {', '.join(replicas)} is being backfilled" if replicas else ""
-        yield f"partition {one['partition']} has {one['whole_copies']} of {one['copies_wanted']} copies{filling}"
-    if one.get("is_paused"):
-        yield f"partition {one['partition']} is throttling its clients: the stores cannot keep up"
-
-
-def _full_partitions(actors: Mapping[str, AnyActorStatus]) -> Iterator[str]:
-    """Describe the partitions that a full store stops, in one line for each such store."""
-    stopped: dict[str, list[int]] = {}
-    for one in session_actors_in(actors).values():
+def _of_partitions(found: SystemStatus) -> Iterator[Problem]:
+    for partition in found["partitions"]:
+        if partition["state"] != "open":
+            number = partition["partition"]
+            yield kinds.PARTITION_CLOSED.problem(f"partition {number}: {partition['state']}", _SEE_LOGS, number)
+    stopped = defaultdict[str, list[int]](list)
+    for one in session_actors_in(found["actors"]).values():
+        number = one["partition"] or 0
+        if one["state"] == "open" and one.get("whole_copies", 0) < one.get("copies_wanted", 0):
+            sentence = f"partition {number} has {one['whole_copies']} of {one['copies_wanted']} copies"
+            filling = f"wait while {', '.join(replicas)} is being backfilled" if (replicas := backfilling_replicas(one)) else ""
+            yield kinds.COPIES_BELOW_TARGET.problem(sentence, filling, number)
+        if one.get("is_paused"):
+            sentence = f"partition {number} is throttling its clients, because the stores cannot keep up"
+            yield kinds.THROTTLING.problem(sentence, subject=number)
         if refusal := one.get("refuses_messages"):
-            stopped.setdefault(refusal, []).append(one["partition"] or 0)
+            stopped[refusal].append(number)
     for refusal, numbers in stopped.items():
         which = f"partition {numbers[0]} takes" if len(numbers) == 1 else f"partitions {str(sorted(numbers))[1:-1]} take"
-        yield f"{which} no new messages, because {refusal}"
+        yield kinds.PARTITIONS_FULL.problem(f"{which} no new messages, because {refusal}")
+    if found.get("division", {}).get("problem"):
+        yield kinds.DIVISION_FAILED.problem(division_in_words(found), _SEE_LOGS)
 
 
-def retention_in_words(actors: Mapping[str, AnyActorStatus]) -> str:
-    """Return advice if retention is paused until some actors are upgraded, and an empty string otherwise."""
+def _of_stores(found: SystemStatus) -> Iterator[Problem]:
+    for store in found["stores"]:
+        name = store["name"]
+        if store["state"] != "open":
+            yield kinds.STORE_CLOSED.problem(f"{name}: {store['state']}", _SEE_LOGS, name)
+        if trouble := store["index"]["trouble"]:
+            yield kinds.INDEX_TROUBLE.problem(f"{name} cannot write its index ({trouble})", subject=name)
+    for name, actor in stores_in(found["actors"]).items():
+        if actor.get("frames_bad"):
+            sentence = f"{name} has damaged frames, which are being restored from other stores"
+            yield kinds.REFILL_DOES_NOT_END.problem(sentence, f"if that does not end, {_SEE_LOGS}")
+
+
+def saturation(found: SystemStatus) -> Iterator[Problem]:
+    """Advise more partitions if a SessionActor uses all of its core."""
+    writers = session_actors_in(found["actors"]).values()
+    busy = sorted(one["partition"] or 0 for one in writers if one.get("busy_cores", 0) >= SATURATED_CORES)
+    if busy and "division" not in found and 2 * len(found["partitions"]) <= PARTITIONS_MAX:
+        which = f"partition {busy[0]} is" if len(busy) == 1 else f"partitions {', '.join(map(str, busy))} are"
+        remedy = (
+            f"if cores are idle and many sessions are busy, run `{partitions_command(found, 2 * len(found['partitions']))}`"
+        )
+        yield kinds.SATURATED.problem(f"{which} limited by the one core of its SessionActor", remedy)
+
+
+def paused_retention(actors: Mapping[str, AnyActorStatus]) -> Iterator[Problem]:
+    """Yield a problem if retention is paused until some actors are upgraded."""
     old = {name for one in session_actors_in(actors).values() for name in one.get("retention_waits_for", ())}
     at_risk = "states and read positions"
     if any(map(_knows_of_rules, actors.values())):
         old |= {name for name, one in actors.items() if one.get("version", 0) < RULES_SINCE}
         at_risk = "messages that the rules keep"
-    return f"retention is paused, because it would delete {at_risk}: upgrade {', '.join(sorted(old))}" if old else ""
+    if old:
+        sentence = f"retention is paused, because it would delete {at_risk}"
+        yield kinds.RETENTION_PAUSED.problem(sentence, f"upgrade {', '.join(sorted(old))}")
 
 
-def _overdue_retention(actors: Mapping[str, AnyActorStatus]) -> Iterator[str]:
-    """Describe each partition whose retention is behind, unless `retention_in_words` explains that."""
+def _overdue_retention(actors: Mapping[str, AnyActorStatus]) -> Iterator[Problem]:
+    """Describe each partition whose retention is behind, unless `paused_retention` explains that."""
     for one in session_actors_in(actors).values():
-        if (behind_s := one.get("retention_behind_s", 0)) > RETENTION_BEHIND_SHOWN_S and not one.get("retention_waits_for"):
+        if (behind_s := one.get("retention_behind_s", 0)) > RETENTION_BEHIND_S_MAX and not one.get("retention_waits_for"):
             why = one.get("retention_problem") or "its stores are slow, or accept no writes"
-            yield f"partition {one['partition']}: retention is {_span(behind_s)} behind, so expired messages remain ({why})"
+            sentence = (
+                f"partition {one['partition']}: retention is {_span(behind_s)} behind, so expired messages remain ({why})"
+            )
+            yield kinds.RETENTION_BEHIND.problem(sentence, _SEE_LOGS, one["partition"])
 
 
 def _knows_of_rules(actor: AnyActorStatus) -> bool:
@@ -135,63 +153,106 @@ def _knows_of_rules(actor: AnyActorStatus) -> bool:
     return actor["role"] == "session" and bool(actor.get("keep_rules"))
 
 
-def head_in_words(found: RunFacts) -> str:
-    """Return advice if the Ray head node does not respond, and an empty string otherwise."""
+def head_problems(found: RunFacts) -> Iterator[Problem]:
+    """Yield a problem if Ray's head does not respond."""
     ray = found.get("ray")
     if ray is None or ray.get("answers") is not False:
-        return ""
+        return
     silent = f"Ray's head at {ray['address']} does not respond"
     if ray["temp_dir"]:
-        return f"{silent}, and Ray stops all actors a minute after losing it: `{restart_command(found)}`"
-    return (
-        f"{silent}, so no actor, worker or gateway can restart, and no setting can change. Bring it back with its tables, as "
-        "`trilogue node` does: an empty head stops all actors. `trilogue doctor` warns if the nodes do not wait for it. "
-        "If it is permanently lost, start another Ray beside the old nodes, and run `trilogue up --move --ray-address NEW`"
-    )
+        sentence, remedy = f"{silent}, and Ray stops all actors a minute after losing it", f"`{restart_command(found)}`"
+    else:
+        sentence = f"{silent}, so no actor, worker or gateway can restart, and no setting can change"
+        remedy = (
+            "bring it back with its tables, as `trilogue node` does: an empty head stops all actors. Nodes of `trilogue node` "
+            "wait a week for it, and `trilogue doctor` warns if the nodes do not wait. If it is permanently lost, start "
+            "another Ray beside the old nodes, and run `trilogue up --move --ray-address NEW`"
+        )
+    yield kinds.RAY_HEAD_DOWN.problem(sentence, remedy)
 
 
-def move_in_words(found: SystemStatus) -> str:
-    """Return advice if a move to another Ray is unfinished, and an empty string otherwise."""
-    if not (former := former_actors(found)):
-        return ""
-    return f"the former Ray still runs {', '.join(former)}: `trilogue up --move --ray-address NEW` continues the move"
+def unfinished_move(found: SystemStatus) -> Iterator[Problem]:
+    """Yield a problem if a move to another Ray is unfinished."""
+    if former := former_actors(found):
+        yield kinds.MOVE_UNFINISHED.problem(f"the former Ray still runs {', '.join(former)}")
 
 
-def crowded_groups_in_words(found: SystemStatus) -> list[str]:
+def crowded_groups(found: SystemStatus) -> Iterator[Problem]:
     """Warn of each group whose workers are all on one machine, if the system itself could survive the loss of that machine."""
     if len({machine_of(one["address"]) for one in found["stores"]}) < MACHINES_TO_LOSE_ONE:
-        return []
+        return
     groups = defaultdict[str, set[str]](set)
     for writer in session_actors_in(found["actors"]).values():
         for group, workers in writer.get("workers", {}).items():
             groups[group].update(workers)
-    warnings = []
     for group, names in sorted(groups.items()):
         if len(machines := {name.rpartition(":")[0] for name in names}) == 1:
-            advice = "on Ray, one of them moves when another machine has room" if len(names) > 1 else "run two or more"
-            warnings.append(f"{group} has workers only on {min(machines)}, whose loss would stop its calls: {advice}")
-    return warnings
+            sentence = f"{group} has workers only on {min(machines)}, whose loss would stop its calls"
+            remedy = "on Ray, one of them moves when another machine has room" if len(names) > 1 else ""
+            yield kinds.WORKERS_TOGETHER.problem(sentence, remedy, group)
 
 
-def missing_in_words(found: SystemStatus) -> str:
-    """Describe which actors do not respond, why, and what to do. Return an empty string if all respond."""
+def _copies_together(found: SystemStatus) -> Iterator[Problem]:
+    """The remaining machines take over a lost machine's copies, after which no copy is missing."""
+    supervisor = leading(found["actors"])
+    if supervisor is None:
+        return
+    homes = {host for name, host in supervisor.get("machines", {}).items() if name.startswith("store-")}
+    homes -= {*supervisor.get("drained", ())}
+    at = {one["name"]: one["url"] or machine_of(one["address"]) for one in found["stores"]}
+    crowded = []
+    for partition in found["partitions"]:
+        places = [at[name] for name in partition["stores"] if name in at]
+        if len({*places}) < min(len(places), len(homes)):
+            crowded.append(partition["partition"])
+    if crowded:
+        which = f"partition {crowded[0]} has" if len(crowded) == 1 else f"partitions {str(crowded)[1:-1]} have"
+        yield kinds.COPIES_TOGETHER.problem(f"{which} several copies on one machine, whose loss would stop acks")
+
+
+def missing_actors(found: SystemStatus) -> Iterator[Problem]:
+    """Describe which actors do not respond, why, and what to do."""
     missing, supervisor = found["missing"], leading(found["actors"])
     if not missing:
-        return ""
+        return
     if supervisor is None:
-        return (
-            f"not responding: {', '.join(missing)}. Ray restarts a Supervisor within seconds, which restarts the other actors; "
+        remedy = (
+            "Ray restarts a Supervisor within seconds, which restarts the other actors; "
             f"if that does not happen, Ray's head is down: `{restart_command(found)}`"
         )
-    if head_in_words(found):
-        return f"not responding: {', '.join(missing)}. Nothing restarts until Ray's head is back"
-    states = {name: supervisor["watched"].get(name, "").partition(";")[0] for name in missing}
-    hanging = [str(supervisor["processes"].get(name, "PID")) for name, state in states.items() if state == "connected"]
-    text = f"not responding: {', '.join(f'{name} ({state})' if state else name for name, state in states.items())}"
-    if hanging:
-        kill = f"kill -9 {' '.join(hanging)}"
-        return f"{text}. An actor that is still connected is hung: run `{kill}` on its machine, and Ray restarts it"
-    return f"{text}. Ray restarts an actor within a few seconds if its machine is up"
+    elif any(head_problems(found)):
+        remedy = "nothing restarts until Ray's head is back"
+    else:
+        states = {name: supervisor["watched"].get(name, "").partition(";")[0] for name in missing}
+        missing = [f"{name} ({state})" if state else name for name, state in states.items()]
+        remedy = "Ray restarts an actor within a few seconds if its machine is up"
+        if hung := [str(supervisor["processes"].get(name, "PID")) for name, state in states.items() if state == "connected"]:
+            kill = f"kill -9 {' '.join(hung)}"
+            remedy = f"an actor that is still connected is hung, so run `{kill}` on its machine, and Ray restarts it"
+    yield kinds.ACTORS_MISSING.problem(f"not responding: {', '.join(missing)}", remedy)
+
+
+def _silent_gateways(found: SystemStatus) -> Iterator[Problem]:
+    if silent := [one["name"] for one in found["gateways"] if one["state"] == "silent"]:
+        sentence = f"{counted(len(silent), 'gateway')} stopped reporting without a clean stop ({', '.join(silent)})"
+        yield kinds.GATEWAY_SILENT.problem(sentence, "see its output, and start it again unless another has replaced it")
+
+
+def _earlier_releases(actors: Mapping[str, AnyActorStatus]) -> Iterator[Problem]:
+    """Compare the wire versions of all actors and workers with the newest one among the actors."""
+    newest = max((one.get("version", 0) for one in actors.values()), default=0)
+    if old := [name for name, one in actors.items() if one.get("version", 0) < newest]:
+        yield kinds.UPGRADE_UNFINISHED.problem(f"an earlier release still runs {', '.join(old)}")
+    lowest: dict[str, int] = {}
+    for writer in session_actors_in(actors).values():
+        for group, version in writer.get("worker_versions", {}).items():
+            # A worker speaks at most its writer's version, so only a lower one is its own.
+            if writer["workers"].get(group) and version < writer["version"]:
+                lowest[group] = min(version, lowest.get(group, version))
+    for group, version in sorted(lowest.items()):
+        sentence = f"workers of {group} run an earlier release (wire version {version}, not {newest})"
+        unkept = ", so its failed calls are not kept" if version < CONTINUATIONS_SINCE else ""
+        yield kinds.WORKERS_OUTDATED.problem(sentence + unkept, subject=group)
 
 
 def register_in_words(register: RegisterStatus, missing: Sequence[str] = (), named: Sequence[object] = ()) -> str | None:
@@ -201,16 +262,22 @@ def register_in_words(register: RegisterStatus, missing: Sequence[str] = (), nam
     """
     if not register["charter"]:
         return None
+    text = _voters_in_words(register)
+    return f"{text}: {_unavailable_in_words(register, missing, named)}" if (register["may_lose"] or 0) < 0 else text
+
+
+def _voters_in_words(register: RegisterStatus) -> str:
     gone, voting = register["gone"], register["answering"]
     absent = [f"{name} ({gone[name]})" if name in gone else name for name in register["stores"] if name not in voting]
-    text = f"formed by {', '.join(register['stores'])}" + (f"; missing: {', '.join(absent)}" if absent else "")
-    if (register["may_lose"] or 0) < 0:
-        unresponsive = {*register["stores"], *(name for name in missing if name.startswith("store-"))} - {*voting}
-        if STILL_STARTING in gone.values():
-            return f"{text}: UNAVAILABLE until a majority has started"
-        rescue = shell_command_line("rescue", *named, *(word for name in sorted(unresponsive) for word in ("--lost", name)))
-        text += f": UNAVAILABLE until a majority returns with its data; if the stores are permanently lost: `{rescue}`"
-    return text
+    return f"formed by {', '.join(register['stores'])}" + (f"; missing: {', '.join(absent)}" if absent else "")
+
+
+def _unavailable_in_words(register: RegisterStatus, missing: Sequence[str], named: Sequence[object]) -> str:
+    if STILL_STARTING in register["gone"].values():
+        return "UNAVAILABLE until a majority has started"
+    unresponsive = {*register["stores"], *(name for name in missing if name.startswith("store-"))} - {*register["answering"]}
+    rescue = shell_command_line("rescue", *named, *(word for name in sorted(unresponsive) for word in ("--lost", name)))
+    return f"UNAVAILABLE until a majority returns with its data; if the stores are permanently lost: `{rescue}`"
 
 
 def margins_in_words(found: Margins) -> str:
@@ -224,33 +291,26 @@ def margins_in_words(found: Margins) -> str:
     return f"before acks stop: {describe(found['acks'])}; before the metadata quorum stops: {describe(found['register'])}"
 
 
-def clocks_in_words(found: SystemStatus) -> list[str]:
-    """Return a warning for each clock that is off by `CLOCK_SHOWN_S` or more."""
-    ahead = [
-        f"partition {one['partition']}: new messages get timestamps {_span(ahead_s)} ahead of the stores' clocks; "
-        "message ages are still computed correctly"
-        for one in found["partitions"]
-        if (ahead_s := one.get("clock_ahead_s") or 0) >= CLOCK_SHOWN_S
-    ]
-    jumped = [
-        f"{one['name']}: its machine's clock has jumped {'ahead' if one['clock_jump_s'] > 0 else 'back'} by "
-        f"{_span(abs(one['clock_jump_s']))}; the new time is accepted after ten minutes. Check that it is correct"
-        for one in found["stores"]
-        if abs(one["clock_jump_s"]) >= CLOCK_SHOWN_S
-    ]
-    return ahead + jumped
+def clock_problems(found: SystemStatus) -> Iterator[Problem]:
+    """Yield a problem for each clock that is off by more than `CLOCK_ERROR_S_MAX`."""
+    for one in found["partitions"]:
+        if (ahead_s := one.get("clock_ahead_s") or 0) > CLOCK_ERROR_S_MAX:
+            sentence = f"partition {one['partition']}: new messages get timestamps {_span(ahead_s)} ahead of the stores' clocks"
+            remedy = "check the clocks with `trilogue doctor`; message ages are still computed correctly"
+            yield kinds.CLOCK.problem(sentence, remedy, one.get("actor") or "")
+    for store in found["stores"]:
+        if abs(jump_s := store["clock_jump_s"]) > CLOCK_ERROR_S_MAX:
+            jump = f"{'ahead' if jump_s > 0 else 'back'} by {_span(abs(jump_s))}"
+            remedy = "check that the new time is correct, because it is accepted after ten minutes"
+            yield kinds.CLOCK.problem(f"{store['name']}: its machine's clock has jumped {jump}", remedy, store["name"])
 
 
 def _span(seconds: float) -> str:
     return str(datetime.timedelta(seconds=round(seconds)))
 
 
-def niceness_in_words(actors: Mapping[str, AnyActorStatus]) -> str:
-    """Return a warning if stores or SessionActors run with a positive `nice` value, and an empty string otherwise."""
+def low_priority(actors: Mapping[str, AnyActorStatus]) -> Iterator[Problem]:
+    """Yield a problem if stores or SessionActors run with a positive `nice` value."""
     niceness = max((one.get("niceness", 0) for one in actors.values() if one["role"] != "supervisor"), default=0)
-    if niceness <= 0:
-        return ""
-    return (
-        f"the actors run at niceness {niceness}: busy programs starve them; start Ray with RAY_worker_niceness=0 on each node, "
-        "and not under `nice`"
-    )
+    if niceness > 0:
+        yield kinds.LOW_PRIORITY.problem(f"the actors run at niceness {niceness}, so busy programs starve them")

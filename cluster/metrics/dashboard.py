@@ -1,4 +1,4 @@
-"""The Grafana dashboard and the Prometheus alert rules. In a query, `@name` stands for the trilogue metric `name`."""
+"""The Grafana dashboard, and the files for Grafana and Prometheus. In a query, `@name` stands for the metric `name`."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import yaml
 
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import write_whole
+from trilogue.cluster.metrics.alerts import alert_rules
 from trilogue.cluster.metrics.definitions import PREFIX
 
 SOURCE: Final = {"type": "prometheus", "uid": "${datasource}"}
@@ -34,6 +35,7 @@ def _each(label: str, name: str, how: str = "max") -> dict[str, str]:
 
 
 ROWS: Final = {
+    "Problems": (Panel("Problems", "short", {"{{severity}}: {{kind}}": "sum by (severity, kind) (@problems)"}),),
     "Messages": (
         Panel(
             "Messages per second",
@@ -124,129 +126,6 @@ ROWS: Final = {
 }
 
 
-class Alert(NamedTuple):
-    """An alert that fires when `query` keeps returning a result for the duration `lasts`.
-
-    In `text`, `{name}` stands for the value of the label `name`.
-    """
-
-    name: str
-    query: str
-    lasts: str
-    severity: str
-    text: str
-
-
-# Selects the systems that should be reporting: those that had metrics or a TrilogueSilent alert within the last day. Including
-# the alert keeps it firing when a system is silent for more than a day.
-_KNOWN_SYSTEMS: Final = (
-    "group by (system) (last_over_time(@partition_open[1d]))"
-    ' or group by (system) (last_over_time(ALERTS{alertname="TrilogueSilent"}[1d]))'
-)
-
-ALERTS: Final = (
-    Alert(
-        "Silent",
-        f"({_KNOWN_SYSTEMS}) unless group by (system) (@partition_open)",
-        "2m",
-        "critical",
-        "no Supervisor is reporting metrics: run `trilogue status`",
-    ),
-    Alert(
-        "StoreClosed",
-        "max by (system, actor) (@store_open) == 0",
-        "5m",
-        "warning",
-        "{actor} accepts no messages, for example because it is full: `trilogue status` shows why",
-    ),
-    Alert(
-        "PartitionClosed",
-        "max by (system, partition) (@partition_open) == 0",
-        "1m",
-        "critical",
-        "partition {partition} accepts no messages: `trilogue status` shows why",
-    ),
-    Alert(
-        "NoMajority",
-        "max by (system) (@register_spare_votes) < 0",
-        "1m",
-        "critical",
-        "the metadata quorum has lost its majority, so no failover is possible: see `trilogue status`",
-    ),
-    Alert(
-        "CopiesBelowTarget",
-        "min by (system, partition) (@missing_copies) > 0",
-        "10m",
-        "warning",
-        "partition {partition} has too few copies: bring its stores back, or `trilogue up --stores N`",
-    ),
-    Alert(
-        "RefillDoesNotEnd",
-        "max by (system) (@refilling_stores) > 0 or max by (system) (@damaged_frames) > 0",
-        "1h",
-        "warning",
-        "stores have been missing frames for an hour: see `trilogue logs --level warning`",
-    ),
-    Alert(
-        "DiskAlmostFull",
-        "min by (system, actor) (@disk_free_bytes / @disk_size_bytes) < 0.15",
-        "5m",
-        "warning",
-        "{actor} has less than 15% of its space left: add disk space, or `trilogue up --keep-bytes SIZE`",
-    ),
-    Alert(
-        "DiskFullInADay",
-        "min by (system, actor) (predict_linear(@disk_free_bytes[3h], 86400)) <= 0",
-        "30m",
-        "warning",
-        "{actor} will be full within a day: add disk space, or `trilogue up --keep-bytes SIZE`",
-    ),
-    Alert(
-        "BackupOld",
-        "min by (system) (@backup_age_seconds) > 26 * 3600",
-        "5m",
-        "warning",
-        "the last backup is more than 26 hours old: check the job that runs `trilogue backup`",
-    ),
-    Alert(
-        "RetentionBehind",
-        "max by (system, partition) (@retention_behind_seconds) > 60",
-        "5m",
-        "warning",
-        "partition {partition} keeps expired messages: `trilogue status` shows why",
-    ),
-    Alert(
-        "Clock",
-        "max by (system, actor) (abs(@log_time_ahead_seconds) > 5 or abs(@clock_jump_seconds) > 5)",
-        "5m",
-        "warning",
-        "{actor} has detected a wrong clock: run `trilogue doctor`",
-    ),
-    Alert(
-        "SessionsParked",
-        "max by (system, group) (@handler_parked_sessions) > 0",
-        "5m",
-        "warning",
-        "handlers of {group} have failed: see `trilogue handlers status`",
-    ),
-    Alert(
-        "CallHung",
-        # A busy group of agents always has some long calls, so the alert depends on one call's age, not on their number.
-        "max by (system, group) (@handler_hung_seconds) > 900",
-        "5m",
-        "warning",
-        "a call of {group} has made no progress for more than 15 minutes: see `trilogue handlers status`",
-    ),
-    Alert(
-        "WorkerBlocked",
-        "max by (system, group) (@handler_blocked_workers) > 0",
-        "2m",
-        "warning",
-        "a call blocks a worker of {group}: see `trilogue handlers status`",
-    ),
-)
-
-
 def dashboard() -> dict[str, Any]:
     """Return the dashboard in Grafana's JSON model."""
     panels: list[dict[str, Any]] = []
@@ -287,21 +166,6 @@ def _graph(panel: Panel, position: dict[str, int]) -> dict[str, Any]:
         "targets": targets,
         "fieldConfig": {"defaults": {"unit": panel.unit, "custom": style}, "overrides": []},
     }
-
-
-def alert_rules() -> dict[str, Any]:
-    """Return the contents of the Prometheus rule file."""
-    rules = [
-        {
-            "alert": f"Trilogue{one.name}",
-            "expr": one.query.replace("@", PREFIX),
-            "for": one.lasts,
-            "labels": {"severity": one.severity},
-            "annotations": {"summary": re.sub(r"{(\w+)}", r"{{ $labels.\1 }}", "{system}: " + one.text)},
-        }
-        for one in ALERTS
-    ]
-    return {"groups": [{"name": "trilogue", "rules": rules}]}
 
 
 def write_files(directory: Path) -> dict[str, str]:

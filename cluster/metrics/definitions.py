@@ -1,15 +1,16 @@
 """All metrics, and their two routes to Prometheus: Ray's exporter and `trilogue metrics`. Rules:
 
-1. A metric is a function of the status of one actor or one handler group. So `top`, `trilogue metrics` and Ray's exporter show
-   the same values, and no code on the message path depends on metrics.
+1. A metric is a function of the status of one actor or one handler group, or of the list of problems. So `top`,
+   `trilogue metrics` and Ray's exporter show the same values, and no code on the message path depends on metrics.
 2. Names are the same on both routes. Ray prefixes each name with `ray_`, so `trilogue metrics` does too.
-3. The labels are `system`, `actor`, `partition`, `group`, `gateway` and `reason`. No label value comes from a message.
+3. The labels are `system`, `actor`, `partition`, `group`, `gateway`, `machine`, `reason`, `kind` and `severity`. No label
+   value comes from a message.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, NamedTuple, TypeVar
 
@@ -17,6 +18,7 @@ from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.runtime.counters import BUCKETS_S
 from trilogue.actors.status import ServerStatus, SessionActorStatus, StoreStatus
 from trilogue.cluster.failing_steps import persistently_failing
+from trilogue.cluster.health.kinds import SILENT, Kind, Problem
 from trilogue.cluster.status import backfilling_replicas
 from trilogue.cluster.status_types import AnyActorStatus, AssignmentStatus, GatewayStatus, SupervisorStatus
 
@@ -175,7 +177,16 @@ OF_GATEWAYS: Final[tuple[Metric[GatewayStatus], ...]] = (
     Metric("gateway_refused_requests_total", "Responses with a status from 400 to 499", lambda s: s["refused"]),
     Metric("gateway_failed_requests_total", "Responses with a status of 500 or above", lambda s: s["failed"]),
 )
-METRICS: Final[tuple[Metric[Any], ...]] = (*OF_ACTORS, *OF_WRITERS, *OF_STORES, *OF_THE_LEADER, *OF_GROUPS, *OF_GATEWAYS)
+PROBLEMS: Final[Metric[Sequence[Problem]]] = Metric("problems", "Current problems of one kind and subject", len, "kind")
+METRICS: Final[tuple[Metric[Any], ...]] = (
+    *OF_ACTORS,
+    *OF_WRITERS,
+    *OF_STORES,
+    *OF_THE_LEADER,
+    *OF_GROUPS,
+    *OF_GATEWAYS,
+    PROBLEMS,
+)
 
 
 class MetricSample(NamedTuple):
@@ -207,6 +218,21 @@ def samples_of(system: str, status: AnyActorStatus) -> Iterator[MetricSample]:
 def samples_of_group(system: str, status: GroupStatus) -> Iterator[MetricSample]:
     """Yield a sample for each time series in a handler group's status."""
     return _samples(OF_GROUPS, status, {"system": system, "group": status["group"]})
+
+
+def samples_of_problems(system: str, problems: Iterable[Problem]) -> Iterator[MetricSample]:
+    """Yield a sample for each kind and subject. The kind `silent` always has one, so that no problems differ from no metric."""
+    by_series: dict[tuple[Kind, str], list[Problem]] = {(SILENT, ""): []}
+    for one in problems:
+        by_series.setdefault((one.kind, one.subject), []).append(one)
+    for (kind, subject), some in by_series.items():
+        labels = {
+            "system": system,
+            "kind": kind.name,
+            "severity": kind.severity,
+            **({kind.about: subject} if kind.about else {}),
+        }
+        yield MetricSample(PROBLEMS, PREFIX + PROBLEMS.name, labels, float(PROBLEMS.value(some)))
 
 
 def _samples(metrics: Iterable[Metric[Status]], status: Status, labels: dict[str, str]) -> Iterator[MetricSample]:

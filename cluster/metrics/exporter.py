@@ -1,39 +1,76 @@
-"""`trilogue metrics`: serve all metrics of a system at one address, for Ray clusters without Ray's exporter."""
+"""Samples a whole system: for `trilogue metrics`, and for the leading Supervisor, which adds to Ray's metrics."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import math
 import threading
 from collections.abc import Iterable
 from time import monotonic
+from typing import Final, get_args
 
 import prometheus_client
 from prometheus_client.registry import Collector, CollectorRegistry
 
 from trilogue.actors.net.addresses import join_address
-from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.cluster.health.kinds import SILENT, Label
+from trilogue.cluster.health.watch import SET_UP_EVERY_S, Look, Watch
 from trilogue.cluster.locate import LocatedSystem
-from trilogue.cluster.metrics.definitions import PARKED_COUNTED_MAX, PREFIX, MetricSample, samples_of, samples_of_group
-from trilogue.cluster.status import StatusPoller
-from trilogue.durable.management import group_status, operator_commands
-from trilogue.durable.management.failure_counts import status_with_failures
+from trilogue.cluster.metrics.definitions import (
+    PARKED_COUNTED_MAX,
+    PREFIX,
+    PROBLEMS,
+    MetricSample,
+    samples_of,
+    samples_of_group,
+    samples_of_problems,
+)
+
+_NO_SUBJECT: Final = dict.fromkeys(filter(None, get_args(Label)), "")
+
+
+def _watch(system: LocatedSystem, set_up_in_s: float) -> Watch:
+    limits = DEFAULT_LIMITS
+    return Watch(system, limits.handlers_metrics_ms / 1000, set_up_in_s, PARKED_COUNTED_MAX, 2 * limits.status_ms / 1000)
+
+
+def _of_whole_system(name: str, look: Look) -> list[MetricSample]:
+    of_groups = [sample for one in look.groups for sample in samples_of_group(name, one)]
+    return [*of_groups, *samples_of_problems(name, look.problems)]
+
+
+class LeaderSampler:
+    """Samples what no single actor knows, for Ray's exporter: the groups and the problems.
+
+    Ray needs the same labels in all series of a metric, and may keep exporting the last value of a series that has ended.
+    """
+
+    def __init__(self, system: LocatedSystem, name: str) -> None:
+        self._watch = _watch(system, SET_UP_EVERY_S)  # A system that is just starting has no time for measurements.
+        self._name = name
+        self._last: list[MetricSample] = []
+
+    def sample(self, *, leads: bool) -> list[MetricSample]:
+        """Return the current samples, and zeros for the problems that have ended. Blocks. Raises `Unavailable`."""
+        found = _of_whole_system(self._name, asyncio.run(self._watch.look())) if leads else []
+        found = [one._replace(labels=_NO_SUBJECT | one.labels) if one.metric is PROBLEMS else one for one in found]
+        current = [one.labels for one in found if one.metric is PROBLEMS]
+        ended = [one for one in self._last if not leads or (one.metric is PROBLEMS and one.labels not in current)]
+        self._last = found
+        return [*found, *(one._replace(value=0.0) for one in ended)]
 
 
 class SystemCollector(Collector):
     """Queries the actors on each scrape. Scrapes are unauthenticated, so it queries at most once per `watch_ms`.
 
-    While no actor responds, a scrape returns no metrics. Handler metrics require the system's token.
+    While no actor responds, a scrape returns only the problem `silent`. Handler metrics require the system's token.
     """
 
     def __init__(self, system: LocatedSystem) -> None:
         """Take the first sample. Raises `Unavailable` or `NotAuthorized` if the system cannot be queried."""
-        self._poller, self._lock = StatusPoller(system), threading.Lock()
-        self._groups: list[group_status.GroupStatus] = []
-        self._groups_s = -math.inf
-        self._samples, self._samples_s = asyncio.run(self._sample()), monotonic()
+        self._watch, self._lock = _watch(system, 0.0), threading.Lock()
+        self._samples, self._samples_s = self._sample(), monotonic()
         self._registry = CollectorRegistry()
         self._registry.register(self)
 
@@ -49,9 +86,10 @@ class SystemCollector(Collector):
     def collect(self) -> Iterable[prometheus_client.Metric]:
         with self._lock:
             if monotonic() - self._samples_s >= DEFAULT_LIMITS.watch_ms / 1000:
-                self._samples = []
-                with contextlib.suppress(Unavailable):
-                    self._samples = asyncio.run(self._sample())
+                try:
+                    self._samples = self._sample()
+                except TrilogueError as error:  # The system is down, or the token has expired.
+                    self._samples = [*samples_of_problems(self._watch.poller.name, [SILENT.problem(str(error))])]
                 self._samples_s = monotonic()
             samples = self._samples
         families: dict[str, prometheus_client.Metric] = {}
@@ -62,18 +100,8 @@ class SystemCollector(Collector):
             families[metric.name].add_sample(name, labels, value)
         return families.values()
 
-    async def _sample(self) -> list[MetricSample]:
-        status = await self._poller.status()
-        system = self._poller.system
-        limits = DEFAULT_LIMITS
-        if system.trust.rights is None and monotonic() - self._groups_s >= limits.handlers_metrics_ms / 1000:
-            self._groups, self._groups_s = [], monotonic()
-            with contextlib.suppress(Unavailable, TimeoutError):
-                async with asyncio.timeout(2 * limits.status_ms / 1000), system.client() as client:
-                    groups = await operator_commands.groups(client)
-                    self._groups = await asyncio.gather(
-                        *(status_with_failures(client, name, parked_max=PARKED_COUNTED_MAX) for name in groups)
-                    )
-        name = self._poller.name
-        of_actors = [sample for one in status["actors"].values() for sample in samples_of(name, one)]
-        return of_actors + [sample for one in self._groups for sample in samples_of_group(name, one)]
+    def _sample(self) -> list[MetricSample]:
+        look = asyncio.run(self._watch.look())
+        name = self._watch.poller.name
+        of_actors = [sample for one in look.status["actors"].values() for sample in samples_of(name, one)]
+        return of_actors + _of_whole_system(name, look)

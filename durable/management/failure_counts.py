@@ -23,7 +23,8 @@ from trilogue.client.commits.failures.notes import ListedFailure, all_lists
 from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions
 from trilogue.durable.catalogue.entries import owner_of, read_catalogue
 from trilogue.durable.management import group_status
-from trilogue.durable.management.failed_calls import OpenFailedCall, PartitionFailures
+from trilogue.durable.management.failed_calls import OpenFailedCall, PartitionFailures, keeps_failures
+from trilogue.durable.management.failure_expiry import first_expiry_us
 from trilogue.durable.management.group_status import FailedCounts, FailedKind, GroupStatus
 from trilogue.durable.management.unfinished_calls import FAILED, CallQuery
 
@@ -40,6 +41,7 @@ class _Sample(NamedTuple):
     names: GroupSessionNames
     failures: Sequence[OpenFailedCall] = ()
     cut_lists: frozenset[str] = frozenset()  # Those that were not read whole.
+    expires_us: int | None = None
 
 
 async def status_with_failures(client: Client, group: str, *, parked_max: int | None = None) -> GroupStatus:
@@ -89,6 +91,10 @@ async def _counts(client: Client, partitions: list[Partition]) -> FailedCounts:
         counts["bytes"] = sum(one.size_bytes for one in kept)
     if dropped := sum(ChainMap(*drops).values()):
         counts["dropped"] = dropped
+    if expiries_us := [one.expires_us for one in samples if one.expires_us is not None]:
+        counts["expires_ms"] = min(expiries_us) // 1000
+    if not await keeps_failures(partitions):
+        counts["outdated_workers"], counts["exact"] = True, False
     return counts
 
 
@@ -106,7 +112,7 @@ async def _sample(client: Client, access: PartitionAccess, names: GroupSessionNa
             cut_lists.add(bounds.session)
     classes, now_us = await asyncio.gather(classes_of_group(client, names.group), log_time_us(access, names))
     failures = await PartitionFailures(access, names, CallQuery(classes, FAILED), now_us, with_settled=True).read(read)
-    return _Sample(names, failures, frozenset(cut_lists))
+    return _Sample(names, failures, frozenset(cut_lists), await first_expiry_us(access, names, classes))
 
 
 class CountedKind(NamedTuple):

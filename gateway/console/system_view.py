@@ -22,19 +22,22 @@ from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
 from trilogue.client.client import parts_of
 from trilogue.cluster.health.doctor import Finding, examine_system
-from trilogue.cluster.health.problems import problems_in_words
+from trilogue.cluster.health.groups import Groups, all_problems
+from trilogue.cluster.health.kinds import Problem
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.metrics.activity import total_activity
 from trilogue.cluster.status import gather, record_in
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.durable.management import group_status, operator_commands
-from trilogue.durable.management.group_status import GroupStatus
+from trilogue.durable.management.failure_counts import failure_counts
+from trilogue.durable.management.group_status import FailedCounts, GroupStatus
 from trilogue.durable.management.statuses import HELD_UP
 from trilogue.durable.management.timeline.building import error_in
 from trilogue.gateway.console.access import is_operator, may_read_commits
 
 T = TypeVar("T")
 FRESH_S: Final = 1.0
+FAILED_FRESH_S: Final = 10.0
 FINDINGS_FRESH_S: Final = 60.0
 PATIENCE_S: Final = 0.5
 REST_FACTOR: Final = 4
@@ -94,6 +97,7 @@ class SystemView:
         self._clock = asyncio.get_running_loop().time
         self._status = _Snapshot("the system's status", self._read_status, FRESH_S, tasks)
         self._groups = _Snapshot("the workers' status", self._read_groups, FRESH_S, tasks)
+        self._failed = _Snapshot("the number of failed calls", self._count_failed_calls, FAILED_FRESH_S, tasks)
         self._findings = _Snapshot[list[Finding]](
             "the examination", lambda: examine_system(self._system()), FINDINGS_FRESH_S, tasks
         )
@@ -102,8 +106,8 @@ class SystemView:
 
     async def findings(self) -> dict[str, Any]:
         """Return the findings of `trilogue doctor`, those that need a fix first."""
-        found = sorted(await self._findings.get(None), key=lambda one: not one.advice)
-        return {"at_ms": self._findings.at_ms, "findings": [one._asdict() for one in found]}
+        found = sorted(await self._findings.get(None), key=lambda one: (not one.advice, not one.kind))
+        return {"at_ms": self._findings.at_ms, "findings": [one.as_json() for one in found]}
 
     async def health(self, rights: Rights, classes: Collection[str]) -> dict[str, Any]:
         """Return the system's health. It names only the sessions that the member may read."""
@@ -118,7 +122,7 @@ class SystemView:
             "version": RELEASE,
             "copies": status["protects_against"],
             **({"last_backup": status["last_backup"]} if "last_backup" in status else {}),
-            "problems": problems_in_words(status),
+            "problems": [one.as_json() for one in _problems(status, groups, rights)],
             "partitions": status["partitions"],
             "stores": status["stores"],
             "silent_stores": [name for name in status["missing"] if name.startswith("store-")],
@@ -147,12 +151,28 @@ class SystemView:
 
     async def _read_groups(self) -> list[GroupStatus]:
         names = await operator_commands.groups(self._client)
-        return [await group_status.status(self._client, name, parked_max=PARKED_READ_MAX) for name in names]
+        groups = [await group_status.status(self._client, name, parked_max=PARKED_READ_MAX) for name in names]
+        with contextlib.suppress(Unavailable):
+            failed = await self._failed.get(PATIENCE_S)
+            return [{**one, "failed": failed[one["group"]]} if one["group"] in failed else one for one in groups]
+        return groups
+
+    async def _count_failed_calls(self) -> dict[str, FailedCounts | None]:
+        return {name: await failure_counts(self._client, name) for name in await operator_commands.groups(self._client)}
 
     async def _groups_if_known(self) -> list[GroupStatus] | None:
         with contextlib.suppress(Unavailable):
             return await self._groups.get(2 * PATIENCE_S)
         return None
+
+
+def _problems(status: SystemStatus, groups: list[GroupStatus] | None, rights: Rights) -> list[Problem]:
+    """A group's problem may name any session, so its details need the right to read all."""
+    known = Groups({one["group"]: one for one in groups or ()}, "that takes long" if groups is None else "")
+    problems = all_problems(status, known)
+    if "*" in rights.read:
+        return problems
+    return [*dict.fromkeys(one.in_general() if one.kind.about == "group" else one for one in problems)]
 
 
 def _group(status: GroupStatus, rights: Rights) -> dict[str, Any]:

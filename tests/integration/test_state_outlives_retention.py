@@ -15,7 +15,7 @@ from trilogue.client import Client, HistoryTrimmed
 from trilogue.client.client import parts_of
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.cluster import App, Context, Event
-from trilogue.cluster.health.problems import retention_in_words
+from trilogue.cluster.health.problems import paused_retention
 from trilogue.durable.management import operator_commands
 
 LOOKS_OFTEN = Limits(retention_look_ms=50, member_grace_ms=500)
@@ -115,7 +115,7 @@ def test_retention_loses_no_state_during_an_upgrade(tmp_path: Path) -> None:
         system.until("session-0", state="open", whole_copies=3)
         asyncio.run(expire_and_store_a_position())
         status = system.until("session-0", retention_waits_for=["store-3"])
-        assert "upgrade store-3" in retention_in_words({"session-0": status})
+        assert "upgrade store-3" in next(paused_retention({"session-0": status})).text
         system.restart("store-3")
         system.until("session-0", retention_waits_for=[], whole_copies=3)
         assert asyncio.run(position_is_kept())

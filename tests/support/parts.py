@@ -64,7 +64,7 @@ PARTS = {
         *files(
             "integration", "cursor restarts tables writing_datasets in_process state_outlives_retention ray_steps databases"
         ),
-        *files("integration", "serve_steps ray_and_threads"),
+        *files("integration", "serve_steps ray_and_threads problems"),
         *files("fault", "bank_under_kills batch_job in_process_under_kills resuming_after_a_deploy resumed_children"),
     ),
     "web": (

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 import subprocess
 import urllib.parse
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,19 @@ def program(name: str) -> Path:
     if (found := find_server(name)) is None:
         missing(name)
     return found
+
+
+def firing_alerts(rules: Path, series: Mapping[str, str], hours: int = 7) -> set[str]:
+    """Return the alerts that fire after `hours` of these series, in promtool's notation with steps of 4 minutes."""
+    none = {"expr": 'group by (alertname) (ALERTS{alertstate="firing"})', "eval_time": f"{hours}h", "exp_samples": []}
+    inputs = [{"series": name, "values": values} for name, values in series.items()]
+    test = {"interval": "4m", "input_series": inputs, "promql_expr_test": [none]}
+    path = rules.with_name("test.yml")
+    path.write_text(json.dumps({"rule_files": [rules.name], "evaluation_interval": "4m", "tests": [test]}))
+    done = subprocess.run([program("promtool"), "test", "rules", path], capture_output=True, text=True)
+    unexpected = set(re.findall(r'\{alertname="(\w+)"\}', done.stdout + done.stderr))
+    assert bool(unexpected) == bool(done.returncode), done.stdout + done.stderr
+    return unexpected
 
 
 @contextlib.contextmanager

@@ -14,6 +14,7 @@ from functools import partial
 from hashlib import blake2b
 from typing import Any, Final
 
+from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import NoResult, UsageError, VersionMismatch
 from trilogue.actors.protocol.format.wire_messages import CHOICES_SINCE, CONTINUATIONS_SINCE, MessageType
@@ -58,13 +59,18 @@ async def resume_calls(
     return results
 
 
-async def check_resuming(access: PartitionAccess, group: str, needed: int) -> None:
-    """Raise `VersionMismatch` unless the workers have this wire version: `CONTINUATIONS_SINCE` or `CHOICES_SINCE`."""
+async def lowest_worker_version(access: PartitionAccess, group: str) -> int:
+    """Return the lowest wire version among the group's workers in this partition, or the newest if there are none."""
 
     def read(status: Any) -> int:
-        return int(status.get("worker_versions", {group: 0}).get(group, needed))
+        return int(status.get("worker_versions", {group: 0}).get(group, VERSION))
 
-    if await access.links.ask(access.log, read, MessageType.STATUS) < needed:
+    return await access.links.ask(access.log, read, MessageType.STATUS)
+
+
+async def check_resuming(access: PartitionAccess, group: str, needed: int) -> None:
+    """Raise `VersionMismatch` unless the workers have this wire version: `CONTINUATIONS_SINCE` or `CHOICES_SINCE`."""
+    if await lowest_worker_version(access, group) < needed:
         what = "resume calls" if needed == CONTINUATIONS_SINCE else "let a call go on anyway or start afresh"
         raise VersionMismatch(f"an earlier release cannot {what}: upgrade all machines and {group}'s workers")
 

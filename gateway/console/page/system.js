@@ -40,11 +40,10 @@ function attention({ attention, attention_more: more, groups }) {
 
 const lacksWorker = group => Object.keys(group.workers).length === 0
 
-function problems(system) {
-  const unserved = (system.groups ?? []).filter(one => lacksWorker(one) && one.behind.messages > 0)
-  const all = [...system.problems, ...unserved.map(one => `the app ${one.group} has no worker, so its messages wait`)]
-  return all.length > 0 && card("Problems", null, all.map(text => warning(text)))
-}
+const withCode = text => text.split("`").map((part, k) => k % 2 ? h("code", part) : part)
+
+const problems = system => system.problems.length > 0 &&
+  card("Problems", null, system.problems.map(one => warning(named(one.sentence), ": ", withCode(one.remedy))))
 
 /** A state may be a whole sentence, which is also among the problems. */
 const stateBadge = (state, otherwise) => badge(state.match(/^\w+(?=$|:)/)?.[0] ?? otherwise)
@@ -99,18 +98,16 @@ function workers({ groups }) {
     groups.map(one => one.warnings.map(text => warning(named(one.group), ": ", text))))
 }
 
-const withCode = text => text.split("`").map((part, k) => k % 2 ? h("code", part) : part)
-
-const findingRow = one => h("li", badge(one.advice ? "warning" : "passed"),
+const findingRow = one => h("li", badge(one.kind ? "warning" : "passed"),
   h("div.what",
     h("span", h("b", one.topic), one.where && ` (${one.where})`, `: ${one.found}`),
     one.advice && h("span.faint", withCode(sentence(one.advice)))))
 
 function doctor(feed) {
   return card("Doctor", feed.data && h("span.faint", `checked ${moment(feed.data.at_ms)}`), loaded(feed, ({ findings }) => {
-    const passed = findings.filter(one => !one.advice)
+    const passed = findings.filter(one => !one.kind)
     return [
-      h("ul.rows", findings.filter(one => one.advice).map(findingRow)),
+      h("ul.rows", findings.filter(one => one.kind).map(findingRow)),
       h("details.passed", h("summary", `${counted(passed.length, "check")} passed`), h("ul.rows", passed.map(findingRow))),
     ]
   }))

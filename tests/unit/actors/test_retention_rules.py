@@ -16,7 +16,7 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.client import Client, Forbidden, Rights, Unavailable, new_token
 from trilogue.cluster import App, Context, Event
-from trilogue.cluster.health.problems import problems_in_words, warnings_in_words
+from trilogue.cluster.health.problems import system_problems
 from trilogue.cluster.locate import connection_to
 from trilogue.cluster.metrics.definitions import samples_of
 from trilogue.cluster.status import gather
@@ -134,26 +134,24 @@ async def test_retention_reports_that_it_is_behind_and_catches_up_with_a_lagging
             raise Unavailable("the index lags")
         return await ask(log, kind, *items)
 
-    async def reported() -> tuple[list[str], list[str], float]:
+    async def reported() -> tuple[list[str], float]:
         status = await gather(system.known)
         samples = (one for actor in status["actors"].values() for one in samples_of("s", actor))
         behind_s = max(one.value for one in samples if one.name.endswith("retention_behind_seconds"))
-        lines = warnings_in_words(status), problems_in_words(status)
-        return *([line for line in some if "retention" in line] for some in lines), behind_s
+        return [one.text for one in system_problems(status) if "retention" in one.kind.name], behind_s
 
     request.getfixturevalue("monkeypatch").setattr(ReplicatedLog, "ask", lagging)
     await client.send("s", b"first")
     await plan(system, [], keep_bytes=1)
     await asyncio.sleep(70)
-    warnings, problems, behind_s = await reported()
-    assert warnings == problems
+    warnings, behind_s = await reported()
     assert "behind, so expired messages remain (the index lags)" in warnings[0]
     assert behind_s > 60
     is_stuck = False
     await asyncio.sleep(10)
     assert await first_available(client, "s") > 60
-    warnings, problems, behind_s = await reported()
-    assert (warnings, problems, behind_s < 10) == ([], [], True)
+    warnings, behind_s = await reported()
+    assert (warnings, behind_s < 10) == ([], True)
 
 
 @in_system

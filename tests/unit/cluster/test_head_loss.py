@@ -6,7 +6,7 @@ import pytest
 
 from trilogue.cli.main import run
 from trilogue.cluster.health.doctor import of_head_loss
-from trilogue.cluster.health.problems import crowded_groups_in_words
+from trilogue.cluster.health.problems import crowded_groups
 
 ON_RAY = {"ray": {"address": "10.0.0.1:6379", "temp_dir": ""}}
 WAITS = {"RAY_gcs_rpc_server_reconnect_timeout_s": "604800"}
@@ -60,7 +60,7 @@ def test_a_system_on_one_machine_needs_none_of_these_settings():
 def test_status_warns_while_a_groups_workers_share_one_of_several_machines(machines, workers, advice):
     stores = [{"address": f"10.0.0.{k}:1"} for k in range(machines)]
     actors = {name: {"role": "session", "workers": {"shop": {name: True}, "idle": {}}} for name in workers}
-    warnings = crowded_groups_in_words({"stores": stores, "actors": actors})
+    warnings = [one.text for one in crowded_groups({"stores": stores, "actors": actors})]
     assert [text.startswith("shop has workers only on a,") and advice in text for text in warnings] == [True] * bool(advice)
 
 

@@ -13,7 +13,7 @@ from trilogue.actors.protocol.errors import LaunchError, Unavailable
 from trilogue.cli.main import run
 from trilogue.cluster.files import ClusterRecord, Places, RayRun, RunFile, read_record, write_record
 from trilogue.cluster.former_ray import BookWithFormerRay, refuse_if_moved
-from trilogue.cluster.health.problems import move_in_words
+from trilogue.cluster.health.problems import unfinished_move
 from trilogue.cluster.machines import System, keep
 from trilogue.cluster.on_ray.former_processes import ActorProcess, end, unseen
 from trilogue.cluster.on_ray.moving import unsettled
@@ -77,8 +77,8 @@ def test_a_move_waits_for_all_that_can_recover_but_not_for_a_lost_machine(status
 
 def test_status_names_the_actors_that_have_not_moved_but_not_those_of_an_earlier_release():
     actors = {"store-1": {"ray_moves": 2}, "store-2": {"ray_moves": 1}, "store-3": {}}
-    assert move_in_words({"actors": actors}).startswith("the former Ray still runs store-2:")
-    assert move_in_words({"actors": actors | {"store-2": {"ray_moves": 2}}}) == ""
+    assert next(unfinished_move({"actors": actors})).text.startswith("the former Ray still runs store-2:")
+    assert not any(unfinished_move({"actors": actors | {"store-2": {"ray_moves": 2}}}))
 
 
 def test_an_actor_of_a_former_ray_does_not_start_even_if_its_supervisor_writes_the_record_again(tmp_path):

@@ -12,11 +12,11 @@ from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.health.problems import (
-    clocks_in_words,
-    head_in_words,
+    clock_problems,
+    head_problems,
+    low_priority,
     margins_in_words,
-    missing_in_words,
-    niceness_in_words,
+    missing_actors,
     register_in_words,
 )
 from trilogue.cluster.locate import LocatedSystem
@@ -87,6 +87,10 @@ def test_tolerable_store_losses_are_described_in_one_line() -> None:
     assert "before acks stop: none" in margins_in_words(margins([partition(3, 0)], register(3), 3, 3))
 
 
+def text_of(find: Any, status: Any) -> str:
+    return "".join(one.text for one in find(status))
+
+
 def test_status_warns_of_clock_jumps_and_of_a_log_time_that_is_far_ahead() -> None:
     status = {
         "partitions": [{"partition": 0, "clock_ahead_s": 3600.0}, {"partition": 1, "clock_ahead_s": 0.2}],
@@ -96,7 +100,7 @@ def test_status_warns_of_clock_jumps_and_of_a_log_time_that_is_far_ahead() -> No
             {"name": "store-3", "clock_jump_s": 0.0},
         ],
     }
-    log, ahead, back = clocks_in_words(status)
+    log, ahead, back = (one.text for one in clock_problems(status))
     assert log.startswith("partition 0: new messages get timestamps 1:00:00 ahead")
     assert ahead.startswith("store-1: its machine's clock has jumped ahead by 365 days")
     assert back.startswith("store-2: its machine's clock has jumped back by 0:01:00")
@@ -104,8 +108,8 @@ def test_status_warns_of_clock_jumps_and_of_a_log_time_that_is_far_ahead() -> No
 
 def test_status_names_the_setting_to_change_when_actors_run_at_low_cpu_priority() -> None:
     actors = {"store-1": {"role": "store", "niceness": 15}, "supervisor": {"role": "supervisor"}}
-    assert "RAY_worker_niceness=0" in niceness_in_words(actors)
-    assert niceness_in_words(actors | {"store-1": {"role": "store", "niceness": 0}}) == ""
+    assert "RAY_worker_niceness=0" in text_of(low_priority, actors)
+    assert text_of(low_priority, actors | {"store-1": {"role": "store", "niceness": 0}}) == ""
 
 
 def test_adding_stores_is_complete_once_the_new_stores_are_open() -> None:
@@ -192,27 +196,27 @@ def test_a_restarted_store_is_polled_until_it_knows_the_other_addresses() -> Non
 def test_an_unresponsive_actor_is_named_with_the_reason_and_advice() -> None:
     watched = {"store-2": "connected", "store-3": "waits for 10.0.0.3: no Ray node is alive there"}
     supervisor = {"role": "supervisor", "watched": watched, "processes": {"store-2": 4711}}
-    assert missing_in_words({"missing": [], "actors": {}}) == ""
-    hangs = missing_in_words({"missing": ["store-2"], "actors": {"supervisor": supervisor}})
+    assert text_of(missing_actors, {"missing": [], "actors": {}}) == ""
+    hangs = text_of(missing_actors, {"missing": ["store-2"], "actors": {"supervisor": supervisor}})
     assert "store-2 (connected)" in hangs
     assert "`kill -9 4711` on its machine" in hangs
-    away = missing_in_words({"missing": ["store-3"], "actors": {"supervisor": supervisor}})
+    away = text_of(missing_actors, {"missing": ["store-3"], "actors": {"supervisor": supervisor}})
     assert "store-3 (waits for 10.0.0.3: no Ray node is alive there)" in away
     assert "kill" not in away
     alone = {"missing": ["supervisor"], "actors": {}, "data": "/data", "ray": {"address": "h:1", "temp_dir": "/tmp/ray"}}
-    assert "Ray's head is down: `trilogue up --data /data`" in missing_in_words(alone)
+    assert "Ray's head is down: `trilogue up --data /data`" in text_of(missing_actors, alone)
 
 
 def test_a_lost_ray_head_is_reported_before_ray_stops_the_actors() -> None:
     own: dict[str, Any] = {"data": "/data", "ray": {"address": "h:1", "temp_dir": "/tmp/ray", "answers": True}}
-    assert head_in_words(own) == head_in_words({"ray": None}) == ""
+    assert text_of(head_problems, own) == text_of(head_problems, {"ray": None}) == ""
     own["ray"]["answers"] = False
-    assert head_in_words(own).endswith("after losing it: `trilogue up --data /data`")
+    assert text_of(head_problems, own).endswith("after losing it: `trilogue up --data /data`")
     own["ray"]["temp_dir"] = ""
-    assert "no actor, worker or gateway can restart" in head_in_words(own)
-    assert "an empty head stops all actors" in head_in_words(own)
+    assert "no actor, worker or gateway can restart" in text_of(head_problems, own)
+    assert "an empty head stops all actors" in text_of(head_problems, own)
     without_head = {**own, "missing": ["store-1"], "actors": {"supervisor": {"role": "supervisor"}}}
-    assert missing_in_words(without_head) == "not responding: store-1. Nothing restarts until Ray's head is back"
+    assert text_of(missing_actors, without_head) == "not responding: store-1: nothing restarts until Ray's head is back"
     assert not healthy({**own, "missing": [], "partitions": [], "stores": []})
 
 

@@ -14,7 +14,7 @@ from trilogue.client import DirectoryUnusable, InvalidSettings, RetentionPolicy
 from trilogue.cluster.config.descriptions import describe_policy
 from trilogue.cluster.config.settings import open_data, option_text, settings_of
 from trilogue.cluster.files import ClusterRecord, read_record, write_record
-from trilogue.cluster.health.problems import retention_in_words
+from trilogue.cluster.health.problems import paused_retention
 
 TYPED = ["tokens-*=1h", "chat-*=1y", "order-*=forever", "log-*=last:100", "it's-*= LAST 5 + 90m"]
 RULES = ("tokens-*", 3600, 0), ("chat-*", 365 * 86_400, 0), ("order-*", 0, 0), ("log-*", 0, 100), ("it's-*", 5400, 5)
@@ -93,4 +93,4 @@ def test_status_describes_each_rule_and_names_actors_that_are_too_old() -> None:
         "supervisor": {"role": "supervisor", "version": 7, "keep_rules": RULES},
         "session-1": {"role": "session", "version": 5},
     }
-    assert retention_in_words(actors).endswith("messages that the rules keep: upgrade session-1")
+    assert next(paused_retention(actors)).text.endswith("messages that the rules keep: upgrade session-1")

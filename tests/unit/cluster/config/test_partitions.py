@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from trilogue.cluster.config.partitions import space_problem
-from trilogue.cluster.health.problems import saturation_in_words
+from trilogue.cluster.health.problems import saturation
 
 GIB = 1 << 30
 
@@ -36,6 +36,6 @@ def test_a_division_needs_room_for_a_second_set_of_logs(stores, short) -> None:
 @pytest.mark.parametrize(("cores", "advice"), [(0.5, ""), (0.97, "trilogue up --data /data --partitions 4`")])
 def test_more_partitions_are_advised_when_a_session_actor_uses_its_whole_core(cores, advice) -> None:
     actors = {f"session-{k}": {"role": "session", "partition": k, "busy_cores": k * cores} for k in range(2)}
-    text = saturation_in_words({"actors": actors, "partitions": [{}, {}], "data": "/data"})
+    text = "".join(one.text for one in saturation({"actors": actors, "partitions": [{}, {}], "data": "/data"}))
     assert text.partition("run `")[2] == advice
     assert text.startswith("partition 1 ") == bool(advice)

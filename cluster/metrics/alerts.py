@@ -1,0 +1,33 @@
+"""Derives the Prometheus alert rules from the kinds of problems."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from trilogue.cluster.health.kinds import KINDS, NO_METRICS, Kind
+from trilogue.cluster.metrics.definitions import PREFIX
+
+
+def alert_name(kind: Kind) -> str:
+    """Return the name of the alert that reports this kind."""
+    return "Trilogue" + (kind.shares_alert_of or kind.name).title().replace("_", "")
+
+
+def alert_rules() -> dict[str, Any]:
+    """Return the contents of the Prometheus rule file."""
+    return {"groups": [{"name": "trilogue", "rules": [_rule(kind) for kind in KINDS.values() if not kind.shares_alert_of]}]}
+
+
+def _rule(kind: Kind) -> dict[str, Any]:
+    names = "|".join(one.name for one in KINDS.values() if alert_name(one) == alert_name(kind))
+    labels = ", ".join(filter(None, ("system", kind.about)))
+    query = kind.query.replace("$problem", f'max by ({labels}) (@problems{{kind=~"{names}"}}) > 0')
+    text = f"{'' if kind is NO_METRICS else '{system}: '}{kind.summary}: {kind.remedy}"
+    return {
+        "alert": alert_name(kind),
+        "expr": query.replace("@", PREFIX),
+        "for": kind.lasts,
+        "labels": {"severity": kind.severity},
+        "annotations": {"summary": re.sub(r"{(\w+)}", r"{{ $labels.\1 }}", text)},
+    }

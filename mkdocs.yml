@@ -198,7 +198,8 @@ nav:
           - Disks: reference/operations/disks.md
           - Hung and sleeping calls: reference/operations/hung-actors.md
           - Commands for failed calls: reference/operations/failed-calls.md
-          - Metrics and alerts: reference/operations/metrics.md
+          - Problems and alerts: reference/operations/problems.md
+          - Metrics: reference/operations/metrics.md
           - The console: reference/operations/console.md
           - Rights: reference/operations/rights.md
           - Kinds of stored data: reference/operations/stored-data.md

@@ -125,8 +125,8 @@ def status(
     named = named_by(address, data)
     of_system = [one for one in of_system if group in (None, one.subject)]
     problems = worst_first([*of_system, *(problem for one in groups for problem in problems_of_group(one, named))])
-    report = {"groups": groups, "problems": [one.as_json() for one in problems]}
-    end_with(report, json, lambda _: _print_groups(groups, problems, named), passes("handlers status", problems))
+    listed, ok = [one.as_json() for one in problems], passes("handlers status", problems)
+    end_with({"groups": groups, "problems": listed}, json, lambda _: _print_groups(groups, problems, named), ok)
 
 
 def _add_order(what: operator_commands.Order) -> None:

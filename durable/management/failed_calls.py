@@ -6,7 +6,7 @@ The lists lead to the actors, and their notes decide. So the cost depends on the
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Iterable, Sequence
+from collections.abc import AsyncGenerator, Collection, Iterable, Sequence
 from contextlib import aclosing
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -19,12 +19,14 @@ from trilogue.actors.protocol.format.wire_messages import CONTINUATIONS_SINCE
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.commits.failures.erasing import deletions_of, is_withdrawn
-from trilogue.client.commits.failures.kept import log_time_us, read_failures, read_published, runs_in
+from trilogue.client.commits.failures.kept import entries_in, log_time_us, read_failures, read_published, runs_in
 from trilogue.client.commits.failures.notes import (
     ActorFailures,
     FailureNote,
     ListedFailure,
+    Shelf,
     all_lists,
+    notes_of,
     shelf_of,
     unpack_listed,
 )
@@ -170,11 +172,14 @@ class PartitionFailures:
         self._since_us = 0 if query.since is None else microseconds_of(query.since, now_us)
         self._until_us = None if query.until is None else microseconds_of(query.until, now_us)
         self._actors: dict[str, ActorFailures] = {}
+        self._notes_since_us = 0  # Earlier notes are not read, because a failure's notes follow its entry.
+        self._whole: set[str] = set()  # The actors of which they were read after all.
         self._parents = Parents(access.parts)
 
     async def read(self, lists: Sequence[SessionBounds]) -> list[OpenFailedCall]:
         found: dict[tuple[str, int, int], OpenFailedCall] = {}
-        for bounds in lists:
+        for began_us, bounds in sorted([(await self._began_us(one), one) for one in lists]):
+            self._notes_since_us = began_us
             unclosed: set[tuple[str, int, int]] = set()
             async with aclosing(self._pages(bounds)) as pages:
                 async for entries in pages:
@@ -184,6 +189,28 @@ class PartitionFailures:
                     if self._query.limit is not None and len(unclosed) >= self._query.limit:
                         break
         return [*found.values()]
+
+    async def _began_us(self, bounds: SessionBounds) -> int:
+        """Return when the first of these entries was stored, or 0 if it is trimmed."""
+        first = await entries_in(self._access, SeqRange(bounds.session, bounds.first_seq - 1, bounds.first_seq))
+        return first[0].stored_at_us if first else 0
+
+    async def _read_new(self, sessions: Collection[str]) -> None:
+        new = {session: ActorFailures(session) for session in sessions}
+        places = {notes_of(self._names, session, shelf): (actor, shelf) for session, actor in new.items() for shelf in Shelf}
+        since = await self._access.history.seek(places, _EPOCH + timedelta(microseconds=self._notes_since_us))
+        for name, (actor, shelf) in places.items():
+            actor.read_upto[shelf] = since[name].seq - 1
+        await read_published(self._access, self._names, [*new.values()])
+        self._actors |= new
+
+    async def _read_whole(self, sessions: set[str]) -> None:
+        """Also read the earlier notes of these actors, whose chains have earlier failures."""
+        actors = [self._actors[session] for session in sessions - self._whole]
+        for actor in actors:
+            actor.read_upto = dict.fromkeys(Shelf, 0)
+        await read_published(self._access, self._names, actors)
+        self._whole |= sessions
 
     async def _pages(self, bounds: SessionBounds) -> AsyncGenerator[list[ListedFailure], None]:
         """Yield the selected entries of a list, the newest pages first."""
@@ -209,9 +236,7 @@ class PartitionFailures:
 
     async def _open_among(self, entries: Sequence[ListedFailure]) -> dict[tuple[str, int, int], OpenFailedCall]:
         actors = self._actors
-        new = {one.session: ActorFailures(one.session) for one in entries if one.session not in actors}
-        actors |= new
-        await read_published(self._access, self._names, [*new.values()])
+        await self._read_new({one.session for one in entries if one.session not in actors})
         unpublished = {one.session for one in entries if (one.seq, one.failed_us) not in actors[one.session].by_time}
         await read_failures(self._access, self._names, [actors[session] for session in unpublished])
         notes, settled = {}, {}
@@ -225,6 +250,7 @@ class PartitionFailures:
                 notes[entry.session, entry.seq, entry.failed_us] = actor, note
             elif self._with_settled and actor.is_settled(note):
                 settled[entry.session, entry.seq, entry.failed_us] = note
+        await self._read_whole({actor.session for actor, note in notes.values() if note.seq != note.continuation.seq})
         deletions = await deletions_of(self._access, self._names, {actor.session for actor, _ in notes.values()})
         for key, (actor, note) in [*notes.items()]:  # No worker may have erased these yet.
             if await is_withdrawn(self._access, self._names, actor, note.continuation, deletions[actor.session]):

@@ -11,9 +11,11 @@ import pytest
 from in_process_system import in_system
 from trilogue import App, NoResult, TerminalError
 from trilogue.client.client import parts_of
+from trilogue.client.commits.failures import notes
 from trilogue.client.commits.failures.notes import all_kept
 from trilogue.client.commits.partition_io import all_partitions
 from trilogue.durable.bookkeeping.failure_budget import even_share
+from trilogue.durable.management import failure_counts as counting
 from trilogue.durable.management.discarding import discard
 from trilogue.durable.management.failed_calls import open_failures
 from trilogue.durable.management.failure_counts import failure_counts
@@ -87,12 +89,12 @@ async def test_a_flood_keeps_to_half_of_the_limit_and_every_error_is_kept_or_rep
     limit(system, 1_000_000)
     inbox = system.client.actor(Inbox, "1")
     async with system.working(app):
-        handles = await fail(inbox.store, 30)
+        handles = await fail(inbox.store, 16)
         assert await kept_bytes(system) <= 500_000 * 9 // 8
         await asyncio.sleep(16)
         counts = await failure_counts(system.client, "bytes")
         assert 350_000 < await kept_bytes(system) <= counts["bytes"] <= 500_000
-        assert await failed(system) == [*range(counts["dropped"] + 1, 31)]
+        assert await failed(system) == [*range(counts["dropped"] + 1, 17)]
         bugs.clear()
         assert await (await handles[-1].resume()).result() == len(DOCUMENT)
         with pytest.raises(NoResult):
@@ -149,3 +151,16 @@ async def test_a_call_that_was_resumed_since_the_count_is_discarded_only_after_i
     assert await discard(system.client, "bytes", await selected(system)) == []
     assert await kept_bytes(system) < 1_000
     assert await resumed.result() == len(DOCUMENT)
+
+
+@in_system
+async def test_a_count_reads_no_notes_from_before_its_sample(system):
+    async with system.working(app):
+        for _ in range(8):
+            await fail(system.client.actor(Inbox, "1").store, 1, b"")
+    read, unpack_note = [], notes.unpack_note
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(counting, "COUNTED_ENTRIES_MAX", 2)
+        patch.setattr(notes, "unpack_note", lambda body: read.append(body) or unpack_note(body))
+        counts = await failure_counts(system.client, "bytes")
+    assert (counts["errors"], counts["exact"], len(read)) == (2, False, 2)

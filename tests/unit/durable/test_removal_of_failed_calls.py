@@ -248,7 +248,7 @@ async def test_a_scheduled_call_is_gone_after_a_forgetting_that_knows_no_failed_
     async def fail_later(card: bytes) -> None:
         async with system.working(app):
             await order(system).pay_later.schedule(after=1)(card)
-            while not await failed(system):
+            while not await failed(system):  # noqa: ASYNC110  (A schedule is due by the real clock.)
                 await asyncio.sleep(1)
             await asyncio.sleep(1)
 

@@ -284,7 +284,7 @@ def test_a_step_that_keeps_failing(operator, shop, monkeypatch):
 
     @app.on("mail/*")
     async def deliver(event, ctx):
-        await ctx.step(refuse, retry=RetryPolicy(first_delay_s=5))
+        await ctx.once("send", refuse, retry=RetryPolicy(first_delay_s=5))
 
     with app.start():
         client.send("mail/1", b"")

@@ -14,7 +14,8 @@ from pathlib import Path
 from time import monotonic
 from typing import Any, Final
 
-from trilogue.actors.net.tls import CERTIFICATE, read_pem
+from trilogue.actors.net.tls import CERTIFICATE, check_actors_files, read_pem
+from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.runtime import system_calls
 
 SYNCS: Final = 30
@@ -51,6 +52,10 @@ def checkup(directory: str, tls: str = "") -> dict[str, Any]:
         found["certificate"] = b""
         with contextlib.suppress(OSError):
             found["certificate"] = read_pem(Path(tls, CERTIFICATE))
+        try:
+            check_actors_files(tls, mutual=False)
+        except TrilogueError as error:
+            found["certificate_problem"] = str(error)
     try:
         disk = shutil.disk_usage(directory)
         return found | {"bytes": disk.total, "bytes_free": disk.free, "syncs_s": sorted(time_syncs_s(directory, SYNCS))}

@@ -186,19 +186,29 @@ def _load(directory: Path, accepts: bool, mutual: bool) -> tuple[ssl.SSLContext,
     if accepts:
         context.num_tickets = 0
         context.verify_mode = ssl.CERT_REQUIRED if mutual else ssl.CERT_NONE
+    has_own = accepts or os.path.exists(directory / CERTIFICATE)
     try:
         with for_openssl(directory / AUTHORITY) as authority:
             context.load_verify_locations(authority)
-        if accepts or (directory / CERTIFICATE).exists():
+        if has_own:
             with for_openssl(directory / CERTIFICATE) as certificate, for_openssl(directory / KEY) as key:
                 context.load_cert_chain(certificate, key, password="")  # never prompt for a password
         name = read_text(directory / NAME_FILE).strip() if (directory / NAME_FILE).exists() else NAME
         context.wrap_bio(ssl.MemoryBIO(), ssl.MemoryBIO(), accepts, None if accepts else name)  # raises if `name` is invalid
     except (OSError, ValueError) as error:
-        needs = f"{AUTHORITY}, {CERTIFICATE} and {KEY}" if accepts else AUTHORITY
-        what = f"the certificates in {directory} cannot be used ({getattr(error, 'strerror', error)})"
-        raise NotAuthorized(f"{what}: it needs {needs}, as `trilogue certs` makes them") from None
+        raise NotAuthorized(f"the certificates in {directory} cannot be used {_cause(error, has_own)}") from None
     return context, name
+
+
+def _cause(error: OSError | ValueError, has_own: bool) -> str:
+    """Return why `_load` has failed, and the remedy. `has_own` is whether this side shows a certificate."""
+    if getattr(error, "reason", None) == "KEY_VALUES_MISMATCH":
+        return f"({CERTIFICATE} was issued for another {KEY}): copy both files from the directory where it was issued"
+    cause = str(getattr(error, "strerror", None) or error)
+    if file := getattr(error, "filename", None):
+        cause = f"{Path(file).name}: {cause}"
+    needs = f"{AUTHORITY}, {CERTIFICATE} and {KEY}" if has_own else AUTHORITY
+    return f"({cause}): it needs {needs}, as `trilogue certs` makes them"
 
 
 def read_pem(path: str | os.PathLike[str]) -> bytes:

@@ -40,11 +40,13 @@ def certs(
     days: Annotated[int, days_option("Validity, such as 90 (days), 2w or 1y.", least=1, most=3_650)] = 365,
     json: Json = False,
 ) -> None:
-    from trilogue.cli.operations.certs import issue
+    from trilogue.cli.operations.certs import issue_and_compare
 
-    made = issue(directory.absolute(), client, days)
+    made, changed = issue_and_compare(directory.absolute(), client, days)
     up = shell_command_line("up", "--tls", made)
     use = f"TRILOGUE_TLS_DIR={shell_word(made)}" if client else f"copy it to each machine, then start with `{up}`"
+    if changed:
+        use = f"copy {' and '.join(changed)} to {'the client' if client else 'each machine'}; nothing needs a restart"
     summary = f"{made} is valid for {counted(days, 'day')}: {use}"
     end_with({"directory": str(made), "days": days}, json, summary)
 

@@ -89,5 +89,8 @@ def _rotate(address: str | None, data: Path | None, json: bool, summary: str, *,
     system = locate(address, data)
     system.trust.need_all_rights("rotate tokens")
     with reporting_interruption("rotating the token", "`trilogue doctor` shows how many tokens are valid"):
-        run(rotate_token(system, is_new))
-    end_with({"tokens": 2 if is_new else 1}, json, summary)
+        has_changed = run(rotate_token(system, is_new))
+    if not has_changed:
+        first = shell_command_line("tokens", "rotate", *named_by(address, data))
+        summary = f"nothing was revoked, because the system has only one token. To replace that token, first run `{first}`"
+    end_with({"tokens": 2 if is_new else 1, "changed": has_changed}, json, summary)

@@ -10,6 +10,7 @@ not match.
 
 from __future__ import annotations
 
+import os
 import re
 import secrets
 from datetime import UTC, datetime, timedelta
@@ -22,7 +23,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from trilogue.actors.net.tls import AUTHORITY, CERTIFICATE, KEY, NAME, read_pem
+from trilogue.actors.net.tls import AUTHORITY, CERTIFICATE, FILES, KEY, NAME, file_mark, read_pem
 from trilogue.actors.protocol.errors import DirectoryUnusable, UsageError
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import make_directory, write_whole
@@ -38,7 +39,7 @@ def issue(directory: Path, client: str | None = None, days: int = 365) -> Path:
     """
     if client is not None and not re.fullmatch(r"\w[\w.-]{0,63}", client, re.ASCII):
         raise UsageError(f"--client {client!r}: use at most 64 letters, digits, '-', '.' and '_'")
-    own = directory / "clients" / client if client is not None else directory / "system"
+    own = _directory_of(directory, client)
     if not (directory / "authority" / AUTHORITY).exists() or not (own / KEY).exists():
         refuse_root(directory, "authority")
     if own.exists() and not (own / KEY).exists():
@@ -60,6 +61,19 @@ def issue(directory: Path, client: str | None = None, days: int = 365) -> Path:
         write_whole(own / AUTHORITY, pem + trusted, keeps_owner=True)
     write_whole(own / CERTIFICATE, draft.sign(signer, SHA256()).public_bytes(Encoding.PEM), keeps_owner=True)
     return own
+
+
+def issue_and_compare(directory: Path, client: str | None, days: int) -> tuple[Path, list[str]]:
+    """Like `issue`, but also return the files that a renewal has changed. The first issue has no such files."""
+    own = _directory_of(directory, client)
+    is_renewal = os.path.exists(own / CERTIFICATE)
+    marks = {name: file_mark(str(own / name)) for name in FILES}
+    issue(directory, client, days)
+    return own, [name for name in FILES if is_renewal and file_mark(str(own / name)) != marks[name]]
+
+
+def _directory_of(directory: Path, client: str | None) -> Path:
+    return directory / "clients" / client if client is not None else directory / "system"
 
 
 def _authority(directory: Path) -> tuple[x509.Certificate, Key]:

@@ -9,10 +9,14 @@ from trilogue.cluster.status import gather_running, record_in
 from trilogue.cluster.status_types import SystemStatus
 
 
-async def rotate_token(system: LocatedSystem, is_new: bool) -> None:
-    """Add a second token, or retire the older one. Raises the errors of `request_supervisor`."""
+async def rotate_token(system: LocatedSystem, is_new: bool) -> bool:
+    """Add a second token, or retire the older one. Return False if there was none to retire.
+
+    Raises the errors of `request_supervisor`.
+    """
     await check_system_responds(system)
-    before = record_in(await gather_running(system))
+    found = await gather_running(system)
+    before = record_in(found)
 
     def is_done(status: SystemStatus) -> bool:
         # Two valid tokens prove nothing, because an earlier command may have added the second.
@@ -21,3 +25,4 @@ async def rotate_token(system: LocatedSystem, is_new: bool) -> None:
         return has_changed and all(one.get("tokens") == (2 if is_new else 1) for one in status["actors"].values())
 
     await request_supervisor(system, MessageType.ROTATE, is_new, is_done=is_done)
+    return is_new or any(one.get("tokens") != 1 for one in found["actors"].values())

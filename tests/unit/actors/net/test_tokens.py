@@ -22,6 +22,7 @@ from trilogue.actors.net.tls import Tls, check_actors_files
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB, Limits
+from trilogue.cli import main as cli
 from trilogue.cli.operations.certs import issue
 from trilogue.client import NotAuthorized, ProtocolError, Rights, new_token
 from trilogue.cluster.files import ClusterRecord
@@ -110,6 +111,25 @@ def test_startup_check_refuses_certificates_that_actors_cannot_use(certs: dict[s
     for name in ("client", "authority", "empty"):
         with pytest.raises(NotAuthorized):
             check_actors_files(certs[name], False)
+
+
+def test_unusable_certificates_are_refused_with_the_file_that_is_at_fault(certs: dict[str, str]) -> None:
+    shutil.copy(Path(certs["foreign"], "tls.crt"), certs["system"])
+    Path(certs["client"], "tls.key").unlink()
+    for name, says in (("system", "tls.crt was issued for another tls.key"), ("client", r"\(tls.key: No such file.* and tls.key")):
+        with pytest.raises(NotAuthorized, match=says):
+            Tls(certs[name], len, accepts=False)
+
+
+def test_a_renewal_names_the_files_to_copy(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    def renew() -> str:
+        assert cli.run(["certs", str(tmp_path)]) == 0
+        return capsys.readouterr().out
+
+    assert "trilogue up --tls" in renew()
+    assert "copy tls.crt to each machine; nothing needs a restart" in renew()
+    (tmp_path / "system" / "tls.key").unlink()
+    assert "copy tls.crt and tls.key to each machine" in renew()
 
 
 @in_loop

@@ -1,4 +1,4 @@
-"""A rotation whose first response is lost."""
+"""What a rotation reports if its first response is lost, or if it has nothing to do."""
 
 import asyncio
 import contextlib
@@ -9,6 +9,8 @@ import pytest
 
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.format.wire_messages import Code
+from trilogue.cli import main as cli
+from trilogue.cli.commands import tokens as commands
 from trilogue.cli.operations import token_rotation
 from trilogue.client import Unavailable
 from trilogue.cluster import changes
@@ -35,3 +37,13 @@ def test_a_refused_retry_is_a_success_only_if_this_command_has_added_the_token(m
     rotate(status(0, 1), status(1, 2))
     with pytest.raises(Unavailable, match="two tokens are valid already"):
         rotate(status(1, 2), status(1, 2))
+
+
+@pytest.mark.parametrize(("tokens", "says"), [(2, "only the newest token is valid"), (1, "nothing was revoked")])
+def test_retire_says_whether_it_has_revoked_a_token(monkeypatch, capsys, tokens, says):
+    monkeypatch.setattr(commands, "locate", mock.Mock())
+    monkeypatch.setattr(token_rotation, "gather_running", mock.AsyncMock(return_value=status(1, tokens)))
+    for name in ("check_system_responds", "request_supervisor"):
+        monkeypatch.setattr(token_rotation, name, mock.AsyncMock())
+    assert cli.run(["tokens", "retire"]) == 0
+    assert says in capsys.readouterr().out

@@ -92,5 +92,5 @@ def _rotate(address: str | None, data: Path | None, json: bool, summary: str, *,
         has_changed = run(rotate_token(system, is_new))
     if not has_changed:
         first = shell_command_line("tokens", "rotate", *named_by(address, data))
-        summary = f"nothing was revoked, because the system has only one token. To replace that token, first run `{first}`"
+        summary = f"only one token was valid already, so this command has revoked nothing. To replace it, first run `{first}`"
     end_with({"tokens": 2 if is_new else 1, "changed": has_changed}, json, summary)

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from trilogue.actors.config import AddressBook
-from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.errors import DataError, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.process import end_process
 from trilogue.client.connection.ray_calls import call_ray
@@ -184,13 +184,26 @@ class RayDeployment:
         places = Places(hosts, known | choose_ports(new, self._desired.host, 0, {}))
         record = record._replace(places=places, changes=record.changes + 1)
         homes = [node for node in nodes if node.host in hosts.values()]
-        self._check_new([node for node in homes if node.host not in self._hosts.values()])
+        joining = [node for node in homes if node.host not in self._hosts.values()]
+        self._check_certificates(joining, record)
+        self._check_new(joining)
         self._write(homes, machines.keep, self._desired.data, System(record, token or self._desired.token))
         if token:
             self._use_tokens(System(record, token), self._others_with_data(nodes))
         if (run_file := files.find_run_file(Path(self._desired.data))) is not None:  # Commands on new machines need this file.
             self._write(homes, machines.note, run_file)
         return self.adopt(record)
+
+    def _check_certificates(self, nodes: list[RayNode], record: ClusterRecord) -> None:
+        """Raise `Unavailable` if a node lacks the certificates. Nobody could reach its stores, not even to read their logs."""
+        for node in nodes if record.tls else ():
+            try:
+                on_each([node], machines.check_tls, record)
+            except DataError:
+                self._refused = {node.host}
+                raise Unavailable(
+                    f"{node.host} gets no stores until it has usable certificates: copy {record.tls} to it from another machine"
+                ) from None
 
     def _check_new(self, nodes: list[RayNode]) -> None:
         """Raise `Unavailable` or `WrongCluster`, unless each of these nodes says that no other system has its directory."""

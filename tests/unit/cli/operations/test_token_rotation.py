@@ -39,7 +39,7 @@ def test_a_refused_retry_is_a_success_only_if_this_command_has_added_the_token(m
         rotate(status(1, 2), status(1, 2))
 
 
-@pytest.mark.parametrize(("tokens", "says"), [(2, "only the newest token is valid"), (1, "nothing was revoked")])
+@pytest.mark.parametrize(("tokens", "says"), [(2, "only the newest token is valid"), (1, "has revoked nothing")])
 def test_retire_says_whether_it_has_revoked_a_token(monkeypatch, capsys, tokens, says):
     monkeypatch.setattr(commands, "locate", mock.Mock())
     monkeypatch.setattr(token_rotation, "gather_running", mock.AsyncMock(return_value=status(1, tokens)))

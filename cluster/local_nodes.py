@@ -70,8 +70,19 @@ def node_data() -> Path | None:
     return directories.pop() if len(directories) == 1 else None
 
 
+def _heads_of(data: Path) -> list[str]:
+    return [head for head, directory in own_nodes().items() if directory.resolve() == data.resolve()]
+
+
+def head_of(data: Path) -> str | None:
+    """Return the head of this user's node for the directory, if there is one. Raises `LaunchError` if there are several."""
+    heads = _heads_of(data)
+    if len(heads) > 1:
+        raise LaunchError(f"{data} has nodes of the Rays at {' and '.join(heads)}: choose one with --ray-address")
+    return heads[0] if heads else None
+
+
 def forget_witnesses(data: Path) -> None:
     """Let a head on this machine start although it reaches no other machine of the system in `data`."""
-    for head, directory in own_nodes().items():
-        if directory.resolve() == data.resolve():
-            witness_file(head).unlink(missing_ok=True)
+    for head in _heads_of(data):
+        witness_file(head).unlink(missing_ok=True)

@@ -39,7 +39,7 @@ from trilogue.cluster.files import (
     writable_user_run_file,
 )
 from trilogue.cluster.former_ray import move_advice
-from trilogue.cluster.local_nodes import forget_witnesses, node_data
+from trilogue.cluster.local_nodes import forget_witnesses, head_of, node_data
 from trilogue.cluster.locate import LocatedSystem, local_run_file, locate, run_file_behind, wait_for
 from trilogue.cluster.machines import adopt, living_nodes, note, on_each
 from trilogue.cluster.on_ray.head import (
@@ -129,6 +129,8 @@ def _up(settings: Settings, ray_address: str | None, timeout_s: float, progress:
     make_directory(settings.data)
     with start_lock(settings.data):
         run_file = find_alive(settings.data, progress)
+        if run_file is None and ray_address is None:
+            ray_address = head_of(settings.data)  # A private Ray would put all copies on this one of the cluster's machines.
         joins = run_file is None or _has_other_head(run_file, ray_address)
         if joins:
             run_file = _join(settings, ray_address, progress)

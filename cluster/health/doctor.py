@@ -226,7 +226,10 @@ def of_machines(machines: Mapping[str, Mapping[str, Any]]) -> Iterator[Finding]:
         yield _check(kinds.FEW_OPEN_FILES, where, f"{most:,} at most", advice if 0 <= most < OPEN_FILES_MIN else "")
         if "ray_memory_monitor" in facts:
             yield from _of_memory(where, facts)
-        if "certificate" in facts:
+        if problem := facts.get("certificate_problem"):
+            advice = "correct the files, because the next process that starts on that machine cannot connect"
+            yield _check(kinds.CERTIFICATE_EXPIRING, where, problem, advice)
+        elif "certificate" in facts:
             yield _of_certificate(where, facts["certificate"])
     advice = "install the same versions on all machines" if len(versions) > 1 else ""
     for found, hosts in versions.items():

@@ -374,6 +374,11 @@ def check_ray_accepts_token(address: str) -> None:
             if f"RuntimeError: {VERSION_MISMATCH}" in line:
                 raise LaunchError(f"cannot join Ray at {address}: {mismatch_in_words(process.stdout.read())}")
             last = line.strip() or last
+        if process.wait() == -signal.SIGKILL:
+            raise LaunchError(
+                f"joining the Ray at {address} took more than {DEFAULT_LIMITS.ray_welcome_ms / 1000:g} s: its head or this "
+                f"machine may be overloaded, so try again. Ray's last output: {last}"
+            )
         raise LaunchError(f"the Ray at {address} does not accept the connection: {last}")
     finally:
         watchdog.cancel()

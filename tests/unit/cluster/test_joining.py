@@ -1,17 +1,19 @@
 """A node joins under a reachable address or says why it cannot, and commands on its machine find its system."""
 
 import os
+from types import SimpleNamespace
 
 import click
 import pytest
 
 from trilogue.actors.protocol.errors import LaunchError, SettingsDiffer, Unavailable
-from trilogue.cli.operations.up_down import check_same
+from trilogue.cli.operations.up_down import check_same, up
 from trilogue.cluster.config import hosts
 from trilogue.cluster.config.settings import settings_of
 from trilogue.cluster.files import RayRun, RunFile
 from trilogue.cluster.local_nodes import only_node_of
 from trilogue.cluster.locate import locate
+from trilogue.cluster.on_ray import head
 from trilogue.cluster.on_ray.node import without_head_options
 from trilogue.cluster.on_ray.start_failures import BAD_OPTION, MAY_PASS, REFUSED, failure_of
 
@@ -67,6 +69,30 @@ def test_other_nodes_leave_out_the_options_of_a_head():
 )
 def test_only_a_failure_that_may_pass_is_retried(error, code, words):
     assert (failure_of(error).code, words in failure_of(error).reason) == (code, True)
+
+
+def test_a_slow_join_is_not_reported_as_a_refusal(monkeypatch):
+    monkeypatch.setattr(head, "DEFAULT_LIMITS", SimpleNamespace(ray_welcome_ms=1))
+    with pytest.raises(LaunchError, match="may be overloaded, so try again"):
+        head.check_ray_accepts_token("127.0.0.1:1")
+
+
+def test_up_on_the_data_of_a_node_joins_its_ray_and_starts_no_private_one(tmp_path, monkeypatch):
+    def join(address):
+        raise LaunchError(f"joins {address}")
+
+    for name in ("HOME", "XDG_STATE_HOME", "XDG_DATA_HOME"):
+        monkeypatch.setenv(name, str(tmp_path))
+    monkeypatch.setattr("trilogue.cluster.local_nodes.SOCKET_PREFIX", f"test node {os.getpid()} ")
+    monkeypatch.setattr("trilogue.cli.operations.up_down.is_connected", lambda: False)
+    monkeypatch.setattr("trilogue.cli.operations.up_down.join", join)
+    monkeypatch.setattr("trilogue.cli.operations.up_down._start", lambda *_: "a private Ray")
+    data = tmp_path / "data"
+    with only_node_of("127.0.0.1:1", data):
+        with pytest.raises(LaunchError, match=r"joins 127\.0\.0\.1:1"):
+            up(settings_of(data=data), None, 10, print)
+        with only_node_of("127.0.0.1:2", data), pytest.raises(LaunchError, match="choose one with --ray-address"):
+            up(settings_of(data=data), None, 10, print)
 
 
 def test_a_command_on_a_node_finds_the_system_or_says_what_to_pass(tmp_path, monkeypatch):

@@ -116,7 +116,10 @@ def test_startup_check_refuses_certificates_that_actors_cannot_use(certs: dict[s
 def test_unusable_certificates_are_refused_with_the_file_that_is_at_fault(certs: dict[str, str]) -> None:
     shutil.copy(Path(certs["foreign"], "tls.crt"), certs["system"])
     Path(certs["client"], "tls.key").unlink()
-    for name, says in (("system", "tls.crt was issued for another tls.key"), ("client", r"\(tls.key: No such file.* and tls.key")):
+    for name, says in (
+        ("system", "tls.crt was issued for another tls.key"),
+        ("client", r"\(tls.key: No such file.* and tls.key"),
+    ):
         with pytest.raises(NotAuthorized, match=says):
             Tls(certs[name], len, accepts=False)
 

@@ -128,6 +128,15 @@ def test_doctor_gives_advice_only_for_failed_checks(tmp_path: Path, change: dict
     assert {one.topic for one in findings if one.advice} == topics
 
 
+@pytest.mark.parametrize(("file", "says"), [("tls.crt", "issued for another tls.key"), ("ca.crt", "does not vouch")])
+def test_doctor_reports_certificate_files_that_do_not_belong_together(tmp_path: Path, file: str, says: str) -> None:
+    own, other = issue(tmp_path / "own"), issue(tmp_path / "other")
+    (own / file).write_bytes((other / file).read_bytes())
+    [finding] = [one for one in of_machines({"a": checkup(str(tmp_path), str(own))}) if one.topic == "certificate"]
+    assert says in finding.found
+    assert finding.advice
+
+
 def test_a_slow_response_is_not_mistaken_for_a_wrong_clock() -> None:
     assert not of_clock("a", 0, 8_000_000, 8_000_000).advice
     assert of_clock("a", 0, 8_000_000, 1_000).advice

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final
 
+from trilogue.durable.management.statuses import CallStatus
+
 if TYPE_CHECKING:
     from trilogue.durable.management.failing_calls import FailingSession
     from trilogue.durable.management.group_status import GroupStatus
@@ -12,9 +14,8 @@ PERSISTENT_S: Final = 10
 
 
 def persistently_failing(group: GroupStatus) -> list[FailingSession]:
-    """Return the sessions with a step that has been failing for `PERSISTENT_S`, unless they are in `parked` too.
+    """Return the sessions that have been failing for `PERSISTENT_S`.
 
     Health checks count only these, because a brief retry of a step is routine.
     """
-    parked = {one["session"] for one in group["parked"]}
-    return [one for one in group.get("failing", ()) if one["for_s"] >= PERSISTENT_S and one["session"] not in parked]
+    return [one for one in group.get("failing", ()) if one["status"] == CallStatus.FAILING and one["for_s"] >= PERSISTENT_S]

@@ -266,6 +266,7 @@ class StuckSessions(TypedDict):
     sessions: list[str]  # the few that have been stuck the longest
     for_s: float  # how long the first of them has been stuck
     needs_choice: NotRequired[bool]  # present only for parked calls that wait for `--anyway` or `--afresh`
+    has_failed: NotRequired[bool]  # present only for hung calls with an earlier attempt that has failed
 
 
 Severity = Literal["critical", "warning", "info"]

@@ -23,6 +23,7 @@ from trilogue.durable.management import group_status, operator_commands
 from trilogue.durable.management.failing_calls import FailingSession
 from trilogue.durable.management.failure_counts import failure_counts
 from trilogue.durable.management.group_status import FailedCounts, GroupStatus, HungSession, ParkedSession
+from trilogue.durable.management.statuses import CallStatus
 
 LOOK_S_MAX: Final = 3.0
 GROUPS_AT_ONCE: Final = 8
@@ -110,15 +111,19 @@ def _waiting(group: GroupStatus | None) -> int | None:
 
 def stuck_sessions(group: GroupStatus) -> Iterator[StuckSessions]:
     """Summarize each kind of stuck session that the group has, the most severe first. Paused sessions are not stuck."""
-    failed = [one for one in group["parked"] if not one["paused"]]
-    undecided = [one for one in failed if "needs_choice" in one]
+    parked, retrying, hung_retries = (
+        [one for one in group["parked"] if one["status"] == status]
+        for status in (CallStatus.PARKED, CallStatus.RETRYING, CallStatus.HUNG)
+    )
+    undecided, retried = [one for one in parked if "needs_choice" in one], {one["session"] for one in hung_retries}
     by_kind: list[tuple[StuckKind, Sequence[HungSession | ParkedSession | FailingSession]]] = [
         ("blocking", [one for one in group["hung"] if one.get("blocks_worker")]),
-        ("parked", [one for one in failed if one["retry_in_s"] is None and "needs_choice" not in one]),
+        ("parked", [one for one in parked if "needs_choice" not in one]),
         ("parked", undecided),
-        ("retrying", [one for one in failed if one["retry_in_s"] is not None]),
+        ("retrying", retrying),
         ("failing", persistently_failing(group)),
-        ("hung", [one for one in group["hung"] if not one.get("blocks_worker")]),
+        ("hung", hung_again := [one for one in group["hung"] if one["session"] in retried]),
+        ("hung", [one for one in group["hung"] if not one.get("blocks_worker") and one["session"] not in retried]),
     ]
     for kind, sessions in by_kind:
         if sessions:
@@ -131,7 +136,11 @@ def stuck_sessions(group: GroupStatus) -> Iterator[StuckSessions]:
                 sessions=[one["session"] for one in sessions[:SESSIONS_NAMED_MAX]],
                 for_s=sessions[0]["for_s"],
             )
-            yield {**stuck, "needs_choice": True} if sessions is undecided else stuck
+            if sessions is undecided:
+                stuck["needs_choice"] = True
+            if sessions is hung_again:
+                stuck["has_failed"] = True
+            yield stuck
 
 
 def all_problems(status: SystemStatus, groups: Groups, named: Sequence[object] = ()) -> list[Problem]:
@@ -158,12 +167,12 @@ def _group_problems(status: SystemStatus, groups: Groups) -> Iterator[Problem]:
 
 def problems_of_group(status: GroupStatus, named: Sequence[object] = (), *, is_up: bool = False) -> Iterator[Problem]:
     """Yield a group's problems. The options in `named` name the system, and `is_up` says that `trilogue up` has started it."""
-    group, behind = status["group"], status["behind"]
+    group, delayed = status["group"], status.get("delayed")
     details = shell_command_line("handlers", "status", *named, group)
     if not status["workers"]:
         yield _unserved(group, _waiting(status), named, is_up=is_up)
-    elif behind["oldest_s"] > 60 * BACKLOG_AGE_MINUTES_MAX and behind["oldest"] not in _held_up(status):
-        sentence = f"work has been waiting for {group} for {duration(behind['oldest_s'])}, in {behind['oldest']!r}"
+    elif delayed is not None and delayed["for_s"] > 60 * BACKLOG_AGE_MINUTES_MAX:
+        sentence = f"work has been waiting for {group} for {duration(delayed['for_s'])}, in {delayed['session']!r}"
         yield kinds.BACKLOG_OLD.problem(sentence, f"add workers, or see `{details}` for a limit that holds it back", group)
     yield from (_of_stuck(stuck, named) for stuck in stuck_sessions(status))
     if status["patterns_differ"]:
@@ -173,16 +182,6 @@ def problems_of_group(status: GroupStatus, named: Sequence[object] = (), *, is_u
         yield kinds.WORKER_WARNING.problem(sentence, f"`{details}` shows them", group)
     if "failed" in status:
         yield from _of_failed_calls(group, status["failed"], named)
-
-
-def _held_up(status: GroupStatus) -> set[str]:
-    """Return the sessions whose messages wait because they are stuck or paused, and not for lack of a worker's time."""
-    sessions: list[HungSession | ParkedSession | FailingSession] = [
-        *status["hung"],
-        *status["parked"],
-        *status.get("failing", ()),
-    ]
-    return {one["session"] for one in sessions}
 
 
 def _of_failed_calls(group: str, counts: FailedCounts | None, named: Sequence[object]) -> Iterator[Problem]:
@@ -252,10 +251,13 @@ def _of_stuck(stuck: StuckSessions, data: Sequence[object]) -> Problem:
     if stuck.get("needs_choice"):
         what = "whose parked call has been waiting for a choice"
         advice = f"`{details}` shows why; then choose {choices_in_words(group, first, data)}"
+    kind = _KIND_OF_STUCK[stuck["kind"]]
+    if stuck.get("has_failed"):
+        kind, what = kinds.SESSIONS_PARKED, "whose call has failed, and whose retry has made no progress"
     many = f"{'' if stuck['exact'] else 'at least '}{counted(count, 'session')}"
     since = f"for {'up to ' if count > 1 else ''}{duration(stuck['for_s'])}"
     sentence = f"{group} has {many} {what} {since} ({_listed([*map(repr, stuck['sessions'])], count)})"
-    return _KIND_OF_STUCK[stuck["kind"]].problem(sentence, advice, group)
+    return kind.problem(sentence, advice, group)
 
 
 def _listed(names: Sequence[str], count: int) -> str:

@@ -113,7 +113,7 @@ ROWS: Final = {
     "Handlers": (
         Panel("Workers", "short", _each("group", "handler_workers")),
         Panel("Messages behind", "short", _each("group", "handler_behind_messages")),
-        Panel("Oldest unhandled message", "s", _each("group", "handler_oldest_seconds")),
+        Panel("Oldest waiting work", "s", _each("group", "handler_oldest_seconds")),
         Panel("Parked sessions", "short", _each("group", "handler_parked_sessions")),
     ),
     "Slow and failing calls": (

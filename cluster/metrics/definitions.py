@@ -21,9 +21,10 @@ from trilogue.cluster.failing_steps import persistently_failing
 from trilogue.cluster.health.kinds import SILENT, Kind, Problem
 from trilogue.cluster.status import backfilling_replicas
 from trilogue.cluster.status_types import AnyActorStatus, AssignmentStatus, GatewayStatus, SupervisorStatus
+from trilogue.durable.management.statuses import CallStatus
 
 if TYPE_CHECKING:  # Every actor imports this module, and only workers need the client.
-    from trilogue.durable.management.group_status import GroupStatus, ParkedSession
+    from trilogue.durable.management.group_status import GroupStatus
 
 PREFIX: Final = "ray_trilogue_"
 PARKED_COUNTED_MAX: Final = 2_000
@@ -78,22 +79,18 @@ def _backup_age_s(status: SupervisorStatus) -> float | None:
     return backup["age_s"] if (backup := status.get("last_backup")) else None
 
 
-def _count_parked(is_wanted: Callable[[ParkedSession], bool]) -> Callable[[GroupStatus], int]:
-    """Count some of the parked sessions. Those that the status has left out are assumed to be like the others.
+def _count_parked(*statuses: CallStatus) -> Callable[[GroupStatus], int]:
+    """Count the failed sessions with these statuses. Those that the status has left out are assumed to be like the others.
 
     A session whose step keeps failing counts as one that is retrying.
     """
 
     def count(status: GroupStatus) -> int:
-        wanted = sum(map(is_wanted, status["parked"]))
+        wanted = sum(one["status"] in statuses for one in status["parked"])
         left_out = wanted and status.get("parked_more", 0) * wanted // len(status["parked"])
         return wanted + left_out + len(persistently_failing(status))
 
     return count
-
-
-def _is_retrying(parked: ParkedSession) -> bool:
-    return parked["retry_in_s"] is not None
 
 
 def _failed_calls(status: GroupStatus) -> dict[str, int]:
@@ -156,13 +153,14 @@ OF_THE_LEADER: Final[tuple[Metric[SupervisorStatus], ...]] = (
     Metric("register_spare_votes", "Voters beyond a majority; negative without a quorum", lambda s: s["register"]["may_lose"]),
     Metric("backup_age_seconds", "Age of the last complete backup; absent until there is one", _backup_age_s),
 )
+_RETRIED: Final = CallStatus.RETRYING, CallStatus.HUNG
 OF_GROUPS: Final[tuple[Metric[GroupStatus], ...]] = (
     Metric("handler_workers", "Workers of the group", lambda s: len(s["workers"])),
-    Metric("handler_behind_sessions", "Sessions with unhandled messages", lambda s: s["behind"]["sessions"]),
-    Metric("handler_behind_messages", "Unhandled messages", lambda s: s["behind"]["messages"]),
-    Metric("handler_oldest_seconds", "Age of the oldest unhandled message", lambda s: s["behind"]["oldest_s"]),
-    Metric("handler_parked_sessions", "Sessions whose handler has failed", _count_parked(lambda one: not one["paused"])),
-    Metric("handler_retrying_sessions", "Failed sessions with a further attempt", _count_parked(_is_retrying)),
+    Metric("handler_behind_sessions", "Sessions with unhandled messages or overdue work", lambda s: s["behind"]["sessions"]),
+    Metric("handler_behind_messages", "Unhandled messages and overdue timers", lambda s: s["behind"]["messages"]),
+    Metric("handler_oldest_seconds", "How long the oldest of those has been waiting", lambda s: s["behind"]["oldest_s"]),
+    Metric("handler_parked_sessions", "Sessions whose handler has failed", _count_parked(CallStatus.PARKED, *_RETRIED)),
+    Metric("handler_retrying_sessions", "Failed sessions with a further attempt", _count_parked(*_RETRIED)),
     Metric("handler_hung_sessions", "Sessions whose call has made no progress for at least 10 s", lambda s: len(s["hung"])),
     Metric("handler_hung_seconds", "How long the oldest of those calls has made no progress", _longest_hung_s),
     Metric("handler_blocked_workers", "Workers whose event loop is blocked by one of those calls", _blocked_workers),

@@ -41,7 +41,7 @@ from trilogue.cluster.health import doctor, groups, watch
 from trilogue.cluster.health.kinds import KINDS
 from trilogue.cluster.locate import connection_to, locate
 from trilogue.cluster.metrics.exporter import LeaderSampler, SystemCollector
-from trilogue.durable.management import failure_expiry, group_status
+from trilogue.durable.management import failure_expiry, observations
 
 STEPS = 1_000
 OF_THIS_MACHINE = {"fsync", "disk_almost_full", "few_open_files", "low_priority", "saturated"}
@@ -268,6 +268,16 @@ def test_an_app_without_a_worker(operator, shop):
     assert "shop has no worker" in operator.run("top")[1]
 
 
+@causes("no_worker")
+def test_an_overdue_schedule_without_a_worker(operator, shop):
+    app, order, client, _ = shop
+    with app.start():
+        client.actor(order, "1").place.schedule(every=2)()
+        client.actor(order, "1").place()
+    assert operator.hears("no_worker", by=EVERYWHERE) == [0, 1, 1]
+    assert "1 overdue timer in 1 session" in operator.run("handlers", "status")[1]
+
+
 @causes("sessions_parked")
 def test_a_handler_that_fails(operator, shop):
     app, _, client, _ = shop
@@ -295,12 +305,12 @@ def test_a_step_that_keeps_failing(operator, shop, monkeypatch):
 def test_slow_calls(operator, shop, monkeypatch):
     app, order, client, released = shop
     monkeypatch.setattr(groups, "BACKLOG_AGE_MINUTES_MAX", 0)
-    monkeypatch.setattr(group_status, "HUNG_S", DEADLINE_S)
+    monkeypatch.setattr(observations, "HUNG_S", DEADLINE_S)
     with app.start(), contextlib.ExitStack() as stack:
         stack.callback(released.set)
         client.actor(order, "1").hang.send()
         assert operator.hears("backlog_old", by=EVERYWHERE)[:2] == [0, 0]
-        monkeypatch.setattr(group_status, "HUNG_S", 1)
+        monkeypatch.setattr(observations, "HUNG_S", 1)
         assert operator.hears("call_hung", by=EVERYWHERE) == [0, 0, 1]
         assert "backlog_old" not in kinds_in(operator.run("metrics")[1]), "the hung call explains the backlog"
         client.actor(order, "2").block.send()

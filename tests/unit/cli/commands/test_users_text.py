@@ -27,7 +27,7 @@ def returning(value):
 
 def group_with(session):
     parked = {"session": session, "paused": False, "seq": 1, "timer": TEXT, "for_s": 1, "waiting": 1, "attempts": 3}
-    hung = {"session": session, "seq": None, "timer": TEXT, "for_s": 11, "waiting": 1, "worker": TEXT}
+    hung = {"session": session, "seq": None, "timer": TEXT, "for_s": 11, "waiting": 1, "worker": TEXT, "status": "hung"}
     return {
         "group": "shop",
         "workers": {TEXT: [0]},

@@ -12,6 +12,7 @@ from trilogue.actors.runtime import clocks
 from trilogue.client.commits.commits import pack
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.cluster import App, Context, RetryPolicy, retried
+from trilogue.cluster.health import groups
 from trilogue.cluster.metrics.definitions import OF_GROUPS
 from trilogue.durable.management import group_status, operator_commands
 from trilogue.durable.workers.rules import partition_progress
@@ -125,7 +126,10 @@ async def test_a_stuck_worker_is_noticed_beside_one_that_works(system, patches):
             await asyncio.sleep(12)
             assert await behind(system) == NOTHING, "a worker may be a little late"
             await asyncio.sleep(10)
-            found = await behind(system)
+            status = await group_status.status(system.client, "g")
+    patches.setattr(groups, "BACKLOG_AGE_MINUTES_MAX", 0.2)
+    assert [one.kind.name for one in groups.problems_of_group(status)] == ["backlog_old"]
+    found = status["behind"]
     assert 0 < found["timers"] == found["messages"] < 10
     assert found["oldest_s"] == pytest.approx(15, abs=1)
 

@@ -13,7 +13,7 @@ from trilogue import gateway as gateway_package
 from trilogue.client.client import parts_of
 from trilogue.cluster import App, Context, RetryPolicy, TerminalError, retried
 from trilogue.cluster.gateway import Gateway
-from trilogue.cluster.health.groups import stuck_sessions
+from trilogue.cluster.health.groups import problems_of_group, stuck_sessions
 from trilogue.cluster.metrics.definitions import OF_GROUPS
 from trilogue.durable.management import group_status, operator_commands
 from trilogue.durable.management.statuses import UNFINISHED
@@ -120,7 +120,9 @@ async def test_all_views_agree_on_each_status(system):
         listed = {(one["session"], one["status"]) for kind in ("hung", "failing", "parked") for one in found[kind]}
         assert listed == {(f"Order/{key}", status) for key, status in HELD_UP.items()}
         stuck = {(session, one["kind"]) for one in stuck_sessions(found) for session in one["sessions"]}
-        assert stuck - {("Order/retry_hang", "retrying")} == listed - {("Order/pause", "paused")}
+        assert stuck == listed - {("Order/pause", "paused")}
+        [hung_retry] = [one for one in problems_of_group(found) if "retry_hang" in one.sentence]
+        assert "handlers status" in hung_retry.kind.fails
         metrics = {one.name: one.value(found) for one in OF_GROUPS}
         assert [metrics[f"handler_{kind}_sessions"] for kind in ("hung", "retrying", "parked")] == [2, 5, 6]
 

@@ -159,7 +159,7 @@ def of_head_loss(status: RunFacts, machines: Mapping[str, Mapping[str, Any]]) ->
     if fresh:
         yield from _of_guarded_head(head, fresh["others"])
     elif reports and all(one is None for one in reports):
-        yield _check(kinds.RAY_HEAD_DOWN, head, SILENT_HEAD, "see whether `trilogue node` runs there, and what it prints")
+        yield _check(kinds.HEAD_UNPROTECTED, head, SILENT_HEAD, "see whether `trilogue node` runs there, and what it prints")
     elif head not in nodes or NODE_MARK in nodes[head]:
         advice = "start each node with `trilogue node` of this release, and see what the head's node prints"
         yield _check(

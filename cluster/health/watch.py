@@ -78,16 +78,22 @@ class Watch:
         self._unread: list[GroupStatus] = []  # The last known status of the groups that the last read has missed.
         self._of_set_up: list[Problem] = []
 
+    def _keep(self, groups: Groups) -> None:
+        missed = {group for group, one in groups.statuses.items() if one is None}
+        earlier = [*self._groups.known, *self._unread]
+        self._groups, self._unread = groups, [one for one in earlier if groups.unlisted_because or one["group"] in missed]
+
     async def look(self) -> Look:
         """Return the current state. Raises `Unavailable` if no actor responds, or `NotAuthorized`."""
         status = await self.poller.status()
         system = self.poller.system
 
         async def read_all_groups() -> None:
-            groups = await read_groups(system, status, *self._bounds)
-            missed = {group for group, one in groups.statuses.items() if one is None}
-            earlier = [*self._groups.known, *self._unread]
-            self._groups, self._unread = groups, [one for one in earlier if groups.unlisted_because or one["group"] in missed]
+            groups = Groups({}, "reading them has failed")
+            try:
+                groups = await read_groups(system, status, *self._bounds)
+            finally:
+                self._keep(groups)
 
         async def read_set_up() -> None:
             self._of_set_up = await set_up_problems(system, status)

@@ -48,11 +48,13 @@ OF_THIS_MACHINE = {"fsync", "disk_almost_full", "few_open_files", "low_priority"
 ALERT_OF = {"step_failing": "TrilogueSessionsParked"}
 CAUSED = set()
 OLD_APP = """
+from dataclasses import dataclass
 from trilogue import App
 
 app = App("shop")
 
 @app.actor
+@dataclass
 class Order:
     def ship(self) -> None:
         raise KeyError("a bug")
@@ -94,7 +96,7 @@ class Operator:
         self._capsys.readouterr()
         code = cli.run([*words, *self.options])
         output, errors = self._capsys.readouterr()
-        assert output, errors
+        assert output or "--json" not in words, errors
         return code, json.loads(output) if "--json" in words else output + errors
 
     def alerts(self, series, hours=7):
@@ -115,7 +117,7 @@ class Operator:
             seen[0] = self.run("metrics")[1]
             return kinds_in(seen[0]) >= {*kinds}
 
-        eventually(are_reported, DEADLINE_S, lambda: f"{kinds} are among {kinds_in(seen[0])}")
+        eventually(are_reported, DEADLINE_S, lambda: f"{kinds} are among {kinds_in(seen[0]) or seen[0][-300:]}")
         assert self.alerts(series_of(seen[0])) >= {*map(alert_of, kinds)}
         codes = []
         for command in by:

@@ -4,11 +4,29 @@ from __future__ import annotations
 
 import copy
 import inspect
+from collections import Counter
 from collections.abc import Callable
 from typing import Annotated, Any, get_args, get_origin, get_type_hints
 
 import typer
+from typer.core import TyperCommand
 from typer.models import CommandFunctionType, OptionInfo
+
+from trilogue.cluster.terminal import write_lines
+
+
+class _Command(TyperCommand):
+    """Warns if an option that takes one value is given several, because the parser keeps only the last one."""
+
+    # The context's type comes from Click or from Typer's copy of it, depending on the version.
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        rest = super().parse_args(ctx, [*args])
+        _, _, given = self.make_parser(ctx).parse_args([*args])
+        for one, count in Counter(given).items():
+            takes_one = not (one.multiple or getattr(one, "is_flag", False))
+            if count > 1 and takes_one and not ctx.params.get("json"):  # A script may parse both streams as one.
+                write_lines(f"warning: {one.opts[0]} takes one value, so only the last of the {count} counts", stderr=True)
+        return rest
 
 
 class Commands(typer.Typer):
@@ -18,7 +36,7 @@ class Commands(typer.Typer):
     """
 
     def command(self, *arguments: Any, **settings: Any) -> Callable[[CommandFunctionType], CommandFunctionType]:
-        register = super().command(*arguments, **settings)
+        register = super().command(*arguments, **{"cls": _Command, **settings})
 
         def declare(function: CommandFunctionType) -> CommandFunctionType:
             _name_options(function)

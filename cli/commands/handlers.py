@@ -145,6 +145,15 @@ def _add_order(what: operator_commands.Order) -> None:
         end_with({"group": group, "changed": done}, json, _changes_in_words(done, *ORDERS[what][1:]))
 
 
+def _warn_if_remembered(group: str, address: Address, data: Data) -> None:
+    from trilogue.cli.operations.remembered_apps import remembered_as
+
+    directory = locate(address, data).data
+    if (remembered := remembered_as(directory, group)) is not None:
+        forget = shell_command_line("up", "--data", directory, "--forget-app", group)
+        print_lines(f"warning: the next `trilogue up` starts {remembered.target} again: `{forget}` prevents that", stderr=True)
+
+
 def _point_to_failed_calls(
     group: str, done: dict[str, bool], address: Address, data: Data, choice: Choice | None = None
 ) -> None:
@@ -277,6 +286,8 @@ app.command(help=discarding.HELP)(discarding.discard)
 def stop(group: GroupName, address: Address = None, data: Data = None, json: Json = False) -> None:
     with reporting_interruption("stopping the workers", "repeat the command to continue"):
         stopped = handler_groups.stop(locate(address, data), group)
+    if not json:
+        _warn_if_remembered(group, address, data)
     summary = f"{group}: {counted(len(stopped), 'worker')} stopped" if stopped else f"{group} has no worker"
     end_with({"group": group, "stopped": stopped}, json, summary)
 
@@ -294,6 +305,8 @@ def remove(group: GroupName, address: Address = None, data: Data = None, json: J
         print_lines(f"warning: {warning}", stderr=True)
     with reporting_interruption("deleting the states", "some states are deleted: repeat the command before the group starts"):
         sessions = run(handler_groups.remove(locate(address, data), group))
+    if not json:
+        _warn_if_remembered(group, address, data)
     summary = f"{group} is removed, with the states of {counted(sessions, 'session')}"
     end_with({"group": group, "sessions": sessions, "warnings": [warning]}, json, summary)
 
@@ -315,8 +328,13 @@ def rebuild(
     system = locate(address, data)
     sys.path.insert(0, os.getcwd())
     group = handler_groups.load_group(target)
+    unmatched: list[str] = []
     with reporting_interruption("rebuilding the states", "some states may be rebuilt, and the command is safe to repeat"):
-        changed, unchanged, refused = report = run(handler_groups.rebuild(system, group, what or group.patterns))
+        changed, unchanged, refused = report = run(
+            handler_groups.rebuild(system, group, what or group.patterns, unmatched.append)
+        )
+    if what and not json:
+        print_lines(*(f"warning: {one!r} selects no state" for one in unmatched), stderr=True)
     lines = [f"{group.name}: {counted(changed, 'state')} changed, {unchanged:,} unchanged, {len(refused):,} refused"]
     lines += [f"  {session!r}: {reason}" for session, reason in [*refused.items()][:PROBLEMS_SHOWN]]
     if len(refused) > PROBLEMS_SHOWN:

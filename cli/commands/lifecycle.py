@@ -16,6 +16,7 @@ from trilogue.actors.protocol.limits import WORKERS_MAX
 from trilogue.cli.commands.declaring import Commands
 from trilogue.cli.commands.options import Address, Data, Json, flag, named_path, option, seconds_option, warn_deprecated
 from trilogue.cli.commands.output import end_with, print_lines, step_progress
+from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.config.settings import option_text, settings_of
 from trilogue.cluster.config.spread import spread_advice
 from trilogue.cluster.file_owners import refuse_root
@@ -217,6 +218,9 @@ def up(
         moved = ray_move.move_actors_and_gateways(settings, ray_address, apps, timeout, progress) if move else None
         result = up_down.up(settings, ray_address, timeout, progress)
         if http:
+            if options is not None and (dropped := gateway.dropped_options(result.run.data, options)):
+                text = f"--http replaces all options of the gateway, which now runs without its former {', '.join(dropped)}"
+                warn(text, SettingsWarning)
             result = result._replace(http=gateway.replace_gateway_actor(result.run, options))
         has_workers = result.was_running and moved is None
         changes = remembered_apps.start_apps(result.run, apps, progress, was_running=has_workers, timeout_s=timeout)
@@ -334,5 +338,7 @@ def down(address: Address = None, data: Data = None, json: Json = False) -> None
     with reporting_interruption("stopping the system", state), step_progress() as progress:
         stopped = up_down.down(address, data, progress)
     if stopped is None:
+        if data is not None and not json and not absolute_data_path(data).exists():
+            warn(f"{data} does not exist: check --data", SettingsWarning)
         end_with({"ended": False, "data": None}, json, "nothing was running")
     end_with({"ended": True, "data": stopped.data}, json, f"stopped; the data is kept in {stopped.data}")

@@ -197,8 +197,11 @@ def logs(
         raise UsageError(f"--level {level}: use info, warning or error")
     text_of: Callable[[Any], str] = json_text if json else line_of
 
+    def print_silent(machine: str) -> None:
+        write_lines(f"warning: {machine} does not respond, so its events are missing", stderr=True)
+
     async def print_all() -> None:
-        async for event in recent_events(address, data, LEVELS[level.upper()], last, follow=follow):
+        async for event in recent_events(address, data, LEVELS[level.upper()], last, print_silent, follow=follow):
             write_lines(text_of(event))
 
     with reporting_interruption("waiting for events"):

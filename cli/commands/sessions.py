@@ -151,12 +151,20 @@ def tail(
     def print_trim(first: int) -> None:
         write_lines(f"trilogue: {describe_trim(session, first)}", stderr=True)
 
+    def print_empty() -> None:
+        if not json:
+            write_lines(f"trilogue: session {session!r} has no message", stderr=True)
+
     with reporting_interruption(f"waiting for messages of {session}"):
         system = locate(address, data)
         if pattern is None:
             pattern = cursor is not None or (after is None and run(messages.is_pattern(system, session)))
         if not pattern:
-            run(messages.tail(system, session, after, limit, print_page, print_trim, follow=follow, since=since))
+            run(
+                messages.tail(
+                    system, session, after, limit, print_page, print_trim, follow=follow, since=since, on_empty=print_empty
+                )
+            )
             return
     reader = messages.PatternTail(partial(_print_match, json=json), _print_gap)
 

@@ -27,6 +27,7 @@ from trilogue.actors.net.tls import AUTHORITY, CERTIFICATE, FILES, KEY, NAME, fi
 from trilogue.actors.protocol.errors import DirectoryUnusable, UsageError
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import make_directory, write_whole
+from trilogue.cluster.settings_warnings import SettingsWarning, warn
 
 AUTHORITY_DAYS: Final = 3_650
 Key = ec.EllipticCurvePrivateKey
@@ -49,6 +50,10 @@ def issue(directory: Path, client: str | None = None, days: int = 365) -> Path:
         key = _key(own / KEY)
     except (OSError, ValueError, TypeError) as error:
         raise DirectoryUnusable(f"{directory} cannot be used ({error}): restore its files, or name a new directory") from None
+    if (left := (authority.not_valid_after_utc - datetime.now(UTC)).days) < days - 1:
+        ends = f"{authority.not_valid_after_utc:%Y-%m-%d}"
+        text = f"the authority {'expires' if left >= 0 else 'has expired'} on {ends}, and this certificate with it"
+        warn(f"{text}: replace the authority", SettingsWarning)
     uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
     if client is None:
         uses.append(ExtendedKeyUsageOID.SERVER_AUTH)

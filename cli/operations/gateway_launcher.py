@@ -6,7 +6,7 @@ import contextlib
 import sys
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.protocol.errors import LaunchError, UsageError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
@@ -19,6 +19,16 @@ from trilogue.cluster.locate import wait_for
 # The gateway's module needs the `http` extra. At run time it is imported only after a check that the extra is installed.
 if TYPE_CHECKING:
     from trilogue.gateway.standalone import GatewayOptions
+
+UP_FLAGS: Final = {
+    "keys": "--http-key",
+    "origins": "--http-origin",
+    "audiences": "--http-audience",
+    "issuers": "--http-issuer",
+    "leeway_s": "--http-leeway",
+    "certificate": "--http-certificate",
+}
+"""The option of `up` for each optional field of `GatewayOptions`."""
 
 
 def is_installed() -> bool:
@@ -81,6 +91,20 @@ def parse_up_http_options(
     if not http or http == "off":
         return None
     return parse_gateway_options(http, keys, origins, audiences, issuers, leeway_s, certificate, certificate_key)
+
+
+def dropped_options(data: str, options: GatewayOptions) -> list[str]:
+    """Return the options of `up` that this machine's running gateway has, and that `options` omit."""
+    from trilogue.cluster.on_ray.former_processes import noted_gateway
+
+    if (running := noted_gateway(data)) is None or not running.is_listening():
+        return []
+    before, now = running.options or {}, options._asdict()
+    return [flag for field, flag in UP_FLAGS.items() if _is_given(before.get(field)) and not _is_given(now[field])]
+
+
+def _is_given(value: object) -> bool:
+    return bool(value) or value == 0
 
 
 def replace_gateway_actor(run: RunFile, options: GatewayOptions | None) -> str:

@@ -163,6 +163,7 @@ async def tail(
     *,
     follow: bool,
     since: Since | None = None,
+    on_empty: Callable[[], None] = lambda: None,
 ) -> None:
     """Pass up to `limit` messages to `on_page`.
 
@@ -170,7 +171,8 @@ async def tail(
     messages.
 
     With `follow`, wait for new messages too. If some of the newest messages were trimmed, call `on_trimmed` with the first
-    remaining seq. An `after` of 0 means the session's start, which follows its deleted messages.
+    remaining seq. An `after` of 0 means the session's start, which follows its deleted messages. `on_empty` is called if the
+    newest messages are wanted once, and the session has never had any.
     """
     check_session(session)
     if after == 0 or (after is None and since is not None):
@@ -187,6 +189,8 @@ async def tail(
             page = await client.history(session, last=last)
             # With `follow`, the messages that were just read count toward `limit` too.
             after, left = page[-1].seq if page else head, left - len(page)
+            if not head and not page and not follow:
+                on_empty()
             if len(page) < min(last, after - deleted_upto):
                 on_trimmed(page[0].seq if page else after + 1)
             on_page(page)

@@ -217,6 +217,8 @@ class ImportJob:
                 f"every {name} is a float such as 42.0, and was read as 42; to keep the text, name the --dialect"
             )
             staging.drop_fractions(name)
+        for pattern in self._parser.unmatched:
+            self._findings.warn(f"--exclude {pattern!r} matches no message")
         trusts_seqs = self._source.is_export or self._parser.is_copy or named.get("seq") == "seq"
         staging.arrange(self._meter.tick, has_order=ORDER in named, trusts_seqs=trusts_seqs)
         self._findings.check()

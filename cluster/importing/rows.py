@@ -71,6 +71,8 @@ class RowParser:
         self._columns = columns
         self._times = times
         self._excluded = excluded
+        self.unmatched = dict.fromkeys(excluded)
+        """The patterns that have excluded nothing so far."""
         self._body_bytes_max = body_bytes_max
         self._findings = findings
         self.is_copy = False
@@ -84,7 +86,10 @@ class RowParser:
 
     def is_wanted(self, session: str) -> bool:
         """Return whether the session is not excluded."""
-        return not any(fnmatchcase(session, pattern) for pattern in self._excluded)
+        matching = [pattern for pattern in self._excluded if fnmatchcase(session, pattern)]
+        for pattern in matching:
+            self.unmatched.pop(pattern, None)
+        return not matching
 
     def parse(self, record: Mapping[str, Any], *, is_typed: bool) -> Row | None:
         """Return the record as a row, or None if it is excluded. Raises `ValueError` or `UsageError`, which name the cause.

@@ -79,6 +79,8 @@ def verify_down(data: Path, bars: Bars) -> dict[str, Any]:
                     findings.notes.append(f"{name} has no log on this machine: it was not read")
             except (DataError, Unavailable) as error:
                 findings.add("unreachable", name, str(error))
+        if not stores and not findings.problem_count:
+            findings.add("unreachable", ANY_STORE, "none has a log on this machine, so nothing was checked")
         for store in stores:
             for damage in store.scanner.damage:
                 where = _where(record, store.name, damage)

@@ -239,3 +239,10 @@ def test_repair_with_accepted_losses_keeps_all_remaining_messages(data: Data, lo
     report = data.verify()
     assert kinds(report) == {"damaged", "gone"}  # The next start backfills the other two stores.
     assert (report["mendable"], report["counts"]["messages"]) == (True, FRAMES - len(lost))
+
+
+def test_a_directory_without_any_store_does_not_verify(tmp_path: Path) -> None:
+    data = Data(tmp_path / "data")
+    for store in data.path.glob("store-*"):
+        store.rename(tmp_path / store.name)
+    assert [problem["kind"] for problem in verify_down(data.path, Quiet())["problems"]] == ["unreachable"]

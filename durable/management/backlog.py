@@ -139,6 +139,6 @@ def _count_timers(commit: HandlerCommit, due_by_us: int) -> int:
 
 def _woken_us(seen: Observation) -> int:
     """Return when the session's call last woke, as far as that is known without a further read, or 0."""
-    if seen.sleep.woken_us or not seen.commit.steps:
+    if seen.sleep.woken_us or not seen.commit.steps or seen.commit.parked is not None:  # Its journal may be unreadable.
         return seen.sleep.woken_us
     return open_requests(seen.commit, (), seen.now_us).woken_us

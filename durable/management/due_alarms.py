@@ -41,6 +41,10 @@ class DueAlarms:
         is_complete = not self._is_cut_short and len(new) <= self._sessions_max
         return heapq.nsmallest(self._sessions_max, new, key=new.__getitem__), is_complete
 
+    def due_us(self, session: str) -> int:
+        """Return since when the alarm of a collected session has been due."""
+        return self._due_us[session]
+
     def take(self, run: Run, has_fired: Callable[[int, str], bool] = lambda _due_us, _session: False) -> None:
         """Collect the due alarms of a run. An alarm is not due before it is stored."""
         if run.stored_at_us > self._due_by_us:

@@ -199,6 +199,10 @@ class _PartitionSurvey:
         self._begins_after, is_complete = await unfinished(access, names, sessions_max, alarms=alarms)
         due, has_all_due = alarms.sessions(self._begins_after)
         self.behind["exact"] = is_complete and has_all_due
+        if due and not has_all_due:  # Those that are read may all be obsolete, but the workers are late for them too.
+            late_s = (wall_us() - alarms.due_us(due[0])) / 1e6
+            self.behind["oldest_s"], self.behind["oldest"] = late_s, due[0]
+            self.delayed = Delay(session=due[0], for_s=late_s)
         sessions = [*self._present.blocking, *self._begins_after, *due]
         for at in range(0, len(sessions), PAGE_SESSIONS):
             await self._look_at(sessions[at : at + PAGE_SESSIONS])

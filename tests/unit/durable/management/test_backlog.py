@@ -183,3 +183,19 @@ async def test_an_older_backlog_behind_a_paused_or_retrying_call_hides_no_delay(
     found = await group_status.status(system.client, "g")
     assert found["behind"]["oldest_s"] == pytest.approx(DUE_S + 10, abs=1)
     assert found["delayed"] == {"session": "Order/retrying", "for_s": pytest.approx(10, abs=1)}
+
+
+@in_system
+async def test_more_obsolete_alarms_than_a_status_reads_do_not_hide_that_the_workers_are_late(system):
+    async with system.working(app):
+        orders = [order(system, str(k)) for k in range(30)]
+        await asyncio.gather(*(one.tick.schedule(after=5, name="n")() for one in orders))
+        await asyncio.sleep(1)
+        await asyncio.gather(*(one.tick.unschedule(name="n") for one in orders))
+        await asyncio.sleep(2)
+    await asyncio.sleep(6)
+    assert await behind(system) == NOTHING
+    async with system.new_client(Limits(checkpoint_sessions_max=10)) as client:
+        found = await group_status.status(client, "g", parked_max=1)
+    assert (found["behind"]["exact"], found["delayed"]["for_s"]) == (False, pytest.approx(4, abs=1))
+    assert found["behind"]["oldest_s"] == found["delayed"]["for_s"]

@@ -245,11 +245,12 @@ async def _export_whole_system(actor: supervisor.Supervisor, system: str) -> Non
 
     async def sample() -> list[MetricSample]:
         status = await actor.status()
-        if not status["leads"] and sampler is None:
+        has_started = {one["state"] for one in status["partitions"].values()} == {"open"}
+        if sampler is None and not (status["leads"] and has_started):  # Its imports would slow the system's start.
             return []
         return await asyncio.to_thread(sample_in_thread, status["leads"], status["address"])
 
-    await asyncio.sleep(PROBLEMS_EVERY_MS / 1000)  # The start of a system has priority.
+    await asyncio.sleep(PROBLEMS_EVERY_MS / 1000)
     await _export(sample, PROBLEMS_EVERY_MS)
 
 

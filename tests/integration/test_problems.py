@@ -409,8 +409,7 @@ def test_a_backup_of_two_days_ago(operator, system):
 @causes("retention_rules_ending")
 def test_an_omitted_retention_rule(operator):
     for pattern in ("orders/*", "rooms/*"):
-        cluster = launch(data=operator.data, in_process=True, allow_tmpfs=True, keep_for="1d", keep=[f"{pattern}=forever"])
-        with cluster:
+        with launch(data=operator.data, in_process=True, allow_tmpfs=True, keep_for="1d", keep={pattern: "7d"}):
             if pattern == "rooms/*":
                 operator.hears("retention_rules_ending")
 

@@ -120,8 +120,6 @@ def counts_in_words(group: str, counts: FailedCounts | None, named: Sequence[obj
         kept = f"{'' if counts['exact'] else 'at least '}{size(counts['bytes'])}"
         discard = shell_command_line("handlers", "discard", *named, names=(group,))
         lines.append((f"  kept    {kept} of failed calls; `{discard}` frees that", None))
-    if counts is not None and "dropped" in counts:
-        lines.append((f"  dropped {counted(counts['dropped'], 'failed call')} in the last day, for lack of room", "red"))
     return lines
 
 

@@ -18,7 +18,7 @@ from trilogue.cluster.health.problems import system_problems
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.status import session_actors_in
 from trilogue.cluster.status_types import StuckKind, StuckSessions, SystemStatus, UnservedGroup
-from trilogue.cluster.terminal import duration, shell_command_line
+from trilogue.cluster.terminal import duration, shell_command_line, size
 from trilogue.durable.management import group_status, operator_commands
 from trilogue.durable.management.failing_calls import FailingSession
 from trilogue.durable.management.failure_counts import failure_counts
@@ -193,6 +193,9 @@ def _of_failed_calls(group: str, counts: FailedCounts | None, named: Sequence[ob
     remedy = f"`{calls}` lists them, and says how to resume them"
     if counts["errors"]:
         yield kinds.CALLS_FAILED.problem(f"{group} has {_failed_in_words(counts)}", remedy, group)
+    if dropped := counts.get("dropped"):
+        sentence = f"{group} has dropped {counted(dropped, 'failed call')} in the last day for lack of room"
+        yield kinds.FAILED_CALLS_DROPPED.problem(sentence, subject=group)
     if expires_ms := counts.get("expires_ms"):
         sentence = f"the oldest failed calls of {group} can be resumed only until {utc_minute(expires_ms / 1000)}"
         yield kinds.FAILED_CALLS_EXPIRING.problem(sentence, remedy, group)
@@ -205,7 +208,8 @@ def _failed_in_words(counts: FailedCounts) -> str:
         for one in errors[:KINDS_NAMED_MAX]
     ]
     many = f"{'' if counts['exact'] else 'at least '}{counted(counts['errors'], 'failed call')}"
-    return f"{many} ({', '.join(named)}{', and other kinds' if errors[KINDS_NAMED_MAX:] else ''})"
+    kept = f"{size(counts.get('bytes', 0))}{'' if counts['exact'] else ' or more'} of failed calls"
+    return f"{many} ({', '.join(named)}{', and other kinds' if errors[KINDS_NAMED_MAX:] else ''}), and keeps {kept}"
 
 
 def choices_in_words(group: str, session: str, named: Sequence[object]) -> str:

@@ -89,7 +89,7 @@ _SEE_STATUS: Final = "`trilogue status` shows why"
 _SEE_HANDLERS: Final = "see `trilogue handlers status`"
 _SEE_LOGS: Final = "see `trilogue logs --level warning`"
 _RUN_DOCTOR: Final = "run `trilogue doctor`"
-_ADD_SPACE: Final = "add disk space, or `trilogue up --keep-bytes SIZE`"
+_ADD_SPACE: Final = "add disk space, or `trilogue up --keep-bytes SIZE`; `trilogue handlers discard` frees failed calls"
 _START_WORKER: Final = "start its program, or run `trilogue handlers run MODULE:APP`"
 # The systems that should be reporting: those that had metrics or a TrilogueSilent alert within the last day. Including the
 # alert keeps it firing when a system is silent for more than a day.
@@ -300,6 +300,11 @@ WORKERS_TOGETHER: Final = _add(Kind(
 WORKER_WARNING: Final = _add(Kind(
     "worker_warning", "info", "1h", "a worker of {group} has a warning", _SEE_HANDLERS,
     about="group", topic="workers", fails=(),
+))
+FAILED_CALLS_DROPPED: Final = _add(Kind(
+    "failed_calls_dropped", "warning", "5m", "failed calls of {group} were dropped for lack of room, and cannot be resumed",
+    "fix the error, and resume or discard the other failed calls; or raise `--keep-bytes`",
+    about="group", topic="calls", fails=(),
 ))
 CALLS_FAILED: Final = _add(Kind(
     "calls_failed", "info", "15m", "calls of {group} have failed with an error",

@@ -41,6 +41,7 @@ from trilogue.cluster.health import doctor, groups, watch
 from trilogue.cluster.health.kinds import KINDS
 from trilogue.cluster.locate import connection_to, locate
 from trilogue.cluster.metrics.exporter import LeaderSampler, SystemCollector
+from trilogue.durable.bookkeeping import failure_eviction
 from trilogue.durable.management import failure_expiry, observations
 
 STEPS = 1_000
@@ -331,6 +332,18 @@ def test_a_failed_call_is_reported_until_it_is_resumed(operator, shop, monkeypat
         assert operator.hears("failed_calls_expiring", by=EVERYWHERE)[:2] == [0, 0]
         expires_ms = operator.run("handlers", "status", "--json")[1]["groups"][0]["failed"]["expires_ms"]
         assert round((expires_ms / 1000 - time.time()) / 86_400) == 30
+
+
+@causes("failed_calls_dropped")
+def test_a_dropped_call_is_reported_also_after_its_worker_has_ended(operator, shop, monkeypatch):
+    app, order, client, _ = shop
+    monkeypatch.setattr(failure_eviction, "LISTED_ERRORS_MAX", 1)
+    with app.start():
+        for _ in range(2):
+            with pytest.raises(Exception, match="a bug"):
+                client.actor(order, "1").fail()
+    operator.hears("failed_calls_dropped", by=EVERYWHERE)
+    assert "has dropped 1 failed call" in operator.run("doctor")[1]
 
 
 @causes("worker_warning")

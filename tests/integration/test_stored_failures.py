@@ -60,12 +60,12 @@ def failed(client):
 
 @pytest.mark.parametrize(
     "retention",
-    [{"keep_bytes": 1}, {"keep_s": 1}, {"keep_rules": (RetentionRule("*", 1, 0),)}],
+    [{"keep_bytes": 500_000}, {"keep_s": 1}, {"keep_rules": (RetentionRule("*", 1, 0),)}],
     ids=["by size", "by age", "by a rule"],
 )
 def test_a_call_whose_message_and_result_have_expired_is_listed_and_resumed(tmp_path, retention):
     async def is_gone(client, session):
-        await client.send("filler", b"")
+        await client.send("filler", bytes(100_000))
         with suppress(HistoryTrimmed):
             return not await client.history(session, after=0)
         return True

@@ -224,12 +224,9 @@ def samples_of_problems(system: str, problems: Iterable[Problem]) -> Iterator[Me
     for one in problems:
         by_series.setdefault((one.kind, one.subject), []).append(one)
     for (kind, subject), some in by_series.items():
-        labels = {
-            "system": system,
-            "kind": kind.name,
-            "severity": kind.severity,
-            **({kind.about: subject} if kind.about else {}),
-        }
+        labels: dict[str, str] = {"system": system, "kind": kind.name, "severity": kind.severity}
+        if kind.about:
+            labels[kind.about] = subject
         yield MetricSample(PROBLEMS, PREFIX + PROBLEMS.name, labels, float(PROBLEMS.value(some)))
 
 

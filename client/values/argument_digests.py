@@ -4,7 +4,8 @@
 2. Containers, records and arrays count by their contents, and so do numbers, times, ids and paths.
 3. Any other object counts by those of its public attributes that are numbers or text.
 4. Arguments that take too long to read have no digest, and neither do tables and durable collections.
-5. An input that changes while the step runs does not count, such as a client with a counter, or a log.
+5. An input that changes while the step runs does not count, such as a client with a counter, or a log. Of a container that is
+   too large to read, only a change of its length shows that.
 """
 
 from __future__ import annotations
@@ -43,32 +44,48 @@ class _Unreadable(Exception):
 class ArgumentDigest:
     """Reads the inputs of a step before and after its run."""
 
-    __slots__ = ("_before", "_inputs", "_items_max", "before_run")
+    __slots__ = ("_before", "_inputs", "_items_max", "_lengths", "before_run")
 
     def __init__(self, work: partial[Any], items_max: int = ITEMS_MAX) -> None:
         self._inputs = _inputs_of(work)
         self._items_max = items_max
         self._before = _digests_of(self._inputs, items_max)
         self.before_run = NO_DIGEST if self._before is None else _crc_of(self._before, 0)
+        self._lengths = _lengths_of(self._inputs) if self._before is None else []
 
     def after_run(self) -> int:
         """Return the digest, or `NO_DIGEST`. Its upper bits say which inputs it leaves out (rule 5)."""
-        before, changed = self._before, 0
-        if before is None or PRIMITIVES.issuperset(map(type, self._inputs)):
+        before = self._before
+        if before is None:
+            changed = _changes(self._lengths, _lengths_of(self._inputs))
+            return _digest_without(self._inputs, changed, self._items_max) if changed else NO_DIGEST
+        if PRIMITIVES.issuperset(map(type, self._inputs)):
             return self.before_run
         if (after := _digests_of(self._inputs, 2 * self._items_max)) is None:
             return NO_DIGEST
-        for at, (one, other) in enumerate(zip(before, after, strict=True)):
-            changed |= (one != other) << min(at, _LAST_BIT)
+        changed = _changes(before, after)
         return changed << _CRC_BITS | _crc_of(before, changed)
 
 
 def has_digest(work: partial[Any], digest: int) -> bool:
     """Return whether a step has the inputs of an earlier run, of which `ArgumentDigest.after_run` has returned this."""
-    changed = digest >> _CRC_BITS
-    inputs = [None if changed >> min(at, _LAST_BIT) & 1 else one for at, one in enumerate(_inputs_of(work))]
-    digests = _digests_of(inputs, ITEMS_MAX)
-    return digests is not None and changed << _CRC_BITS | _crc_of(digests, changed) == digest
+    return digest != NO_DIGEST and _digest_without(_inputs_of(work), digest >> _CRC_BITS, ITEMS_MAX) == digest
+
+
+def _digest_without(inputs: list[Any], changed: int, items_max: int) -> int:
+    digests = _digests_of([None if changed >> min(at, _LAST_BIT) & 1 else one for at, one in enumerate(inputs)], items_max)
+    return NO_DIGEST if digests is None else changed << _CRC_BITS | _crc_of(digests, changed)
+
+
+def _changes(before: list[Any], after: list[Any]) -> int:
+    changed = 0
+    for at, (one, other) in enumerate(zip(before, after, strict=True)):
+        changed |= (one != other) << min(at, _LAST_BIT)
+    return changed
+
+
+def _lengths_of(inputs: list[Any]) -> list[int]:
+    return [len(one) if isinstance(one, dict | list | deque | set) else 0 for one in inputs]
 
 
 def _inputs_of(function: Any) -> list[Any]:

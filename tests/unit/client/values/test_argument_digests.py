@@ -95,3 +95,11 @@ def test_the_digest_does_not_depend_on_the_hashes_of_a_process():
     }
     assert len(printed) == 1
     assert int(*printed) != NO_DIGEST
+
+
+def test_a_large_log_that_grows_during_the_step_does_not_count():
+    log = [*range(5_000)]
+    reading = ArgumentDigest(partial(print, log, 10))
+    log.append(1)
+    digest = reading.after_run()
+    assert (has_digest(partial(print, log, 10), digest), has_digest(partial(print, log, 11), digest)) == (True, False)

@@ -36,10 +36,8 @@ from trilogue.cluster.app import start_workers
 from trilogue.cluster.health import kinds
 from trilogue.cluster.health.groups import choices_in_words, limit_in_words, problems_of_group
 from trilogue.cluster.health.kinds import Problem, passes, worst_first
-from trilogue.cluster.health.problems import system_problems
 from trilogue.cluster.locate import check_system_responds, locate
 from trilogue.cluster.on_ray.worker_homes import join_system
-from trilogue.cluster.status import gather_running
 from trilogue.cluster.terminal import duration, reporting_interruption, run, shell_command_line, write_lines
 from trilogue.durable.management import operator_commands
 from trilogue.durable.management.backlog import BacklogStatus
@@ -121,7 +119,7 @@ def status(
     with reporting_interruption("querying the handlers' status"):
         system = locate(address, data)
         groups = run(handler_groups.status(system, group))
-        of_system = [one for one in system_problems(run(gather_running(system))) if one.kind.about == "group"]
+        of_system = run(handler_groups.problems_seen_by_actors(system))
     named = named_by(address, data)
     of_system = [one for one in of_system if group in (None, one.subject)]
     problems = worst_first([*of_system, *(problem for one in groups for problem in problems_of_group(one, named))])

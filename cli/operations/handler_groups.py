@@ -12,13 +12,16 @@ from collections.abc import Callable, Sequence
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
 
-from trilogue.actors.protocol.errors import LaunchError, Unavailable, UsageError, counted
+from trilogue.actors.protocol.errors import LaunchError, TrilogueError, Unavailable, UsageError, counted
 from trilogue.cli.operations.user_code import describe_failure, importing_from_source, print_traceback
 from trilogue.client import Client
 from trilogue.client.connection.discovery import own_namespace
 from trilogue.cluster.app import App
+from trilogue.cluster.health.kinds import Problem
+from trilogue.cluster.health.problems import system_problems
 from trilogue.cluster.locate import LocatedSystem, client_of, stop_workers
 from trilogue.cluster.on_ray.worker_homes import join_system
+from trilogue.cluster.status import gather
 from trilogue.cluster.terminal import run, write_lines
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.management import group_status, listing, operator_commands, rebuilding
@@ -123,6 +126,13 @@ def stop(system: LocatedSystem, group: str) -> list[str]:
             for actor in actors_of(own_namespace(), group):
                 actor.kill()
     return sorted({*stopped, *run(stop_workers(system, group))})
+
+
+async def problems_seen_by_actors(system: LocatedSystem) -> list[Problem]:
+    """Return the groups' problems that only the system's status shows. They decide no exit code, so they are not waited for."""
+    with contextlib.suppress(TrilogueError):
+        return [one for one in system_problems(await gather(system)) if one.kind.about == "group"]
+    return []
 
 
 async def remove(system: LocatedSystem, group: str) -> int:

@@ -19,7 +19,7 @@ from typing import Any
 import typer
 
 from trilogue import client
-from trilogue.actors.protocol.format.stored_kinds import GRANT_KIND, STORED_KINDS, Eraser, Lifetime, Readers, Scope
+from trilogue.actors.protocol.format.stored_kinds import GRANT_KIND, STORED_KINDS, Eraser, Lifetime, Reach, ReadBy
 from trilogue.cli.main import app
 from trilogue.cluster import launch  # noqa: F401  (Defines `NeedsRescue`, which belongs in the hierarchy of errors.)
 from trilogue.cluster.health.kinds import KINDS
@@ -132,12 +132,12 @@ def _quantity(name: str, value: int) -> str:
 
 
 _READERS = {
-    Readers.NAMED: "Its name",
-    Readers.COMMITS: "The commits",
-    Readers.ACTOR: "The actor",
-    Readers.ACTOR_OR_COMMITS: "The actor or the commits",
-    Readers.ACTOR_AND_COMMITS: "The actor and the commits",
-    Readers.MEMBER: "Sending as the member",
+    ReadBy.NAMED: "Its name",
+    ReadBy.COMMITS: "The commits",
+    ReadBy.ACTOR: "The actor",
+    ReadBy.ACTOR_OR_COMMITS: "The actor or the commits",
+    ReadBy.ACTOR_AND_COMMITS: "The actor and the commits",
+    ReadBy.MEMBER: "Sending as the member",
 }
 _ERASERS = {
     Eraser.FORGET: "`forget`",
@@ -151,10 +151,10 @@ _LIFETIMES = {
     Lifetime.OF_RESULTS: "Retention removes them, but not within 24 hours.",
 }
 _DIVISIONS = {
-    Scope.SESSION: "Follows its session",
-    Scope.PARTITION: "Is copied",
-    Scope.FIRST_PARTITION: "Stays in partition 0",
-    Scope.OWN: "Moves by its name",
+    Reach.SESSION: "Follows its session",
+    Reach.PARTITION: "Is copied",
+    Reach.FIRST_PARTITION: "Stays in partition 0",
+    Reach.OWN: "Moves by its name",
 }
 
 

@@ -29,7 +29,7 @@ from trilogue.actors.protocol.format.handler_sessions import (
     values_of,
     values_of_class,
 )
-from trilogue.actors.protocol.format.stored_kinds import Readers, stored_kind_of
+from trilogue.actors.protocol.format.stored_kinds import ReadBy, stored_kind_of
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import (
     HIDDEN,
@@ -161,9 +161,9 @@ class Rights:
             if not session.startswith(HIDDEN):
                 return matches(session)
             kind = stored_kind_of(session)
-            if kind is not None and kind.readers is Readers.MEMBER:
+            if kind is not None and kind.readers is ReadBy.MEMBER:
                 return not self._sender_refusal(session.removeprefix(kind.prefix))
-            return what == "read" and _may_read(patterns, session, Readers.ACTOR_AND_COMMITS if kind is None else kind.readers)
+            return what == "read" and _may_read(patterns, session, ReadBy.ACTOR_AND_COMMITS if kind is None else kind.readers)
 
         return is_allowed
 
@@ -184,20 +184,20 @@ class Rights:
         return f"the token of {self.name} may not {what}: ask for one that may (`trilogue tokens new {option} …`)"
 
 
-def _may_read(patterns: tuple[str, ...], session: str, readers: Readers) -> bool:
+def _may_read(patterns: tuple[str, ...], session: str, readers: ReadBy) -> bool:
     """Return whether the patterns let a principal read an internal session."""
     is_named = matcher(tuple(one for one in patterns if one.startswith(RESERVED)))
-    if readers is Readers.NAMED or not session.startswith(STATES):
+    if readers is ReadBy.NAMED or not session.startswith(STATES):
         return bool(is_named(session))
     has_actor = (
         _covers_value(patterns, session) if session.startswith(VALUES) else _covers_actor(patterns, described_by(session))
     )
-    if readers is Readers.ACTOR:
+    if readers is ReadBy.ACTOR:
         return has_actor
     has_commits = bool(is_named(session) or is_named(commits_name_for(session)))
-    if readers is Readers.ACTOR_AND_COMMITS:
+    if readers is ReadBy.ACTOR_AND_COMMITS:
         return has_actor and has_commits
-    return has_commits or (has_actor and readers is Readers.ACTOR_OR_COMMITS)
+    return has_commits or (has_actor and readers is ReadBy.ACTOR_OR_COMMITS)
 
 
 def _covers_actor(patterns: tuple[str, ...], actor: str) -> bool:

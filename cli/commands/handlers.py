@@ -35,7 +35,7 @@ from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.cluster.app import start_workers
 from trilogue.cluster.health import kinds
 from trilogue.cluster.health.groups import choices_in_words, limit_in_words, problems_of_group
-from trilogue.cluster.health.kinds import Problem, passes, worst_first
+from trilogue.cluster.health.kinds import HealthProblem, passes, worst_first
 from trilogue.cluster.locate import check_system_responds, locate
 from trilogue.cluster.on_ray.worker_homes import join_system
 from trilogue.cluster.terminal import duration, reporting_interruption, run, shell_command_line, write_lines
@@ -340,7 +340,7 @@ def rebuild(
     end_with({"group": group.name, **report._asdict()}, json, lines, not refused)
 
 
-def _print_groups(groups: Sequence[GroupStatus], problems: Sequence[Problem], named: Sequence[object]) -> None:
+def _print_groups(groups: Sequence[GroupStatus], problems: Sequence[HealthProblem], named: Sequence[object]) -> None:
     write = OutputConsole().write_line
     if not groups:
         write("no group of handlers has run here: start one with `trilogue handlers run MODULE:APP`")

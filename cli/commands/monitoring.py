@@ -20,7 +20,7 @@ from trilogue.cli.operations.merged_logs import recent_events
 from trilogue.cluster.config.descriptions import describe_policy
 from trilogue.cluster.config.settings import split_listen
 from trilogue.cluster.health.groups import all_problems, limit_in_words, read_groups, with_group_facts
-from trilogue.cluster.health.kinds import Problem, passes
+from trilogue.cluster.health.kinds import HealthProblem, passes
 from trilogue.cluster.health.problems import margins_in_words, notes_in_words, register_in_words
 from trilogue.cluster.locate import locate
 from trilogue.cluster.status import gather, weakness
@@ -53,7 +53,7 @@ def status(
     end_with(found, json, lambda _: _print_status(found, problems, named), passes("status", problems) and not why)
 
 
-def _print_status(found: SystemStatus, problems: Sequence[Problem], named: Sequence[object]) -> None:
+def _print_status(found: SystemStatus, problems: Sequence[HealthProblem], named: Sequence[object]) -> None:
     ray, kept = found["ray"], _retention_lines(found["retention"])
     facts = (
         ("cluster", found["cluster"]),

@@ -17,7 +17,7 @@ from trilogue.cli.operations.user_code import describe_failure, importing_from_s
 from trilogue.client import Client
 from trilogue.client.connection.discovery import own_namespace
 from trilogue.cluster.app import App
-from trilogue.cluster.health.kinds import Problem
+from trilogue.cluster.health.kinds import HealthProblem
 from trilogue.cluster.health.problems import system_problems
 from trilogue.cluster.locate import LocatedSystem, client_of, stop_workers
 from trilogue.cluster.on_ray.worker_homes import join_system
@@ -128,7 +128,7 @@ def stop(system: LocatedSystem, group: str) -> list[str]:
     return sorted({*stopped, *run(stop_workers(system, group))})
 
 
-async def problems_seen_by_actors(system: LocatedSystem) -> list[Problem]:
+async def problems_seen_by_actors(system: LocatedSystem) -> list[HealthProblem]:
     """Return the groups' problems that only the system's status shows. They decide no exit code, so they are not waited for."""
     with contextlib.suppress(TrilogueError):
         return [one for one in system_problems(await gather(system)) if one.kind.about == "group"]

@@ -15,7 +15,7 @@ from trilogue.actors.protocol.format.handler_sessions import (
     described_by,
 )
 from trilogue.actors.protocol.format.records import Properties
-from trilogue.actors.protocol.format.stored_kinds import GRANT_KIND, Scope, prefixes_in, stored_kind_of
+from trilogue.actors.protocol.format.stored_kinds import GRANT_KIND, Reach, prefixes_in, stored_kind_of
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import POSITIONS, RESERVED
 from trilogue.actors.protocol.layout import Layout
@@ -40,7 +40,7 @@ KINDS: Final = {
 }
 """The keys are part of the reports."""
 UNCOUNTED: Final = "settings, tokens, cursors, idempotency keys, and the revisions of edits"
-_OF_ONE_SESSION: Final = prefixes_in(Scope.SESSION)
+_OF_ONE_SESSION: Final = prefixes_in(Reach.SESSION)
 
 
 def kind_of(session: str) -> str:

@@ -9,7 +9,7 @@ from typing import Final
 from trilogue.cluster.config.descriptions import grace_in_words
 from trilogue.cluster.config.placement import machine_of
 from trilogue.cluster.health import kinds
-from trilogue.cluster.health.kinds import BACKUP_AGE_HOURS_MAX, FREE_SHARE_MIN, Problem
+from trilogue.cluster.health.kinds import BACKUP_AGE_HOURS_MAX, FREE_SHARE_MIN, HealthProblem
 from trilogue.cluster.status import record_in, stores_in
 from trilogue.cluster.status_types import AnyActorStatus, SystemStatus
 from trilogue.cluster.terminal import duration, size
@@ -31,7 +31,7 @@ _CREDENTIALS: Final = {
 }
 
 
-def deadline_problems(found: SystemStatus) -> Iterator[Problem]:
+def deadline_problems(found: SystemStatus) -> Iterator[HealthProblem]:
     """Yield the problems of space, backups, credentials and retention rules."""
     for name, store in stores_in(found["actors"]).items():
         free_bytes, total_bytes = store.get("disk_bytes_free"), store.get("disk_bytes")
@@ -47,7 +47,7 @@ def deadline_problems(found: SystemStatus) -> Iterator[Problem]:
         yield kinds.RETENTION_RULES_ENDING.problem(sentence, f"to keep them{remedy}")
 
 
-def _of_credentials(actors: Mapping[str, AnyActorStatus]) -> Iterator[Problem]:
+def _of_credentials(actors: Mapping[str, AnyActorStatus]) -> Iterator[HealthProblem]:
     for what, (kind, subject, remedy) in _CREDENTIALS.items():
         ends_s: dict[str, int] = {}
         for actor in actors.values():

@@ -32,7 +32,7 @@ from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.health import kinds
 from trilogue.cluster.health.groups import all_problems, read_groups
 from trilogue.cluster.health.kept_nodes import kept_nodes_in_words
-from trilogue.cluster.health.kinds import FREE_SHARE_MIN, KINDS, Kind, Problem, passes
+from trilogue.cluster.health.kinds import FREE_SHARE_MIN, KINDS, HealthProblem, ProblemKind, passes
 from trilogue.cluster.health.problems import ALL_SERVED, is_all_served, low_priority, notes_in_words, system_problems
 from trilogue.cluster.locate import LocatedSystem, ask, connection_to
 from trilogue.cluster.status import gather, leading
@@ -57,12 +57,12 @@ class Finding(NamedTuple):
         return {**self._asdict(), "severity": KINDS[self.kind].severity if self.kind else ""}
 
 
-def _check(kind: Kind, where: str, found: str, advice: str = "") -> Finding:
+def _check(kind: ProblemKind, where: str, found: str, advice: str = "") -> Finding:
     """Return the result of the check for this kind of problem. Without `advice`, it has passed."""
     return Finding(kind.topic, where, found, advice, kind.name if advice else "")
 
 
-def _finding_of(problem: Problem) -> Finding:
+def _finding_of(problem: HealthProblem) -> Finding:
     kind = problem.kind
     if passes("doctor", [problem]):
         return Finding(kind.topic, "", problem.text, kind=kind.name)
@@ -83,7 +83,7 @@ async def examine_system(system: LocatedSystem) -> list[Finding]:
     return [*findings, *await _examine_set_up(system, status)]
 
 
-async def set_up_problems(system: LocatedSystem, status: SystemStatus) -> list[Problem]:
+async def set_up_problems(system: LocatedSystem, status: SystemStatus) -> list[HealthProblem]:
     """Return the problems that only a measurement on the machines finds. That needs the system's token."""
     problems = []
     for one in await _examine_set_up(system, status):

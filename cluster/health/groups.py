@@ -13,7 +13,7 @@ from trilogue.client import Client
 from trilogue.cluster.failing_steps import persistently_failing
 from trilogue.cluster.health import kinds
 from trilogue.cluster.health.deadlines import utc_minute
-from trilogue.cluster.health.kinds import BACKLOG_AGE_MINUTES_MAX, Problem, worst_first
+from trilogue.cluster.health.kinds import BACKLOG_AGE_MINUTES_MAX, HealthProblem, worst_first
 from trilogue.cluster.health.problems import system_problems
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.status import session_actors_in
@@ -143,12 +143,12 @@ def stuck_sessions(group: GroupStatus) -> Iterator[StuckSessions]:
             yield stuck
 
 
-def all_problems(status: SystemStatus, groups: Groups, named: Sequence[object] = ()) -> list[Problem]:
+def all_problems(status: SystemStatus, groups: Groups, named: Sequence[object] = ()) -> list[HealthProblem]:
     """Return the problems of the system and of its groups, the worst first. ``doctor`` adds those of the set-up."""
     return worst_first([*system_problems(status, named), *_group_problems(status, groups)])
 
 
-def _group_problems(status: SystemStatus, groups: Groups) -> Iterator[Problem]:
+def _group_problems(status: SystemStatus, groups: Groups) -> Iterator[HealthProblem]:
     """Yield the problems of all groups. What could not be read is a problem too."""
     named = ("--data", status["data"]) if status["data"] else ()
     is_up = status["started_by"] == "up"
@@ -165,7 +165,7 @@ def _group_problems(status: SystemStatus, groups: Groups) -> Iterator[Problem]:
         yield from (_unserved(group, None, named, is_up=is_up) for group in unread if not _is_served(group, status))
 
 
-def problems_of_group(status: GroupStatus, named: Sequence[object] = (), *, is_up: bool = False) -> Iterator[Problem]:
+def problems_of_group(status: GroupStatus, named: Sequence[object] = (), *, is_up: bool = False) -> Iterator[HealthProblem]:
     """Yield a group's problems. The options in `named` name the system, and `is_up` says that `trilogue up` has started it."""
     group, delayed = status["group"], status.get("delayed")
     details = shell_command_line("handlers", "status", *named, group)
@@ -184,7 +184,7 @@ def problems_of_group(status: GroupStatus, named: Sequence[object] = (), *, is_u
         yield from _of_failed_calls(group, status["failed"], named)
 
 
-def _of_failed_calls(group: str, counts: FailedCounts | None, named: Sequence[object]) -> Iterator[Problem]:
+def _of_failed_calls(group: str, counts: FailedCounts | None, named: Sequence[object]) -> Iterator[HealthProblem]:
     calls = shell_command_line("calls", *named, "--status", "failed")
     if counts is None:
         sentence = f"the failed calls of {group} could not be counted in time"
@@ -228,7 +228,7 @@ def limit_in_words(limit: LimitStatus) -> str:
     return f"{limit['name']}: {spent}{running} running, {limit['waiting']:,} waiting{since}"
 
 
-def _unserved(group: str, waiting: int | None, named: Sequence[object], *, is_up: bool) -> Problem:
+def _unserved(group: str, waiting: int | None, named: Sequence[object], *, is_up: bool) -> HealthProblem:
     command = shell_command_line("up", *named, "--app") if is_up else shell_command_line("handlers", "run", *named)
     remedy = f"start its program, or run `{command} MODULE:APP`"
     if waiting == 0:
@@ -238,7 +238,7 @@ def _unserved(group: str, waiting: int | None, named: Sequence[object], *, is_up
     return kinds.NO_WORKER.problem(f"{group} has no worker for its waiting calls and messages ({many})", remedy, group)
 
 
-def _of_stuck(stuck: StuckSessions, data: Sequence[object]) -> Problem:
+def _of_stuck(stuck: StuckSessions, data: Sequence[object]) -> HealthProblem:
     group, count, first = stuck["group"], stuck["count"], stuck["sessions"][0]
     details = shell_command_line("handlers", "status", *data, group)
     pause, retry = (shell_command_line("handlers", what, *data, names=(group, first)) for what in ("pause", "retry"))

@@ -1,6 +1,6 @@
 """The kinds of problems, and the type of a problem. Pure. Rules:
 
-1. Whatever needs an operator's attention is a `Problem` of a kind in `KINDS`. The commands, the console and the metric
+1. Whatever needs an operator's attention is a `HealthProblem` of a kind in `KINDS`. The commands, the console and the metric
    `problems` show these, and decide nothing themselves.
 2. Each kind has an alert (``metrics.alerts``), and says which commands exit with 1 because of it.
 3. A new kind needs an entry here, a function that yields it (``problems``, ``groups`` or ``doctor``), a cause in
@@ -24,7 +24,7 @@ BACKUP_AGE_HOURS_MAX: Final = 26
 BACKLOG_AGE_MINUTES_MAX: Final = 15
 
 
-class Kind(NamedTuple):
+class ProblemKind(NamedTuple):
     """A kind of problem, and its alert."""
 
     name: str
@@ -38,15 +38,15 @@ class Kind(NamedTuple):
     query: str = "$problem"  # The alert's condition. `$problem` selects this kind in `problems`, and `@name` is a metric.
     shares_alert_of: str = ""
 
-    def problem(self, sentence: str, remedy: str = "", subject: object = "") -> Problem:
+    def problem(self, sentence: str, remedy: str = "", subject: object = "") -> HealthProblem:
         """Return a problem of this kind. The remedy defaults to that of the kind."""
-        return Problem(self, sentence, remedy or self.remedy, str(subject))
+        return HealthProblem(self, sentence, remedy or self.remedy, str(subject))
 
 
-class Problem(NamedTuple):
+class HealthProblem(NamedTuple):
     """Something that is wrong, or soon will be. `subject` is the value of its kind's label, such as a group's name."""
 
-    kind: Kind
+    kind: ProblemKind
     sentence: str
     remedy: str
     subject: str = ""
@@ -55,7 +55,7 @@ class Problem(NamedTuple):
     def text(self) -> str:
         return f"{self.sentence}: {self.remedy}"
 
-    def in_general(self) -> Problem:
+    def in_general(self) -> HealthProblem:
         """Return the problem in the words of its kind, which name no session."""
         return self.kind.problem(self.kind.summary.replace(f"{{{self.kind.about}}}", self.subject), subject=self.subject)
 
@@ -66,21 +66,21 @@ class Problem(NamedTuple):
         )
 
 
-KINDS: Final[dict[str, Kind]] = {}
+KINDS: Final[dict[str, ProblemKind]] = {}
 
 
-def _add(kind: Kind) -> Kind:
+def _add(kind: ProblemKind) -> ProblemKind:
     KINDS[kind.name] = kind
     return kind
 
 
-def worst_first(problems: Iterable[Problem]) -> list[Problem]:
+def worst_first(problems: Iterable[HealthProblem]) -> list[HealthProblem]:
     """Sort problems by severity, and then as in `KINDS`."""
     names = [*KINDS]
     return sorted(problems, key=lambda one: (SEVERITIES.index(one.kind.severity), names.index(one.kind.name)))
 
 
-def passes(command: Command, problems: Iterable[Problem]) -> bool:
+def passes(command: Command, problems: Iterable[HealthProblem]) -> bool:
     """Return whether the command exits with 0 despite these problems."""
     return not any(command in one.kind.fails for one in problems)
 
@@ -101,21 +101,21 @@ _KNOWN_SYSTEMS: Final = (
 # fmt: off
 # ---------------------------------------------------------------------- the monitoring itself
 
-SILENT: Final = _add(Kind(
+SILENT: Final = _add(ProblemKind(
     "silent", "critical", "2m", "no Supervisor is reporting metrics", "run `trilogue status`, and check the exporter",
     fails=(), query=f"({_KNOWN_SYSTEMS}) unless group by (system) (@partition_open) or $problem",
 ))
-NO_METRICS: Final = _add(Kind(
+NO_METRICS: Final = _add(ProblemKind(
     "no_metrics", "critical", "10m", "Prometheus gets no metrics of any system",
     "check that `trilogue metrics --listen` runs, and that Prometheus scrapes it",
     fails=(), query=f'absent({{__name__=~"@.+"}}) unless on () ({_KNOWN_SYSTEMS})',
 ))
-PROBLEMS_UNKNOWN: Final = _add(Kind(
+PROBLEMS_UNKNOWN: Final = _add(ProblemKind(
     "problems_unknown", "warning", "15m", "the metrics lack the list of problems, so most alerts cannot fire",
     "upgrade the exporter and the Supervisors, or see their logs",
     fails=(), query="group by (system) (@connections) unless group by (system) (@problems)",
 ))
-APPS_UNEXAMINED: Final = _add(Kind(
+APPS_UNEXAMINED: Final = _add(ProblemKind(
     "apps_unexamined", "warning", "15m", "the apps cannot be checked, so their problems are unknown",
     "give the exporter the system's token, or see `trilogue handlers status`",
     topic="handlers", fails=(),
@@ -123,93 +123,93 @@ APPS_UNEXAMINED: Final = _add(Kind(
 
 # ---------------------------------------------------------------------- processes and data
 
-NO_MAJORITY: Final = _add(Kind(
+NO_MAJORITY: Final = _add(ProblemKind(
     "no_majority", "critical", "1m", "the metadata quorum has lost its majority, so no failover is possible",
     "see `trilogue status`",
     query="max by (system) (@register_spare_votes) < 0 or $problem",
 ))
-PARTITION_CLOSED: Final = _add(Kind(
+PARTITION_CLOSED: Final = _add(ProblemKind(
     "partition_closed", "critical", "1m", "partition {partition} accepts no messages", _SEE_STATUS,
     about="partition", fails=("status", "doctor"), query="max by (system, partition) (@partition_open) == 0 or $problem",
 ))
-PARTITIONS_FULL: Final = _add(Kind(
+PARTITIONS_FULL: Final = _add(ProblemKind(
     "partitions_full", "critical", "1m", "a full store keeps partitions from taking new messages", _ADD_SPACE,
 ))
-RAY_HEAD_DOWN: Final = _add(Kind(
+RAY_HEAD_DOWN: Final = _add(ProblemKind(
     "ray_head_down", "critical", "2m", "Ray's head does not respond, so no process can restart",
     "`trilogue status` shows how to bring it back",
     fails=("status", "doctor"),
 ))
-STORE_CLOSED: Final = _add(Kind(
+STORE_CLOSED: Final = _add(ProblemKind(
     "store_closed", "warning", "5m", "{actor} accepts no messages, for example because it is full", _SEE_STATUS,
     about="actor", fails=("status", "doctor"), query="max by (system, actor) (@store_open) == 0 or $problem",
 ))
-ACTORS_MISSING: Final = _add(Kind(
+ACTORS_MISSING: Final = _add(ProblemKind(
     "actors_missing", "warning", "5m", "some of the system's processes do not respond", "`trilogue status` names them",
     fails=("status", "doctor"),
 ))
-GATEWAY_SILENT: Final = _add(Kind(
+GATEWAY_SILENT: Final = _add(ProblemKind(
     "gateway_silent", "warning", "5m", "a gateway has stopped reporting", "`trilogue status` names it; start it again",
     topic="gateways", fails=(),
     # A Supervisor soon forgets a silent gateway, so the alert goes on while none is left.
     query='$problem or (max by (system) (max_over_time(@problems{kind="gateway_silent"}[1d])) > 0'
     " unless on (system) @gateway_up == 1)",
 ))
-COPIES_BELOW_TARGET: Final = _add(Kind(
+COPIES_BELOW_TARGET: Final = _add(ProblemKind(
     "copies_below_target", "warning", "10m", "partition {partition} has too few copies",
     "bring its stores back, or `trilogue up --stores N`",
     about="partition", query="min by (system, partition) (@missing_copies) > 0 or $problem",
 ))
-COPIES_TOGETHER: Final = _add(Kind(
+COPIES_TOGETHER: Final = _add(ProblemKind(
     "copies_together", "warning", "1h", "several copies of a partition are on one machine",
     "bring the lost machine back, or add another",
     topic="copies", fails=(),
 ))
-REFILL_DOES_NOT_END: Final = _add(Kind(
+REFILL_DOES_NOT_END: Final = _add(ProblemKind(
     "refill_does_not_end", "warning", "1h", "stores have been missing frames for an hour", _SEE_LOGS,
     query="max by (system) (@refilling_stores) > 0 or max by (system) (@damaged_frames) > 0",
 ))
-INDEX_TROUBLE: Final = _add(Kind(
+INDEX_TROUBLE: Final = _add(ProblemKind(
     "index_trouble", "warning", "15m", "{actor} cannot keep its index up to date", _SEE_LOGS,
     about="actor", fails=(),
 ))
-THROTTLING: Final = _add(Kind(
+THROTTLING: Final = _add(ProblemKind(
     "throttling", "warning", "15m", "partition {partition} is throttling its clients",
     "send less, or use faster disks; `trilogue top` shows the slow store",
     about="partition",
 ))
-SATURATED: Final = _add(Kind(
+SATURATED: Final = _add(ProblemKind(
     "saturated", "info", "1h", "a partition is limited by the one core of its SessionActor",
     "`trilogue status` shows how to add partitions",
     topic="partitions",
 ))
-DIVISION_FAILED: Final = _add(Kind(
+DIVISION_FAILED: Final = _add(ProblemKind(
     "division_failed", "warning", "5m", "adding partitions has failed", _SEE_STATUS,
 ))
-MOVE_UNFINISHED: Final = _add(Kind(
+MOVE_UNFINISHED: Final = _add(ProblemKind(
     "move_unfinished", "warning", "1h", "a move to another Ray is unfinished",
     "`trilogue up --move --ray-address NEW` continues the move",
 ))
-RETENTION_PAUSED: Final = _add(Kind(
+RETENTION_PAUSED: Final = _add(ProblemKind(
     "retention_paused", "warning", "1h", "retention is paused until some processes are upgraded",
     "`trilogue status` names them",
 ))
-RETENTION_BEHIND: Final = _add(Kind(
+RETENTION_BEHIND: Final = _add(ProblemKind(
     "retention_behind", "warning", "5m", "partition {partition} keeps expired messages", _SEE_STATUS,
     about="partition", query=f"max by (system, partition) (@retention_behind_seconds) > {RETENTION_BEHIND_S_MAX}",
 ))
-CLOCK: Final = _add(Kind(
+CLOCK: Final = _add(ProblemKind(
     "clock", "warning", "5m", "{actor} has detected a wrong clock", _RUN_DOCTOR,
     about="actor",
     query=f"max by (system, actor) (abs(@log_time_ahead_seconds) > {CLOCK_ERROR_S_MAX}"
     f" or abs(@clock_jump_seconds) > {CLOCK_ERROR_S_MAX})",
 ))
-LOW_PRIORITY: Final = _add(Kind(
+LOW_PRIORITY: Final = _add(ProblemKind(
     "low_priority", "info", "1h", "the system's processes run at a low priority",
     "start Ray with RAY_worker_niceness=0 on each node, and not under `nice`",
     topic="Ray",
 ))
-UPGRADE_UNFINISHED: Final = _add(Kind(
+UPGRADE_UNFINISHED: Final = _add(ProblemKind(
     "upgrade_unfinished", "warning", "6h", "some of the system's processes run an earlier release",
     "install the same release on all machines, and restart them one at a time",
     topic="versions",
@@ -217,35 +217,35 @@ UPGRADE_UNFINISHED: Final = _add(Kind(
 
 # ---------------------------------------------------------------------- deadlines
 
-DISK_ALMOST_FULL: Final = _add(Kind(
+DISK_ALMOST_FULL: Final = _add(ProblemKind(
     "disk_almost_full", "warning", "5m", f"{{actor}} has less than {FREE_SHARE_MIN:.0%} of its space left", _ADD_SPACE,
     about="actor", topic="disk", query=f"min by (system, actor) (@disk_free_bytes / @disk_size_bytes) < {FREE_SHARE_MIN}",
 ))
-DISK_FULL_IN_A_DAY: Final = _add(Kind(
+DISK_FULL_IN_A_DAY: Final = _add(ProblemKind(
     "disk_full_in_a_day", "warning", "30m", "{actor} will be full within a day", _ADD_SPACE,
     about="actor", fails=(), query="min by (system, actor) (predict_linear(@disk_free_bytes[3h], 86400)) <= 0",
 ))
-BACKUP_OLD: Final = _add(Kind(
+BACKUP_OLD: Final = _add(ProblemKind(
     "backup_old", "warning", "5m", f"the last backup is more than {BACKUP_AGE_HOURS_MAX} hours old",
     "check the job that runs `trilogue backup`",
     topic="backup", fails=(), query=f"min by (system) (@backup_age_seconds) > {BACKUP_AGE_HOURS_MAX} * 3600",
 ))
-CERTIFICATE_EXPIRING: Final = _add(Kind(
+CERTIFICATE_EXPIRING: Final = _add(ProblemKind(
     "certificate_expiring", "warning", "5m", "a certificate expires within two weeks",
     "renew it (`trilogue certs DIR`), and copy it to each machine",
     topic="certificate",
 ))
-TOKEN_EXPIRING: Final = _add(Kind(
+TOKEN_EXPIRING: Final = _add(ProblemKind(
     "token_expiring", "warning", "5m", "a token that is in use expires within a week",
     "replace its file with one from `trilogue tokens new`",
     topic="tokens", fails=(),
 ))
-RETENTION_RULES_ENDING: Final = _add(Kind(
+RETENTION_RULES_ENDING: Final = _add(ProblemKind(
     "retention_rules_ending", "warning", "5m", "omitted retention rules end within a day, and their messages are then deleted",
     "`trilogue status` shows how to keep them",
     topic="retention", fails=(),
 ))
-FAILED_CALLS_EXPIRING: Final = _add(Kind(
+FAILED_CALLS_EXPIRING: Final = _add(ProblemKind(
     "failed_calls_expiring", "warning", "5m", "failed calls of {group} expire within a week, and cannot be resumed after that",
     "`trilogue calls --status failed` lists them, and says how to resume them",
     about="group", topic="calls", fails=(),
@@ -253,60 +253,60 @@ FAILED_CALLS_EXPIRING: Final = _add(Kind(
 
 # ---------------------------------------------------------------------- apps
 
-NO_WORKER: Final = _add(Kind(
+NO_WORKER: Final = _add(ProblemKind(
     "no_worker", "critical", "5m", "{group} has no worker, so its work waits", _START_WORKER,
     about="group", topic="workers", fails=("handlers status", "doctor"),
 ))
-APP_STOPPED: Final = _add(Kind(
+APP_STOPPED: Final = _add(ProblemKind(
     "app_stopped", "warning", "15m", "{group} has no worker, but nothing waits for it yet", _START_WORKER,
     about="group", topic="workers", fails=("handlers status",),
 ))
-WORKER_BLOCKED: Final = _add(Kind(
+WORKER_BLOCKED: Final = _add(ProblemKind(
     "worker_blocked", "warning", "2m", "a call blocks a worker of {group}", _SEE_HANDLERS,
     about="group", topic="handlers", query="max by (system, group) (@handler_blocked_workers) > 0 or $problem",
 ))
-SESSIONS_PARKED: Final = _add(Kind(
+SESSIONS_PARKED: Final = _add(ProblemKind(
     "sessions_parked", "warning", "5m", "handlers of {group} have failed", _SEE_HANDLERS,
     about="group", topic="handlers", fails=("handlers status", "doctor"),
     query="max by (system, group) (@handler_parked_sessions) > 0 or $problem",
 ))
-STEP_FAILING: Final = _add(Kind(
+STEP_FAILING: Final = _add(ProblemKind(
     "step_failing", "warning", "5m", "a step of {group} keeps failing", _SEE_HANDLERS,
     about="group", topic="handlers", shares_alert_of=SESSIONS_PARKED.name,
 ))
-CALL_HUNG: Final = _add(Kind(
+CALL_HUNG: Final = _add(ProblemKind(
     "call_hung", "warning", "5m", "a call of {group} has made no progress for a long time", _SEE_HANDLERS,
     # A busy group of agents always has some long calls, so the alert depends on one call's age, not on their number.
     about="group", topic="handlers", query="max by (system, group) (@handler_hung_seconds) > 900",
 ))
-BACKLOG_OLD: Final = _add(Kind(
+BACKLOG_OLD: Final = _add(ProblemKind(
     "backlog_old", "warning", "5m", f"work has been waiting for {{group}} for more than {BACKLOG_AGE_MINUTES_MAX} minutes",
     "add workers, or see `trilogue handlers status` for a limit that holds it back",
     about="group", topic="handlers", fails=(),
 ))
-PATTERNS_DIFFER: Final = _add(Kind(
+PATTERNS_DIFFER: Final = _add(ProblemKind(
     "patterns_differ", "warning", "15m", "the workers of {group} have different patterns",
     "stop the workers that run the former code",
     about="group", topic="workers", fails=("handlers status",),
 ))
-WORKERS_OUTDATED: Final = _add(Kind(
+WORKERS_OUTDATED: Final = _add(ProblemKind(
     "workers_outdated", "warning", "1h", "workers of {group} run an earlier release", "upgrade them, and restart them",
     about="group", topic="versions",
 ))
-WORKERS_TOGETHER: Final = _add(Kind(
+WORKERS_TOGETHER: Final = _add(ProblemKind(
     "workers_together", "info", "1h", "all workers of {group} are on one machine", "run two or more",
     about="group", topic="workers",
 ))
-WORKER_WARNING: Final = _add(Kind(
+WORKER_WARNING: Final = _add(ProblemKind(
     "worker_warning", "info", "1h", "a worker of {group} has a warning", _SEE_HANDLERS,
     about="group", topic="workers", fails=(),
 ))
-FAILED_CALLS_DROPPED: Final = _add(Kind(
+FAILED_CALLS_DROPPED: Final = _add(ProblemKind(
     "failed_calls_dropped", "warning", "5m", "failed calls of {group} were dropped for lack of room, and cannot be resumed",
     "fix the error, and resume or discard the other failed calls; or raise `--keep-bytes`",
     about="group", topic="calls", fails=(),
 ))
-CALLS_FAILED: Final = _add(Kind(
+CALLS_FAILED: Final = _add(ProblemKind(
     "calls_failed", "info", "15m", "calls of {group} have failed with an error",
     "`trilogue calls --status failed` lists them, and says how to resume them",
     about="group", topic="calls", fails=(),
@@ -314,52 +314,52 @@ CALLS_FAILED: Final = _add(Kind(
 
 # ---------------------------------------------------------------------- the set-up, which `doctor` measures
 
-DISK_UNUSABLE: Final = _add(Kind(
+DISK_UNUSABLE: Final = _add(ProblemKind(
     "disk_unusable", "warning", "30m", "the disk of {actor} cannot be written to or examined", _RUN_DOCTOR,
     about="actor", topic="disk",
 ))
-FSYNC: Final = _add(Kind(
+FSYNC: Final = _add(ProblemKind(
     "fsync", "warning", "1h", "fsync on {actor} is slow, or too fast to be durable", _RUN_DOCTOR,
     about="actor", topic="fsync",
 ))
-CLOCKS_DIFFER: Final = _add(Kind(
+CLOCKS_DIFFER: Final = _add(ProblemKind(
     "clocks_differ", "warning", "30m", "the clock of {machine} differs from that of the exporter", "run NTP on both machines",
     about="machine", topic="clock",
 ))
-FEW_OPEN_FILES: Final = _add(Kind(
+FEW_OPEN_FILES: Final = _add(ProblemKind(
     "few_open_files", "info", "1h", "{machine} allows too few open files", _RUN_DOCTOR,
     about="machine", topic="open files",
 ))
-KILLED_FIRST: Final = _add(Kind(
+KILLED_FIRST: Final = _add(ProblemKind(
     "killed_first", "info", "1h", "the system's processes are the first to be killed if {machine} runs out of memory",
     _RUN_DOCTOR, about="machine", topic="memory",
 ))
-VERSIONS_DIFFER: Final = _add(Kind(
+VERSIONS_DIFFER: Final = _add(ProblemKind(
     "versions_differ", "info", "6h", "the machines have different versions of Python, SQLite, Ray or trilogue",
     "install the same versions on all machines",
     topic="versions",
 ))
-HEAD_UNPROTECTED: Final = _add(Kind(
+HEAD_UNPROTECTED: Final = _add(ProblemKind(
     "head_unprotected", "info", "1h", "the system lacks a protection against the loss of Ray's head", _RUN_DOCTOR,
     topic="Ray",
 ))
-NODES_KEPT: Final = _add(Kind(
+NODES_KEPT: Final = _add(ProblemKind(
     "nodes_kept", "info", "1h", "the system runs on nodes that Ray's autoscaler manages", _RUN_DOCTOR,
     topic="autoscaler",
 ))
-PORT_TAKEN: Final = _add(Kind(
+PORT_TAKEN: Final = _add(ProblemKind(
     "port_taken", "info", "1h", "a process does not have its assigned port", _RUN_DOCTOR,
     topic="ports",
 ))
-RAY_WITHOUT_TOKEN: Final = _add(Kind(
+RAY_WITHOUT_TOKEN: Final = _add(ProblemKind(
     "ray_without_token", "info", "1h", "Ray runs without a token", "start Ray 2.52 or newer with RAY_AUTH_MODE=token",
     topic="Ray",
 ))
-NO_TLS: Final = _add(Kind(
+NO_TLS: Final = _add(ProblemKind(
     "no_tls", "info", "1h", "messages cross the network unencrypted", "`trilogue certs DIR`, then start with --tls DIR/system",
     topic="TLS",
 ))
-ROTATION_UNFINISHED: Final = _add(Kind(
+ROTATION_UNFINISHED: Final = _add(ProblemKind(
     "rotation_unfinished", "info", "6h", "a former token of the system is still valid",
     "once all clients have the new token: `trilogue tokens retire`",
     topic="tokens",

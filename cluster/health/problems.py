@@ -15,7 +15,7 @@ from trilogue.cluster.changes import balance_in_words, copies_in_words, division
 from trilogue.cluster.config.placement import machine_of
 from trilogue.cluster.health import kinds
 from trilogue.cluster.health.deadlines import deadline_problems
-from trilogue.cluster.health.kinds import CLOCK_ERROR_S_MAX, RETENTION_BEHIND_S_MAX, Problem
+from trilogue.cluster.health.kinds import CLOCK_ERROR_S_MAX, RETENTION_BEHIND_S_MAX, HealthProblem
 from trilogue.cluster.locate import restart_command
 from trilogue.cluster.status import backfilling_replicas, former_actors, leading, session_actors_in, stores_in
 from trilogue.cluster.status_types import (
@@ -35,7 +35,7 @@ ALL_SERVED: Final = "every partition takes messages, and has all its copies"
 _SEE_LOGS: Final = "see `trilogue logs --level warning`"
 
 
-def system_problems(found: SystemStatus, named: Sequence[object] = ()) -> Iterator[Problem]:
+def system_problems(found: SystemStatus, named: Sequence[object] = ()) -> Iterator[HealthProblem]:
     """Yield all problems that the status shows. The options in `named` name the system in a suggested command."""
     actors = found["actors"]
     yield from _of_register(found, named)
@@ -63,19 +63,19 @@ def notes_in_words(found: SystemStatus) -> dict[str, str]:
     return {topic: text for topic, text in notes.items() if text}
 
 
-def is_all_served(problems: Sequence[Problem]) -> bool:
+def is_all_served(problems: Sequence[HealthProblem]) -> bool:
     """Return whether `ALL_SERVED` may be said."""
     return not any(one.kind.topic == "system" for one in problems)
 
 
-def _of_register(found: SystemStatus, named: Sequence[object]) -> Iterator[Problem]:
+def _of_register(found: SystemStatus, named: Sequence[object]) -> Iterator[HealthProblem]:
     register = found["register"]
     if (register["may_lose"] or 0) < 0:
         sentence = f"the metadata quorum is {_voters_in_words(register)}"
         yield kinds.NO_MAJORITY.problem(sentence, _unavailable_in_words(register, found["missing"], named))
 
 
-def _of_partitions(found: SystemStatus) -> Iterator[Problem]:
+def _of_partitions(found: SystemStatus) -> Iterator[HealthProblem]:
     for partition in found["partitions"]:
         if partition["state"] != "open":
             number = partition["partition"]
@@ -99,7 +99,7 @@ def _of_partitions(found: SystemStatus) -> Iterator[Problem]:
         yield kinds.DIVISION_FAILED.problem(division_in_words(found), _SEE_LOGS)
 
 
-def _of_stores(found: SystemStatus) -> Iterator[Problem]:
+def _of_stores(found: SystemStatus) -> Iterator[HealthProblem]:
     for store in found["stores"]:
         name = store["name"]
         if store["state"] != "open":
@@ -112,7 +112,7 @@ def _of_stores(found: SystemStatus) -> Iterator[Problem]:
             yield kinds.REFILL_DOES_NOT_END.problem(sentence, f"if that does not end, {_SEE_LOGS}")
 
 
-def saturation(found: SystemStatus) -> Iterator[Problem]:
+def saturation(found: SystemStatus) -> Iterator[HealthProblem]:
     """Advise more partitions if a SessionActor uses all of its core."""
     writers = session_actors_in(found["actors"]).values()
     busy = sorted(one["partition"] or 0 for one in writers if one.get("busy_cores", 0) >= SATURATED_CORES)
@@ -124,7 +124,7 @@ def saturation(found: SystemStatus) -> Iterator[Problem]:
         yield kinds.SATURATED.problem(f"{which} limited by the one core of its SessionActor", remedy)
 
 
-def paused_retention(actors: Mapping[str, AnyActorStatus]) -> Iterator[Problem]:
+def paused_retention(actors: Mapping[str, AnyActorStatus]) -> Iterator[HealthProblem]:
     """Yield a problem if retention is paused until some actors are upgraded."""
     old = {name for one in session_actors_in(actors).values() for name in one.get("retention_waits_for", ())}
     at_risk = "states and read positions"
@@ -136,7 +136,7 @@ def paused_retention(actors: Mapping[str, AnyActorStatus]) -> Iterator[Problem]:
         yield kinds.RETENTION_PAUSED.problem(sentence, f"upgrade {', '.join(sorted(old))}")
 
 
-def _overdue_retention(actors: Mapping[str, AnyActorStatus]) -> Iterator[Problem]:
+def _overdue_retention(actors: Mapping[str, AnyActorStatus]) -> Iterator[HealthProblem]:
     """Describe each partition whose retention is behind, unless `paused_retention` explains that."""
     for one in session_actors_in(actors).values():
         if (behind_s := one.get("retention_behind_s", 0)) > RETENTION_BEHIND_S_MAX and not one.get("retention_waits_for"):
@@ -153,7 +153,7 @@ def _knows_of_rules(actor: AnyActorStatus) -> bool:
     return actor["role"] == "session" and bool(actor.get("keep_rules"))
 
 
-def head_problems(found: RunFacts) -> Iterator[Problem]:
+def head_problems(found: RunFacts) -> Iterator[HealthProblem]:
     """Yield a problem if Ray's head does not respond."""
     ray = found.get("ray")
     if ray is None or ray.get("answers") is not False:
@@ -171,13 +171,13 @@ def head_problems(found: RunFacts) -> Iterator[Problem]:
     yield kinds.RAY_HEAD_DOWN.problem(sentence, remedy)
 
 
-def unfinished_move(found: SystemStatus) -> Iterator[Problem]:
+def unfinished_move(found: SystemStatus) -> Iterator[HealthProblem]:
     """Yield a problem if a move to another Ray is unfinished."""
     if former := former_actors(found):
         yield kinds.MOVE_UNFINISHED.problem(f"the former Ray still runs {', '.join(former)}")
 
 
-def crowded_groups(found: SystemStatus) -> Iterator[Problem]:
+def crowded_groups(found: SystemStatus) -> Iterator[HealthProblem]:
     """Warn of each group whose workers are all on one machine, if the system itself could survive the loss of that machine."""
     if len({machine_of(one["address"]) for one in found["stores"]}) < MACHINES_TO_LOSE_ONE:
         return
@@ -192,7 +192,7 @@ def crowded_groups(found: SystemStatus) -> Iterator[Problem]:
             yield kinds.WORKERS_TOGETHER.problem(sentence, remedy, group)
 
 
-def _copies_together(found: SystemStatus) -> Iterator[Problem]:
+def _copies_together(found: SystemStatus) -> Iterator[HealthProblem]:
     """The remaining machines take over a lost machine's copies, after which no copy is missing."""
     supervisor = leading(found["actors"])
     if supervisor is None:
@@ -210,7 +210,7 @@ def _copies_together(found: SystemStatus) -> Iterator[Problem]:
         yield kinds.COPIES_TOGETHER.problem(f"{which} several copies on one machine, whose loss would stop acks")
 
 
-def missing_actors(found: SystemStatus) -> Iterator[Problem]:
+def missing_actors(found: SystemStatus) -> Iterator[HealthProblem]:
     """Describe which actors do not respond, why, and what to do."""
     missing, supervisor = found["missing"], leading(found["actors"])
     if not missing:
@@ -232,13 +232,13 @@ def missing_actors(found: SystemStatus) -> Iterator[Problem]:
     yield kinds.ACTORS_MISSING.problem(f"not responding: {', '.join(missing)}", remedy)
 
 
-def _silent_gateways(found: SystemStatus) -> Iterator[Problem]:
+def _silent_gateways(found: SystemStatus) -> Iterator[HealthProblem]:
     if silent := [one["name"] for one in found["gateways"] if one["state"] == "silent"]:
         sentence = f"{counted(len(silent), 'gateway')} stopped reporting without a clean stop ({', '.join(silent)})"
         yield kinds.GATEWAY_SILENT.problem(sentence, "see its output, and start it again unless another has replaced it")
 
 
-def _earlier_releases(actors: Mapping[str, AnyActorStatus]) -> Iterator[Problem]:
+def _earlier_releases(actors: Mapping[str, AnyActorStatus]) -> Iterator[HealthProblem]:
     """Compare the wire versions of all actors and workers with the newest one among the actors."""
     newest = max((one.get("version", 0) for one in actors.values()), default=0)
     if old := [name for name, one in actors.items() if one.get("version", 0) < newest]:
@@ -291,7 +291,7 @@ def margins_in_words(found: Margins) -> str:
     return f"before acks stop: {describe(found['acks'])}; before the metadata quorum stops: {describe(found['register'])}"
 
 
-def clock_problems(found: SystemStatus) -> Iterator[Problem]:
+def clock_problems(found: SystemStatus) -> Iterator[HealthProblem]:
     """Yield a problem for each clock that is off by more than `CLOCK_ERROR_S_MAX`."""
     for one in found["partitions"]:
         if (ahead_s := one.get("clock_ahead_s") or 0) > CLOCK_ERROR_S_MAX:
@@ -309,7 +309,7 @@ def _span(seconds: float) -> str:
     return str(datetime.timedelta(seconds=round(seconds)))
 
 
-def low_priority(actors: Mapping[str, AnyActorStatus]) -> Iterator[Problem]:
+def low_priority(actors: Mapping[str, AnyActorStatus]) -> Iterator[HealthProblem]:
     """Yield a problem if stores or SessionActors run with a positive `nice` value."""
     niceness = max((one.get("niceness", 0) for one in actors.values() if one["role"] != "supervisor"), default=0)
     if niceness > 0:

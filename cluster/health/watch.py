@@ -18,7 +18,7 @@ from typing import Any, Final, NamedTuple
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.cluster.health.doctor import set_up_problems
 from trilogue.cluster.health.groups import Groups, all_problems, problems_of_group, read_groups
-from trilogue.cluster.health.kinds import Problem, worst_first
+from trilogue.cluster.health.kinds import HealthProblem, worst_first
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.status import StatusPoller
 from trilogue.cluster.status_types import SystemStatus
@@ -32,7 +32,7 @@ class Look(NamedTuple):
 
     status: SystemStatus
     groups: list[GroupStatus]
-    problems: list[Problem]
+    problems: list[HealthProblem]
 
 
 class _Refresher:
@@ -76,7 +76,7 @@ class Watch:
         self._set_up_reads = _Refresher(SET_UP_EVERY_S, set_up_in_s)
         self._groups = Groups({})
         self._unread: list[GroupStatus] = []  # The last known status of the groups that the last read has missed.
-        self._of_set_up: list[Problem] = []
+        self._of_set_up: list[HealthProblem] = []
 
     def _keep(self, groups: Groups) -> None:
         missed = {group for group, one in groups.statuses.items() if one is None}

@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from trilogue.cluster.health.kinds import KINDS, NO_METRICS, Kind
+from trilogue.cluster.health.kinds import KINDS, NO_METRICS, ProblemKind
 from trilogue.cluster.metrics.definitions import PREFIX
 
 
-def alert_name(kind: Kind) -> str:
+def alert_name(kind: ProblemKind) -> str:
     """Return the name of the alert that reports this kind."""
     return "Trilogue" + (kind.shares_alert_of or kind.name).title().replace("_", "")
 
@@ -19,7 +19,7 @@ def alert_rules() -> dict[str, Any]:
     return {"groups": [{"name": "trilogue", "rules": [_rule(kind) for kind in KINDS.values() if not kind.shares_alert_of]}]}
 
 
-def _rule(kind: Kind) -> dict[str, Any]:
+def _rule(kind: ProblemKind) -> dict[str, Any]:
     names = "|".join(one.name for one in KINDS.values() if alert_name(one) == alert_name(kind))
     labels = ", ".join(filter(None, ("system", kind.about)))
     query = kind.query.replace("$problem", f'max by ({labels}) (@problems{{kind=~"{names}"}}) > 0')

@@ -18,7 +18,7 @@ from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.runtime.counters import BUCKETS_S
 from trilogue.actors.status import ServerStatus, SessionActorStatus, StoreStatus
 from trilogue.cluster.failing_steps import persistently_failing
-from trilogue.cluster.health.kinds import SILENT, Kind, Problem
+from trilogue.cluster.health.kinds import SILENT, HealthProblem, ProblemKind
 from trilogue.cluster.status import backfilling_replicas
 from trilogue.cluster.status_types import AnyActorStatus, AssignmentStatus, GatewayStatus, SupervisorStatus
 from trilogue.durable.management.statuses import CallStatus
@@ -175,7 +175,7 @@ OF_GATEWAYS: Final[tuple[Metric[GatewayStatus], ...]] = (
     Metric("gateway_refused_requests_total", "Responses with a status from 400 to 499", lambda s: s["refused"]),
     Metric("gateway_failed_requests_total", "Responses with a status of 500 or above", lambda s: s["failed"]),
 )
-PROBLEMS: Final[Metric[Sequence[Problem]]] = Metric("problems", "Current problems of one kind and subject", len, "kind")
+PROBLEMS: Final[Metric[Sequence[HealthProblem]]] = Metric("problems", "Current problems of one kind and subject", len, "kind")
 METRICS: Final[tuple[Metric[Any], ...]] = (
     *OF_ACTORS,
     *OF_WRITERS,
@@ -218,9 +218,9 @@ def samples_of_group(system: str, status: GroupStatus) -> Iterator[MetricSample]
     return _samples(OF_GROUPS, status, {"system": system, "group": status["group"]})
 
 
-def samples_of_problems(system: str, problems: Iterable[Problem]) -> Iterator[MetricSample]:
+def samples_of_problems(system: str, problems: Iterable[HealthProblem]) -> Iterator[MetricSample]:
     """Yield a sample for each kind and subject. The kind `silent` always has one, so that no problems differ from no metric."""
-    by_series: dict[tuple[Kind, str], list[Problem]] = {(SILENT, ""): []}
+    by_series: dict[tuple[ProblemKind, str], list[HealthProblem]] = {(SILENT, ""): []}
     for one in problems:
         by_series.setdefault((one.kind, one.subject), []).append(one)
     for (kind, subject), some in by_series.items():

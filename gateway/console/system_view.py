@@ -23,7 +23,7 @@ from trilogue.client import Client
 from trilogue.client.client import parts_of
 from trilogue.cluster.health.doctor import Finding, examine_system
 from trilogue.cluster.health.groups import Groups, all_problems
-from trilogue.cluster.health.kinds import Problem
+from trilogue.cluster.health.kinds import HealthProblem
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.metrics.activity import total_activity
 from trilogue.cluster.status import gather, record_in
@@ -166,7 +166,7 @@ class SystemView:
         return None
 
 
-def _problems(status: SystemStatus, groups: list[GroupStatus] | None, rights: Rights) -> list[Problem]:
+def _problems(status: SystemStatus, groups: list[GroupStatus] | None, rights: Rights) -> list[HealthProblem]:
     """A group's problem may name any session, so its details need the right to read all."""
     known = Groups({one["group"]: one for one in groups or ()}, "that takes long" if groups is None else "")
     problems = all_problems(status, known)

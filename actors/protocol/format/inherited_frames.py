@@ -40,14 +40,14 @@ from trilogue.actors.protocol.format.records import (
     pack_records,
     unpack_record,
 )
-from trilogue.actors.protocol.format.stored_kinds import Scope, prefixes_in
+from trilogue.actors.protocol.format.stored_kinds import Reach, prefixes_in
 from trilogue.actors.protocol.ids import HIDDEN, RESERVED, partition_of
 from trilogue.actors.protocol.layout import Layout
 
 CACHED_NAMES_MAX: Final = 65_536
-_OF_ONE_SESSION: Final = prefixes_in(Scope.SESSION)
-_OF_A_PARTITION: Final = prefixes_in(Scope.PARTITION, Scope.FIRST_PARTITION)
-_OF_THE_FIRST_PARTITION: Final = prefixes_in(Scope.FIRST_PARTITION)
+_OF_ONE_SESSION: Final = prefixes_in(Reach.SESSION)
+_OF_A_PARTITION: Final = prefixes_in(Reach.PARTITION, Reach.FIRST_PARTITION)
+_OF_THE_FIRST_PARTITION: Final = prefixes_in(Reach.FIRST_PARTITION)
 _FIRST_KINDS: Final = bytes([INHERITED]), bytes([SEALED])
 
 

@@ -4,7 +4,7 @@ Rights, retention, forgetting, erasing, the removal of a group, divisions and ex
 generated from it. Rules:
 
 1. Every internal session has a kind. A backup has all kinds, because it copies whole logs.
-2. Earlier releases know only the prefixes. So kinds with the same prefix have the same `Scope` and the same `Lifetime`.
+2. Earlier releases know only the prefixes. So kinds with the same prefix have the same `Reach` and the same `Lifetime`.
 3. A later release may write a kind that is missing here. Its prefix divides and expires it, and it has the strictest readers.
 """
 
@@ -32,7 +32,7 @@ from trilogue.actors.protocol.format.handler_sessions import (
 from trilogue.actors.protocol.ids import CATALOGUE, POSITIONS
 
 
-class Scope(Enum):
+class Reach(Enum):
     """What a session describes. That decides where a division puts it."""
 
     SESSION = auto()  # One handled session, which it follows.
@@ -41,7 +41,7 @@ class Scope(Enum):
     OWN = auto()  # It is placed by its own name, like an ordinary session.
 
 
-class Readers(Enum):
+class ReadBy(Enum):
     """What a restricted token needs in order to read a session. None may write one, except for its own read positions."""
 
     NAMED = auto()  # A pattern that starts with `RESERVED`, and matches the session.
@@ -84,8 +84,8 @@ class StoredKind(NamedTuple):
     holds: str
     prefix: str
     suffixes: tuple[str, ...]
-    scope: Scope
-    readers: Readers
+    scope: Reach
+    readers: ReadBy
     erased_by: Eraser
     lifetime: Lifetime
     bound: str
@@ -101,26 +101,24 @@ class StoredKind(NamedTuple):
         return Eraser.MESSAGE in self.erased_by and bool(self.suffixes)
 
 
-def _of_session(holds: str, suffix: str, *, bound: str, left_behind: str, readers: Readers = Readers.COMMITS) -> StoredKind:
+def _of_session(holds: str, suffix: str, *, bound: str, left_behind: str, readers: ReadBy = ReadBy.COMMITS) -> StoredKind:
     erased_by = Eraser.FORGET | Eraser.REMOVE
-    return StoredKind(holds, STATES, (f"{suffix}/",), Scope.SESSION, readers, erased_by, Lifetime.UNLIMITED, bound, left_behind)
+    return StoredKind(holds, STATES, (f"{suffix}/",), Reach.SESSION, readers, erased_by, Lifetime.UNLIMITED, bound, left_behind)
 
 
 def _of_failures(holds: str, *suffixes: str) -> StoredKind:
-    kind = _of_session(holds, "", bound=_FAILURES_BOUND, left_behind="failed_calls", readers=Readers.ACTOR_AND_COMMITS)
+    kind = _of_session(holds, "", bound=_FAILURES_BOUND, left_behind="failed_calls", readers=ReadBy.ACTOR_AND_COMMITS)
     return kind._replace(suffixes=suffixes, erased_by=kind.erased_by | Eraser.MESSAGE | Eraser.DISCARD)
 
 
 def _of_partition(holds: str, prefix: str, *suffixes: str, bound: str, left_behind: str = "bookkeeping") -> StoredKind:
     erased_by = Eraser.REMOVE if suffixes else Eraser.NOTHING
-    return StoredKind(
-        holds, prefix, suffixes, Scope.PARTITION, Readers.NAMED, erased_by, Lifetime.UNLIMITED, bound, left_behind
-    )
+    return StoredKind(holds, prefix, suffixes, Reach.PARTITION, ReadBy.NAMED, erased_by, Lifetime.UNLIMITED, bound, left_behind)
 
 
-def _of_member(holds: str, prefix: str, readers: Readers, *, left_behind: str) -> StoredKind:
+def _of_member(holds: str, prefix: str, readers: ReadBy, *, left_behind: str) -> StoredKind:
     bound = "A snapshot regularly replaces the changes."
-    return StoredKind(holds, prefix, (), Scope.OWN, readers, Eraser.FORGET, Lifetime.UNLIMITED, bound, left_behind)
+    return StoredKind(holds, prefix, (), Reach.OWN, readers, Eraser.FORGET, Lifetime.UNLIMITED, bound, left_behind)
 
 
 _FAILURES_BOUND: Final = "They expire, and workers drop the oldest beyond a count or half of `--keep-bytes`."
@@ -133,16 +131,16 @@ COMMIT_KIND: Final = _of_session(
     "",
     bound=_NEWEST_BOUND,
     left_behind="states",
-    readers=Readers.NAMED,
+    readers=ReadBy.NAMED,
 )._replace(prefix=COMMITS, lifetime=Lifetime.UNTIL_SUPERSEDED)
 VALUE_KIND: Final = _of_session(
     "A large argument or result",
     "",
     bound="It is deleted when nothing refers to it.",
     left_behind="large_values",
-    readers=Readers.ACTOR,
+    readers=ReadBy.ACTOR,
 )._replace(prefix=VALUES, suffixes=(), erased_by=Eraser.FORGET | Eraser.MESSAGE | Eraser.REMOVE)
-GRANT_KIND: Final = _of_member("A member's grants", GRANTS, Readers.NAMED, left_behind="grants")
+GRANT_KIND: Final = _of_member("A member's grants", GRANTS, ReadBy.NAMED, left_behind="grants")
 
 STORED_KINDS: Final = (
     COMMIT_KIND,
@@ -156,9 +154,9 @@ STORED_KINDS: Final = (
         LogKind.EVENTS,
         bound="Workers trim a call's events once retention has removed its message, and it has ended 24 hours ago.",
         left_behind="call_events",
-        readers=Readers.ACTOR_OR_COMMITS,
+        readers=ReadBy.ACTOR_OR_COMMITS,
     ),
-    _of_session("Older results", "", bound="", left_behind="results", readers=Readers.NAMED)._replace(
+    _of_session("Older results", "", bound="", left_behind="results", readers=ReadBy.NAMED)._replace(
         prefix=RESULTS, lifetime=Lifetime.OF_RESULTS
     ),
     _of_session(
@@ -175,13 +173,13 @@ STORED_KINDS: Final = (
     _of_partition("A group's progress", CHECKPOINTS, "~", bound=_NEWEST_BOUND)._replace(lifetime=Lifetime.UNTIL_SUPERSEDED),
     _of_partition("Unfinished takeovers", TAKEOVERS, "~", bound=_NEWEST_BOUND),
     _of_partition("The workers' patterns and warnings", WORKERS, "~", bound=_NEWEST_BOUND)._replace(
-        scope=Scope.FIRST_PARTITION
+        scope=Reach.FIRST_PARTITION
     ),
     _of_partition("That a class has large values", VALUE_MARKERS, bound="Its messages are empty."),
     _of_partition("The names of the actor classes", CLASS_NAMES, bound=_NEWEST_BOUND),
-    _of_partition("The catalogue of actor classes", CATALOGUE, bound=_NEWEST_BOUND)._replace(scope=Scope.OWN),
+    _of_partition("The catalogue of actor classes", CATALOGUE, bound=_NEWEST_BOUND)._replace(scope=Reach.OWN),
     GRANT_KIND,
-    _of_member("A member's read positions", POSITIONS, Readers.MEMBER, left_behind="read_positions"),
+    _of_member("A member's read positions", POSITIONS, ReadBy.MEMBER, left_behind="read_positions"),
 )
 
 
@@ -199,7 +197,7 @@ def stored_kind_of(session: str) -> StoredKind | None:
     return STORED_KINDS[found.lastindex - 1] if found and found.lastindex else None
 
 
-def prefixes_in(*scopes: Scope) -> tuple[str, ...]:
+def prefixes_in(*scopes: Reach) -> tuple[str, ...]:
     """Return the prefixes of all kinds with these scopes (rule 2)."""
     return (*dict.fromkeys(kind.prefix for kind in STORED_KINDS if kind.scope in scopes),)
 

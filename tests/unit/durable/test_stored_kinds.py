@@ -12,7 +12,7 @@ import pytest
 
 from in_process_system import in_system
 from trilogue import App, Context, RetryPolicy, TerminalError, retried
-from trilogue.actors.protocol.format.stored_kinds import STORED_KINDS, Eraser, Scope, stored_kind_of
+from trilogue.actors.protocol.format.stored_kinds import STORED_KINDS, Eraser, Reach, stored_kind_of
 from trilogue.client import Rights
 from trilogue.client.client import parts_of
 from trilogue.client.commits.failures.drops import record_drop
@@ -142,7 +142,7 @@ def test_kinds_with_one_prefix_are_divided_and_expired_alike_because_earlier_rel
 
 
 def test_whatever_describes_one_session_is_forgotten_with_it():
-    assert [one.holds for one in STORED_KINDS if one.scope is Scope.SESSION and Eraser.FORGET not in one.erased_by] == []
+    assert [one.holds for one in STORED_KINDS if one.scope is Reach.SESSION and Eraser.FORGET not in one.erased_by] == []
 
 
 def test_a_kind_of_a_later_release_needs_the_rights_to_the_actor_and_to_its_commits():

@@ -269,6 +269,8 @@ async def _was_cancelled(
         commit = await poll_commit(access.parts, names.group, session, is_decided, STOP_VERDICT_S_MAX) or commit
     if running and (stop.token in commit.taken or stop in commit.signals):
         return True
+    if running and (failure := (await present_run(access, names, session, seq)).failure) and stop in failure.signals:
+        return True  # It has failed before it got to its stop, and compensates when it is resumed.
     return await _has_passed_cancelled(access.parts, names.group, session, seq, commit.cursor)
 
 

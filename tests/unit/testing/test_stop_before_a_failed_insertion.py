@@ -1,5 +1,6 @@
-"""A stop closes the failed child of a parked call. The replay may meet that child before it gets to the place of its stop."""
+"""The replay of a stopped call may meet a closed child or a bug before it gets to the place of its stop."""
 
+import asyncio
 from dataclasses import dataclass
 
 import pytest
@@ -37,3 +38,32 @@ def test_a_stop_ends_a_call_that_is_parked_by_a_child_which_a_deploy_has_inserte
     assert run.handle(1).cancel(running=True)
     system.settle()
     assert app.calls(system.client) == []
+
+
+def test_a_stop_holds_if_a_new_bug_fails_the_replay_before_it(trilogue_system):
+    system, app, bugs, effects = trilogue_system, App("orders"), [], []
+
+    @app.actor
+    @dataclass
+    class Order:
+        async def place(self, ctx: Context) -> None:
+            await ctx.once("charge", effects.append, "charge")
+            if bugs:
+                raise bugs[0]
+            try:
+                await ctx.sleep("cooling off", 86_400)
+            except asyncio.CancelledError:
+                await ctx.once("refund", effects.append, "refund")
+                raise
+
+    system.allow_failures()
+    system.start(app)
+    handle = system.client.actor(Order, "1").place.start()
+    system.advance(hours=1)
+    bugs.append(KeyError("bug"))
+    assert handle.cancel(running=True)
+    system.settle()
+    bugs.clear()
+    app.resume(system.client, app.calls(system.client, status="failed"))
+    system.settle()
+    assert effects == ["charge", "refund"]

@@ -16,7 +16,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
-from trilogue.actors.net.connection import Connection, Refused
+from trilogue.actors.net.connection import NO_HANDSHAKE, Connection, Refused
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.net.tokens import Trust, read_token
 from trilogue.actors.protocol.errors import DataError, NotAuthorized, TrilogueError, Unavailable
@@ -67,11 +67,15 @@ class LocatedSystem(NamedTuple):
         return Client(address=",".join(self.addresses), token=token, tls=self.tls, **options)
 
     def no_response_error(self, responses: Mapping[str, Any]) -> TrilogueError:
-        """Return the error to raise when no actor responded. It reports a wrong token, a stopped system or a failed
-        connection."""
+        """Return the error to raise when no actor responded. It reports a wrong token, a silent or a stopped system, or a
+        failed connection."""
         why = _first_error(responses)
         if isinstance(why, NotAuthorized):
             return why
+        if self.run is not None and any(NO_HANDSHAKE in str(one) for one in responses.values()):
+            return Unavailable(
+                "nothing answers in time, but the system's ports are open: it is overloaded or frozen, so try again"
+            )
         if self.run is not None:
             what = (
                 "the system is down"

@@ -37,6 +37,7 @@ from trilogue.actors.runtime.counters import Counts
 
 logger = logging.getLogger(__name__)
 
+NO_HANDSHAKE: Final = "did not finish the handshake"
 _CODES: Final = frozenset(map(int, Code))
 _REPLY_FIELDS: Final = 4
 
@@ -453,7 +454,7 @@ class Connection(asyncio.BufferedProtocol):
         self._reader.admit(bytes_max, is_limited=self.principal is not None)
 
     def _on_handshake_timeout(self) -> None:
-        self._authentication.fail(Unavailable(f"{self.peer} did not finish the handshake: is it a trilogue actor?"))
+        self._authentication.fail(Unavailable(f"{self.peer} {NO_HANDSHAKE}: is it a trilogue actor?"))
         self.close("the handshake took too long")
 
     # ------------------------------------------------------------------ closing

@@ -1,11 +1,13 @@
-"""`trilogue up` does not take a system that it has just seen for stopped, if all actors miss one request on a busy machine."""
+"""Commands do not take a system for stopped, if all its actors miss one request on a busy machine."""
 
+import asyncio
+import socket
 from unittest import mock
 
 import pytest
 
 from trilogue.client import Unavailable
-from trilogue.cluster import changes, status
+from trilogue.cluster import changes, locate, status
 
 SILENCE = Unavailable("nothing answers: the system is down")
 
@@ -24,3 +26,10 @@ def test_a_moment_of_silence_after_the_start_is_no_error(monkeypatch):
 def test_lasting_silence_is_reported(monkeypatch):
     with pytest.raises(Unavailable, match="the system is down"):
         grow_to_one_partition(monkeypatch, SILENCE)
+
+
+def test_a_system_whose_ports_are_open_is_not_said_to_be_down():
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        system = locate.LocatedSystem([f"127.0.0.1:{silent.getsockname()[1]}"], "a" * 64, mock.Mock())
+        with pytest.raises(Unavailable, match="overloaded or frozen"):
+            asyncio.run(locate.check_system_responds(system))

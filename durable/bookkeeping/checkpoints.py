@@ -91,4 +91,4 @@ def checkpoint_of(body: bytes | None, now_us: int) -> Checkpoint:
     if not body:
         return Checkpoint(0, now_us // SPAN_US, {}, (), 0)
     checkpoint = Checkpoint(*unpack(body)[: len(Checkpoint._fields)])
-    return checkpoint._replace(parts=[CheckpointPart._make(part[: len(CheckpointPart._fields)]) for part in checkpoint.parts])
+    return checkpoint._replace(parts=[CheckpointPart(*part[: len(CheckpointPart._fields)]) for part in checkpoint.parts])

@@ -169,7 +169,11 @@ def test_every_metric_in_the_dashboard_and_alerts_is_exported_with_and_without_r
     queries = [target["expr"] for panel in json.loads(board)["panels"] for target in panel.get("targets", ())]
     [port] = Path(system.run_file()["ray"]["temp_dir"]).glob("session_latest/metrics_export_port_*")
     node = {"targets": [f"127.0.0.1:{port.read_text()}"]}
-    with running(system, "handlers run shop:app --workers 1"), running(system, "metrics --listen 127.0.0.1:0") as printed:
+    with (
+        running(system, "handlers run shop:app --workers 1"),
+        running(system, "gateway --port 0"),
+        running(system, "metrics --listen 127.0.0.1:0") as printed,
+    ):
         jobs = {
             "ray": {"static_configs": [node], "authorization": {"credentials_file": str(system.data / "ray_token")}},
             "plain": {"static_configs": [{"targets": [printed.split("/")[2]]}]},

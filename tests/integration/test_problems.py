@@ -464,7 +464,7 @@ def test_an_old_store_a_wrong_clock_and_lost_stores(operator, monkeypatch):
 
 @causes("gateway_silent")
 def test_a_gateway_that_is_killed(operator, system):
-    command = [sys.executable, "-m", "trilogue.cluster", "gateway", "--listen", "127.0.0.1:0", *operator.options]
+    command = [sys.executable, "-m", "trilogue.cluster", "gateway", "--port", "0", *operator.options]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as gateway:
         try:
             eventually(lambda: operator.run("status", "--json")[1]["gateways"], DEADLINE_S, "the gateway reports")

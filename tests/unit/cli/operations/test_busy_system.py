@@ -1,7 +1,6 @@
 """Commands do not take a system for stopped, if all its actors miss one request on a busy machine."""
 
 import asyncio
-import socket
 from unittest import mock
 
 import pytest
@@ -29,7 +28,9 @@ def test_lasting_silence_is_reported(monkeypatch):
 
 
 def test_a_system_whose_ports_are_open_is_not_said_to_be_down():
-    with socket.create_server(("127.0.0.1", 0)) as silent:
-        system = locate.LocatedSystem([f"127.0.0.1:{silent.getsockname()[1]}"], "a" * 64, mock.Mock())
-        with pytest.raises(Unavailable, match="overloaded or frozen"):
-            asyncio.run(locate.check_system_responds(system))
+    async def ask_a_silent_server():
+        await asyncio.get_running_loop().create_server(asyncio.Protocol, "127.0.0.1", 7000)
+        await locate.check_system_responds(locate.LocatedSystem(["127.0.0.1:7000"], "a" * 64, mock.Mock()))
+
+    with pytest.raises(Unavailable, match="overloaded or frozen"):
+        asyncio.run(ask_a_silent_server())

@@ -481,7 +481,7 @@ def test_a_gateway_that_is_killed(operator, system):
 @causes("no_worker", "copies_below_target", "ray_head_down", "killed_first")
 def test_on_ray_where_the_supervisor_exports_the_problems_too(operator):
     local = LocalSystem(1, ("--stores", "3", "--min-copies", "2", "--spare-sessions", "0"))
-    local.environment |= {"RAY_gcs_rpc_server_reconnect_timeout_s": "3600", "RAY_memory_monitor_refresh_ms": "1000"}
+    local.environment |= {"RAY_gcs_rpc_server_reconnect_timeout_s": "3600"}
     with local:
         operator.options = ["--data", str(local.data)]
         with worker_process(operator, OLD_APP):
@@ -489,6 +489,9 @@ def test_on_ray_where_the_supervisor_exports_the_problems_too(operator):
         assert local.run("send", "Order/1", "a message").returncode == 0
         operator.hears("no_worker")
         eventually(lambda: "no_worker" in kinds_in(scrape_of_ray(local)), 2 * DEADLINE_S, "Ray exports the problem")
+        for store in "store-1", "store-2", "store-3":
+            with open(f"/proc/{local.pid_of(store)}/oom_score_adj", "w") as score:
+                score.write("1000")
         operator.hears("killed_first", by=["doctor"])
         local.signal(local.pid_of("store-3"), signal.SIGSTOP)
         operator.hears("copies_below_target")

@@ -124,7 +124,7 @@ def status(
     of_system = [one for one in of_system if group in (None, one.subject)]
     problems = worst_first([*of_system, *(problem for one in groups for problem in problems_of_group(one, named))])
     listed, ok = [one.as_json() for one in problems], passes("handlers status", problems)
-    end_with({"groups": groups, "problems": listed}, json, lambda _: _print_groups(groups, problems, named), ok)
+    end_with({"groups": groups, "problems": listed}, json, lambda _: _print_groups(groups, named, problems), ok)
 
 
 def _add_order(what: operator_commands.Order) -> None:
@@ -340,7 +340,7 @@ def rebuild(
     end_with({"group": group.name, **report._asdict()}, json, lines, not refused)
 
 
-def _print_groups(groups: Sequence[GroupStatus], problems: Sequence[HealthProblem], named: Sequence[object]) -> None:
+def _print_groups(groups: Sequence[GroupStatus], named: Sequence[object], problems: Sequence[HealthProblem] = ()) -> None:
     write = OutputConsole().write_line
     if not groups:
         write("no group of handlers has run here: start one with `trilogue handlers run MODULE:APP`")

@@ -494,7 +494,7 @@ def test_on_ray_where_the_supervisor_exports_the_problems_too(operator):
                 score.write("1000")
         operator.hears("killed_first", by=["doctor"])
         local.signal(local.pid_of("store-3"), signal.SIGSTOP)
-        assert local.run("send", "Order/1", "a message that the frozen store misses").returncode == 0
+        assert local.run("send", "Order/1", "missed by the frozen store", "--timeout", "200").returncode == 0
         operator.hears("copies_below_target")
         [head] = [one for one in local.processes() if one.name() == "gcs_server"]
         local.signal(head.pid, signal.SIGKILL)

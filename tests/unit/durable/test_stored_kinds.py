@@ -58,7 +58,7 @@ class Thing:
 
     async def travel(self, ctx: Context) -> None:
         for number in range(20):
-            await ctx.once(str(number), random.randbytes, 20_000)
+            await ctx.once(str(number), random.Random(number).randbytes, 20_000)
         await ctx.sleep("rest", timedelta(days=1))
 
 

@@ -52,10 +52,10 @@ class Groups(NamedTuple):
 
 async def read_groups(system: LocatedSystem, status: SystemStatus, parked_max: int = 0, timeout_s: float = 0) -> Groups:
     """Read each group's status, with its failed calls. The bounds default to `PARKED_READ_MAX` and `LOOK_S_MAX`."""
-    if system.trust.rights is not None:
-        return Groups({}, "that needs the system's token")
     if {one["state"] for one in status["partitions"]} != {"open"}:
         return Groups({}, "a partition is closed")
+    if system.trust.rights is not None:
+        return Groups({}, "that needs the system's token")
     timeout_s = timeout_s or LOOK_S_MAX
     names: list[str] | None = None
     found: dict[str, GroupStatus] = {}

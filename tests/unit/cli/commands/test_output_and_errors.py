@@ -22,6 +22,7 @@ from trilogue.cli.commands import sessions
 from trilogue.cli.console import OutputConsole
 from trilogue.cli.operations import messages
 from trilogue.client.connection.queries import LIMIT_MAX, SEQ_MAX
+from trilogue.cluster.health.kinds import ACTORS_MISSING
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.terminal import shell_command_line
 
@@ -273,6 +274,7 @@ def test_json_to_a_closed_pipe_still_exits_1_for_an_unhealthy_system(monkeypatch
 
     monkeypatch.setattr("trilogue.cli.commands.monitoring.locate", lambda *_: None)
     monkeypatch.setattr("trilogue.cli.commands.monitoring.gather", unwell)
+    monkeypatch.setattr("trilogue.cli.commands.monitoring.all_problems", lambda *_: [ACTORS_MISSING.problem("store-1")])
     read_end, write_end = os.pipe()
     os.close(read_end)
     with open(write_end, "w") as nobody:

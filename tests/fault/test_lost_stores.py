@@ -23,8 +23,8 @@ TEXTS = [f"message {k}" for k in range(1, 6)]
 
 
 @pytest.fixture
-def system() -> Iterator[LocalSystem]:
-    with LocalSystem(2) as one:
+def system(request: pytest.FixtureRequest) -> Iterator[LocalSystem]:
+    with LocalSystem(2, getattr(request, "param", ())) as one:
         yield one
 
 
@@ -128,6 +128,7 @@ def test_rescue_recovers_from_quorum_loss_in_a_stopped_system(system: LocalSyste
     system.down()
 
 
+@pytest.mark.parametrize("system", [("--min-copies", "2")], ids=["two copies"], indirect=True)
 def test_after_a_rescue_with_loss_a_running_worker_stamps_its_keys(system: LocalSystem, monkeypatch) -> None:
     app = App("bank")
 
@@ -142,8 +143,8 @@ def test_after_a_rescue_with_loss_a_running_worker_stamps_its_keys(system: Local
     with app.start():
         with SyncClient() as client:
             assert client.actor(Account, "ann").key() == "bank/Account/ann/1"
-        lose(system, "store-1", "store-2", "store-3")
-        lost = "--lost", "store-1", "--lost", "store-2", "--lost", "store-3"
+        lose(system, "store-1", "store-2")
+        lost = "--lost", "store-1", "--lost", "store-2"
         done = system.run("rescue", *lost, "--yes", "--accept-loss")
         eventually(lambda: is_whole(system), BACK_S, f"the system has recovered after {done.stdout} {done.stderr}")
         with SyncClient() as client:

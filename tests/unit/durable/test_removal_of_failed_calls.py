@@ -148,6 +148,11 @@ async def failed(system):
     return await app.calls(system.client, status="failed")
 
 
+async def until_failed(system) -> None:
+    while not await failed(system):  # noqa: ASYNC110  (A schedule is due by the real clock.)
+        await asyncio.sleep(1)
+
+
 async def kept_sessions(system, prefix=all_kept):
     partitions = await all_partitions(parts_of(system.client), "kept")
     return [(access, bounds) for access, names in partitions async for bounds in access.named(prefix(names))]
@@ -234,7 +239,7 @@ async def test_a_worker_erases_what_it_writes_after_the_actor_was_forgotten(syst
         patch.setattr(failure_keeper, write, late)
         async with system.working(app):
             method = order(system).pay_later
-            await (method.schedule(after=1) if is_scheduled else method.send)(SECRET)
+            await (method.schedule(after=0) if is_scheduled else method.send)(SECRET)
             await written.wait()
             await asyncio.sleep(1)
             assert (await kept(system), await failed(system)) == (b"", [])
@@ -247,9 +252,8 @@ async def test_a_worker_erases_what_it_writes_after_the_actor_was_forgotten(syst
 async def test_a_scheduled_call_is_gone_after_a_forgetting_that_knows_no_failed_calls(system, has_numbers):
     async def fail_later(card: bytes) -> None:
         async with system.working(app):
-            await order(system).pay_later.schedule(after=1)(card)
-            while not await failed(system):  # noqa: ASYNC110  (A schedule is due by the real clock.)
-                await asyncio.sleep(1)
+            await order(system).pay_later.schedule(after=0)(card)
+            await until_failed(system)
             await asyncio.sleep(1)
 
     async def without_number(*arguments):
@@ -537,8 +541,8 @@ async def values_after_expiry(system) -> int:
 async def test_large_arguments_stay_for_as_long_as_the_failure(system, is_scheduled):
     async with system.working(app):
         method = order(system).pay_later
-        await (method.schedule(after=1) if is_scheduled else method.send)(LARGE)
-        await asyncio.sleep(3)
+        await (method.schedule(after=0) if is_scheduled else method.send)(LARGE)
+        await until_failed(system)
         assert await values_after_retention(system) == 1
         world.broken.clear()
         await app.resume(system.client, await failed(system))

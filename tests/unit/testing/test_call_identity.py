@@ -435,7 +435,8 @@ def test_a_parent_that_acts_on_a_failure_closes_it(system, then, method):
                 await ctx.sleep("rest", DAY_S)
 
     place(system, scenario)
-    assert open_failures(system) == (["Order/1", "Parcel/a"] if then == "raises" else [])
+    failed = ["Order/1", "Parcel/a"] if method == "ship" else ["Order/1"]  # A parent passes a refusal on.
+    assert open_failures(system) == (failed if then == "raises" else [])
 
 
 @at_every_crash_point

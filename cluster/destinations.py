@@ -56,7 +56,7 @@ def check_destination(directory: Path, cluster: str, record: ClusterRecord | Non
         recorded, stores = owners_in(str(folder))
         # A backup has the record too, so the destination itself counts only if it has stores.
         if folder in store_directories or cluster in stores.values() or (recorded == cluster and folder != real):
-            where = "holds" if folder == real else f"lies in {folder}, which holds"
+            where = "is not empty: it holds" if folder == real else f"lies in {folder}, which holds"
             raise DirectoryUnusable(f"{directory} {where} this system's data, and would be lost with it: use a place outside")
     mounted = _mount_points(MOUNTS)
     for point in sorted(_mount_points(FSTAB) - mounted - {"/"}) if mounted else ():

@@ -101,6 +101,8 @@ def play(system, post, client):
         assert orders[id].result(DEADLINE_S) == "at the counter"
     for id in ids_of("withdrawn"):
         assert orders[id].cancel(running=True)
+    eventually(lambda: all(orders[id].done() for id in ids_of("withdrawn")), DEADLINE_S, "the stops have been passed on")
+    until_listed([])  # A parcel that replays after the repair would get as far as its compensation.
     until_listed(repaired := ids_of("delivered", "stopped"), status="failed")
 
     (system.root / "fixed").touch()

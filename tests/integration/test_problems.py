@@ -493,8 +493,10 @@ def test_on_ray_where_the_supervisor_exports_the_problems_too(operator):
             with open(f"/proc/{local.pid_of(store)}/oom_score_adj", "w") as score:
                 score.write("1000")
         operator.hears("killed_first", by=["doctor"])
-        local.signal(local.pid_of("store-3"), signal.SIGSTOP)
-        assert local.run("send", "Order/1", "missed by the frozen store", "--timeout", "200").returncode == 0
+        local.signal(local.pid_of("store-3"), signal.SIGKILL)
+        (local.data / "store-3").rename(local.root / "lost")
+        (local.data / "store-3").touch()  # Its successor cannot open this.
+        assert local.run("send", "Order/1", "missed by the lost store", "--timeout", "60").returncode == 0
         operator.hears("copies_below_target")
         [head] = [one for one in local.processes() if one.name() == "gcs_server"]
         local.signal(head.pid, signal.SIGKILL)

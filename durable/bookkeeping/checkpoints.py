@@ -12,7 +12,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, pack_shares, share_of, unpack_shares
 from trilogue.client.commits.commits import SPAN_US, unpack
@@ -91,4 +91,5 @@ def checkpoint_of(body: bytes | None, now_us: int) -> Checkpoint:
     if not body:
         return Checkpoint(0, now_us // SPAN_US, {}, (), 0)
     checkpoint = Checkpoint(*unpack(body)[: len(Checkpoint._fields)])
-    return checkpoint._replace(parts=[CheckpointPart(*part[: len(CheckpointPart._fields)]) for part in checkpoint.parts])
+    stored: Sequence[Any] = checkpoint.parts  # An earlier release writes fewer fields, and a later one may write more.
+    return checkpoint._replace(parts=[CheckpointPart(*part[: len(CheckpointPart._fields)]) for part in stored])

@@ -40,7 +40,7 @@ class CallOrigin(NamedTuple):
 
 
 async def origin_of(parts: ClientParts, group: str, session: str, seq: int) -> CallOrigin | None:
-    """Return the origin of a call, or None if the call has ended for good and its message is gone. Raises `Unavailable`."""
+    """Return the origin of a call, or None if the call has ended permanently and its message is gone. Raises `Unavailable`."""
     for message in await parts.history.left(session, seq - 1, seq):
         if message.edit != "erased":
             return _origin(StoredEvent(seq, message.sender_id, message.body, getattr(message, "packed_headers", b"")))

@@ -161,7 +161,7 @@ def confirm_resuming(
     lines = [f"{many} to resume:", *kinds_in_words(kinds)]
     if made_by_actors:
         lines.append(f"other actors have made {made_by_actors:,} of them, and their methods may already have handled the error")
-    if not confirmation.is_given and (text := left_out_text(left_out)):  # The report says so too.
+    if not confirmation.is_given and (text := left_out_text(left_out)):  # The report has them too.
         lines.append(f"this leaves out {text}")
     confirmation.ask(many, lines, choice)
 

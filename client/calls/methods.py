@@ -278,8 +278,8 @@ class CallHandle(Generic[R]):
         This waits up to 10 s for a worker to deliver the stop. If the result is True, the stop takes effect. It is False if the
         call has ended otherwise, or is still running after an earlier stop.
 
-        Either form closes a call that has failed, so that nothing continues it by itself. If that call has begun, only a stop
-        returns True, and lets it compensate.
+        Either form closes a call that has failed, so that nothing continues it automatically. If that call has begun, only a
+        stop returns True, and lets it compensate.
         """
         method = self._method
         return await method._caller().stored.cancel(method._group, method._session, self.seq, running)

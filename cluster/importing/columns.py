@@ -82,6 +82,9 @@ class Columns:
                 raise UsageError(f"{field!r} cannot have the default {short(value)}: give text for {', '.join(REQUIRED)}")
         self.named = dict(named)
         self.defaults = dict(defaults)
+        order = _normal(named.get(ORDER) or "")
+        self.time_in_order = order if order in ("sent_at", "sent_at_us") and order not in named else ""
+        """The field of the send time, if the user has named that field's own column as the order."""
         self._findings = findings
         self._unseen = {field for field, column in named.items() if column}
         self._has_seen_body = False

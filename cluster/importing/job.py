@@ -290,7 +290,7 @@ async def _check_access(client: Client) -> None:
 
 
 def _previewed(session: str, message: StagedMessage) -> dict[str, Any]:
-    row: dict[str, Any] = {"session": session, "seq": message.seq, "sender": message.sender, "sent_at_us": message.sent_at_us}
+    row: dict[str, Any] = {"session": session, "seq": message.seq, "sender": message.sender, "sent_at_us": message.dated_us}
     if message.headers:
         row["headers"] = unpack_headers(message.headers)
     if message.body is None:

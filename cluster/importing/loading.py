@@ -179,7 +179,9 @@ class Loader:
         done = session.plan.done
         batch: list[StagedMessage] = []
         size_bytes = 0
-        for one in chain(map(filler, range(done + 1, session.first_seq)), self._staging.messages(session.name, done)):
+        before = range(done + 1, session.first_seq)
+        first_us = self._staging.message(session.name, session.first_seq).dated_us if before else None
+        for one in chain((filler(seq, first_us) for seq in before), self._staging.messages(session.name, done)):
             batch.append(one)
             size_bytes += PlacedMessage("", 0, one.body, one.headers).size_bytes
             # A large call ends its batch, so that it is placed within the lease of its value.
@@ -194,4 +196,4 @@ class Loader:
 def _placed(message: StagedMessage, now_us: int) -> PlacedMessage:
     outbox_id = SHARED_ID if message.is_written else IMPORTED_TEXT_ID if message.is_text else IMPORTED_ID
     sender_id = sender_id_of(message.sender or IMPORT_SENDER, outbox_id)
-    return PlacedMessage(sender_id, now_us if message.sent_at_us is None else message.sent_at_us, message.body, message.headers)
+    return PlacedMessage(sender_id, now_us if message.dated_us is None else message.dated_us, message.body, message.headers)

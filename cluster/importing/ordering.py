@@ -20,7 +20,7 @@ BACKWARD_STEPS_PER_FORWARD_STEP_MIN: Final = 20
 HARMLESS_FILLERS_MAX: Final = 1_000
 _STEPS: Final = """
     SELECT total(step > 0), total(step < 0)
-    FROM (SELECT sent_at_us - lag(sent_at_us) OVER (PARTITION BY session ORDER BY seq, place, rowid) AS step FROM rows)
+    FROM (SELECT sent_at_us - lag(sent_at_us) OVER (PARTITION BY session ORDER BY seq, place, rowid) AS step FROM rows{})
 """
 _RANGES: Final = """
     SELECT count(*), total(rows), total(high - low + 1 - rows), total(low < highest_before), max(high) - min(low) + 1
@@ -43,16 +43,19 @@ def choose_ordering(database: sqlite3.Connection, findings: InputFindings, *, ha
     [(rows, with_seq, with_time)] = database.execute("SELECT count(*), count(seq), count(sent_at_us) FROM rows")
     if with_seq:
         return Ordering(drops_seqs=not trusts_seqs and _count_across(database, findings, rows))
-    return Ordering(is_reversed=bool(with_time) and not has_order and _is_newest_first(database, findings))
+    return Ordering(is_reversed=bool(with_time) and not has_order and _is_newest_first(database, findings, with_time < rows))
 
 
-def _is_newest_first(database: sqlite3.Connection, findings: InputFindings) -> bool:
-    [(forward, backward)] = database.execute(_STEPS)
-    if not backward:
-        return False
-    if backward >= forward * BACKWARD_STEPS_PER_FORWARD_STEP_MIN:
+def _is_newest_first(database: sqlite3.Connection, findings: InputFindings, lacks_times: bool) -> bool:
+    # The order decides the markers, so this must not change: a row without a time hides the step across it.
+    [(forward, backward)] = database.execute(_STEPS.format(""))
+    if backward and backward >= forward * BACKWARD_STEPS_PER_FORWARD_STEP_MIN:
         findings.warn("the input lists its newest messages first, so it was reversed; to keep its order, add --column order=")
         return True
+    if lacks_times:
+        [(_, backward)] = database.execute(_STEPS.format(" WHERE sent_at_us NOT NULL"))
+    if not backward:
+        return False
     fix = "to sort them, name the column of the times with --column order=NAME"
     findings.warn(f"rows are older than the previous row of their session, and keep the input's order; {fix}", int(backward))
     return False

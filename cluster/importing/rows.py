@@ -41,6 +41,7 @@ class Row(NamedTuple):
     former_headers: bytes | None = None
     large_arguments: bytes | None = None  # The value to which `body` refers.
     is_text: bool = False  # True if `body` is a text that readers would otherwise take for JSON.
+    order_time_us: int | None = None  # The send time, if its column is named only as the order. It is not hashed.
 
 
 def _former_body(given: Any, body: bytes) -> bytes | None:
@@ -126,7 +127,7 @@ class RowParser:
         is_text = body is not None and not self._columns.members and _is_text_like_json(body, values, layout)
         return Row(
             session, seq, sender, is_written, sent_at_us, body, headers, order, former_body, former_headers, large_arguments,
-            is_text,
+            is_text, self._times.time_us_if_any(self._columns.time_in_order, values.get(ORDER)),
         )  # fmt: skip
 
     def _name(self, values: Mapping[str, Any], field: str, is_typed: bool) -> str:

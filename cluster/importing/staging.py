@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RELAYED
+from trilogue.cluster.importing.dating import assume_times
 from trilogue.cluster.importing.findings import InputFindings
 from trilogue.cluster.importing.ordering import choose_ordering
 from trilogue.cluster.importing.rows import Row
@@ -36,18 +37,21 @@ _TABLES: Final = """
     PRAGMA cache_size = -32768;
     CREATE TABLE rows (
         file, number, session TEXT, seq, sender TEXT, is_written, sent_at_us, place, body, headers, former_body, former_headers,
-        large_arguments, is_text
+        large_arguments, is_text, order_time_us
     );
     CREATE TABLE messages (session TEXT, seq, fingerprint, row, PRIMARY KEY (session, seq)) WITHOUT ROWID;
     CREATE TABLE sessions (
         name TEXT PRIMARY KEY, first_seq, last_seq, has_seqs,
         done DEFAULT 0, head DEFAULT 0, shift DEFAULT 0, life DEFAULT 0, is_revived DEFAULT 0, was_completed DEFAULT 0
     ) WITHOUT ROWID;
+    CREATE TABLE assumed_times (session TEXT, seq, time_us, PRIMARY KEY (session, seq)) WITHOUT ROWID;
     CREATE TABLE edits (session TEXT, seq, PRIMARY KEY (session, seq)) WITHOUT ROWID;
 """
 _MESSAGES: Final = """
     SELECT m.seq, fingerprint, sender, is_written, sent_at_us, body, coalesce(headers, x''), former_body, former_headers,
-        is_text
+        is_text, coalesce(
+            sent_at_us, order_time_us, (SELECT time_us FROM assumed_times t WHERE t.session = m.session AND t.seq = m.seq)
+        )
     FROM messages m LEFT JOIN rows ON rows.rowid = m.row
 """
 
@@ -89,11 +93,12 @@ class StagedMessage(NamedTuple):
     former_body: bytes | None = None  # as in `Row`
     former_headers: bytes | None = None
     is_text: bool = False
+    dated_us: int | None = None  # The send time to store (``dating``), or None for the time of the import.
 
 
-def filler(seq: int) -> StagedMessage:
+def filler(seq: int, dated_us: int | None = None) -> StagedMessage:
     """Return a filler for a seq below the input's first one."""
-    return StagedMessage(seq, b"", None, False, None, None, b"")
+    return StagedMessage(seq, b"", None, False, None, None, b"", dated_us=dated_us)
 
 
 class Staging:
@@ -118,9 +123,9 @@ class Staging:
         values = ((file, number, *row) for number, row in rows)
         columns = (
             "file, number, session, seq, sender, is_written, sent_at_us, body, headers, place, former_body, former_headers, "
-            "large_arguments, is_text"
+            "large_arguments, is_text, order_time_us"
         )
-        self._database.executemany(f"INSERT INTO rows ({columns}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", values)
+        self._database.executemany(f"INSERT INTO rows ({columns}) VALUES (?, ?{', ?' * len(Row._fields)})", values)
 
     def drop_fractions(self, field: str) -> None:
         """Change the ids such as 42.0 to 42, in the field "session" or "sender"."""
@@ -143,6 +148,7 @@ class Staging:
         rows = database.execute(f"SELECT session, rowid, file, number, {seq}, {hashed} FROM rows ORDER BY {order}")
         for session, own in groupby(rows, itemgetter(0)):
             database.executemany("INSERT INTO messages VALUES (?, ?, ?, ?)", self._numbered(session, own, on_message))
+        assume_times(database, self._findings)
         has_seqs = f"(SELECT {seq} NOT NULL FROM rows WHERE rows.session = m.session LIMIT 1)"
         database.execute(
             "INSERT INTO sessions (name, first_seq, last_seq, has_seqs) "

@@ -21,6 +21,8 @@ NUMBER: Final = re.compile(r"[0-9]{1,20}(\.[0-9]{1,18})?([eE]\+?[0-9]{1,2})?")
 TEXT_CHARACTERS_MAX: Final = 200
 PLAUSIBLE_FROM_US: Final = 631_152_000_000_000  # 1990
 PLAUSIBLE_AHEAD_US: Final = 366 * 86_400_000_000
+CLOCK_SKEW_US_MAX: Final = 60_000_000
+IN_FUTURE: Final = "times are in the future, so readers show the time of the import in their place"
 _EPOCH_UNITS: Final = ((10**11, Decimal(10**6)), (10**14, Decimal(1000)), (10**17, Decimal(1)), (10**20, Decimal("0.001")))
 """The unit of a Unix time is inferred from its size. This is unambiguous for the years 1973 to 5138.
 
@@ -72,7 +74,16 @@ class TimeReader:
                 fix = f"correct it, or the --time-format {self._format!r}"
         if not 0 <= time_us < TIME_END_US:
             raise ValueError(f"{field} is {short(value)}: {fix}, or ignore the column with --column {field}=")
+        if field != "order" and time_us > time_ns() // 1000 + CLOCK_SKEW_US_MAX:
+            self._findings.warn(IN_FUTURE, 1)
         return time_us
+
+    def time_us_if_any(self, field: str, value: object) -> int | None:
+        """Like `time_us`, but return None if `field` is empty, or if the value is no time."""
+        if field:
+            with suppress(ValueError):
+                return self.time_us(field, value)
+        return None
 
     def _read(self, value: object, *, is_us: bool) -> int:
         if isinstance(value, Microseconds):

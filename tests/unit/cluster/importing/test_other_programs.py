@@ -379,7 +379,7 @@ def test_a_dry_run_shows_the_first_rows_and_stores_nothing(importing) -> None:
     assert (report.messages, report.stored, len(report.preview)) == (21, 0, 10)
     assert report.preview[:2] == (
         {**same, "seq": 1, "sent_at_us": TIME_US, "headers": {"k": "v"}, "text": "x"},
-        {**same, "seq": 2, "sent_at_us": None, "body_base64": "/w=="},
+        {**same, "seq": 2, "sent_at_us": TIME_US, "body_base64": "/w=="},
     )
 
 

@@ -40,7 +40,7 @@ def import_(
         option(
             "FIELD=NAME",
             "The column that holds a field, as in sender=author.name. The fields headers.KEY and body.KEY keep further columns."
-            " FIELD= ignores a field; repeatable.",
+            " messages=NAME names the array in a JSON object. FIELD= ignores a field; repeatable.",
         ),
     ] = None,
     exclude: Annotated[list[str] | None, option("PATTERN", "Leave out the matching sessions; repeatable.")] = None,

@@ -6,6 +6,7 @@ import errno
 import mmap
 import shutil
 import tempfile
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from itertools import chain
 from typing import Any, Final, NamedTuple
@@ -59,7 +60,9 @@ def arrow_records(file: Any, kind: str, reading: Reading, expected_rows: int | N
         reading.fraction = lambda: number / table.rows if table.rows else 0
         wanted = reading.wanted(tuple(table.schema.names))
         places = reading.columns.layout(reading.names(tuple(table.schema.names))).places
-        uses = {name: [field for field, place in places.items() if place.column == name] for name in wanted}
+        uses: defaultdict[str, list[str]] = defaultdict(list)
+        for field, place in places.items():
+            uses[place.column].append(field)
         readers = [_reader(table.schema.field(name), uses[name], reading) for name in wanted]
         unread = dict.fromkeys(table.schema.names)
         for number, scalars in enumerate(table.scalars(wanted), 1):
@@ -121,18 +124,35 @@ def _parquet(file: Any) -> _Table:
             coerce_int96_timestamp_unit="us",
         )
 
-    def column(name: str) -> Iterator[pa.Scalar]:
+    def together(names: list[str], *, has_dictionaries: bool) -> Iterator[tuple[pa.Scalar, ...]]:
         own = opened(parquet.metadata)  # The batch size belongs to the reader.
         for group in range(own.num_row_groups):
-            for batch in own.iter_batches(BATCH_ROWS, [group], [name], use_threads=False):
+            for batch in own.iter_batches(BATCH_ROWS, [group], names, use_threads=False):
                 # pyarrow copies a categorical column's whole dictionary into each batch, so a large one needs fewer batches.
-                rows = _dictionary_bytes(array := batch[name]) // DICTIONARY_BYTES_PER_ROW
+                rows = max(map(_dictionary_bytes, batch.columns)) // DICTIONARY_BYTES_PER_ROW if has_dictionaries else 0
                 if rows > BATCH_ROWS:
                     own.reader.set_batch_size(min(rows, BATCH_ROWS_MAX))
-                yield from array
+                yield from _rows(batch, names)
+
+    def scalars(wanted: list[str]) -> Iterator[tuple[pa.Scalar, ...]]:
+        # Opening a reader takes time for each column of the file, so the columns of one kind share a reader.
+        kinds: defaultdict[tuple[bool, bool], list[str]] = defaultdict(list)
+        for name in wanted:
+            kind = schema.field(name).type
+            kinds[_has_dictionary(kind), pa.types.is_dictionary(kind)].append(name)
+        positions = {name: at for at, name in enumerate(chain.from_iterable(kinds.values()))}
+        readers = [together(names, has_dictionaries=has_any) for (has_any, _), names in kinds.items()]
+        for parts in zip(*readers, strict=True):
+            row = [*chain.from_iterable(parts)]
+            yield tuple(row[positions[name]] for name in wanted)
 
     parquet = opened()
-    return _Table(parquet.schema_arrow, parquet.metadata.num_rows, lambda wanted: zip(*map(column, wanted), strict=True))
+    schema = parquet.schema_arrow
+    return _Table(schema, parquet.metadata.num_rows, scalars)
+
+
+def _has_dictionary(kind: pa.DataType) -> bool:
+    return pa.types.is_dictionary(kind) or any(_has_dictionary(kind.field(k).type) for k in range(kind.num_fields))
 
 
 def _dictionary_bytes(array: pa.Array) -> int:

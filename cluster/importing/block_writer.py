@@ -55,7 +55,7 @@ class Fields(NamedTuple):
             if name not in table.column_names:
                 fix = "add it, or pass sender=" if name == "sender" else "add it, or use `rename_columns`"
                 raise UsageError(f"the dataset has no column {name!r} (found: {short(table.column_names)}): {fix}")
-        wanted = (*needed, "sender", "headers", *dict(kept).values())
+        wanted = {*needed, "sender", "headers", *dict(kept).values()}
         return table.select([name for name in table.column_names if name in wanted])
 
 

@@ -8,7 +8,7 @@
 
 from __future__ import annotations
 
-import re
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
@@ -20,6 +20,8 @@ from trilogue.cluster.importing.kept import MEMBER, has_members, kept_among
 FIELDS: Final = ("session", "sender", "body", "body_base64", "headers", "seq", "sent_at", "sent_at_us", "sender_id", "edit")
 ORDER: Final = "order"
 """A field that is read only if the user names its column, because a column of this name usually means something else."""
+MESSAGES: Final = "messages"
+"""Names the array that holds the records of a JSON object (``wrappers``). It is also that array's usual name."""
 TEXT: Final = "text"
 """The column with a body's text, in an export and in the output of `trilogue tail --json`."""
 REQUIRED: Final = ("session", "sender", "body")
@@ -28,19 +30,42 @@ COLUMNS_SHOWN_MAX: Final = 20
 _DERIVED: Final = {"n", "stored_at", "stored_at_us", "partition"}
 
 
+class NestedKeys:
+    """Finds keys in the objects of one record, by rule 1. It normalizes each object's keys at most once."""
+
+    def __init__(self) -> None:
+        self._by_object: dict[int, dict[str, Any]] = {}
+
+    def key_in(self, value: dict[Any, Any], name: str) -> Any:
+        """Return the key that matches the name, or None."""
+        if name in value:
+            return name
+        if (keys := self._by_object.get(id(value))) is None:
+            keys = self._by_object[id(value)] = {_normal(str(key)): key for key in reversed(value)}
+        return keys.get(_normal(name))
+
+
+class _Use(NamedTuple):
+    """A field that a column may hold, at this path. `rank` is the field's place among all fields."""
+
+    rank: int
+    field: str
+    path: tuple[str, ...]
+
+
 class FieldLocation(NamedTuple):
     """The location of a field in a record."""
 
     column: str
     path: tuple[str, ...] = ()
 
-    def keys_in(self, record: Mapping[str, Any]) -> list[Any] | None:
+    def keys_in(self, record: Mapping[str, Any], nested: NestedKeys) -> list[Any] | None:
         """Return the keys and indexes that lead to the value in this record, or None if there is no such value."""
         keys: list[Any] = [self.column]
         value = record[self.column]
         for step in self.path:
             if isinstance(value, dict):
-                key = step if step in value else next((key for key in value if _normal(str(key)) == _normal(step)), None)
+                key = nested.key_in(value, step)
             else:
                 key = int(step) if isinstance(value, list) and step.isdecimal() and int(step) < len(value) else None
             if key is None:
@@ -70,8 +95,8 @@ class Columns:
         self.kept = kept_among(named)
         self.members = [field for field in self.kept if field.startswith(MEMBER)]
         for field in named:
-            if field not in (*FIELDS, ORDER, *self.kept):
-                fields = f"the fields are {', '.join((*FIELDS, ORDER))}"
+            if field not in (*FIELDS, ORDER, MESSAGES) and field not in self.kept:
+                fields = f"the fields are {', '.join((*FIELDS, ORDER, MESSAGES))}"
                 raise UsageError(f"there is no field {field!r}: {fields}; or keep a column as headers.{field} or body.{field}")
         if self.members and (named.get("body") or named.get("body_base64") or "body" in defaults):
             raise UsageError(
@@ -81,6 +106,8 @@ class Columns:
             if field not in REQUIRED or not isinstance(value, str):
                 raise UsageError(f"{field!r} cannot have the default {short(value)}: give text for {', '.join(REQUIRED)}")
         self.named = dict(named)
+        self.array = self.named.pop(MESSAGES, None)
+        """The name of the array of records, "" if there is none, or None if the user has not said."""
         self.defaults = dict(defaults)
         order = _normal(named.get(ORDER) or "")
         self.time_in_order = order if order in ("sent_at", "sent_at_us") and order not in named else ""
@@ -89,45 +116,70 @@ class Columns:
         self._unseen = {field for field, column in named.items() if column}
         self._has_seen_body = False
         self._first_names: Sequence[str] = ()
+        self._uses = self._index_fields()
+        self._match = lru_cache(maxsize=256)(self._find_fields)
         self.layout = lru_cache(maxsize=256)(self._layout)
         """Maps a tuple of column names to a `RecordLayout`. Raises `ValueError` if a column is missing or ambiguous."""
 
     def missing(self, names: Iterable[str]) -> list[str]:
         """Return the required fields that are missing from these columns, even if they have defaults."""
-        found = self._match(names)
+        found = self._match(tuple(names))
         has_body = "body_base64" in found or has_members(found)
         return [field for field in REQUIRED if field not in found and (field != "body" or not has_body)]
 
-    def has_whole_body(self, names: Iterable[str]) -> bool:
-        """Return whether these columns have the body, with all its members."""
-        return self._match(names).keys() >= {*self.members} if self.members else "body" not in self.missing(names)
+    def body_among(self, fields: Iterable[str]) -> list[str]:
+        """Return those of the fields that are the body, or its members."""
+        return [field for field in fields if field in ("body", "body_base64") or field.startswith(MEMBER)]
+
+    def columns_of_body(self, names: tuple[str, ...]) -> set[str]:
+        """Return those of the columns that hold the body, or its members."""
+        found = self._match(names)
+        return {found[field].column for field in self.body_among(found)}
+
+    def fields_in(self, names: tuple[str, ...]) -> frozenset[str]:
+        """Return the fields that these columns hold."""
+        return frozenset(self._match(names))
+
+    def named_array(self, keys: Iterable[str]) -> str | None:
+        """Return the key that the user has named as the array of the messages, if it is among these."""
+        found = next((key for key in keys if self.array and _normal(key) == _normal(self.array)), None)
+        if found is not None:
+            self._unseen.discard(MESSAGES)
+        return found
 
     def named_in(self, outer: Mapping[str, Any]) -> dict[str, Any]:
         """Return the part of an object that the user has named for the session or the sender."""
-        found = self._match(outer)
+        found = self._match(tuple(outer))
         names = [found[field].column for field in ("session", "sender") if field in found]
         return {name: outer[name] for name in names}
 
-    def _match(self, names: Iterable[str]) -> dict[str, FieldLocation]:
-        present = {_normal(name): name for name in names if name.strip()}
+    def _index_fields(self) -> dict[str, list[_Use]]:
+        """Map each column's normal name to the fields that it may hold, so that matching does not try every field."""
         taken = {_normal(name) for field, name in self.named.items() if field not in self.kept}
         wanted = {field: field for field in FIELDS if field not in taken} | self.named
         if self.members:
             wanted |= {"body": "", "body_base64": ""}
         elif "body" not in self.named and TEXT not in taken:
-            wanted[TEXT if "body" in present else "body"] = TEXT
-        found = {}
-        for field, name in wanted.items():
+            wanted[TEXT] = TEXT
+        uses: dict[str, list[_Use]] = {}
+        for rank, (field, name) in enumerate(wanted.items()):
             steps = name.split(".")
-            for length in range(len(steps), 0, -1):
-                if (column := present.get(_normal(".".join(steps[:length])))) is not None:
-                    found[field] = FieldLocation(column, tuple(steps[length:]))
-                    break
+            for length in range(1, len(steps) + 1):
+                uses.setdefault(_normal(".".join(steps[:length])), []).append(_Use(rank, field, tuple(steps[length:])))
+        return uses
+
+    def _find_fields(self, names: tuple[str, ...]) -> Mapping[str, FieldLocation]:
+        present = {_normal(name): name for name in names if name.strip()}
+        uses = [(use, column) for normal, column in present.items() for use in self._uses.get(normal, ())]
+        uses.sort(key=lambda one: (one[0].rank, -len(one[0].path)))  # The longest name of a column comes last, and wins.
+        found = {use.field: FieldLocation(column, use.path) for use, column in uses}
+        if TEXT in found and "body" not in present:
+            found["body"] = found.pop(TEXT)
         return found
 
     def _layout(self, names: tuple[str, ...]) -> RecordLayout:
         self._first_names = self._first_names or names
-        found, normal = self._match(names), [*map(_normal, names)]
+        found, normal = dict(self._match(names)), Counter(map(_normal, names))
         is_exported = "seq" in normal and not {"stored_at", "stored_at_us"}.isdisjoint(normal)
         if not is_exported:
             found.pop(TEXT, None)
@@ -137,7 +189,7 @@ class Columns:
                 raise ValueError(self._no_column(field, names))
         used = {place.column for place in found.values()}
         for name in used:
-            if normal.count(_normal(name)) > 1:
+            if normal[_normal(name)] > 1:
                 raise ValueError(f"there are several columns named {name!r}: rename all but one")
         for name in names:
             if name not in used and not (is_exported and _normal(name) in _DERIVED):
@@ -148,7 +200,7 @@ class Columns:
 
     def check_header(self, names: Collection[str]) -> None:
         """Raise `ValueError` if the only header of the input lacks a named column, or the body."""
-        found = self._match(names)
+        found = self._match(tuple(names))
         absent = [field for field, column in self.named.items() if column and field not in found]
         if absent := absent or [field for field in self.missing(names) if field == "body"]:
             raise ValueError(self._no_column(absent[0], [*names]))
@@ -156,10 +208,11 @@ class Columns:
     def values(self, record: Mapping[str, Any], layout: RecordLayout) -> dict[str, Any]:
         """Return {field: value} for the fields that the record has. Raises `ValueError` if a required one is missing."""
         values = {}
+        nested = NestedKeys()
         for field, place in layout.places.items():
             if not place.path:
                 values[field] = record[place.column]
-            elif (keys := place.keys_in(record)) is not None:
+            elif (keys := place.keys_in(record, nested)) is not None:
                 values[field] = value_at(record, keys)
                 self._unseen.discard(field)
             elif field in REQUIRED and field not in self.defaults:
@@ -173,6 +226,8 @@ class Columns:
         return self._no_column(absent[0], self._first_names) if absent and self._first_names else ""
 
     def _no_column(self, field: str, names: Sequence[str]) -> str:
+        if field == MESSAGES:
+            return f"no JSON object has an array {self.array!r}: correct --column {MESSAGES}"
         shown = ", ".join(map(short, names[:COLUMNS_SHOWN_MAX])) or "none"
         is_taken = field not in self.named and field in map(_normal, self.named.values())
         what = f"left for the {field}" if is_taken else repr(self.named.get(field) or field)
@@ -188,4 +243,4 @@ def value_at(record: Any, keys: Iterable[Any]) -> Any:
 
 
 def _normal(name: str) -> str:
-    return re.sub("[ -]", "_", name.strip().lower())
+    return name.strip().lower().replace(" ", "_").replace("-", "_")

@@ -7,6 +7,7 @@ import by any release recognizes the imports of the others.
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import dataclass
 from datetime import date, datetime, time
 from decimal import Decimal
@@ -24,7 +25,7 @@ class RepeatedKeys(list[tuple[Any, Any]]):
 
 
 class JsonText(str):
-    """The source text of a JSON value that is neither a string nor null."""
+    """The source text of a JSON value that is neither a string nor null. It may have Python's NaN and Infinity."""
 
     __slots__ = ()
 
@@ -48,7 +49,9 @@ class NanosecondTime:
         return f"{whole}.{fraction[:6]}{self.rest_ns:03}{fraction[6:]}"
 
 
-_TEXTUAL: Final = (Decimal, date, time, UUID, NanosecondTime)
+TEXTUAL: Final = (Decimal, date, time, UUID, NanosecondTime)
+_STRING_OR_CONSTANT: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"|NaN|-?Infinity')
+_FINITE: Final = {"NaN": "null", "Infinity": '"Infinity"', "-Infinity": '"-Infinity"'}
 
 
 def json_of(value: Any) -> str:
@@ -56,23 +59,30 @@ def json_of(value: Any) -> str:
 
     JSON has only finite numbers, so NaN becomes null, and an infinity becomes the string "Infinity" or "-Infinity".
     """
-    return _text_of(value) if isinstance(value, _TEXTUAL) else json_value_of(value)
+    return _text_of(value) if isinstance(value, TEXTUAL) else json_value_of(value)
 
 
 def json_value_of(value: Any) -> str:
     """Like `json_of`, but the result is always JSON."""
-    return _encode(_plain(value))
+    if not isinstance(value, JsonText):
+        return _encode(_plain(value))
+    if "NaN" in value or "Infinity" in value:
+        return _STRING_OR_CONSTANT.sub(lambda found: _FINITE.get(found[0], found[0]), value)
+    return value
 
 
 def former_json_of(value: Any) -> str:
     """Return the text that earlier releases stored for a value. It must never change. Raises `TypeError`."""
     value = _former(value)
-    return _text_of(value) if isinstance(value, _TEXTUAL) else value if isinstance(value, str) else _encode(value)
+    return _text_of(value) if isinstance(value, TEXTUAL) else value if isinstance(value, str) else _encode(value)
 
 
 def _plain(value: Any) -> Any:
     if isinstance(value, dict):
-        return {_key(key): _plain(one) for key, one in value.items()}
+        names = [key if isinstance(key := _key(one), str) else _encode(key) for one in value]
+        if len({*names}) < len(names):  # Keys such as 1 and "1" have the same text.
+            return _plain([*value.items()])
+        return dict(zip(names, map(_plain, value.values()), strict=True))
     if isinstance(value, list | tuple):
         return [*map(_plain, value)]
     if isinstance(value, float) and not isfinite(value):

@@ -11,14 +11,16 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.format.headers import pack_headers
-from trilogue.cluster.importing.findings import short
-from trilogue.cluster.importing.json_text import JsonText, json_of, json_value_of
+from trilogue.cluster.importing.findings import InputFindings, short
+from trilogue.cluster.importing.json_text import TEXTUAL, JsonText, json_of, json_value_of
 from trilogue.cluster.importing.times import Microseconds
 from trilogue.cluster.importing.values import is_null
 
 HEADER: Final = "headers."
 MEMBER: Final = "body."
 KEPT: Final = HEADER, MEMBER
+MIXED_SHOWN_MAX: Final = 5
+_STRINGS: Final = (str, bytes, Microseconds, *TEXTUAL)
 
 
 def kept_among(named: Mapping[str, str]) -> dict[str, str]:
@@ -52,8 +54,8 @@ def kept_headers(values: Mapping[str, Any], *, is_typed: bool = True) -> dict[st
     return headers
 
 
-def kept_body(values: Mapping[str, Any]) -> str:
-    """Return the JSON object of the members among {field: value}. Raises `ValueError`."""
+def kept_body(values: Mapping[str, Any]) -> JsonText:
+    """Return the object of the members among {field: value}, for `body_of`. Raises `ValueError`."""
     members = []
     for field, given in values.items():
         if field.startswith(MEMBER):
@@ -62,7 +64,29 @@ def kept_body(values: Mapping[str, Any]) -> str:
             except TypeError as error:
                 raise _unfit(field, error) from None
             members.append(f"{json_value_of(field.removeprefix(MEMBER))}:{text}")
-    return f"{{{','.join(members)}}}"
+    return JsonText(f"{{{','.join(members)}}}")
+
+
+class MemberTypes:
+    """Warns about a member of the body that is a string in only some rows, as in a folder with several formats."""
+
+    def __init__(self, findings: InputFindings) -> None:
+        self._findings = findings
+        self._are_strings: dict[str, bool] = {}
+        self._mixed: set[str] = set()
+
+    def see(self, values: Mapping[str, Any]) -> None:
+        """Take note of one row's {field: value}."""
+        for field, value in values.items():
+            if not field.startswith(MEMBER) or is_null(value):
+                continue
+            is_string = isinstance(value, _STRINGS) and not isinstance(value, JsonText)
+            if self._are_strings.setdefault(field, is_string) != is_string and field not in self._mixed:
+                self._mixed.add(field)
+                which = field if len(self._mixed) <= MIXED_SHOWN_MAX else "a further member"
+                self._findings.warn(
+                    f"{which} is a string in some rows, and has another type in others; a CSV field and a decimal are strings"
+                )
 
 
 def _exact(field: str, value: Any) -> Any:

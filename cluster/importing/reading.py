@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.cluster.importing.columns import Columns
 from trilogue.cluster.importing.findings import InputFindings
+from trilogue.cluster.importing.wrappers import InputForms
 
 EMPTY: Final = "empty rows were skipped"
 
@@ -32,6 +33,7 @@ class Reading:
     name: str  # The file's name, or its path within a folder.
     is_alone: bool  # False for a file of a folder.
     partition: Mapping[str, str | None]  # The columns that the names of the file's folders give to all its records.
+    forms: InputForms  # All files of an input share this.
     fraction: Callable[[], float] = float  # Returns how much of the file is read, from 0 to 1. The reader sets this.
 
     def at(self, where: str = "") -> str:
@@ -55,4 +57,5 @@ class Reading:
         places = self.columns.layout(self.names(header)).places
         if self.is_alone:
             self.columns.check_header(header)
-        return [*dict.fromkeys(place.column for place in places.values() if place.column in header)]
+        own = {*header}
+        return [*dict.fromkeys(place.column for place in places.values() if place.column in own)]

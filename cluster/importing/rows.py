@@ -15,7 +15,7 @@ from trilogue.cluster.importing.columns import ORDER, TEXT, Columns, RecordLayou
 from trilogue.cluster.importing.findings import InputFindings, short
 from trilogue.cluster.importing.headers import packed_headers
 from trilogue.cluster.importing.json_text import former_json_of
-from trilogue.cluster.importing.kept import kept_body, kept_headers
+from trilogue.cluster.importing.kept import MemberTypes, kept_body, kept_headers
 from trilogue.cluster.importing.times import TimeReader
 from trilogue.cluster.importing.values import body_of, is_null, name_of, number_of, seq_of, unescaped
 
@@ -45,7 +45,7 @@ class Row(NamedTuple):
 
 
 def _former_body(given: Any, body: bytes) -> bytes | None:
-    if isinstance(given, str | bytes):
+    if type(given) in (str, bytes):
         return None
     former = body_of(given, None, former_json_of)
     return None if former == body else former
@@ -78,6 +78,7 @@ class RowParser:
         self._findings = findings
         self.is_copy = False
         """True if the rows come from a trilogue system, so that their seqs identify its messages."""
+        self._member_types = MemberTypes(findings)
         self._are_floats: dict[str, bool] = {}
 
     @property
@@ -139,9 +140,11 @@ class RowParser:
             self._are_floats[field] = not is_typed and bool(_WHOLE_FLOAT.fullmatch(name))
         return name
 
-    def _body(self, values: Mapping[str, Any], layout: RecordLayout, is_typed: bool) -> bytes | None:
+    def _body(self, values: dict[str, Any], layout: RecordLayout, is_typed: bool) -> bytes | None:
         if self._columns.members:
-            return body_of(kept_body(values), None)
+            self._member_types.see(values)
+            values["body"] = kept_body(values)  # Its former text is hashed.
+            return body_of(values["body"], None)
         body = body_of(values.get("body"), values.get("body_base64"))
         if layout.is_exported:
             body = self._exported_body(values, layout, body, is_typed)

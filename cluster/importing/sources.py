@@ -31,6 +31,7 @@ from trilogue.cluster.importing.folders import parts_in
 from trilogue.cluster.importing.json_records import START, json_records
 from trilogue.cluster.importing.reading import FileRecords, Reading
 from trilogue.cluster.importing.text_lines import lines_of, pieces_of
+from trilogue.cluster.importing.wrappers import InputForms
 from trilogue.cluster.object_stores import file_system_at
 from trilogue.cluster.urls import has_unescaped_secret
 
@@ -64,6 +65,7 @@ class InputSource:
         self._columns = columns
         self._findings = findings
         self._reading: Reading | None = None
+        self._forms = InputForms()
         self._file_count = 1
         self._files_begun = 0
         self.export: tuple[ExportTarget, ExportManifest] | None = None
@@ -109,7 +111,7 @@ class InputSource:
 
     def _begin(self, name: str, *, is_alone: bool, partition: dict[str, str | None] | None = None) -> Reading:
         self._files_begun += 1
-        self._reading = Reading(self._columns, self._findings, name, is_alone, partition or {})
+        self._reading = Reading(self._columns, self._findings, name, is_alone, partition or {}, self._forms)
         return self._reading
 
     def _export_files(self, target: ExportTarget, manifest: ExportManifest) -> Iterator[FileRecords]:

@@ -14,7 +14,7 @@ from uuid import UUID
 
 from trilogue.actors.protocol.sequencing.placements import PLACED_SEQ_MAX
 from trilogue.cluster.importing.findings import short
-from trilogue.cluster.importing.json_text import json_of
+from trilogue.cluster.importing.json_text import JsonText, json_of
 from trilogue.cluster.importing.times import NUMBER, Rounded
 
 FLOAT_EXACT_END: Final = 2**53
@@ -87,9 +87,10 @@ def body_of(body: Any, encoded: Any, to_json: Callable[[Any], str] = json_of) ->
     if body is None or isinstance(body, bytes):
         return body
     try:
-        return (body if isinstance(body, str) else to_json(body)).encode()
+        return (body if isinstance(body, str) and not isinstance(body, JsonText) else to_json(body)).encode()
     except UnicodeEncodeError:
-        raise ValueError("the body has a lone surrogate, so it is not valid text: use body_base64") from None
+        fix = "use body_base64" if type(body) is str else "remove that half of a character"
+        raise ValueError(f"the body has a lone surrogate, so it is not valid text: {fix}") from None
     except TypeError as error:
         raise ValueError(f"the body cannot be stored as JSON ({error}): convert it to text or bytes") from None
 

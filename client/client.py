@@ -23,8 +23,10 @@ from typing import TYPE_CHECKING, TypeVar
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import ClientClosed, GivenUp, ProofOfLoss, TrilogueError, Unavailable, Unsent, UsageError
+from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.grants import check_grantable, level_of
 from trilogue.actors.protocol.format.headers import Headers
+from trilogue.actors.protocol.format.records import EDIT
 from trilogue.actors.protocol.ids import check_key, check_sender, check_session, check_writable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Ack, Edit, Message, SessionInfo
@@ -582,7 +584,7 @@ class Client:
         start = check_session(session), check_count("after", after, 0, SEQ_MAX)
 
         async def read(stores: PartitionStores) -> list[Edit]:
-            return [edit async for edit in bulk.all_edits(stores, start)]
+            return [edit._replace(kind=EDIT) async for edit in bulk.all_edits(stores, start)]
 
         return await bulk.with_stores_of(session, read)
 
@@ -590,7 +592,8 @@ class Client:
         session = check_writable(session)
         seq = check_count("seq", seq, 1, SEQ_MAX)
         async with freeing_values(parts_of(self), session, seq):
-            await parts_of(self).mutations.replace(session, seq, body, self._outbox.name(sender))
+            form = BodyForm.UNKNOWN if body is None else BodyForm.WRITTEN
+            await parts_of(self).mutations.replace(session, seq, body, self._outbox.name(sender), form)
 
     # ------------------------------------------------------------------ read positions
 

@@ -5,6 +5,8 @@
 3. `text` is left out for what the JavaScript client has sent, and for objects that are large or *regular*: they are spaced
    as an encoder does it, and a browser keeps their numbers' digits. An object without nested ones must also repeat no key.
    Several objects always have `text`, unless they may be a posted array, because a page shows only the first value.
+4. The JavaScript client drops the `text` of a string that has replaced one of its messages, because an edit of unknown form
+   may be its own. `verbatim` tells it that the form is known, so that the quotes belong to the text.
 """
 
 from __future__ import annotations
@@ -12,11 +14,10 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from trilogue.actors.protocol.ids import has_epochs
+from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.provenance import shown_time_us
 
-CLIENT_HEADER: Final = "trilogue-id"
 CHECKED_CHARACTERS_MAX: Final = 4_096
 _STRING: Final = r'"[^"\\]*+(?:\\.[^"\\]*+)*+"'
 _NUMBER: Final = r"(?!-0[^.])-?(?:(?=[0-9.]{3,18}[^0-9.])[0-9]++\.(?:[0-9]*[1-9]|0)|[1-8][0-9]{15}|[0-9]{1,15}+)(?![0-9.eE])"
@@ -28,12 +29,14 @@ _COMPACT, _SPACED = (
 _KEY_OR_STRING: Final = re.compile(rf"{_STRING}(:?)")
 
 
-def needs_text(text: str, values: list[Any], sender_id: str) -> bool:
+def needs_text(text: str, values: list[Any], form: BodyForm) -> bool:
     """Return whether a body with these JSON values needs its exact text beside them (rules 2 and 3)."""
+    if form == BodyForm.VALUE:
+        return False
     first = values[0]
     if type(first) is not dict or type(values[-1]) is not dict:
         return True
-    if len(values) > 1 and not has_epochs(sender_id):
+    if len(values) > 1 and form != BodyForm.POSTED:
         return True
     if len(text) > CHECKED_CHARACTERS_MAX:
         return False

@@ -29,11 +29,18 @@ from urllib.parse import parse_qsl
 from zlib import crc32
 
 from trilogue.actors.protocol.errors import InvalidHeaders
+from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.headers import pack_headers
 from trilogue.actors.protocol.ids import EPOCH_NUMBERS
 from trilogue.actors.protocol.limits import CONTENT_TYPE_BYTES_MAX, Limits
 from trilogue.actors.protocol.messages import Edit, Message
-from trilogue.actors.protocol.provenance import EDITED, json_values, may_be_posted, shown_time_us
+from trilogue.actors.protocol.provenance import (
+    CLIENT_HEADER,
+    form_of,
+    form_of_message,
+    shown_time_us,
+    values_of,
+)
 from trilogue.actors.protocol.sequencing.mutations import (
     ANY,
     APPEND,
@@ -49,7 +56,7 @@ from trilogue.actors.protocol.sequencing.mutations import (
     types_match,
 )
 from trilogue.gateway.listing import since_of
-from trilogue.gateway.message_json import CLIENT_HEADER, needs_text
+from trilogue.gateway.message_json import needs_text
 from trilogue.gateway.responses import (
     JSON,
     NO_STORE,
@@ -176,7 +183,10 @@ def edit_of(request: Request) -> Mutation:
     message_headers(request.headers, has_message=False)
     session, _, seq = request.name.rpartition("/")
     kind, body = _message(request) if request.method == "PUT" else ("", None)
-    return Mutation(session, REPLACE, body=body, content_type=kind, seq=_number("the seq", seq.lstrip("0").encode(), 2**53))
+    edit = Mutation(session, REPLACE, body=body, content_type=kind, seq=_number("the seq", seq.lstrip("0").encode(), 2**53))
+    if body is None:
+        return edit
+    return edit._replace(form=BodyForm.VALUE if b"form=value" in request.query.split(b"&") else BodyForm.POSTED)
 
 
 def _message(request: Request) -> tuple[str, bytes]:
@@ -417,19 +427,15 @@ def _is_text(kind: str) -> bool:
     return kind == JSON or kind.startswith("text/")
 
 
-def _sender_id(message: Message) -> str:
-    return EDITED if message.edit else message.sender_id
-
-
 def _values(message: Message) -> bytes:
     try:
-        is_json = not message.body or json_values(message.body.decode(), _sender_id(message)) is not None
+        is_json = not message.body or values_of(message.body.decode(), form_of_message(message)) is not None
     except UnicodeDecodeError:
         is_json = False
     return message.body if is_json else json_of(message.body.decode(errors="replace"))
 
 
-def _content(kind: str, body: bytes, sender_id: str, *, is_from_client: bool = False) -> bytes:
+def _content(kind: str, body: bytes, form: BodyForm, *, is_edit: bool) -> bytes:
     """Encode a message's "values", "text" and "base64" fields for a JSON view (``message_json``)."""
     if not body:
         return b'"values":[]'
@@ -442,10 +448,11 @@ def _content(kind: str, body: bytes, sender_id: str, *, is_from_client: bool = F
     if text is None:
         replaced = json_of(body.decode(errors="replace")) if kind == JSON else b""
         return b'"values":[%b],"base64":"%b"' % (replaced, base64.b64encode(body))
-    if (values := json_values(text, sender_id)) is not None:
-        if (is_from_client and may_be_posted(sender_id)) or not needs_text(text, values, sender_id):
+    if (values := values_of(text, form)) is not None:
+        if not needs_text(text, values, form):
             return b'"values":[%b]' % body
-        return b'"values":[%b],"text":%b' % (body, json_of(text))
+        is_verbatim = is_edit and form != BodyForm.UNKNOWN and len(values) == 1 and type(values[0]) is str
+        return b'"values":[%b],"text":%b%b' % (body, json_of(text), b',"verbatim":true' if is_verbatim else b"")
     if not kind and (body.isspace() or _CONTROL_BYTE.search(body)):  # It may be text, or bytes that happen to decode.
         return b'"base64":"%b","values":[%b]' % (base64.b64encode(body), json_of(text))
     return b'"values":[%b]' % json_of(text)
@@ -458,7 +465,10 @@ def _message_json(kind: str, message: Message) -> bytes:
         more += b'"headers":%b,' % json_of(headers)
     if message.edit:
         more += b'"edit":"%b",' % message.edit.encode()
-    content = _content(kind, message.body, _sender_id(message), is_from_client=CLIENT_HEADER in headers and not message.edit)
+    form = form_of_message(message)
+    if CLIENT_HEADER in headers and not message.edit and form in (BodyForm.POSTED, BodyForm.UNKNOWN):
+        form = BodyForm.VALUE
+    content = _content(kind, message.body, form, is_edit=bool(message.edit))
     return b'{"seq":%d,"sender":%b,"at":%d,%b%b}' % (message.seq, json_of(message.sender), at, more, content)
 
 
@@ -521,7 +531,14 @@ def read(request: Request, query: StreamReadQuery, page: StreamPage, cursor: int
 def edits_read(state: MutationResult, edits: list[Edit], upto: int | None) -> HttpResponse:
     """Return the response for `view=edits`. `upto` is the revision to resume after, or None if no edits remain."""
     kind = state.properties.content_type
-    rows = ((one.seq, b"erased" if one.body is None else b"replaced", _content(kind, one.body or b"", EDITED)) for one in edits)
+    rows = (
+        (
+            one.seq,
+            b"erased" if one.body is None else b"replaced",
+            _content(kind, one.body or b"", form_of(one.kind), is_edit=True),
+        )
+        for one in edits
+    )
     revision = b"%d" % (state.properties.revision if upto is None else upto)
     headers = [(b"content-type", JSON.encode()), NO_STORE, (b"stream-revision", revision)]
     if upto is None:

@@ -33,12 +33,14 @@ from trilogue.actors.index.entries import POSITION_BITS, EditEntry, IndexPart, R
 from trilogue.actors.index.entries import ReadRecord as ReadRecord
 from trilogue.actors.index.recent import Recent, RecentSession, TrimOrEdit
 from trilogue.actors.index.session_folds import SessionFolds
+from trilogue.actors.protocol.format.body_forms import FORM_REVISION_MAX, FORM_SENDER_ID, BodyForm, form_numbers
 from trilogue.actors.protocol.format.folds import SenderRange
 from trilogue.actors.protocol.format.records import (
     BODIES,
     EDIT,
     ERASED,
     FIRST_SEQ,
+    FORMED,
     GONE,
     KEYED,
     KIND,
@@ -492,6 +494,15 @@ class PartitionIndex:
             raise DiskIndexDamaged(f"another record is where an edit of seq {entry.seq} of session {session!r} should be")
         return edit if type(edit.body) is bytes else edit._replace(body=None)
 
+    def _form(self, session: str, entry: EditEntry) -> BodyForm:
+        """Return the form of an edit's body. The index has the number that encodes it, so no record is read."""
+        if not entry.erases and entry.revision <= FORM_REVISION_MAX:
+            numbers = form_numbers(entry.revision)
+            for location in self._numbers(session, FORM_SENDER_ID, numbers[0], numbers[-1]):
+                if location.frame_index == entry.frame_index and location.first_n in numbers:
+                    return BodyForm(numbers.index(location.first_n))
+        return BodyForm.UNKNOWN
+
     def _edited(self, run: Run, edits: dict[int, EditEntry], room: int, read: ReadRecord) -> tuple[list[Run], int, int]:
         """Apply `edits` to the run. If they need more than `room` bytes, shorten the run, but keep at least one message.
 
@@ -508,7 +519,8 @@ class PartitionIndex:
                 bodies[seq] = None if edits[seq].erases else self._edit(run.session, edits[seq], read).body
             if size > room:
                 break
-        return edited(part_of(run, run.first_seq, count), bodies), count, size
+        forms = {seq: self._form(run.session, edits[seq]) for seq in bodies}
+        return edited(part_of(run, run.first_seq, count), bodies, forms), count, size
 
     def with_edits(self, run: Run, room: int, read: ReadRecord) -> list[Run]:
         """Return a stored run with its edits applied. The run is cut short if the edits exceed `room` bytes."""
@@ -540,7 +552,8 @@ class PartitionIndex:
             seq = entry.seq
             counts = entry.revision > 0 and entry.frame_index > (above or 0) and self._in_force(session, seq, 1)[seq] == entry
             if counts and (entry.erases or seq >= self.first_available(session)):
-                found.append(self._edit(session, entry, read))
+                edit = self._edit(session, entry, read)
+                found.append(edit._replace(kind=FORMED + form) if (form := self._form(session, entry)) else edit)
                 size += entry.size
         return [found, after if len(entries) == EDITS_AT_ONCE else None]
 
@@ -748,13 +761,8 @@ class PartitionIndex:
             found += self.folds.originals(session, SenderRange(sender_id, first_n, last_n), read)
             if (first_n := folded_n + 1) > last_n:
                 return found
-        segments = self._disk_index.segments_with(self.partition, session)
-        locations = chain(
-            self._disk_index.numbers(segments, session, sender_id, first_n, last_n),
-            *(entry.numbers(sender_id, first_n, last_n) for entry in self._in_memory(session)),
-        )
         deleted_upto = self.deleted_upto(session)
-        for location in locations:
+        for location in self._numbers(session, sender_id, first_n, last_n):
             record = unpack_record(msgpack.unpackb(read(session, location), raw=False))
             if isinstance(record, Unnumbered):
                 raise DiskIndexDamaged(f"an unnumbered record is where a message of session {session!r} should be")
@@ -775,6 +783,14 @@ class PartitionIndex:
                 if bytes_max <= 0:
                     break
         return found
+
+    def _numbers(self, session: str, sender_id: str, first_n: int, last_n: int) -> Iterator[RecordLocation]:
+        """Return the locations of the sender's records whose `n` is from `first_n` to `last_n`."""
+        segments = self._disk_index.segments_with(self.partition, session)
+        return chain(
+            self._disk_index.numbers(segments, session, sender_id, first_n, last_n),
+            *(entry.numbers(sender_id, first_n, last_n) for entry in self._in_memory(session)),
+        )
 
 
 def _records_without_bodies(

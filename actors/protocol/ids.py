@@ -31,8 +31,12 @@ IMPORTED_ID = "1a9047ed".ljust(OUTBOX_ID_HEX_DIGITS, "0")
 """Takes the place of the outbox id in imported messages. No live sender uses it."""
 IMPORTED_TEXT_ID = "1a9047ed7e87".ljust(OUTBOX_ID_HEX_DIGITS, "0")
 """The same for an imported text that would otherwise be taken for JSON (``provenance``)."""
+IMPORTED_WRITTEN_ID = "1a9047ed02".ljust(OUTBOX_ID_HEX_DIGITS, "0")
+IMPORTED_POSTED_ID = "1a9047ed03".ljust(OUTBOX_ID_HEX_DIGITS, "0")
+"""The same for the few bodies of these forms that would read differently under `IMPORTED_ID`."""
 FORMER_IMPORTED_ID = "1".zfill(OUTBOX_ID_HEX_DIGITS)
 """The imports of an earlier release used this value, and so did the first sends of its handlers."""
+IMPORTED_IDS = IMPORTED_ID, IMPORTED_TEXT_ID, IMPORTED_WRITTEN_ID, IMPORTED_POSTED_ID, FORMER_IMPORTED_ID
 
 
 def check_session(session: object) -> str:
@@ -122,7 +126,7 @@ def is_handler_id(sender_id: str) -> bool:
 
 def is_imported_id(sender_id: str) -> bool:
     """Return whether only an import can have stored a message under this sender id."""
-    return sender_id.endswith((IMPORTED_ID, IMPORTED_TEXT_ID, FORMER_IMPORTED_ID)) and not is_handler_id(sender_id)
+    return sender_id.endswith(IMPORTED_IDS) and not is_handler_id(sender_id)
 
 
 def follows(sender_id: str, last_n: int, n: int) -> bool:

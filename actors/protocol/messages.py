@@ -65,7 +65,24 @@ class WithHeaders:
 
 
 class MessageWithHeaders(WithHeaders, Message):
-    """A `Message` that has headers. Like any tuple, it is compared and hashed by its nine fields."""
+    """A `Message` that has headers, or an edit's form. Like any tuple, it is compared and hashed by its nine fields."""
+
+    edit_form = 0  # A `BodyForm` as a plain number, so that earlier releases can unpickle the message.
+
+    def _replace(self, /, **changes: Any) -> Self:
+        made = super()._replace(**changes)
+        vars(made).update(vars(self))
+        return made
+
+    def __repr__(self) -> str:
+        return super().__repr__() if self.packed_headers else repr(Message._make(self))
+
+
+def with_edit_form(message: Message, form: int) -> Message:
+    """Return a replaced message that knows the form of its new body."""
+    made = MessageWithHeaders.of(message, getattr(message, "packed_headers", b""))
+    made.edit_form = int(form)
+    return made
 
 
 class Ack(NamedTuple):

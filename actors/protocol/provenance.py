@@ -1,11 +1,11 @@
-"""Decides from a message's sender id whether its body is text or JSON, and which of its times readers show. Rules:
+"""Decides from a body's form (``body_forms``) whether it is text or JSON, and which of a message's times readers show. Rules:
 
 1. A body has no type. It is text unless it parses as a list of JSON values without its brackets, which is how a gateway stores
    JSON. What an import has marked as text is always text.
 2. JSON objects from any sender are JSON. So is one array.
-3. Gateways and Python's batches share their kind of sender id, an edit has none, and an import may copy any message. Such a
+3. Gateways and Python's batches share their kind of sender id, and a body of unknown form may come from anywhere. Such a
    body may have been posted as JSON, so it is JSON, unless it has surrounding white space, which a gateway strips.
-4. Any other body is JSON only if it is one scalar as `json.dumps` writes it, and no integer that a browser would round.
+4. A written body is JSON only if it is one scalar as `json.dumps` writes it, and no integer that a browser would round.
 5. A live sender's clock may be wrong, and its message may have waited in an outbox. So only an imported message is shown with
    its send time, and never with a time after its import.
 """
@@ -17,16 +17,35 @@ import re
 from collections.abc import Sequence
 from typing import Any, Final
 
-from trilogue.actors.protocol.ids import FORMER_IMPORTED_ID, IMPORTED_ID, IMPORTED_TEXT_ID, has_epochs, is_imported_id
+from trilogue.actors.protocol.format.body_forms import BodyForm
+from trilogue.actors.protocol.format.headers import unpack_headers
+from trilogue.actors.protocol.format.records import EDIT_FORMS, RUN
+from trilogue.actors.protocol.ids import (
+    IMPORTED_ID,
+    IMPORTED_IDS,
+    IMPORTED_POSTED_ID,
+    IMPORTED_TEXT_ID,
+    IMPORTED_WRITTEN_ID,
+    OUTBOX_ID_HEX_DIGITS,
+    has_epochs,
+    is_imported_id,
+)
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 
 EDITED: Final = ""
-"""Takes the place of the sender id for the body of an edit."""
+"""Takes the place of the sender id for a body of unknown form."""
+CLIENT_HEADER: Final = "trilogue-id"
+"""The JavaScript client gives this header to each of its messages."""
 SAFE_INTEGER_MAX: Final = 2**53 - 1
 WRITE_DELAY_US_MAX: Final = 86_400_000_000
 """An import keeps the sender id of `Client.write`, which has no outbox. A message that took longer than this was imported."""
-_IDS_OF_IMPORTS: Final = IMPORTED_ID, IMPORTED_TEXT_ID, FORMER_IMPORTED_ID, SHARED_ID
+_IDS_OF_IMPORTS: Final = *IMPORTED_IDS, SHARED_ID
+_IMPORTED_FORMS: Final = {
+    IMPORTED_TEXT_ID: BodyForm.TEXT,
+    IMPORTED_WRITTEN_ID: BodyForm.WRITTEN,
+    IMPORTED_POSTED_ID: BodyForm.POSTED,
+}
 _SPACE: Final = " \t\r\n"
 _JSON_START: Final = re.compile(r'[ \t\r\n]*[-0-9"\[{tfn]')
 
@@ -38,14 +57,46 @@ def _no_constant(name: str) -> None:
 _decode: Final = json.JSONDecoder(parse_constant=_no_constant).raw_decode
 
 
-def may_be_posted(sender_id: str) -> bool:
-    """Return whether a body from this sender may have been posted to a gateway (rule 3)."""
-    return sender_id == EDITED or has_epochs(sender_id) or is_imported_id(sender_id)
+def form_of(kind: int, sender_id: str = EDITED) -> BodyForm:
+    """Return the form of the bodies of a run that a reader has received, or of an edit from `BulkReader.edits`.
+
+    A new message of the JavaScript client counts as POSTED here, because only its header shows that it is a VALUE.
+    """
+    if kind != RUN or sender_id == EDITED:
+        return EDIT_FORMS.get(kind, BodyForm.UNKNOWN)
+    if is_imported_id(sender_id):
+        return _IMPORTED_FORMS.get(sender_id[-OUTBOX_ID_HEX_DIGITS:], BodyForm.UNKNOWN)
+    return BodyForm.POSTED if has_epochs(sender_id) else BodyForm.WRITTEN
+
+
+def form_of_message(message: Message) -> BodyForm:
+    """Return what `form_of` gives for the message's run."""
+    return BodyForm(getattr(message, "edit_form", 0)) if message.edit else form_of(RUN, message.sender_id)
+
+
+def imported_id_of(form: BodyForm, body: bytes, packed_headers: bytes = b"") -> str:
+    """Return the outbox id under which a new message reads as this body does with this form.
+
+    Earlier releases know only `IMPORTED_ID` and `IMPORTED_TEXT_ID`, so one of those is returned wherever it reads the same.
+    """
+    text = body.decode(errors="replace") if form else ""
+    if (values := values_of(text, BodyForm.UNKNOWN)) is None:
+        return IMPORTED_ID
+    if form == BodyForm.TEXT or (form == BodyForm.WRITTEN and values_of(text, form) is None):
+        return IMPORTED_TEXT_ID
+    if CLIENT_HEADER in unpack_headers(packed_headers):
+        return IMPORTED_WRITTEN_ID if form == BodyForm.WRITTEN else IMPORTED_ID
+    return IMPORTED_POSTED_ID if form == BodyForm.POSTED and len(values) > 1 else IMPORTED_ID
 
 
 def json_values(text: str, sender_id: str) -> list[Any] | None:
+    """Return the JSON values of an unedited body from this sender, or None if it is text."""
+    return values_of(text, form_of(RUN, sender_id))
+
+
+def values_of(text: str, form: BodyForm) -> list[Any] | None:
     """Return the JSON values of a body, or None if it is text."""
-    if not _JSON_START.match(text) or sender_id.endswith(IMPORTED_TEXT_ID):
+    if not _JSON_START.match(text) or form == BodyForm.TEXT:
         return None
     try:
         values: list[Any]
@@ -54,7 +105,7 @@ def json_values(text: str, sender_id: str) -> list[Any] | None:
         return None
     if end != len(text) + 2:
         return None
-    return values if are_structures(values) or _are_other_json(text, values, sender_id) else None
+    return values if are_structures(values) or _are_other_json(text, values, form) else None
 
 
 def are_structures(values: list[Any]) -> bool:
@@ -62,10 +113,10 @@ def are_structures(values: list[Any]) -> bool:
     return type(values[0]) in (dict, list) if len(values) == 1 else all(type(value) is dict for value in values)
 
 
-def _are_other_json(text: str, values: list[Any], sender_id: str) -> bool:
+def _are_other_json(text: str, values: list[Any], form: BodyForm) -> bool:
     if text != text.strip(_SPACE):
         return False
-    if may_be_posted(sender_id):
+    if form != BodyForm.WRITTEN:
         return True
     value = values[0]
     if len(values) > 1 or (type(value) is int and abs(value) > SAFE_INTEGER_MAX):

@@ -42,8 +42,19 @@ from trilogue.actors.protocol.delivery.fan_out import (
     SubscribedEvent,
 )
 from trilogue.actors.protocol.errors import InvalidRange, ProtocolError, Unavailable, UsageError
+from trilogue.actors.protocol.format.body_forms import FORMS_SINCE
 from trilogue.actors.protocol.format.headers import HEADERS_SINCE
-from trilogue.actors.protocol.format.records import SESSION, Run, message_count, run_of, unpack_record, without_headers
+from trilogue.actors.protocol.format.records import (
+    EDIT_FORMS,
+    KIND,
+    SESSION,
+    Run,
+    message_count,
+    run_of,
+    unpack_record,
+    without_forms,
+    without_headers,
+)
 from trilogue.actors.protocol.format.wire_messages import DELIVER, SIGNAL_BYTES_MAX, SINCE, Code, MessageType
 from trilogue.actors.protocol.ids import check_sender
 from trilogue.actors.protocol.limits import LAGGING_PLACES_MAX
@@ -229,9 +240,12 @@ class Readers:
                 connection = effect.source
                 assert isinstance(connection, Connection)
                 if connection.version < HEADERS_SINCE and (size := sum(sum(map(len, run.headers)) for run in effect.runs)):
-                    packed = pack_item(without_headers(effect.runs))
+                    packed = pack_item(without_headers(without_forms(effect.runs)))
                     packed_runs = None
                     refunds += [CreditEvent(connection, number, 0, size) for number in effect.subscriptions]
+                elif connection.version < FORMS_SINCE and any(run[KIND] in EDIT_FORMS for run in effect.runs):
+                    packed = pack_item(without_forms(effect.runs))
+                    packed_runs = None
                 elif effect.runs is not packed_runs:
                     packed = pack_item(effect.runs)
                     packed_runs = effect.runs

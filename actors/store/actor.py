@@ -42,6 +42,7 @@ from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.server import Server, listen_preferring, respond_later, respond_with_logs
 from trilogue.actors.protocol.errors import Corrupt, DataError, DirectoryInUse, ProtocolError, ServerUnusable, Unavailable
+from trilogue.actors.protocol.format.body_forms import FORMS_SINCE
 from trilogue.actors.protocol.format.headers import HEADERS_SINCE
 from trilogue.actors.protocol.format.spans import SPANS_SINCE
 from trilogue.actors.protocol.format.wire_messages import APPEND, HEARTBEAT, RELEASE_BASE, Code, MessageType
@@ -66,7 +67,14 @@ from trilogue.actors.store.acceptor import VOTES, Acceptor, set_aside
 from trilogue.actors.store.contents import StoreContents
 from trilogue.actors.store.disk_meter import DiskMeter
 from trilogue.actors.store.opening import Watched, check_identity, lock_when_free, open_journal, watch_unusable_store
-from trilogue.actors.store.reader import READS, StoreReader, read_if_awaited, read_without_headers, read_without_spans
+from trilogue.actors.store.reader import (
+    READS,
+    StoreReader,
+    read_if_awaited,
+    read_without_forms,
+    read_without_headers,
+    read_without_spans,
+)
 from trilogue.actors.store.scrubber import FramesOnDisk, Scrubber
 from trilogue.actors.store.space_keeper import SpaceKeeper
 from trilogue.actors.store.write_queue import WriteBatch, WriteQueue
@@ -416,6 +424,8 @@ class StoreActor:
             self._report_frame(connection, request, *arguments)
         elif message_type in READS and (reader := self._reader) is not None:
             read = reader.reading(message_type, arguments, connection.rights.read if connection.rights is not None else None)
+            if connection.version < FORMS_SINCE:
+                read = partial(read_without_forms, read, message_type)
             if connection.version < HEADERS_SINCE:
                 read = partial(read_without_headers, read, message_type)
             if connection.version < SPANS_SINCE and message_type == MessageType.FRAMES:

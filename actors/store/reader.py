@@ -48,10 +48,19 @@ from trilogue.actors.index.partition import SEQ_END, PartitionIndex, ReadRecord
 from trilogue.actors.index.search import find_times, list_sessions
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.net.connection import Connection
+from trilogue.actors.protocol.delivery.pattern_changes import PageChange
 from trilogue.actors.protocol.delivery.pattern_pages import PageBuilder, PageQuery
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import find_record, header_of
-from trilogue.actors.protocol.format.records import Numbered, Run, headers_of, without_headers
+from trilogue.actors.protocol.format.records import (
+    EDIT,
+    Numbered,
+    Run,
+    headers_of,
+    packed_without_forms,
+    without_forms,
+    without_headers,
+)
 from trilogue.actors.protocol.format.spans import Link, expanded, last_index_of, span_of
 from trilogue.actors.protocol.format.wire_messages import HistoryRange, MessageType
 from trilogue.actors.protocol.limits import Limits
@@ -637,6 +646,27 @@ def read_without_spans(read: Callable[[], list[bytes]], first: int, last: int) -
         if len(frames) >= EXPANDED_FRAMES_MAX:
             break
     return frames
+
+
+def read_without_forms(read: Callable[[], Any], message_type: int) -> Any:
+    """Serve a read for an older peer, which does not know the kinds that tell the forms of edits."""
+    response = read()
+    match message_type, response:
+        case MessageType.RUNS, list():
+            return without_forms(response)
+        case MessageType.PAGES, _:
+            return [without_forms(page) if type(page) is list else page for page in response]
+        case MessageType.RECORDS, [records, trimmed]:
+            return [packed_without_forms(records), trimmed]
+        case MessageType.EDITS, [edits, following]:
+            return [without_forms(edits, EDIT), following]
+        case MessageType.SCAN, [entries, *end]:
+            return [[(frame, passed, _entry_without_form(item)) for frame, passed, item in entries], *end]
+    return response
+
+
+def _entry_without_form(item: Any) -> Any:
+    return item._replace(item=_entry_without_form(item.item)) if isinstance(item, PageChange) else without_forms([item])[0]
 
 
 def read_without_headers(read: Callable[[], Any], message_type: int) -> Any:

@@ -26,6 +26,7 @@ from trilogue.actors.protocol.errors import (
     Unavailable,
     VersionMismatch,
 )
+from trilogue.actors.protocol.format.body_forms import FORMS_SINCE, BodyForm
 from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE, HEADERS_SINCE
 from trilogue.actors.protocol.format.records import Properties
 from trilogue.actors.protocol.format.wire_messages import LARGE_BODIES_SINCE, MessageType
@@ -145,11 +146,11 @@ class MutationSender:
         result = await self.of_producer(Mutation(session, APPEND, n=1, if_head=_IMPOSSIBLE_HEAD), sender, _CREATOR)
         return result.properties.life if result.last_n else None
 
-    async def replace(self, session: str, seq: int, body: bytes | None, sender: str) -> None:
+    async def replace(self, session: str, seq: int, body: bytes | None, sender: str, form: BodyForm = BodyForm.UNKNOWN) -> None:
         """Implement `Client.replace`, or `Client.erase` if `body` is None. The caller has validated the arguments."""
         rights = self._links.routes.trust.rights
         of_anyone = rights is None or bool(rights.may("trim")(session))
-        result = await self.once(Mutation(session, REPLACE, body=body, seq=seq, of_anyone=of_anyone), sender)
+        result = await self.once(Mutation(session, REPLACE, body=body, seq=seq, of_anyone=of_anyone, form=form), sender)
         if result.outcome == MutationOutcome.NOT_OWN:
             raise Forbidden(f"message {seq} of session {session!r} is not from {sender}: that needs the right to trim")
         if result.outcome == MutationOutcome.CLOSED:
@@ -161,6 +162,7 @@ class MutationSender:
         seen = self._links.heads.of(mutation.session)
         size_bytes = mutation.size_bytes
         was_sent = False
+        request = [*mutation.item]
 
         def check_writer(connection: Connection) -> None:
             nonlocal was_sent
@@ -171,6 +173,8 @@ class MutationSender:
                 raise (Unavailable if was_sent else MessageTooLarge)(too_large_text(size_bytes, SMALL_BODY_BYTES_MAX))
             if mutation.headers and connection.version < HEADERS_SINCE:
                 raise (Unavailable if was_sent else VersionMismatch)(HEADERS_NEED_UPGRADE)
+            if mutation.form:  # An older SessionActor stores the edit without its form.
+                request[:] = (mutation if connection.version >= FORMS_SINCE else mutation._replace(form=BodyForm.UNKNOWN)).item
             was_sent = True
 
         def read(item: Any) -> MutationResult:
@@ -179,9 +183,7 @@ class MutationSender:
                 check_head(mutation.session, head, seen)
             return MutationResult(outcome, seq, head, last_n, Properties._make(properties), *stored_on)
 
-        result = await self._links.ask(
-            mutation.session, read, MessageType.RELAY, mutation.item, check=check_writer, layout=layout
-        )
+        result = await self._links.ask(mutation.session, read, MessageType.RELAY, request, check=check_writer, layout=layout)
         if result.outcome == MutationOutcome.TOO_OLD:
             raise VersionMismatch(HEADERS_NEED_UPGRADE)
         if result.outcome == MutationOutcome.TOO_LARGE:

@@ -34,7 +34,7 @@ import msgpack
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.request_strategies import first_response, next_batch_items, retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, ProtocolError, Unavailable
-from trilogue.actors.protocol.format.records import Run, part_of, unpack_record, unpack_runs
+from trilogue.actors.protocol.format.records import EDIT, KIND, Run, part_of, unpack_record, unpack_runs, without_forms
 from trilogue.actors.protocol.format.wire_messages import Code, HistoryRange, MessageType, error_of, is_final
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.layout import partition_number
@@ -379,7 +379,7 @@ class BulkReader:
 
         The page starts after the (session, revision) in `after`, and has only edits that are still in effect. If `above` is
         None, only that session is read. Otherwise the sessions whose names sort later are read too, and only edits in frames
-        after `above` are returned.
+        after `above` are returned. An edit's `kind` tells its form (`provenance.form_of`).
         """
 
         def read(response: Any) -> tuple[list[Edit], tuple[str, int] | None]:
@@ -464,7 +464,8 @@ class BulkReader:
 
 
 def _edits_in(items: list[Any]) -> list[Edit]:
-    return [edit for edit in map(unpack_record, items) if isinstance(edit, Edit)]
+    records = zip(items, without_forms(items, EDIT), strict=True)
+    return [edit._replace(kind=item[KIND]) for item, plain in records if isinstance(edit := unpack_record([*plain]), Edit)]
 
 
 def _ask(stores: PartitionStores, windows: list[Window]) -> asyncio.Task[RecordsPage]:

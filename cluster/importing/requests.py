@@ -9,6 +9,7 @@ from typing import Any, Final, TypeVar
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, Unavailable, VersionMismatch
+from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.records import Properties, messages_of
 from trilogue.actors.protocol.format.wire_messages import LARGE_VALUES_SINCE, MessageType
 from trilogue.actors.protocol.messages import Message
@@ -16,6 +17,7 @@ from trilogue.actors.protocol.sequencing.mutations import APPEND, DELETE, Mutati
 from trilogue.actors.protocol.sequencing.placements import Placement
 from trilogue.client.calls.large_values import LargeValue, ValueRef
 from trilogue.client.client import Client, parts_of
+from trilogue.client.commits.value_review import freeing_values
 from trilogue.client.connection.queries import needs
 from trilogue.cluster.importing.staging import IMPORT_SENDER
 
@@ -78,12 +80,16 @@ class Requests:
             head = (await patiently(partial(self._client.heads, [session])))[session]
             return trimmed.first_available <= min(seq, head)
 
-    async def edit(self, session: str, seq: int, body: bytes | None) -> None:
-        """Replace a message, or erase it if `body` is None."""
+    async def edit(self, session: str, seq: int, body: bytes | None, form: BodyForm = BodyForm.UNKNOWN) -> None:
+        """Replace a message by a body of this form, or erase it if `body` is None."""
         if body is None:
             await patiently(partial(self._client.erase, session, seq, sender=IMPORT_SENDER))
         else:
-            await patiently(partial(self._client.replace, session, seq, body, sender=IMPORT_SENDER))
+            await patiently(partial(self._replace, session, seq, body, form))
+
+    async def _replace(self, session: str, seq: int, body: bytes, form: BodyForm) -> None:
+        async with freeing_values(self._parts, session, seq):
+            await self._parts.mutations.replace(session, seq, body, IMPORT_SENDER, form)
 
     async def delete(self, session: str, if_head: int) -> None:
         """Delete the session, unless it has a later message than the seq `if_head`."""

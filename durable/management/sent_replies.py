@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from trilogue.actors.protocol.format.handler_sessions import identity_of
-from trilogue.actors.protocol.format.records import ERASED, REPLACED, Run
+from trilogue.actors.protocol.format.records import RUN, Run
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
 from trilogue.client.commits.commits import HandlerCommit, rank_of
 from trilogue.client.commits.partition_io import partition_for
@@ -41,7 +41,7 @@ class _Receiver:
         if run.sender_id.startswith(sender_prefix) and is_handler_id(run.sender_id):
             bodies = self.by_sender.setdefault(sender_of(run.sender_id), {})
             for n, body in enumerate(run.bodies, run.first_n):
-                bodies[rank_of(identity_of(run.sender_id)), n] = None if run.kind in (ERASED, REPLACED) else body
+                bodies[rank_of(identity_of(run.sender_id)), n] = None if run.kind != RUN else body
                 self.size_bytes += len(body) + ENTRY_OVERHEAD_BYTES
 
     def clear(self) -> None:

@@ -11,9 +11,11 @@ from hashlib import blake2b
 from itertools import accumulate, islice, takewhile
 from typing import Any, Final
 
+from trilogue.actors.protocol.format.body_forms import BodyForm
+from trilogue.actors.protocol.format.records import RUN
 from trilogue.actors.protocol.globs import Automaton
 from trilogue.actors.protocol.messages import Message
-from trilogue.actors.protocol.provenance import json_values, shown_time_us
+from trilogue.actors.protocol.provenance import form_of, form_of_message, shown_time_us, values_of
 from trilogue.actors.protocol.rights import Rights
 from trilogue.client.calls.call_messages import unpack_call
 from trilogue.client.commits.commits import pack
@@ -143,8 +145,10 @@ def _content(message: Message, bytes_max: int) -> dict[str, Any]:
     with contextlib.suppress(UnicodeDecodeError):
         text = body.decode()
         value = value_of(text, bytes_max) if len(body) <= bytes_max and text.lstrip().startswith(("{", "[", '"')) else {}
-        values = json_values(text, message.sender_id) if "json" in value else None
-        if values and not needs_text(text, values, message.sender_id):
+        form = form_of_message(message) or form_of(RUN, message.sender_id)
+        values = values_of(text, form) if "json" in value else None
+        # The console shows the stored text of the JavaScript client's values too.
+        if values and not needs_text(text, values, BodyForm.POSTED if form == BodyForm.VALUE else form):
             return value
         return {**(value if "json" in value else {}), "text": body[:bytes_max].decode(errors="ignore")}
     return {"base64": base64.b64encode(body[:bytes_max]).decode()}

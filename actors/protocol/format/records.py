@@ -29,12 +29,14 @@ record kind would not work for this: a worker of wire version 5 skips records of
 Such a worker simply ignores an extra item.
 
 Readers receive a KEYED as a RUN without the keys. They receive an edited message as a separate run of kind REPLACED or ERASED.
+If the edit's form is known (``body_forms``), the kind is FORMED plus that form instead of REPLACED.
 In a compacted or inherited frame, a string replaces each removed body. The string is the body's hex digest if the message
 has an unexpired key, and is empty in all other cases. A message's headers are removed together with its body.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import count, repeat
 from typing import Any, Final, NamedTuple
@@ -42,8 +44,9 @@ from typing import Any, Final, NamedTuple
 import msgpack
 
 from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.ids import sender_of
-from trilogue.actors.protocol.messages import Edit, Message, MessageWithHeaders
+from trilogue.actors.protocol.messages import Edit, Message, MessageWithHeaders, with_edit_form
 
 RUN = 1
 SKIP = 2
@@ -63,9 +66,12 @@ INHERITED = 15
 SEALED = 16
 FOLD = 17
 OMITTED = 18
+FORMED = 32
 KINDS_SINCE = {EXPIRY: 7, CLEARED: 9, INHERITED: 9, SEALED: 9, FOLD: 10, OMITTED: 10}
 """The record kinds that older stores cannot read, with the wire version that introduced each."""
-EDITS = {RUN: "", REPLACED: "replaced", ERASED: "erased"}
+EDIT_FORMS = {FORMED + form: form for form in BodyForm if form}
+"""Maps each kind that tells readers an edit's form to that form. These kinds are never stored."""
+EDITS = {RUN: "", REPLACED: "replaced", ERASED: "erased", **dict.fromkeys(EDIT_FORMS, "replaced")}
 """Maps each kind of run that readers receive to its value of `Message.edit`."""
 
 # The positions of a run's items. Hot paths index runs with these, because they get plain arrays, and converting each to a `Run`
@@ -287,6 +293,7 @@ _HEADED_TYPES = [[*_RUN_TYPES, list], [*_KEYED_TYPES, list]]
 _KEYED_GONE_TYPES = [int, str, bytes]
 _PROPERTIES_TYPES = [str, bool, int, int, int]
 _KEY_TYPES = {str, type(None)}
+_FORMED_RUN = re.compile(rb"[\x98\x99][%b]" % re.escape(bytes(EDIT_FORMS.keys())))  # A packed array's length and first item.
 _new = tuple.__new__
 
 pack_records: Callable[[list[Any]], bytes] = msgpack.Packer(use_bin_type=True, autoreset=True).pack
@@ -481,6 +488,20 @@ def without_headers(runs: Iterable[Sequence[Any]]) -> list[Any]:
     return [run[:RUN_FIELDS] for run in runs]
 
 
+def without_forms(items: Iterable[Any], kind: int = REPLACED) -> list[Any]:
+    """Give `kind` to the runs or edits whose kind tells a form, for a peer that is older than `FORMS_SINCE`."""
+    return [(kind, *item[SESSION:]) if item[KIND] in EDIT_FORMS else item for item in items]
+
+
+def packed_without_forms(runs: bytes) -> bytes:
+    """Like `without_forms`, for concatenated packed runs."""
+    if not _FORMED_RUN.search(runs):
+        return runs
+    unpacker = msgpack.Unpacker(max_buffer_size=len(runs))
+    unpacker.feed(runs)
+    return b"".join(map(msgpack.packb, without_forms(unpacker)))
+
+
 def message_count(runs: Iterable[Sequence[Any]]) -> int:
     """Return the total number of messages in these runs, which may be plain arrays."""
     return sum([len(run[BODIES]) for run in runs])
@@ -494,6 +515,8 @@ def size_of(run: Run) -> int:
 
 def messages_of(run: Run) -> list[Message]:
     """Expand a run into individual messages for readers."""
+    if run[KIND] in EDIT_FORMS:
+        return [with_edit_form(one, EDIT_FORMS[run[KIND]]) for one in messages_of(run_of((REPLACED, *run[SESSION:])))]
     if len(run) != RUN_FIELDS:
         plain = zip(messages_of(Run._make(run[:-1])), headers_of(run), strict=True)
         return [MessageWithHeaders.of(message, packed) if packed else message for message, packed in plain]
@@ -577,7 +600,7 @@ def part_of(run: Run, first_seq: int, count: int) -> Run:
     )
 
 
-def edited(run: Run, bodies: Mapping[int, bytes | None]) -> list[Run]:
+def edited(run: Run, bodies: Mapping[int, bytes | None], forms: Mapping[int, BodyForm] | None = None) -> list[Run]:
     """Apply the edits `bodies` ({seq: new body}) to a run, and return the resulting runs as readers receive them."""
     runs: list[Run] = []
     at = run.first_seq
@@ -589,6 +612,7 @@ def edited(run: Run, bodies: Mapping[int, bytes | None]) -> list[Run]:
         if body is None:
             runs.append(run_of((ERASED, *one[SESSION:BODIES], [b""])))
         else:
-            runs.append(run_of((REPLACED, *one[SESSION:BODIES], [body], *one[RUN_FIELDS:])))
+            kind = FORMED + form if forms and (form := forms.get(seq)) else REPLACED
+            runs.append(run_of((kind, *one[SESSION:BODIES], [body], *one[RUN_FIELDS:])))
         at = seq + 1
     return [*runs, part_of(run, at, end - at)] if at < end else runs

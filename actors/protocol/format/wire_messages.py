@@ -130,7 +130,8 @@ class MessageType(IntEnum):
     # [id, group, worker, session] -> None: this session's call blocks the worker, which keeps its share. Since version 9.
     # From version 11, the session "" says that the worker is only busy, and keeps all its shares.
     BLOCKED = 182
-    # [id, `Mutation`] -> `MutationResult`, both as arrays (``mutations``). Since version 5; batches since version 7
+    # [id, `Mutation`] -> `MutationResult`, both as arrays (``mutations``). Since version 5; batches since version 7,
+    # and the forms of edits since version 15
     RELAY = 94
     # [id, `Placement`] -> `MutationResult`, both as arrays: append imported messages (``placements``). Since version 7
     PLACE = 130
@@ -337,7 +338,7 @@ class MessageType(IntEnum):
     # [id, partition, upto, session, revision, above] -> [[Edit …], next]: list the session's edits after `revision`, except
     # those that were superseded. `next` is the [session, revision] for the next request, or None on the last page. If `above`
     # is not None, the list also covers all sessions whose names sort after `session`, but omits the edits in frames up to
-    # `above`. Since version 5
+    # `above`. Since version 5. Since version 15, an edit whose form is known has the kind of its run (``records``)
     EDITS = 64
 
     # ---------------------------------------------------------------- anyone to a store, for the register

@@ -30,6 +30,7 @@ from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import InvalidBatch, MessageTooLarge, ProtocolError
+from trilogue.actors.protocol.format.body_forms import FORM_REVISION_MAX, FORM_SENDER_ID, BodyForm, form_numbers
 from trilogue.actors.protocol.format.grants import is_revocation
 from trilogue.actors.protocol.format.headers import check_packed
 from trilogue.actors.protocol.format.records import (
@@ -77,13 +78,14 @@ class Mutation(NamedTuple):
     of_anyone: bool = False  # True if the replaced message may belong to another sender.
     headers: bytes = b""  # The packed headers of an appended message.
     batch: Sequence[Sequence[bytes]] = ()  # [body, packed headers] of each message to append, instead of `body` and `headers`
+    form: int = BodyForm.UNKNOWN  # The `BodyForm` of a replacing body.
 
     @property
     def item(self) -> Sequence[Any]:
-        """The array to send. Older SessionActors do not know the last two fields, so these are omitted while they are empty."""
-        if self.batch:
-            return self
-        return self[: self._fields.index("batch" if self.headers else "headers")]
+        """The array to send. Older SessionActors do not know the last three fields, so these are omitted while empty."""
+        if self.form:
+            return (*self[:-1], int(self.form))
+        return self[: self._fields.index("form" if self.batch else "batch" if self.headers else "headers")]
 
     @property
     def bodies(self) -> list[bytes]:
@@ -190,7 +192,7 @@ def check_batch(mutation: Mutation, limits: Limits) -> Mutation:
 _SHAPES: Final = [
     [str, int, str, int, int, body, str, bool, int, int, int, bool, *later]
     for body in (bytes, type(None))
-    for later in ((), (bytes,), (bytes, list))
+    for later in ((), (bytes,), (bytes, list), (bytes, list, int))
 ]
 _N_MAX: Final = (EPOCH_MAX + 1) * EPOCH_NUMBERS
 
@@ -208,6 +210,8 @@ def mutation_of(item: Any, limits: Limits) -> Mutation:
         if (
             LOOK < mutation.action <= REPLACE
             and has_epochs(mutation.sender_id)
+            and mutation.sender_id != FORM_SENDER_ID
+            and 0 <= mutation.form < len(BodyForm)
             and 0 < mutation.n <= _N_MAX
             and 0 <= mutation.sent_at_us < TIME_END_US
             and mutation.size_bytes <= limits.body_bytes_max
@@ -254,6 +258,8 @@ def decide(
         records.append((TRIM, session, head + 1, now_us))
     elif action == REPLACE:
         properties = properties._replace(revision=revision)
+        if mutation.form and body is not None and revision <= FORM_REVISION_MAX:
+            records.append((SKIP, session, FORM_SENDER_ID, form_numbers(revision)[mutation.form], now_us))
         records.append((EDIT, session, mutation.seq, revision, now_us, body))
     else:
         if bodies := mutation.bodies:

@@ -396,7 +396,7 @@ class Sequencer:
         session = mutation.session
         sender_id = mutation.sender_id
         state = states.find(session)
-        size = mutation.size_bytes + 3 * RECORD_OVERHEAD_BYTES
+        size = mutation.size_bytes + (4 if mutation.form else 3) * RECORD_OVERHEAD_BYTES
         if state is None or session in states.awaited or (sender_id and not state.whole and sender_id not in state.last_n):
             states.park(session, sender_id, source, mutation, size)
             return [*states.ask()]

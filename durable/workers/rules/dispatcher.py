@@ -58,7 +58,7 @@ from trilogue.actors.protocol.delivery.shares import ALL_SHARES, share_of
 from trilogue.actors.protocol.errors import TerminalError
 from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.actors.protocol.format.headers import Content
-from trilogue.actors.protocol.format.records import ERASED, REPLACED, RUN, RUN_FIELDS, Run, headers_of
+from trilogue.actors.protocol.format.records import ERASED, RUN, RUN_FIELDS, Run, headers_of
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, sender_id_of, sender_of
 from trilogue.actors.protocol.invariants import violated
@@ -405,7 +405,7 @@ class Dispatcher:
                 return
         size = RUN_OVERHEAD_BYTES + MESSAGE_OVERHEAD_BYTES * len(bodies) + sum(map(len, bodies))
         # An edited message never counts as sent by a handler, because someone else may have written its new body.
-        sender_id = run.sender_id if run.kind != REPLACED else sender_id_of(sender_of(run.sender_id), SHARED_ID)
+        sender_id = run.sender_id if run.kind in (RUN, ERASED) else sender_id_of(sender_of(run.sender_id), SHARED_ID)
         if headers:
             size += sum(map(len, headers))
         times = original_times_us(run.sender_id, run.sent_at_us, run.stored_at_us)

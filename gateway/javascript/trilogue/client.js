@@ -206,7 +206,8 @@ class Client {
 
   /** @param {string} method @param {string} room @param {number} seq @param {unknown} value */
   async #change(method, room, seq, value) {
-    await this.#gateway.ask(method, pathOf("message", checkName(room), checkWhole(seq, "seq", 1)), { value })
+    const path = pathOf("message", checkName(room), checkWhole(seq, "seq", 1))
+    await this.#gateway.ask(method, value === undefined ? path : `${path}?form=value`, { value })
     await fetchEdits(this.#gateway, this.#database, room).catch(error => {
       if (!(error instanceof TrilogueError)) throw error  // The edit is made, and the stream will bring it.
     })

@@ -34,11 +34,11 @@ function exactText({ text, edit, values, shortened }) {
 
 /** @param {string} room @param {MessageRecord} record @returns {Message} */
 export function publicMessage(room, record) {
-  const { sentAs, isProvisional: _, sent_at: sentAt = record.at, text: __, headers: allHeaders = {}, ...fields } = record
+  const { sentAs, isProvisional: _, sent_at: sentAt = record.at, text: __, verbatim, headers: allHeaders = {}, ...fields } = record
   const { [ID_HEADER]: id = sentAs, ...headers } = allHeaders
   const hasHeaders = Object.keys(headers).length > 0 && record.edit !== "erased"
-  // The gateway cannot tell who made an edit, so it also gives a `text`, with quotes, to a string from `client.edit`.
-  const isOwnString = id && record.edit && record.values.length === 1 && typeof record.values[0] === "string"
+  // An earlier release stores no form with an edit, so a string from `client.edit` then has a `text` with quotes.
+  const isOwnString = id && record.edit && !verbatim && record.values.length === 1 && typeof record.values[0] === "string"
   const text = isOwnString ? undefined : exactText(record)
   return { room, ...fields, sentAt, value: fields.values[0], ...(text && { text }), ...(id && { id }), ...(hasHeaders && { headers }) }
 }
@@ -84,8 +84,8 @@ export function suspect(tx, room, message) {
  * An erasure is final, and takes the headers too.
  * @template {WireEdit} T @param {T} message @param {WireEdit} edit @returns {T}
  */
-function edited(message, { edit, values, text, base64 }) {
-  const changed = message.edit === "erased" ? message : { ...message, edit, values, text, base64, shortened: undefined }
+function edited(message, { edit, values, text, verbatim, base64 }) {
+  const changed = message.edit === "erased" ? message : { ...message, edit, values, text, verbatim, base64, shortened: undefined }
   return changed.edit === "erased" ? { ...changed, headers: undefined } : changed
 }
 

@@ -11,13 +11,14 @@ export interface WireMessage {
   sent_at?: number
   values: any[]
   text?: string
+  verbatim?: boolean
   edit?: "replaced" | "erased"
   headers?: Record<string, string>
   base64?: string
   shortened?: boolean
 }
 
-export type WireEdit = Pick<WireMessage, "seq" | "edit" | "values" | "text" | "base64">
+export type WireEdit = Pick<WireMessage, "seq" | "edit" | "values" | "text" | "verbatim" | "base64">
 
 export interface WireUnread {
   unread: number

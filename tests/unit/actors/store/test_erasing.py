@@ -7,14 +7,16 @@ from pathlib import Path
 import pytest
 
 from trilogue.actors.index.disk_index import FILE, remove
+from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.compacted_frame import version_needed
 from trilogue.actors.protocol.format.idempotency_keys import digest_of
 from trilogue.actors.protocol.format.records import CLEARED, EDIT, KEYED, REVISED, RUN, SKIP, TRIM, Properties, messages_of
 from trilogue.actors.protocol.format.wire_messages import HistoryRange
 from trilogue.actors.protocol.ids import producer_id_of
 from trilogue.actors.protocol.limits import MIB, Limits
+from trilogue.actors.protocol.provenance import form_of
 from trilogue.actors.protocol.sequencing.duplicates import resolve_retry
-from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation, MutationOutcome
+from trilogue.actors.protocol.sequencing.mutations import APPEND, REPLACE, Mutation, MutationOutcome, decide
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     AckedEffect,
@@ -169,3 +171,31 @@ def test_a_deletion_that_ends_inside_a_run_erases_only_the_earlier_bodies(tmp_pa
     assert resolve_retry(Retry(0, "s", ANN, 1, BODIES), originals) == [AckedEffect(0, [("s", ANN, 1, 3, 1, True)])]
     [[_, _, _, keys, _, properties]] = store.indexes.of(0).states([SessionStateQuery("s", [], ["key"])], 9, MIB)[2]
     assert (keys["key"][0], properties.after, problems(store)) == (4, 2, [])
+
+
+def test_the_forms_of_edits_outlast_compaction_and_every_state_of_the_index(tmp_path: Path) -> None:
+    store, properties = Store(tmp_path), Properties()
+    store.append((RUN, "s", ANN, 1, 1, 5, [5] * 6, [b"draft"] * 6))
+    edits = [(1, BodyForm.TEXT), (1, BodyForm.UNKNOWN), *enumerate(BodyForm, 2), (2, None)]
+    for count, (seq, form) in enumerate(edits):
+        body = None if form is None else b"1"
+        mutation = Mutation("s", REPLACE, producer_id_of("ann", "p", 0), count + 1, body=body, seq=seq, form=form or 0)
+        result, records = decide(mutation, 6, count, properties, 5)
+        properties = result.properties
+        store.append(*records)
+    store.append()
+
+    def forms() -> list[BodyForm]:
+        return [form_of(one.kind, one.sender_id) for one in store.runs("s", 0)]
+
+    store.catch_up()
+    assert forms() == [BodyForm.UNKNOWN, *BodyForm]
+    assert b"draft" in compact(store)
+    store.write_index()
+    assert forms() == [BodyForm.UNKNOWN, *BodyForm]
+    assert problems(store) == []
+    store.close()
+    remove(tmp_path / FILE)
+    store = Store(tmp_path)
+    assert forms() == [BodyForm.UNKNOWN, *BodyForm]
+    store.close()

@@ -30,6 +30,7 @@ from time import monotonic
 import msgpack
 
 from trilogue.actors.index.call_keys import CallKeys
+from trilogue.actors.index.decoded_runs import DecodedRuns
 from trilogue.actors.index.disk_index import FILE, DiskIndex, DiskIndexDamaged, remove
 from trilogue.actors.index.disk_writer import DiskIndexWriter
 from trilogue.actors.index.entries import RecordLocation
@@ -86,6 +87,7 @@ class IndexManager:
         self.disk_index = disk_index
         self._segments = DiskIndexWriter(disk_index, self._limits, self.keys_released_upto)
         self._call_keys: CallKeys | None = None
+        self._decoded = DecodedRuns()
         self._writing: PartitionIndex | None = None
         self._flush: Job | None = None
         self._tidying: Job | None = None
@@ -108,7 +110,7 @@ class IndexManager:
                 self._tidying = None
             elif newest is None:
                 self.disk_index.folds.forget(partition)  # An interrupted flush may have left some.
-            index = self.indexes[partition] = PartitionIndex(partition, self.disk_index)
+            index = self.indexes[partition] = PartitionIndex(partition, self.disk_index, self._decoded)
         return index
 
     def known(self, partition: int) -> PartitionIndex | None:

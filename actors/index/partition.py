@@ -28,6 +28,7 @@ from typing import Any
 
 import msgpack
 
+from trilogue.actors.index.decoded_runs import DecodedRuns
 from trilogue.actors.index.disk_index import DiskIndex, DiskIndexDamaged
 from trilogue.actors.index.entries import POSITION_BITS, EditEntry, IndexPart, RecordLocation
 from trilogue.actors.index.entries import ReadRecord as ReadRecord
@@ -94,8 +95,9 @@ MayContinue = Callable[[int], bool]
 class PartitionIndex:
     """Locates the messages of one partition's sessions."""
 
-    def __init__(self, partition: int, disk_index: DiskIndex) -> None:
+    def __init__(self, partition: int, disk_index: DiskIndex, decoded: DecodedRuns | None = None) -> None:
         self.partition = partition
+        self._decoded = decoded or DecodedRuns()
         self._disk_index = disk_index
         newest = disk_index.newest(partition)
         self.recent = Recent(newest.upto, newest.last_stored_at_us, newest.watermarks, newest.jumps) if newest else Recent(0, 0)
@@ -360,14 +362,15 @@ class PartitionIndex:
                 break
             if location.frame_index <= floor:
                 return self.first_available(session)
-            run = unpack_record(msgpack.unpackb(read(session, location), raw=False))
+            count = min(limit, location.first_seq + location.messages - next_seq)
+            room = bytes_max - size - location.size
+            edits = self._in_force_for(session, next_seq, count, room) if next_seq <= last_edited else {}
+            is_part = count < location.messages
+            run = self._run_at(session, location, read, is_part=is_part, needs_bodies=len(edits) < count)
             if isinstance(run, TrimmedRun):  # The bodies are gone: lost, or removed by a trim that is not indexed yet.
                 return found or run.first_seq + run.messages
-            if not isinstance(run, Run) or (run.session, run.first_seq) != (session, location.first_seq):
-                raise DiskIndexDamaged(f"another record is where seq {location.first_seq} of session {session!r} should be")
-            count = min(limit, run.first_seq + len(run.bodies) - next_seq)
-            if next_seq <= last_edited and (edits := self._in_force(session, next_seq, count)):
-                runs, count, more = self._edited(part_of(run, next_seq, count), edits, bytes_max - size - location.size, read)
+            if edits:
+                runs, count, more = self._edited(part_of(run, next_seq, count), edits, room, read)
                 found += runs
                 size += more
             else:
@@ -376,6 +379,21 @@ class PartitionIndex:
             limit -= count
             size += location.size
         return found
+
+    def _run_at(
+        self, session: str, location: RecordLocation, read: ReadRecord, *, is_part: bool, needs_bodies: bool
+    ) -> Run | TrimmedRun:
+        """Read a run. If the caller needs only a part of it, keep it for the next one (``decoded_runs``)."""
+        kept = self._decoded.get(self.partition, location, needs_bodies=needs_bodies) if is_part else None
+        run = kept or unpack_record(msgpack.unpackb(read(session, location), raw=False))
+        if isinstance(run, TrimmedRun):
+            return run
+        expected = session, location.first_seq, location.messages
+        if not isinstance(run, Run) or (run.session, run.first_seq, len(run.bodies)) != expected:
+            raise DiskIndexDamaged(f"another record is where seq {location.first_seq} of session {session!r} should be")
+        if is_part and kept is None:
+            self._decoded.keep(self.partition, location, run, needs_bodies=needs_bodies)
+        return run
 
     def records(self, asked: Iterable[HistoryRange], may_continue: MayContinue, read: ReadRecord) -> list[Any]:
         """Build the RECORDS response: consecutive packed runs for each requested seq range.
@@ -475,6 +493,18 @@ class PartitionIndex:
             found[before := entry.seq] = entry
         return found
 
+    def _in_force_for(self, session: str, first: int, count: int, room: int) -> dict[int, EditEntry]:
+        """Like `_in_force`, but omit most of the edits that `_edited` would cut off for lack of `room`."""
+        found: dict[int, EditEntry] = {}
+        end = first + count
+        for start in range(first, end, EDITS_AT_ONCE):
+            some = self._in_force(session, start, min(EDITS_AT_ONCE, end - start))
+            found |= some
+            room -= sum(map(_page_bytes_of, some.values()))
+            if found and room < 0:
+                break
+        return found
+
     def edit_in_force(self, session: str, seq: int) -> EditEntry | None:
         """Return a message's effective edit, or None if it has none."""
         return self._in_force(session, seq, 1).get(seq)
@@ -512,7 +542,7 @@ class PartitionIndex:
         size = 0
         count = len(run.bodies)
         for seq in filter(edits.__contains__, range(run.first_seq, run.first_seq + count)):
-            size += edits[seq].size + 2 * RECORD_OVERHEAD_BYTES
+            size += _page_bytes_of(edits[seq])
             if size > room:
                 count = max(1, seq - run.first_seq)
             if seq < run.first_seq + count:
@@ -524,7 +554,7 @@ class PartitionIndex:
 
     def with_edits(self, run: Run, room: int, read: ReadRecord) -> list[Run]:
         """Return a stored run with its edits applied. The run is cut short if the edits exceed `room` bytes."""
-        runs, _, _ = self._edited(run, self._in_force(run.session, run.first_seq, len(run.bodies)), room, read)
+        runs, _, _ = self._edited(run, self._in_force_for(run.session, run.first_seq, len(run.bodies), room), room, read)
         return runs
 
     def edits_behind(self, after: tuple[str, int], above: int = 0, last: str = ABOVE_ALL_NAMES) -> list[tuple[str, EditEntry]]:
@@ -806,6 +836,11 @@ def _records_without_bodies(
                 )
             else:
                 yield location.offset, [SKIP, session, sender_id, location.first_n, 0]
+
+
+def _page_bytes_of(edit: EditEntry) -> int:
+    """Return what an edit adds to a page. It splits its run in three."""
+    return edit.size + 2 * RECORD_OVERHEAD_BYTES
 
 
 def _heads_of(session: str, kind: int, items: int) -> bytes:

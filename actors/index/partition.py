@@ -356,10 +356,10 @@ class PartitionIndex:
         trimmed, floor = self.removed(session)
         if next_seq < trimmed:
             return self.first_available(session)
+        if limit <= 0 or bytes_max <= 0:
+            return found
         last_edited = self.last_edited(session)
         for location in self._locations_from(session, next_seq):
-            if limit <= 0 or size >= bytes_max:
-                break
             if location.frame_index <= floor:
                 return self.first_available(session)
             count = min(limit, location.first_seq + location.messages - next_seq)
@@ -378,6 +378,8 @@ class PartitionIndex:
             next_seq += count
             limit -= count
             size += location.size
+            if limit <= 0 or size >= bytes_max:  # The search for the next run would pass the entry of every edit before it.
+                break
         return found
 
     def _run_at(

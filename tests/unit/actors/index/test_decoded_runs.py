@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Iterator
 
 import pytest
 
 from indexed_log import SENDERS, Log
 from trilogue.actors.index import decoded_runs
-from trilogue.actors.index.entries import RecordLocation
+from trilogue.actors.index.entries import IndexPart, RecordLocation
 from trilogue.actors.index.partition import PartitionIndex
 from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition
 from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, PageQuery
-from trilogue.actors.protocol.format.records import EDIT, RUN, messages_of
+from trilogue.actors.protocol.format.records import EDIT, RUN, SKIP, messages_of
 from trilogue.actors.store.pattern_scan import PatternScan
 
 
@@ -51,6 +52,22 @@ def test_a_burst_is_read_once_for_all_its_messages_and_later_edits_apply() -> No
     log.append([(EDIT, "s", 7, 1, 5, None), (EDIT, "s", 8, 2, 5, b"new")])
     index = log.index(keeper)
     assert [log.one(index, seq) for seq in (7, 8, 9)] == [(7, b"", "erased"), (8, b"new", "replaced"), (9, log.bodies[9], "")]
+
+
+def test_reading_a_message_does_not_pass_the_entries_of_later_edits(monkeypatch: pytest.MonkeyPatch) -> None:
+    log = Bursts(runs=1, length=100, body_bytes=10)
+    for n, seq in enumerate(log.order, 1):
+        log.append([(SKIP, "s", SENDERS[1], n, 5), (EDIT, "s", seq, n, 5, None)])
+    index, passed, places = log.index(), [], IndexPart.places
+
+    def noted(part: IndexPart, first: int = 0) -> Iterator[RecordLocation]:
+        for location in places(part, first):
+            passed.append(location)
+            yield location
+
+    monkeypatch.setattr(IndexPart, "places", noted)
+    assert log.one(index, 100) == (100, b"", "erased")
+    assert len(passed) == 1
 
 
 def test_a_run_that_was_kept_without_its_bodies_is_read_again_for_them() -> None:

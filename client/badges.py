@@ -1,4 +1,4 @@
-"""Selects the rooms that a member's devices list, and counts their unread messages (``direct.unread_counts``)."""
+"""Selects a member's rooms, for its streams and for back ends, and counts their unread messages (``direct.unread_counts``)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from trilogue.actors.protocol.ids import CATALOGUE, HIDDEN, check_session
 from trilogue.actors.protocol.rights import Rights
 from trilogue.client.commits.commits import unpack
 from trilogue.client.connection.queries import START
-from trilogue.client.direct.unread_counts import count_unread, depth_for
+from trilogue.client.direct.read_positions import MemberPositions
+from trilogue.client.direct.unread_counts import Badge, count_unread, depth_for
 from trilogue.client.parts import ClientParts
 
 
@@ -23,16 +24,21 @@ class BadgeScope(NamedTuple):
     class_names: Container[str]  # Of the actors.
 
 
+def is_room(session: str, granted: Container[str], known: MemberPositions, may_read: Callable[[str], object]) -> bool:
+    """Return whether a member has the session as a room: it is granted, or joined and readable, and it is not internal."""
+    return not session.startswith(HIDDEN) and (session in granted or (known.has(session) and bool(may_read(session))))
+
+
 def is_of_actor(session: str, class_names: Container[str]) -> bool:
     """Return whether the session is that of an actor of one of these classes."""
     class_name, slash, _ = session.partition("/")
     return bool(slash) and class_name in class_names
 
 
-async def badges_in(parts: ClientParts, scope: BadgeScope, session: str | None) -> tuple[dict[str, int], int]:
+async def badges_in(parts: ClientParts, scope: BadgeScope, session: str | None) -> tuple[dict[str, Badge], int]:
     """Return the counts of the member's rooms, or of one, and the number of messages that were read for them."""
     known = await parts.positions.load(scope.member)
-    rooms = {name for name in (*scope.granted, *filter(scope.may_read, known.sessions())) if not name.startswith(HIDDEN)}
+    rooms = {name for name in (*scope.granted, *known.sessions()) if is_room(name, scope.granted, known, scope.may_read)}
     if session is None:
         listed = sorted(name for name in rooms if not is_of_actor(name, scope.class_names))
     else:
@@ -40,7 +46,7 @@ async def badges_in(parts: ClientParts, scope: BadgeScope, session: str | None) 
     return await count_unread(parts.history, scope.member, {name: known.of(name) for name in listed}, depth_for(len(rooms)))
 
 
-async def badges(parts: ClientParts, member: str, read: Sequence[str], session: str | None) -> dict[str, int]:
+async def badges(parts: ClientParts, member: str, read: Sequence[str], session: str | None) -> dict[str, Badge]:
     """Implement `Client.badges`."""
     if isinstance(read, str) or not isinstance(read, Collection) or not all(isinstance(one, str) for one in read):
         raise UsageError('read= takes the patterns in the member\'s token: write read=["*"], or read=[] if it has only grants')

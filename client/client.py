@@ -19,7 +19,7 @@ from functools import partial
 from threading import get_ident
 from time import time_ns
 from types import TracebackType
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Literal, TypeVar, overload
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import ClientClosed, GivenUp, ProofOfLoss, TrilogueError, Unavailable, Unsent, UsageError
@@ -49,6 +49,7 @@ from trilogue.client.connection.restores import RESTORED
 from trilogue.client.connection.routes import Routes
 from trilogue.client.connection.state import ClientState, ClientStateTracker, States
 from trilogue.client.direct.batches import BatchHeaders, bodies_of
+from trilogue.client.direct.unread_counts import Badge
 from trilogue.client.outbox.deadlines import Deadlines, check_deadline
 from trilogue.client.outbox.outbox import Outbox, as_bytes, check_size, with_headers
 from trilogue.client.outbox.sender_queue import SenderQueue, Waiter
@@ -620,15 +621,31 @@ class Client:
             self._outbox.name(member), rights.may("read") if rights is not None else None
         )
 
-    async def badges(self, member: str, *, read: Sequence[str], session: str | None = None) -> dict[str, int]:
+    @overload
+    async def badges(
+        self, member: str, *, read: Sequence[str], session: str | None = None, details: Literal[False] = False
+    ) -> dict[str, int]: ...
+
+    @overload
+    async def badges(
+        self, member: str, *, read: Sequence[str], session: str | None = None, details: Literal[True]
+    ) -> dict[str, Badge]: ...
+
+    async def badges(
+        self, member: str, *, read: Sequence[str], session: str | None = None, details: bool = False
+    ) -> dict[str, int] | dict[str, Badge]:
         """Return the unread count that the member's devices show for each of its rooms, or only for the room `session`.
 
-        The member's own messages do not count, nor do erased, trimmed or deleted ones. At most a room's newest 1,000 messages
-        are counted. The rooms are the granted sessions, and the joined ones that match a pattern in `read`. Pass the `read`
-        claim of the member's token there: `[]` if it relies on grants, or `["*"]` for a gateway without a key. The sessions of
-        actors are omitted, unless `session` names one. Rights and errors are as for `grants`.
+        The member's own messages do not count, nor do read receipts, or erased, trimmed or deleted messages. At most a room's
+        newest 1,000 messages and about 4 MiB are counted. With `details=True`, each value is a `Badge`, which says whether the
+        count is therefore only a lower bound.
+
+        The rooms are the granted sessions, and the joined ones that match a pattern in `read`. Pass the `read` claim of the
+        member's token there: `[]` if it relies on grants, or `["*"]` for a gateway without a key. The sessions of actors are
+        omitted, unless `session` names one. Rights and errors are as for `grants`.
         """
-        return await badges(parts_of(self), member, read, session)
+        found = await badges(parts_of(self), member, read, session)
+        return found if details else {room: badge.unread for room, badge in found.items()}
 
     # ------------------------------------------------------------------ grants
 

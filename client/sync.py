@@ -24,7 +24,7 @@ from concurrent.futures import CancelledError, Future, InvalidStateError
 from functools import partial
 from time import monotonic, time_ns
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, TrilogueError, UsageError
 from trilogue.actors.protocol.format.headers import Content, Headers
@@ -42,6 +42,7 @@ from trilogue.client.commits.forgetting import check_not_own_session
 from trilogue.client.connection.queries import START, Since
 from trilogue.client.connection.state import ClientState
 from trilogue.client.direct.batches import BatchHeaders, bodies_of
+from trilogue.client.direct.unread_counts import Badge
 from trilogue.client.outbox.deadlines import check_deadline
 from trilogue.client.outbox.outbox import with_headers
 from trilogue.client.ownership import CLOSED
@@ -309,8 +310,22 @@ class SyncClient:
         """Return the member's unread count for each session on its list. See `Client.unread`."""
         return self._call(lambda: self._client.unread(member))
 
-    def badges(self, member: str, *, read: Sequence[str], session: str | None = None) -> dict[str, int]:
+    @overload
+    def badges(
+        self, member: str, *, read: Sequence[str], session: str | None = None, details: Literal[False] = False
+    ) -> dict[str, int]: ...
+
+    @overload
+    def badges(
+        self, member: str, *, read: Sequence[str], session: str | None = None, details: Literal[True]
+    ) -> dict[str, Badge]: ...
+
+    def badges(
+        self, member: str, *, read: Sequence[str], session: str | None = None, details: bool = False
+    ) -> dict[str, int] | dict[str, Badge]:
         """Return the unread counts that the member's devices show. See `Client.badges`."""
+        if details:
+            return self._call(lambda: self._client.badges(member, read=read, session=session, details=True))
         return self._call(lambda: self._client.badges(member, read=read, session=session))
 
     def grant(self, member: str, session: str, *, write: bool = True) -> None:

@@ -513,7 +513,9 @@ class Gateway:
             await self._delay_repeated_gap(hash((rights.name, mutation.session, producer, mutation.n, result.last_n)))
         if mutation.batch:
             return batches.stored(mutation, result)
-        return streams.MISSING if result.outcome == MutationOutcome.OTHER_LIFE else streams.changed(mutation, result, producer)
+        if result.outcome == MutationOutcome.OTHER_LIFE:
+            return streams.missing(result)
+        return streams.changed(mutation, result, producer)
 
     async def _submit(self, mutation: Mutation, sender: str, producer: str) -> MutationResult:
         mutations = self._parts.mutations
@@ -542,7 +544,10 @@ class Gateway:
         return json_response(counts)
 
     async def _badges(self, call: AdmittedRequest) -> HttpResponse:
-        sessions = [session for _, session in responses.query_of(call.request, ["session"])]
+        query = responses.query_of(call.request, ["session", "details"])
+        sessions = [value for name, value in query if name == "session"]
+        if (details := dict(query).get("details", "false")) not in ("true", "false"):
+            return problem(400, "details must be true or false")
         if len(sessions) > 1:
             return problem(400, "give one session, or none to get all rooms")
         class_names = await self._actors.class_names()
@@ -550,7 +555,8 @@ class Gateway:
         scope = BadgeScope(call.rights.name, call.access.granted, partial(call.access.may, "read"), class_names)
         counts, messages = await badges_in(self._parts, scope, sessions[0] if sessions else None)
         self._charge(call, len(counts) + messages * self._limits.http_request_sessions_max // COUNTED_MESSAGES_MAX)
-        return json_response({session: count for session, count in counts.items() if call.access.may("read", session)})
+        readable = ((session, badge) for session, badge in counts.items() if call.access.may("read", session))
+        return json_response({session: badge._asdict() if details == "true" else badge.unread for session, badge in readable})
 
     def _charge(self, call: AdmittedRequest, sessions: int) -> None:
         call.account.budget.spend(call.rights, self._loop.time(), requests=sessions // self._limits.http_request_sessions_max)
@@ -586,7 +592,7 @@ class Gateway:
         query, state = streams.read_query_of(request, self._limits), await self._parts.mutations.look(session)
         query = streams.in_restore(query, streams.restore_number(self._parts.links.routes.restores.restore_id))
         if not state.exists:
-            return streams.MISSING
+            return streams.missing(state)
         if request.method == "HEAD":
             return streams.described(state)
         if query.view == "edits":
@@ -611,7 +617,7 @@ class Gateway:
         if query.live and not page.messages and not page.is_end:
             page = await self._poll(call, query, page)
         if page.state.properties.life != state.properties.life:
-            return streams.MISSING
+            return streams.missing(page.state)
         cursor = streams.cursor_of(query, time.time(), random.random())
         estimate_s = streams.encoding_s(page.state, (one.body for one in page.messages), query.view)
         return await self._work.run(call, estimate_s, streams.read, request, query, page, cursor)

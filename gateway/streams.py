@@ -89,7 +89,6 @@ EVENTS_HEADERS: Final = (
 _CONTROL_BYTE: Final = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1f]")
 UP_TO_DATE: Final = b"stream-up-to-date", b"true"
 CLOSED: Final = b"stream-closed", b"true"
-MISSING: Final = problem(404, "there is no such session: PUT creates it")
 NOT_BUILT: Final = {
     b"stream-seq": (400, "Stream-Seq is not supported: use Producer-Id, Producer-Epoch and Producer-Seq, or If-Match"),
     b"stream-ttl": (400, "sessions do not expire individually: use `trilogue up --keep-for`"),
@@ -295,7 +294,7 @@ def _refused(mutation: Mutation, result: MutationResult, headers: list[Header]) 
         headers = [*headers, (b"producer-expected-seq", b"%d" % expected)]
     match result.outcome:
         case MutationOutcome.MISSING:
-            return problem(404, "there is no such message, or not any more") if mutation.action == REPLACE else MISSING
+            return problem(404, "there is no such message, or not any more") if mutation.action == REPLACE else missing(result)
         case MutationOutcome.NOT_OWN:
             return problem(403, "this message is from another sender: that needs a token with the right to trim")
         case MutationOutcome.STALE:
@@ -411,6 +410,14 @@ def cursor_of(query: StreamReadQuery, now_s: float, chance: float) -> int:
     """
     now = int(now_s - CURSOR_BEGIN_S) // CURSOR_STEP_S + query.restore * CURSORS_PER_RESTORE
     return now if query.cursor < now else query.cursor + 1 + int(chance * CURSOR_JUMP_MAX)
+
+
+def missing(state: MutationResult) -> HttpResponse:
+    """Return the 404 response for a session. That of a deleted one says where the deleted messages end."""
+    if not state.properties.was_deleted:
+        return problem(404, "there is no such session: PUT creates it")
+    first = b"stream-first-offset", offset_of(state.properties.after)
+    return problem(404, "the session was deleted: PUT creates it again", first)
 
 
 def gone(first_available: int) -> HttpResponse:

@@ -1,17 +1,19 @@
 """The unread count that a member's devices show. The gateway's streams and `Client.badges` both count with this. Rules:
 
-1. A message is unread if it follows the member's position, is from another sender, and is neither erased nor trimmed.
+1. A message is unread if it follows the member's position, is from another sender, and is neither erased nor trimmed
+   nor a *receipt*: the body `{"seen": SEQ}` in a session `ROOM/seen`, as the chat page writes it (``page/receipts.js``).
 2. Only a room's newest messages are counted, up to a *depth* that depends on the number of the member's rooms. A count that
-   needs more of them, or too many bytes, is a lower bound.
+   needs more of them, or more than `COUNTED_BYTES_MAX` of bodies, is a lower bound.
 """
 
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import lru_cache
-from typing import Final
+from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import HistoryTrimmed
 from trilogue.actors.protocol.format.records import messages_of
@@ -22,10 +24,18 @@ COUNTED_MESSAGES_MAX: Final = 1_000
 COUNTED_MESSAGES_MIN: Final = 100
 MEMBER_COUNTED_MESSAGES_MAX: Final = 300_000
 """A member's rooms share this many messages as the depth of their counts."""
-COUNTED_PAGES_MAX: Final = 16
+COUNTED_BYTES_MAX: Final = 4 * 1024 * 1024
 COUNTED_PAGE_BYTES_MAX: Final = 256 * 1024
 BATCH_ROOMS_MAX: Final = 64
 BEGINNING: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_RECEIPT: Final = re.compile(rb'\s*\{\s*"seen"\s*:\s*\d+\s*\}\s*')
+
+
+class Badge(NamedTuple):
+    """A room's unread count. If `unread_capped` is true, counting has stopped, so there may be more unread messages."""
+
+    unread: int
+    unread_capped: bool
 
 
 def depth_for(rooms: int) -> int:
@@ -39,9 +49,18 @@ def _shared(sender: str) -> str:
     return sender
 
 
+def may_hold_receipts(session: str) -> bool:
+    """Return whether the bodies of the session's messages decide which of them count (rule 1)."""
+    return session.endswith("/seen")
+
+
+def _may_count(message: Message) -> bool:
+    return message.edit != "erased" and not (may_hold_receipts(message.session) and _RECEIPT.fullmatch(message.body))
+
+
 def senders_of(messages: Iterable[Message]) -> list[str | None]:
-    """Return each message's sender, or None if it is erased."""
-    return [None if one.edit == "erased" else _shared(one.sender) for one in messages]
+    """Return each message's sender, or None if the message counts for nobody (rule 1)."""
+    return [_shared(one.sender) if _may_count(one) else None for one in messages]
 
 
 def unread_among(senders: Sequence[str | None], member: str) -> int:
@@ -68,11 +87,11 @@ class CountedRoom:
         """Return the number of available messages after a position."""
         return max(0, self.head - max(position, self.first_seq - 1))
 
-    def unread(self, member: str, position: int, depth: int) -> tuple[int, bool]:
-        """Count with the known senders. Also return whether the count is only a lower bound."""
+    def unread(self, member: str, position: int, depth: int) -> Badge:
+        """Count with the known senders."""
         available = self.available_after(position)
         senders = self.senders[max(0, len(self.senders) - min(available, depth)) :]
-        return unread_among(senders, member), len(senders) < available
+        return Badge(unread_among(senders, member), len(senders) < available)
 
 
 async def page_of(history: History, room: CountedRoom, after: int, limit: int) -> list[Message]:
@@ -86,31 +105,41 @@ async def page_of(history: History, room: CountedRoom, after: int, limit: int) -
 
 
 async def read_senders(history: History, room: CountedRoom, count: int) -> None:
-    """Read backwards until the room knows the senders of its newest `count` messages, or too much has been read."""
+    """Read backwards until the room knows the senders of its newest `count` messages, or too much has been read (rule 2).
+
+    A page that is cut short has the oldest of the requested messages. It waits in `pages` until the newer ones are known, so no
+    message is read twice.
+    """
+    pages: dict[int, list[str | None]] = {}  # By their last seq.
     fitting = count  # The number of messages that are expected to fit into a page.
-    for _ in range(COUNTED_PAGES_MAX):
+    read_bytes = 0
+    while len(room.senders) < count:
         upto = room.head - len(room.senders)
-        limit = min(count - len(room.senders), upto - room.first_seq + 1, fitting)
-        if limit <= 0:
+        if upto in pages:
+            room.senders[:0] = pages.pop(upto)
+            continue
+        after = max(room.head - count, upto - fitting, room.first_seq - 1, *(last for last in pages if last < upto))
+        if after >= upto or read_bytes > COUNTED_BYTES_MAX:
             return
-        messages = await page_of(history, room, upto - limit, limit)
-        if len(messages) < limit:
-            fitting = len(messages) or fitting
-        elif upto == room.head - len(room.senders):
-            room.senders[:0] = senders_of(messages)
+        if messages := await page_of(history, room, after, upto - after):
+            pages[after + len(messages)] = senders_of(messages)
+            read_bytes += sum(len(one.body) for one in messages)
+            fitting = len(messages) if after + len(messages) < upto else 2 * fitting
+        elif after >= room.first_seq - 1:  # No trim explains the empty page.
+            return
 
 
-async def count_unread(history: History, member: str, positions: Mapping[str, int], depth: int) -> tuple[dict[str, int], int]:
+async def count_unread(history: History, member: str, positions: Mapping[str, int], depth: int) -> tuple[dict[str, Badge], int]:
     """Return the member's count in each of these sessions, and the number of messages that were read for that."""
 
     async def count(session: str) -> int:
         first_seq = max(found[session].first_available, extents[session].deleted_upto + 1)
         room = CountedRoom(session, first_seq, found[session].last_seq)
         await read_senders(history, room, min(room.available_after(positions[session]), depth))
-        counts[session], _ = room.unread(member, positions[session], depth)
+        counts[session] = room.unread(member, positions[session], depth)
         return len(room.senders)
 
-    counts, messages = dict.fromkeys(positions, 0), 0
+    counts, messages = dict.fromkeys(positions, Badge(0, False)), 0
     extents = await history.extents(positions)
     behind = [session for session, extent in extents.items() if extent.last_seq > positions[session]]
     found = await history.seek(behind, BEGINNING)

@@ -4,7 +4,7 @@
 import { me } from "./account.js"
 import { client, messages as storedMessages, serial, tolerate } from "./database.js"
 import { $, say } from "./dom.js"
-import { receiptsOf, seenByOthers, sendReceipt, unsentMessages } from "./receipts.js"
+import { holdsReceipts, receiptsOf, seenByOthers, sendReceipt, unsentMessages } from "./receipts.js"
 import { announce, showActivity, showMessages } from "./view.js"
 
 /**
@@ -119,7 +119,8 @@ const markRead = serial(async () => {
   const theirs = [...messages].reverse().find(({ sender }) => sender !== me)
   if (theirs && theirs.seq > room.position) await sendReceipt(name, theirs.seq)
   await client.read(name, to)
-  if ((await client.room(receiptsOf(name)))?.unread) await client.read(receiptsOf(name))
+  const side = await client.room(receiptsOf(name))
+  if (side && holdsReceipts(side)) await client.read(side.name)  // Then the gateway need not look at these receipts again.
 }, RECEIPT_EVERY_MS)
 
 /**

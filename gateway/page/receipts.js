@@ -16,7 +16,9 @@ account.addEventListener("token", () => {
 
 export const receiptsOf = (/** @type {string} */ name) => name + SUFFIX
 export const isForReceipts = (/** @type {string} */ name) => name.endsWith(SUFFIX)
-export const holdsReceipts = (/** @type {Room} */ { name, last }) => isForReceipts(name) && last?.value?.text === undefined
+// The gateway counts no receipt as unread. So a session with a count has other messages, and the list must show it.
+export const holdsReceipts = (/** @type {Room} */ { name, last, unread }) =>
+  isForReceipts(name) && !unread && last?.value?.text === undefined
 const isReceipt = (/** @type {Entry} */ { room, value }) => isForReceipts(room ?? "") && Number.isInteger(value?.seen)
 
 /**

@@ -22,7 +22,7 @@ from trilogue.actors.protocol.errors import TrilogueError, Unavailable
 from trilogue.actors.protocol.format.records import Properties
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.runtime.tasks import Tasks
-from trilogue.client.direct.unread_counts import BATCH_ROOMS_MAX, BEGINNING, page_of, read_senders
+from trilogue.client.direct.unread_counts import BATCH_ROOMS_MAX, BEGINNING, may_hold_receipts, page_of, read_senders
 from trilogue.client.parts import ClientParts
 from trilogue.gateway.sync.room import Room
 
@@ -156,6 +156,8 @@ class RoomLoader:
         edits, more = await bulk.with_stores_of(room.name, partial(bulk.edits, after=(room.name, known.revision)))
         if more is not None or not edits or not room.pass_held() or any(one.seq > room.head for one in edits):
             return False
+        if may_hold_receipts(room.name) and any(one.body is not None for one in edits):
+            return False  # A new body may change whether its message counts.
         last = None
         if any(one.seq == room.head for one in edits) and (last := await self._message(room, room.head)) is None:
             return False

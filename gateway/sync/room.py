@@ -128,7 +128,7 @@ class Room(CountedRoom):
     @property
     def is_deleted(self) -> bool:
         """Whether the session was deleted, and has not begun again."""
-        return self.properties.life > 0 and not self.properties.exists_at(self.head)
+        return self.properties.was_deleted and not self.properties.exists_at(self.head)
 
     # ------------------------------------------------------------------ called by ``subscriptions``
 

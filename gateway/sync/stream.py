@@ -20,13 +20,13 @@ import asyncio
 import contextlib
 from collections import deque
 from collections.abc import Callable, Collection, Iterator
+from functools import partial
 from hashlib import blake2b
 from itertools import islice
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.actors.protocol.ids import HIDDEN
-from trilogue.client.badges import is_of_actor
+from trilogue.client.badges import is_of_actor, is_room
 from trilogue.client.direct.unread_counts import COUNTED_MESSAGES_MAX, depth_for
 from trilogue.gateway.authentication import AdmittedRequest
 from trilogue.gateway.live import LiveReader
@@ -155,8 +155,7 @@ class SyncStream:
     # ------------------------------------------------------------------ the member's rooms
 
     def _is_room(self, session: str) -> bool:
-        is_joined = session in self._access.granted or self._positions.known.has(session)
-        return is_joined and not session.startswith(HIDDEN) and self._access.may("read", session)
+        return is_room(session, self._access.granted, self._positions.known, partial(self._access.may, "read"))
 
     def _access_changed(self, sessions: Collection[str]) -> None:
         if self._has_rooms:

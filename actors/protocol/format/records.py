@@ -216,6 +216,11 @@ class Properties(NamedTuple):
         """
         return bool(self.content_type) or last_seq > self.after
 
+    @property
+    def was_deleted(self) -> bool:
+        """Whether the session, or its first messages, were ever deleted. It may have begun again since."""
+        return self.life > 0 or self.after > 0
+
 
 NO_PROPERTIES = Properties()
 

@@ -17,7 +17,13 @@ import { changeRoom, getRoom } from "./rooms.js"
 const UNSTORED_MAX_ROOMS = 8
 
 /**
- * Fetches some messages from seq `from` on, or learns that they were trimmed.
+ * Returns the last seq that is gone, according to a refusal: 0 if the session has never existed.
+ * @param {ResponseError} error
+ */
+const lastGoneSeq = error => Number(error.headers.get("stream-first-offset"))
+
+/**
+ * Fetches some messages from seq `from` on, or learns that they were trimmed or deleted.
  * @param {Gateway} gateway @param {string} room @param {number} from @param {number} to
  * @returns {Promise<{ messages: WireMessage[], firstSeq: number }>}
  */
@@ -29,22 +35,24 @@ async function fetchPage(gateway, room, from, to) {
     if (!json.length) throw failure("unavailable", `The gateway does not have message ${from} of ${room} yet.`)
     return { messages: json, firstSeq: json[0].seq > from ? json[0].seq : 1 }
   } catch (error) {
-    if (!(error instanceof ResponseError) || error.type !== "trimmed") throw error
-    return { messages: [], firstSeq: Math.max(from, Number(error.headers.get("stream-first-offset"))) + 1 }
+    if (!(error instanceof ResponseError)) throw error
+    const isGone = error.type === "trimmed" || (error.type === "not-found" && lastGoneSeq(error) >= from)
+    if (!isGone) throw error
+    return { messages: [], firstSeq: Math.max(from, lastGoneSeq(error)) + 1 }
   }
 }
 
 /**
- * Reads a range from the gateway alone. A missing session counts as empty.
+ * Reads a range from the gateway alone. A missing session counts as empty, and a deleted one begins after its last seq.
  * @param {Gateway} gateway @param {string} room @param {Range} range
  */
 export async function fetchRange(gateway, room, { before, limit }) {
-  const lastSeq = await fetchLastSeq(gateway, room)
+  const { lastSeq, deletedUpto } = await fetchExtent(gateway, room)
   const to = Math.min(lastSeq, before - 1)
   /** @type {WireMessage[]} */
   const messages = []
-  let firstSeq = 1
-  for (let from = Math.max(1, to - limit + 1); from <= to;) {
+  let firstSeq = deletedUpto + 1
+  for (let from = Math.max(firstSeq, to - limit + 1); from <= to;) {
     const page = await fetchPage(gateway, room, from, to)
     messages.push(...page.messages.filter(message => message.seq <= to))
     firstSeq = Math.max(firstSeq, page.firstSeq)
@@ -57,14 +65,14 @@ export async function fetchRange(gateway, room, { before, limit }) {
  * Not a HEAD, because its refusal would have no reason.
  * @param {Gateway} gateway @param {string} room
  */
-async function fetchLastSeq(gateway, room) {
+async function fetchExtent(gateway, room) {
   try {
     const { headers } = await gateway.ask("GET", `${pathOf("stream", room)}?view=messages&offset=now`)
     if (!headers.has("stream-next-offset")) throw new ForeignError(200)
-    return Number(headers.get("stream-next-offset"))
+    return { lastSeq: Number(headers.get("stream-next-offset")), deletedUpto: 0 }
   } catch (error) {
-    if (error instanceof ResponseError && error.type === "not-found") return 0
-    throw error
+    if (!(error instanceof ResponseError) || error.type !== "not-found") throw error
+    return { lastSeq: lastGoneSeq(error), deletedUpto: lastGoneSeq(error) }
   }
 }
 

@@ -151,6 +151,21 @@ async def test_session_closed_over_http_refuses_sends_from_the_python_client(sys
 
 
 @in_system
+async def test_a_deleted_session_differs_from_one_that_never_existed(system: System) -> None:
+    async with serving(system) as http:
+        for name in "full", "empty":
+            await http("PUT", f"stream/{name}")
+        for value in 1, 2:
+            await http("POST", "stream/full", value)
+        for name in "full", "empty":
+            await http("DELETE", f"stream/{name}")
+        for name, first in ("full", f"{2:016}"), ("empty", f"{0:016}"), ("never", None):
+            for method, value in ("GET", b""), ("HEAD", b""), ("POST", 1), ("DELETE", b""):
+                response = await http(method, f"stream/{name}", value)
+                assert (response.status, response.headers.get("stream-first-offset")) == (404, first)
+
+
+@in_system
 async def test_native_write_under_the_sender_id_of_an_http_producer_is_refused(system: System) -> None:
     async with serving(system) as http:
         await http("POST", "stream/s", 1, **producer(0, epoch=3))

@@ -526,3 +526,79 @@ async def test_leaving_makes_nothing_unread_also_after_a_compaction(system: Syst
         assert stream.of("read") == []
         await client.forget("~read/ann")
         await stream.shows("unread", granted=3)
+
+
+async def badges_of(chat: Chat, system: System, member: str) -> dict[str, tuple[int, bool]]:
+    """Return (count, whether it is a lower bound) for each room, after checking that all ways to ask agree."""
+    found = await system.client.badges(member, read=["*"], details=True)
+    over_http = (await chat.do(member, "GET", "badges?details=true")).json
+    assert over_http == {room: {"unread": one.unread, "unread_capped": one.unread_capped} for room, one in found.items()}
+    assert await system.client.badges(member, read=["*"]) == {room: one.unread for room, one in found.items()}
+    return {room: tuple(one) for room, one in found.items()}
+
+
+@pytest.mark.parametrize("seed", range(3))
+@in_system
+async def test_back_ends_and_devices_count_as_a_model_does_with_any_sizes_and_receipts(system: System, seed: int) -> None:
+    rng, client = random.Random(seed), system.client
+    unread: dict[str, dict[int, tuple[str, bool]]] = {"tea": {}, "tea/seen": {}}  # seq -> (sender, is a receipt)
+    heads = dict.fromkeys(unread, 0)
+
+    def body_for(room: str, size: int) -> tuple[bytes, bool]:
+        if rng.random() < 0.4:
+            return rng.choice([b'{"seen":7}', b'{"seen": 12}']), room == "tea/seen"
+        return rng.choice([b'{"seen":7,"text":"%b"}', b'"%b"']) % (b"x" * size), False
+
+    async def act(room: str, left: dict[int, tuple[str, bool]]) -> None:
+        action = rng.choice(["picture", "burst", "erase", "replace"] * 4 + ["read", "trim"]) if left else "burst"
+        sender, seq = rng.choice(["ann", "bob", "bob"]), rng.choice([*left] or [0])
+        if action in ("picture", "burst"):
+            for size in [rng.choice([100_000, 300_000])] if action == "picture" else rng.choices([1, 5_000], k=40):
+                body, is_receipt = body_for(room, size)
+                client.post(room, body, sender=sender)
+                heads[room] += 1
+                left[heads[room]] = sender, is_receipt
+            await client.flush()
+        elif action == "replace":
+            body, is_receipt = body_for(room, rng.choice([1, 200_000]))
+            await client.replace(room, seq, body)
+            left[seq] = left[seq][0], is_receipt
+        elif action == "erase":
+            await client.erase(room, seq)
+            del left[seq]
+        else:
+            await (client.read(room, seq, member="ann") if action == "read" else client.trim(room, before=seq + 1))
+            unread[room] = {later: one for later, one in left.items() if later > seq}
+
+    async with chatting(system) as chat:
+        await chat.read("ann", **dict.fromkeys(unread, 0))
+        phone = await chat.open("ann", bytes_per_s=10**9)
+        for _ in range(3):
+            for room in [*unread] * 8:
+                await act(room, unread[room])
+            counts = {room: [*left.values()].count(("bob", False)) for room, left in unread.items()}
+            assert await badges_of(chat, system, "ann") == {room: (count, False) for room, count in counts.items()}
+            async with chatting(system) as other:
+                assert (await other.open("ann")).field("unread") == counts
+            await chat.open("ann")  # A new stream makes the gateway look for trims.
+            await phone.shows("unread", **counts)
+
+
+@in_system
+async def test_a_count_that_stops_early_says_that_it_is_a_lower_bound(system: System) -> None:
+    client, picture = system.client, bytes(300_000)
+    rooms = {"mixed": [picture, *[b"hi"] * 60] * 13, "pictures": [picture] * 20, "long": [b"hi"] * 1_001}
+    for room, bodies in rooms.items():
+        for body in bodies:
+            sent = client.post(room, body, sender="bob")
+            if body is picture:
+                await sent
+        await client.flush()
+        await client.read(room, 0, member="ann")
+    async with chatting(system) as chat:
+        found = await badges_of(chat, system, "ann")
+        rows = (await chat.open("ann")).rows
+        assert (await chat.request("ann", "GET", "badges?details=yes")).status == 400
+    assert (found["mixed"], found["long"]) == ((13 * 61, False), (1_000, True))
+    assert found["pictures"] in [(count, True) for count in range(12, 20)]
+    assert {room: row.get("unread_capped", False) for room, row in rows.items()} == {room: found[room][1] for room in rooms}

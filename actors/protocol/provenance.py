@@ -8,6 +8,8 @@
 4. A written body is JSON only if it is one scalar as `json.dumps` writes it, and no integer that a browser would round.
 5. A live sender's clock may be wrong, and its message may have waited in an outbox. So only an imported message is shown with
    its send time, and never with a time after its import.
+6. A moved message has only its send time to show. It keeps that time, unless readers would then show a noticeably
+   different time than before.
 """
 
 from __future__ import annotations
@@ -15,10 +17,11 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Sequence
+from itertools import zip_longest
 from typing import Any, Final
 
 from trilogue.actors.protocol.format.body_forms import BodyForm
-from trilogue.actors.protocol.format.headers import unpack_headers
+from trilogue.actors.protocol.format.headers import has_import_mark, unpack_headers
 from trilogue.actors.protocol.format.records import EDIT_FORMS, RUN
 from trilogue.actors.protocol.ids import (
     IMPORTED_ID,
@@ -39,7 +42,9 @@ CLIENT_HEADER: Final = "trilogue-id"
 """The JavaScript client gives this header to each of its messages."""
 SAFE_INTEGER_MAX: Final = 2**53 - 1
 WRITE_DELAY_US_MAX: Final = 86_400_000_000
-"""An import keeps the sender id of `Client.write`, which has no outbox. A message that took longer than this was imported."""
+"""An import keeps the sender id of `Client.write`, and earlier releases have not marked such a message (``headers``). `write`
+has no outbox, so a message that took longer than this was imported too."""
+MOVED_TIME_ERROR_US_MAX: Final = 2_000_000
 _IDS_OF_IMPORTS: Final = *IMPORTED_IDS, SHARED_ID
 _IMPORTED_FORMS: Final = {
     IMPORTED_TEXT_ID: BodyForm.TEXT,
@@ -124,22 +129,34 @@ def _are_other_json(text: str, values: list[Any], form: BodyForm) -> bool:
     return type(value) is str or json.dumps(value) == text
 
 
-def original_times_us(sender_id: str, sent_at_us: Sequence[int], stored_at_us: int) -> Sequence[int]:
+def original_times_us(
+    sender_id: str, sent_at_us: Sequence[int], stored_at_us: int, packed_headers: Sequence[bytes] = ()
+) -> Sequence[int]:
     """Return the `original_time_us` of a run's messages, or nothing if all are `stored_at_us`."""
     if not sender_id.endswith(_IDS_OF_IMPORTS):
         return ()
-    times = [original_time_us(sender_id, one, stored_at_us) for one in sent_at_us]
+    messages = zip_longest(sent_at_us, packed_headers)
+    times = [original_time_us(sender_id, sent, stored_at_us, headers or b"") for sent, headers in messages]
     return () if times.count(stored_at_us) == len(times) else times
 
 
-def original_time_us(sender_id: str, sent_at_us: int, stored_at_us: int) -> int:
+def original_time_us(sender_id: str, sent_at_us: int, stored_at_us: int, packed_headers: bytes = b"") -> int:
     """Return when a message was originally sent, as far as that can be trusted (rule 5)."""
-    is_copied_write = stored_at_us - sent_at_us > WRITE_DELAY_US_MAX and sender_id.endswith(SHARED_ID)
-    return min(sent_at_us, stored_at_us) if is_copied_write or is_imported_id(sender_id) else stored_at_us
+    if sender_id.endswith(SHARED_ID):
+        is_imported = has_import_mark(packed_headers) or stored_at_us - sent_at_us > WRITE_DELAY_US_MAX
+    else:
+        is_imported = is_imported_id(sender_id)
+    return min(sent_at_us, stored_at_us) if is_imported else stored_at_us
 
 
 def shown_time_us(message: Message) -> int:
     """Return the message's `original_time_us`."""
     if not message.sender_id.endswith(_IDS_OF_IMPORTS):
         return message.stored_at_us
-    return original_time_us(message.sender_id, message.sent_at_us, message.stored_at_us)
+    packed_headers = getattr(message, "packed_headers", b"")
+    return original_time_us(message.sender_id, message.sent_at_us, message.stored_at_us, packed_headers)
+
+
+def moved_time_us(sent_at_us: int, shown_us: int) -> int:
+    """Return the send time to give to the copy of a message whose `original_time_us` is `shown_us` (rule 6)."""
+    return sent_at_us if abs(shown_us - sent_at_us) <= MOVED_TIME_ERROR_US_MAX else shown_us

@@ -135,7 +135,7 @@ class Replay:
                 await self._skip_unlisted(seq)
                 continue
             one = part_of(run, seq, 1)
-            times = original_times_us(run.sender_id, one.sent_at_us, run.stored_at_us)
+            times = original_times_us(run.sender_id, one.sent_at_us, run.stored_at_us, one.headers)
             pending = PendingRun(seq, run.sender_id, run.stored_at_us, one.bodies, 0, one.headers, times)
             failure = await self._call("", run.stored_at_us, pending)
             if failure is not None:

@@ -35,7 +35,7 @@ from trilogue.actors.protocol.format.frames import (
     encode_frame,
     payload_bytes_in,
 )
-from trilogue.actors.protocol.format.headers import HEADERS_SINCE
+from trilogue.actors.protocol.format.headers import HEADERS_SINCE, erased_headers
 from trilogue.actors.protocol.format.idempotency_keys import digest_of
 from trilogue.actors.protocol.format.records import (
     BODIES,
@@ -183,7 +183,7 @@ def compact_frame(
                 for k in some:
                     bodies[k] = digest_of(bodies[k]).hex() if keys and keys[k] is not None else ""
                     if headers_of(item):
-                        left[-1][k] = b""
+                        left[-1][k] = erased_headers(left[-1][k])
             if is_gone(item):
                 keys = kept_keys(item)
                 keyed = [[k, key, digest_of(bodies[k])] for k, key in enumerate(keys) if key is not None] if keys else []

@@ -5,6 +5,8 @@
 2. The packed headers count towards every limit that the body counts towards.
 3. If any message of a run has headers, the run has one extra item that lists them. Other runs do not have this item.
 4. Headers are not a part of a message's identity: a retry or a repeated key is compared by its body alone.
+5. An import marks a message of `Client.write` by packing its headers, even if there are none, as msgpack's longest kind of
+   map. No sender may use that encoding, and every release reads the same headers from it (``provenance``).
 """
 
 from __future__ import annotations
@@ -24,6 +26,8 @@ HEADERS_BYTES_MAX: Final = 8_192
 HEADERS_SINCE: Final = 7
 """The first wire version that has headers."""
 HEADERS_NEED_UPGRADE: Final = "a message with headers is refused until trilogue is upgraded on all machines"
+
+_LONG_MAP: Final = b"\xdf"
 
 Headers = Mapping[str, str]
 
@@ -77,6 +81,22 @@ def _size_of(text: object, what: str) -> int:
 def unpack_headers(packed: bytes) -> dict[str, str]:
     """Return the headers that `pack_headers` has packed."""
     return msgpack.unpackb(packed) if packed else {}
+
+
+def with_import_mark(packed: bytes) -> bytes:
+    """Return the same headers with the mark of rule 5."""
+    headers = unpack_headers(packed)
+    return _LONG_MAP + len(headers).to_bytes(4) + b"".join(msgpack.packb(text) for pair in headers.items() for text in pair)
+
+
+def has_import_mark(packed: bytes) -> bool:
+    """Return whether the headers have the mark of rule 5."""
+    return packed.startswith(_LONG_MAP)
+
+
+def erased_headers(packed: bytes) -> bytes:
+    """Return what remains of an erased message's headers, which is at most the mark of rule 5."""
+    return with_import_mark(b"") if has_import_mark(packed) else b""
 
 
 def check_packed(column: list[Any]) -> None:

@@ -45,6 +45,7 @@ import msgpack
 
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.body_forms import BodyForm
+from trilogue.actors.protocol.format.headers import erased_headers
 from trilogue.actors.protocol.ids import sender_of
 from trilogue.actors.protocol.messages import Edit, Message, MessageWithHeaders, with_edit_form
 
@@ -615,7 +616,8 @@ def edited(run: Run, bodies: Mapping[int, bytes | None], forms: Mapping[int, Bod
             runs.append(part_of(run, at, seq - at))
         one = part_of(run, seq, 1)  # A new body keeps the message's headers, and an erasure removes them.
         if body is None:
-            runs.append(run_of((ERASED, *one[SESSION:BODIES], [b""])))
+            left = [*filter(None, map(erased_headers, one.headers))]
+            runs.append(run_of((ERASED, *one[SESSION:BODIES], [b""], *([left] if left else ()))))
         else:
             kind = FORMED + form if forms and (form := forms.get(seq)) else REPLACED
             runs.append(run_of((kind, *one[SESSION:BODIES], [body], *one[RUN_FIELDS:])))

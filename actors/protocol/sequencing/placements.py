@@ -9,7 +9,8 @@ imported, even after the messages are trimmed. Rules, in the order in which they
 2. A placement is refused if the session is closed, or does not end at the seq `after`. A message is stored only at the seq that
    the placement gives it.
 3. The first placement of a session may start at any seq. One record accounts for all lower seqs, which count as trimmed.
-4. Each message gets its sender's next number. A message without a body is logged as erased.
+4. Each message gets its sender's next number. A message without a body is logged as erased. A message that keeps the sender id
+   of `Client.write` is marked as imported (``headers``).
 5. All records share one frame, and the response waits until that frame is committed, as for a mutation.
 """
 
@@ -20,10 +21,11 @@ from itertools import groupby
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError, UsageError
-from trilogue.actors.protocol.format.headers import check_packed
+from trilogue.actors.protocol.format.headers import check_packed, with_import_mark
 from trilogue.actors.protocol.format.records import EDIT, GONE, REVISED, RUN, SKIP, TRIM, Properties
 from trilogue.actors.protocol.ids import check_sender_id, check_writable, has_epochs
 from trilogue.actors.protocol.limits import TIME_END_US, Limits
+from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.actors.protocol.sequencing.mutations import MutationOutcome, MutationResult
 
 PLACED_SEQ_MAX: Final = 2**53
@@ -39,6 +41,11 @@ class PlacedMessage(NamedTuple):
     sent_at_us: int
     body: bytes | None  # None for an erased message
     headers: bytes  # packed (``headers``)
+
+    @property
+    def is_written(self) -> bool:
+        """Whether the message continues the numbers of `Client.write`."""
+        return self.sender_id.endswith(SHARED_ID)
 
     @property
     def content_bytes(self) -> int:
@@ -156,6 +163,6 @@ def _run_record(session: str, first_n: int, first_seq: int, now_us: int, run: Se
     """Return the RUN record for consecutive messages of one sender. An erased message gets an empty body."""
     sent_at_us = [one.sent_at_us for one in run]
     bodies = [one.body or b"" for one in run]
-    headers = [one.headers for one in run]
+    headers = [with_import_mark(one.headers) if one.is_written else one.headers for one in run]
     record = (RUN, session, run[0].sender_id, first_n, first_seq, now_us, sent_at_us, bodies)
     return (*record, headers) if any(headers) else record

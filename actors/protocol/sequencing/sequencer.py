@@ -433,7 +433,8 @@ class Sequencer:
             return [*states.ask()]
         now_us = self._last_stored_at_us = max(now_us, self._last_stored_at_us)
         decision = decide_placement(placement, state.last_seq, state.last_n, state.properties, self.body_bytes_max, now_us)
-        if decision.records and any(one.headers for one in placement.messages) and (code := self._headers_refusal()):
+        has_headers = any(one.headers or one.is_written for one in placement.messages)
+        if decision.records and has_headers and (code := self._headers_refusal()):
             outcome = MutationOutcome.TOO_OLD if code.final else MutationOutcome.UNAVAILABLE
             decision = PlacementDecision(MutationResult(outcome, 0, state.last_seq, properties=state.properties), [], {})
         for sender_id, n in decision.last_n.items():

@@ -408,7 +408,7 @@ class Dispatcher:
         sender_id = run.sender_id if run.kind in (RUN, ERASED) else sender_id_of(sender_of(run.sender_id), SHARED_ID)
         if headers:
             size += sum(map(len, headers))
-        times = original_times_us(run.sender_id, run.sent_at_us, run.stored_at_us)
+        times = original_times_us(run.sender_id, run.sent_at_us, run.stored_at_us, headers)
         waiting.append(
             _new(PendingRun, (run.first_seq, sender_id, run.stored_at_us, bodies, size, headers, times, run.kind == ERASED))
         )

@@ -9,14 +9,16 @@ import pytest
 from trilogue.actors.index.disk_index import FILE, remove
 from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.compacted_frame import version_needed
+from trilogue.actors.protocol.format.headers import pack_headers
 from trilogue.actors.protocol.format.idempotency_keys import digest_of
 from trilogue.actors.protocol.format.records import CLEARED, EDIT, KEYED, REVISED, RUN, SKIP, TRIM, Properties, messages_of
 from trilogue.actors.protocol.format.wire_messages import HistoryRange
 from trilogue.actors.protocol.ids import producer_id_of
 from trilogue.actors.protocol.limits import MIB, Limits
-from trilogue.actors.protocol.provenance import form_of
+from trilogue.actors.protocol.provenance import form_of, shown_time_us
 from trilogue.actors.protocol.sequencing.duplicates import resolve_retry
 from trilogue.actors.protocol.sequencing.mutations import APPEND, REPLACE, Mutation, MutationOutcome, decide
+from trilogue.actors.protocol.sequencing.placements import PlacedMessage, Placement, decide_placement
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     AckedEffect,
@@ -198,4 +200,15 @@ def test_the_forms_of_edits_outlast_compaction_and_every_state_of_the_index(tmp_
     remove(tmp_path / FILE)
     store = Store(tmp_path)
     assert forms() == [BodyForm.UNKNOWN, *BodyForm]
+    store.close()
+
+
+def test_an_imported_write_keeps_its_time_but_not_its_headers_when_it_is_erased(tmp_path: Path) -> None:
+    store = Store(tmp_path)
+    placed = PlacedMessage(ANN, 2, b"one", pack_headers({"name": "secret"}))
+    placement = Placement("s", producer_id_of("import", "a", 0), 0, 1, [placed, *[placed._replace(headers=b"")] * 2])
+    store.append(*decide_placement(placement, 0, {}, Properties(), 99, 5).records)
+    edit(store, 1, 1, None)
+    assert b"secret" not in compact(store)
+    assert [(shown_time_us(one), one.headers) for part in store.runs("s", 0) for one in messages_of(part)] == [(2, {})] * 3
     store.close()

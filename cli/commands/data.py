@@ -72,6 +72,8 @@ def _print_exported(report: dict[str, Any]) -> None:
         return
     if report["grants"]:
         print_lines(f"the export has {counted(report['grants'], 'grant')}")
+    if report["states"]:
+        print_lines(f"the export has {counted(report['states'], 'state')} of actors and handlers")
     print_lines(*left_behind_lines(report["left_behind"], "exported"))
 
 

@@ -102,6 +102,8 @@ def _print_imported(report: dict[str, Any]) -> None:
         outcome += f", {report['edited']:,} of these replaced or erased"
     if report["grants"]:
         outcome += f", {counted(report['grants'], 'grant')} {'would be ' * report['dry_run']}given, changed or revoked"
+    if report["states"]:
+        outcome += f", {counted(report['states'], 'state')} {'would be ' * report['dry_run']}placed"
     print_lines(
         *map(_previewed, report["preview"]),
         f"{counted(report['messages'], 'message')} of {counted(report['sessions'], 'session')}: {outcome}, "

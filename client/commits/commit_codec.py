@@ -1,8 +1,8 @@
 """The stored form of a `HandlerCommit`. No other module knows it. Pure.
 
-A commit is the msgpack array of its fields up to `taken`, and then its `failure_note` if it has one. Release 0.3.0 drops the
-fields that it does not know, and must not misread a commit that has a record log, signals or a suspension. So these are stored
-in fields that it preserves:
+A commit is the msgpack array of its fields up to `taken`, and then `failure_note` and `moved` if needed. Release 0.3.0 drops
+the fields that it does not know, and must not misread a commit that has a record log, signals or a suspension. So these are
+stored in fields that it preserves:
 
 1. The manifests are among the steps and in place of the timers, under `LOG_KEY`. That is no string, so code which lists
    steps or schedules raises an error instead of showing too few. The field `logs` has only what is spent.
@@ -22,6 +22,7 @@ from typing import Any, Final
 from trilogue.actors.protocol.format.grants import GRANTS
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.client.commits.commits import NO_LOGS, Claim, HandlerCommit, Parked, RecordLogs, Send, pack, unpack
+from trilogue.client.commits.moves import Moved
 from trilogue.client.commits.signals import CallSignal, Suspension, UnverifiedSuspension
 from trilogue.client.commits.timers import UnreadTimers, first_due_us
 
@@ -38,12 +39,13 @@ _COMMON_CLAIM_FIELDS: Final = Claim._fields.index("failing")
 _NESTED: Final[list[tuple[int, Any]]] = [
     (HandlerCommit._fields.index("parked"), Parked),
     (_CLAIM, Claim),
+    (HandlerCommit._fields.index("moved"), Moved),
 ]
 
 
 def pack_commit(commit: HandlerCommit) -> bytes:
     """Serialize a commit. Its record logs must be up to date (`LogsWrite`)."""
-    count = _STORED_FIELDS - (commit.failure_note is None)
+    count = _STORED_FIELDS if commit.moved is not None else _STORED_FIELDS - 1 - (commit.failure_note is None)
     if commit.sends or commit.parked is not None:
         commit = _with_grant_numbers(commit, +1)
     elif commit[COMMON_FIELDS:] == RARE_DEFAULTS:  # Missing fields get their defaults.

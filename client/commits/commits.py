@@ -51,6 +51,7 @@ from trilogue.actors.protocol.format.stored_kinds import StoredKind
 from trilogue.actors.protocol.ids import RESERVED, partition_of, sender_id_of
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.client.commits.failing_steps import failing_steps_of
+from trilogue.client.commits.moves import Moved
 from trilogue.client.commits.signals import CallSignal, Suspension, Taken, remaining
 from trilogue.client.commits.timers import TimerIndex, Timers, first_of, without
 from trilogue.client.commits.trails import with_skipped, with_timer
@@ -78,6 +79,8 @@ DISPLACED_IDENTITIES: Final = 1 << 61
 
 FORGETTING: Final = "it is being forgotten: if that was interrupted, repeat `trilogue forget`"
 """The `Parked.reason` of a session that is paused while it is being forgotten."""
+MOVING: Final = "its state is being imported: if that was interrupted, repeat `trilogue import`"
+"""The `Parked.reason` of an empty commit that stands in for a state until an import has placed it."""
 
 Send = Sequence[Any]
 """[target, identity, first_n, [body …]]"""
@@ -136,7 +139,7 @@ NO_LOGS: Final = RecordLogs()
 class HandlerCommit(NamedTuple):
     """The complete state of a session after its messages up to `cursor` were handled. Treat the fields as immutable.
 
-    ``commit_codec`` stores the fields in this order. Add a new field after `failure_note`, with a default, and set it by name.
+    ``commit_codec`` stores the fields in this order. Add a new field after `moved`, with a default, and set it by name.
     """
 
     cursor: int
@@ -169,6 +172,7 @@ class HandlerCommit(NamedTuple):
     awaited_by: Sequence[Any] = ()
     taken: Taken = {}  # noqa: RUF012  # The tokens of the latest signals that calls have got.
     failure_note: bytes | None = None  # A packed `FailureNote` that may not be published yet (``failures.notes``).
+    moved: Moved | None = None
     signals: Sequence[CallSignal] = ()
     suspension: Suspension | None = None  # Set if the unfinished event only waits.
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable
+from collections.abc import AsyncGenerator, Callable, Coroutine, Iterable, Sequence
 from contextlib import aclosing, suppress
 from enum import IntEnum
 from functools import partial
@@ -131,6 +131,13 @@ class ValueStore:
         calls = await History(self._links).left(actor, seq - 1, seq)
         holder = calls[0].sender if calls and is_handler_id(calls[0].sender_id) else ""
         await self._links.across(partial(self._write, actor, value, ValueNote(ValueUse.RESULT, seq, holder)))
+
+    async def write_noted(self, actor: str, value: LargeValue, notes: Sequence[ValueNote]) -> None:
+        """Store a value from another system, with the notes that it had there. It must have at least one."""
+        first, *others = notes
+        await self._links.across(partial(self._write, actor, value, first))
+        for note in others:
+            await self.add_note(actor, value.ref, note)
 
     async def note_use(self, actor: str, ref: ValueRef, seq: int) -> None:
         """Keep a value for as long as the message `seq`, which refers to it. Call this before that message is handled."""

@@ -19,6 +19,7 @@
 9. If a partition is unavailable, its export starts again after the last finished file, for a bounded time.
 10. If the partitions are divided meanwhile, the whole export starts again after its finished files (``manifest``).
 11. A run ends by replacing the grants, and the counts of what is left behind (``survey``). A restricted token sees neither.
+12. Each run replaces the states of actors and handlers (``states``). A run with a restricted token leaves none.
 """
 
 from __future__ import annotations
@@ -70,7 +71,9 @@ from trilogue.cluster.export.manifest import (
     RANGES,
     DataFile,
     Exported,
+    ExportedStates,
     ExportManifest,
+    ExportScope,
     Survey,
     deleted_among,
     is_ours,
@@ -79,6 +82,7 @@ from trilogue.cluster.export.manifest import (
     without_deleted,
 )
 from trilogue.cluster.export.selection import ExportSelection, Selector
+from trilogue.cluster.export.states import StateExport
 from trilogue.cluster.export.survey import Surveyed, take_survey
 from trilogue.cluster.export.target import MARKER, ExportTarget
 from trilogue.cluster.file_owners import refuse_root
@@ -134,13 +138,15 @@ async def export(
             work.manifest = await asyncio.to_thread(begin, target, tables.cluster, layout, setbacks, is_alone=is_alone)
             if not is_alone:
                 await work.remove_leftovers()
+            states = await work.read_states(parts, layout, selector.scope)
             for done, (partition, mark) in enumerate(marks.items()):
                 progress(f"partition {partition}")
                 one = _PartitionExport(work, parts, checks, partition, mark, limits)
                 await one.run(selector, partial(_report_share, on_fraction, done, len(marks)))
-            if parts.links.routes.trust.rights is None:
+            if states is not None:
+                exported = await states.finish()
                 take = partial(take_survey, parts, checks, target, work.manifest, selector.scope)
-                await asyncio.to_thread(work.save, await retry_until(_outage_deadline(), take))
+                await asyncio.to_thread(work.save, await retry_until(_outage_deadline(), take), exported)
 
         with target.lock() as is_alone:
             await parts.links.across(export_in)
@@ -198,10 +204,13 @@ def begin(
     manifest, leftovers = _check(target, cluster, layout)
     for leftover in leftovers if is_alone else ():
         target.remove(leftover)
+    outdated = manifest.state_files
     manifest = manifest.next_run(secrets.token_hex(4))
     if any(setbacks):
         manifest = replace(manifest, setbacks=(*setbacks,))
     target.write(MANIFEST, manifest.as_json())
+    for path in outdated:
+        target.remove(path)
     return manifest
 
 
@@ -229,6 +238,7 @@ class _ExportRun:
         self.deleted = 0
         self.warnings: list[str] = []
         self._survey: Survey | None = None
+        self._states: StateExport | None = None
 
     def report(self) -> dict[str, Any]:
         """Return the counters for the `--json` report."""
@@ -246,20 +256,31 @@ class _ExportRun:
             "deleted": self.deleted,
             "grants": self._survey.grants if self._survey else None,
             "left_behind": self._survey.left_behind if self._survey else None,
+            "states": (self.manifest.states or ExportedStates()).count if self._states else None,
+            "paused": self._states.paused if self._states else None,
         }
 
-    def save(self, surveyed: Surveyed) -> None:
-        """Replace the export's survey, and remove the files of its earlier grants."""
+    async def read_states(self, parts: ClientParts, layout: Layout, selected: ExportScope) -> StateExport | None:
+        """Begin to export the states of all sessions that any run has selected. Return None for a restricted token."""
+        if parts.links.routes.trust.rights is None:
+            covers = (self.manifest.survey or Survey()).scope.including(selected).predicate()
+            self._states = StateExport(parts, layout, self.target, self.manifest, covers, _outage_deadline)
+            await self._states.read()
+        return self._states
+
+    def save(self, surveyed: Surveyed, states: ExportedStates) -> None:
+        """List the states, replace the export's survey, and remove the files of its earlier grants."""
         paths = []
         for number, data in enumerate(packed_files(surveyed.members or ())):
             paths.append(self.manifest.new_grant_file(number))
             self.target.write(paths[-1], data)
         earlier = self.manifest.grant_files
         self._survey = replace(surveyed.survey, files=(*surveyed.survey.files, *paths))
-        self.list_files(replace(self.manifest, survey=self._survey), *paths)
+        manifest = replace(self.manifest, survey=self._survey, states=states if states.groups else None)
+        self.list_files(manifest, *paths, *manifest.state_files)
         for path in {*earlier} - {*self._survey.files}:
             self.target.remove(path)
-        self.warnings += surveyed.warnings
+        self.warnings += surveyed.warnings + (self._states.warnings if self._states else [])
 
     async def remove_leftovers(self) -> None:
         """Remove the files left by interrupted exports, so that no row appears twice. For destinations without locks."""

@@ -1,4 +1,4 @@
-"""Counts what a system has besides the messages and the grants of an export.
+"""Counts what a system has besides the messages, the states and the grants of an export.
 
 An internal session that ``stored_kinds`` does not describe is counted as "other", so a later release's kinds are reported too.
 """
@@ -15,7 +15,7 @@ from trilogue.actors.protocol.format.handler_sessions import (
     described_by,
 )
 from trilogue.actors.protocol.format.records import Properties
-from trilogue.actors.protocol.format.stored_kinds import GRANT_KIND, Reach, prefixes_in, stored_kind_of
+from trilogue.actors.protocol.format.stored_kinds import GRANT_KIND, Moving, Reach, prefixes_in, stored_kind_of
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import POSITIONS, RESERVED
 from trilogue.actors.protocol.layout import Layout
@@ -50,10 +50,12 @@ def kind_of(session: str) -> str:
 
 
 async def count_internal(parts: ClientParts, layout: Layout, covers: Callable[[str], bool]) -> Counter[str]:
-    """Count the internal sessions by kind, except those that belong to one session that `covers` rejects."""
+    """Count the internal sessions that do not move, by kind. Those of a session that `covers` rejects are not counted."""
     counts = Counter[str]()
     async for session, _, _ in sessions_under(parts, layout, RESERVED):
         if session.startswith(GRANTS) and session.endswith("~"):
+            continue
+        if (kind := stored_kind_of(session)) is not None and kind.moving is not Moving.LEFT and kind is not GRANT_KIND:
             continue
         owner = described_by(session)
         # A long name is replaced by a digest, which does not lead to its session.

@@ -42,7 +42,7 @@ FORMAT: Final = 3
 GRANTS_FORMAT: Final = 4
 MANIFEST: Final = "partition=00000/_trilogue.parquet"
 _NAMES: Final = re.compile(
-    rf"partition=[0-9]{{5,}}/({UNFINISHED}[^/]*|(_?part|_grants)-[0-9]{{6,}}-([0-9a-f]{{8}}-)?[0-9]{{5,}}\.parquet)",
+    rf"partition=[0-9]{{5,}}/({UNFINISHED}[^/]*|(_?part|_grants|_states)-[0-9]{{6,}}-([0-9a-f]{{8}}-)?[0-9]{{5,}}\.parquet)",
     re.ASCII,
 )
 RANGES: Final = pa.schema([("session", pa.string()), ("first_seq", pa.int64()), ("last_seq", pa.int64())])
@@ -94,6 +94,11 @@ class ExportScope:
         """Return the union of both scopes."""
         return ExportScope(*((*sorted({*ours, *theirs}),) for ours, theirs in zip(astuple(self), astuple(other), strict=True)))
 
+    @property
+    def is_everything(self) -> bool:
+        """Whether the scope has all partitions of some layout."""
+        return any(all((one, count) in self.partitions for one in range(count)) for _, count in self.partitions)
+
     def predicate(self) -> Callable[[str], bool]:
         """Return a function that tests whether a session is in the scope."""
         names = {*self.names}
@@ -116,6 +121,25 @@ class Survey:
 
 
 @dataclass(frozen=True, slots=True)
+class ExportedGroup:
+    """A group of handlers. `skips_older` is true if it has begun "now"."""
+
+    patterns: tuple[str, ...] = ()
+    skips_older: bool = False
+    is_removed: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ExportedStates:
+    """The states that the latest run has exported (``states``). `index` and `data` are the files of ``state_files``."""
+
+    count: int = 0
+    groups: dict[str, ExportedGroup] = field(default_factory=dict)
+    index: tuple[str, ...] = ()
+    data: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
 class ExportManifest:
     """The list of an export's files. `run` is the number of the latest execution of `trilogue export`."""
 
@@ -134,6 +158,8 @@ class ExportManifest:
     survey: Survey | None = None
     setbacks: tuple[int, ...] = ()
     """The system's `Setbacks`, if it has any. They decide which of its calls had keys with a stamp."""
+    states: ExportedStates | None = None
+    """None until a run with an unrestricted token has ended, and for a system that has never had a group."""
 
     def as_json(self) -> bytes:
         """Serialize the manifest. The inverse of `of_json`."""
@@ -146,6 +172,8 @@ class ExportManifest:
             del value["survey"]
         if not self.setbacks:
             del value["setbacks"]
+        if self.states is None:
+            del value["states"]
         return json.dumps({"trilogue_export": GRANTS_FORMAT if self.grant_files else FORMAT, **value}, indent=1).encode()
 
     @classmethod
@@ -186,7 +214,7 @@ class ExportManifest:
 
     def next_run(self, run_id: str) -> ExportManifest:
         """Return the manifest with which the next execution of `trilogue export` starts."""
-        return replace(self, run=self.run + 1, run_id=run_id)
+        return replace(self, run=self.run + 1, run_id=run_id, states=None)
 
     def with_file(self, file: DataFile, after: int = 0) -> ExportManifest:
         """Return the manifest with `file` added. `after` is the `--after` value with which the file was written."""
@@ -223,13 +251,22 @@ class ExportManifest:
         return self.survey.files if self.survey is not None else ()
 
     @property
+    def state_files(self) -> tuple[str, ...]:
+        """The paths of the files that hold the states."""
+        return (*self.states.index, *self.states.data) if self.states is not None else ()
+
+    @property
     def names(self) -> set[str]:
         """The paths of all files in the manifest."""
-        return {name for file in self.files for name in (file.path, file.ranges)} | {*self.grant_files}
+        return {name for file in self.files for name in (file.path, file.ranges)} | {*self.grant_files, *self.state_files}
 
     def new_grant_file(self, number: int) -> str:
         """Return the path of a file with grants, for the export in progress."""
         return f"partition=00000/_grants-{self.run:06d}-{self.run_id}-{number:05d}.parquet"
+
+    def new_state_file(self, number: int) -> str:
+        """Return the path of a file with states, for the export in progress."""
+        return f"partition=00000/_states-{self.run:06d}-{self.run_id}-{number:05d}.parquet"
 
     def of_partition(self, partition: int) -> list[DataFile]:
         """Return the partition's files, including shared ones, oldest first."""

@@ -7,6 +7,7 @@ import os
 import sqlite3
 import time
 from base64 import b64encode
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
@@ -28,6 +29,7 @@ from trilogue.cluster.importing.reading import FileRecords
 from trilogue.cluster.importing.rows import Row, RowParser
 from trilogue.cluster.importing.sources import InputSource
 from trilogue.cluster.importing.staging import StagedMessage, Staging
+from trilogue.cluster.importing.states import StateImport
 from trilogue.cluster.importing.times import TimeReader
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.setbacks import note_setback
@@ -55,6 +57,9 @@ class ImportReport:
         grants: The number of an export's grants that this call gave, changed or revoked. A dry run only counts them.
         left_behind: For an export, the counts by kind of what its system has and the import does not bring, such as "states".
             It is None for other input, and for an export without these counts.
+        states: The number of an export's states of actors and handlers that this call placed or replaced. A dry run only counts
+            them.
+        paused: By session, why its state does not continue by itself.
     """
 
     messages: int
@@ -67,6 +72,8 @@ class ImportReport:
     preview: tuple[dict[str, Any], ...] = field(default=(), hash=False)
     grants: int = 0
     left_behind: dict[str, int] | None = field(default=None, hash=False)
+    states: int = 0
+    paused: dict[str, str] = field(default_factory=dict, hash=False)
 
 
 def import_messages(
@@ -91,7 +98,7 @@ def import_messages(
     Each message keeps the seq that it has in the input. If the input has no seqs, each session's messages are numbered in
     order. The whole input and all its sessions are checked before anything is stored. The call may be repeated at any time, and
     stores only the messages that are missing, and none that were deleted. It waits for up to two minutes for a failover.
-    An export also brings its grants, but never undoes a later change of a grant in this system.
+    An export also brings its grants and the states of actors and handlers, but never undoes a later change in this system.
 
     Args:
         source: The path or URL of an export, a folder or a file, or "-" for standard input.
@@ -151,6 +158,7 @@ class ImportJob:
         self._source = InputSource(options.source, options.encoding, options.dialect, self._columns, findings)
         self._rows_read = 0
         self._grants: GrantImport | None = None
+        self._states: StateImport | None = None
 
     def run(self, new_client: Callable[[], Client]) -> ImportReport:
         """Run all steps. Raises the errors of `import_messages`."""
@@ -179,8 +187,15 @@ class ImportJob:
             seconds=round(time.monotonic() - started_s, 3),
             preview=tuple(_previewed(*row) for row in first_rows),
             grants=self._grants.changed if self._grants else 0,
-            left_behind=self._grants.left_behind if self._grants else None,
+            left_behind=self._left_behind(),
+            states=self._states.changed if self._states else 0,
+            paused=self._states.paused if self._states else {},
         )
+
+    def _left_behind(self) -> dict[str, int] | None:
+        if self._grants is None or self._states is None or (counts := self._grants.left_behind) is None:
+            return None
+        return dict(Counter(counts) + Counter(states=self._states.left_out))
 
     def _read(self, staging: Staging) -> None:
         findings, source = self._findings, self._source
@@ -233,19 +248,27 @@ class ImportJob:
             if (export := self._source.export) is not None:
                 self._grants = GrantImport(client, *export, findings, self._parser.is_wanted, dry_run=self._options.dry_run)
                 await self._grants.check()
+                self._states = StateImport(client, *export, findings, self._parser.is_wanted)
             try:
                 meter.begin("checking", *_share(lambda: loader.checked, staging.session_count, "session"))
                 await loader.check(meter.tick)
                 await loader.warn_about_deleted(self._source.deletions(), meter.tick)
-                warn_about_workers(staging, findings, meter.tick)
+                if self._states is not None:
+                    await self._states.check(staging)
+                warn_about_workers(staging, findings, meter.tick, self._states.has if self._states else lambda _: False)
                 if export is not None and not self._options.dry_run and (warning := await _note_move(client, export[1])):
                     meter.warn([warning])
                 meter.warn(findings.new_warnings())
+                states = None if self._options.dry_run else self._states
+                if states is not None:
+                    await states.hold(meter.tick)
                 if not self._options.dry_run:
                     meter.begin("storing", *_share(lambda: loader.present + loader.stored, staging.message_count, "message"))
                     await loader.store(meter.tick)
                 if self._grants is not None:
                     await self._grants.merge(meter.tick)
+                if states is not None:
+                    await states.place(meter.tick)
             except Unavailable as error:
                 raise Unavailable(f"{error}; a repeated import stores only what is missing") from None
         return loader

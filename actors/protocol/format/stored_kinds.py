@@ -70,6 +70,14 @@ class Lifetime(Enum):
     OF_RESULTS = auto()  # Messages expire like ordinary ones, but not before `key_honoured_ms`.
 
 
+class Moving(Enum):
+    """What an export and an import do with a session."""
+
+    CARRIED = auto()  # Its contents go with the state or the member that it describes.
+    REBUILT = auto()  # The import writes what the moved states need of it.
+    LEFT = auto()
+
+
 class StoredKind(NamedTuple):
     """One kind of internal session.
 
@@ -78,7 +86,7 @@ class StoredKind(NamedTuple):
         prefix: How its names begin.
         suffixes: What may follow the prefix and a group's name. A kind that belongs to no group has none.
         bound: What limits its bytes, in the manual's words.
-        left_behind: The key under which an export counts it as missing.
+        left_behind: The key under which an export counts it as missing, if it does not move.
     """
 
     holds: str
@@ -90,6 +98,7 @@ class StoredKind(NamedTuple):
     lifetime: Lifetime
     bound: str
     left_behind: str
+    moving: Moving = Moving.CARRIED
 
     def prefixes(self, group: str) -> list[str]:
         """Return how the names of a group's sessions of this kind begin."""
@@ -111,9 +120,12 @@ def _of_failures(holds: str, *suffixes: str) -> StoredKind:
     return kind._replace(suffixes=suffixes, erased_by=kind.erased_by | Eraser.MESSAGE | Eraser.DISCARD)
 
 
-def _of_partition(holds: str, prefix: str, *suffixes: str, bound: str, left_behind: str = "bookkeeping") -> StoredKind:
+def _of_partition(
+    holds: str, prefix: str, *suffixes: str, bound: str, left_behind: str = "bookkeeping", moving: Moving = Moving.REBUILT
+) -> StoredKind:
     erased_by = Eraser.REMOVE if suffixes else Eraser.NOTHING
-    return StoredKind(holds, prefix, suffixes, Reach.PARTITION, ReadBy.NAMED, erased_by, Lifetime.UNLIMITED, bound, left_behind)
+    lifetime = Lifetime.UNLIMITED
+    return StoredKind(holds, prefix, suffixes, Reach.PARTITION, ReadBy.NAMED, erased_by, lifetime, bound, left_behind, moving)
 
 
 def _of_member(holds: str, prefix: str, readers: ReadBy, *, left_behind: str) -> StoredKind:
@@ -166,18 +178,20 @@ STORED_KINDS: Final = (
     _of_failures("The arguments, steps and tracebacks of failed calls", ":kept-ed/", ":kept-rd/"),
     _of_failures("The errors of failed calls, and what has continued them", ":kept-e/", ":kept-r/"),
     _of_partition("Which actors have failed calls", PARKED, ":kept-e:", ":kept-r:", bound=_FAILURES_BOUND),
-    _of_partition("How many failed calls were dropped", PARKED, ":dropped~", bound=_NEWEST_BOUND),
+    _of_partition("How many failed calls were dropped", PARKED, ":dropped~", bound=_NEWEST_BOUND, moving=Moving.LEFT),
     _of_partition("Which sessions are parked", PARKED, "~", bound=_LIST_BOUND),
     _of_partition("Which actors are suspended", PARKED, ":suspended~", ":scans~", bound=_LIST_BOUND),
     _of_partition("Which sessions have timers", ALARMS, "/", bound="Workers trim past alarms.", left_behind="timers"),
     _of_partition("A group's progress", CHECKPOINTS, "~", bound=_NEWEST_BOUND)._replace(lifetime=Lifetime.UNTIL_SUPERSEDED),
-    _of_partition("Unfinished takeovers", TAKEOVERS, "~", bound=_NEWEST_BOUND),
-    _of_partition("The workers' patterns and warnings", WORKERS, "~", bound=_NEWEST_BOUND)._replace(
+    _of_partition("Unfinished takeovers", TAKEOVERS, "~", bound=_NEWEST_BOUND, moving=Moving.LEFT),
+    _of_partition("The workers' patterns and warnings", WORKERS, "~", bound=_NEWEST_BOUND, moving=Moving.LEFT)._replace(
         scope=Reach.FIRST_PARTITION
     ),
     _of_partition("That a class has large values", VALUE_MARKERS, bound="Its messages are empty."),
-    _of_partition("The names of the actor classes", CLASS_NAMES, bound=_NEWEST_BOUND),
-    _of_partition("The catalogue of actor classes", CATALOGUE, bound=_NEWEST_BOUND)._replace(scope=Reach.OWN),
+    _of_partition("The names of the actor classes", CLASS_NAMES, bound=_NEWEST_BOUND, moving=Moving.LEFT),
+    _of_partition("The catalogue of actor classes", CATALOGUE, bound=_NEWEST_BOUND, moving=Moving.LEFT)._replace(
+        scope=Reach.OWN
+    ),
     GRANT_KIND,
     _of_member("A member's read positions", POSITIONS, ReadBy.MEMBER, left_behind="read_positions"),
 )

@@ -9,7 +9,7 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any, Final, TypeVar
 
 from trilogue.actors.protocol.format.headers import Content
-from trilogue.actors.protocol.format.setbacks import NO_SETBACKS
+from trilogue.actors.protocol.format.setbacks import NO_SETBACKS, Setbacks
 from trilogue.actors.protocol.ids import is_imported_id, sender_of
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.calls import tracer
@@ -110,9 +110,11 @@ class CallServices(CommitDraft):
         """See `RunningCall`. An event keeps the stamp of its first request, even if an earlier release has given it none."""
         if self.start.stamp_us or (self._requests is not None and self._requests.attempt.journal.requests):
             return self.start.stamp_us
-        if (setbacks := self.host.setbacks) == NO_SETBACKS:
+        event, origin, setbacks, moved = self.event, self.origin, self.host.setbacks, self._effect.commit.moved
+        if moved is not None and 0 < (event if origin is None else origin).seq <= moved.upto:
+            setbacks = Setbacks.of(moved.setbacks)
+        if setbacks == NO_SETBACKS:
             return 0
-        event, origin = self.event, self.origin
         if origin is not None and origin.timer:
             return origin.stamp_us
         if event.timer:  # A plain handler's timer is never due in the past, so its time is as good as a stamp.

@@ -124,7 +124,7 @@ from trilogue.durable.workers.rules.endings import (
 )
 from trilogue.durable.workers.rules.erased_messages import before_erased
 from trilogue.durable.workers.rules.failures import Failures, NextCommit, passed_with
-from trilogue.durable.workers.rules.imports import displaced_writes, pause_before
+from trilogue.durable.workers.rules.imports import as_arrived, displaced_writes, pause_before
 from trilogue.durable.workers.rules.log_keeper import parked_without_log, with_cached_timers
 from trilogue.durable.workers.rules.long_calls import (
     first_stopped,
@@ -480,6 +480,8 @@ class Dispatcher:
                 kind, _ = unread
                 self._load_log(handled, commit, kind)
             return True
+        if commit.moved is not None and commit.moved.arrivals:
+            handled.waiting = as_arrived(handled.waiting, commit.moved.arrivals)
         runs = runs_after(handled, commit.cursor) if handled.head > commit.cursor else []
         if not runs and handled.head > commit.cursor:
             self._read_after(handled, commit.cursor)
@@ -1029,6 +1031,8 @@ class Dispatcher:
         """Write the next commit with `sends`. If needed, also schedule a timer wake-up or list the session as parked."""
         if (continuing := handled.continuing) is not None and commit.cursor >= continuing.seq and handled.commit is not None:
             commit, handled.continuing = settling(commit, handled.commit, continuing), None
+        if commit.moved is not None:
+            commit = commit._replace(moved=commit.moved.after(commit.cursor, self.now_us))
         parked, due_us = commit.parked, None
         if parked is not None:
             if handled.commit is None or handled.commit.parked is None or not parked.retry_us:

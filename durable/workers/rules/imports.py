@@ -6,11 +6,14 @@
 2. An imported call that runs again sends nothing, because its sends were imported with their own sessions.
 3. An earlier release imported messages under the sender id of a handler's first sends. A committed send whose number such a
    message has taken is stored under another sender id. That id depends only on the number, so every worker chooses the same.
+4. Rules 1 and 2 do not apply to the messages that were still waiting for a state that has moved (``commits.moves``).
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Sequence
+from operator import itemgetter
 from typing import Final
 
 from trilogue.actors.protocol.ids import (
@@ -21,7 +24,9 @@ from trilogue.actors.protocol.ids import (
     sender_id_of,
     sender_of,
 )
-from trilogue.client.commits.commits import DISPLACED_IDENTITIES, HandlerCommit, Parked
+from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
+from trilogue.client.commits.commits import DISPLACED_IDENTITIES, MOVING, HandlerCommit, Parked
+from trilogue.client.commits.moves import Arrivals, SenderKind
 from trilogue.durable.workers.rules.effects import PendingRun, SendEffect
 
 IMPORTED: Final = "its calls were imported"
@@ -43,8 +48,35 @@ def pause_before(runs: Sequence[PendingRun], cursor: int, now_us: int) -> Parked
 
 
 def awaits_decision(commit: HandlerCommit) -> bool:
-    """Return whether the actor is paused before its imported calls."""
-    return commit.parked is not None and commit.parked.reason.startswith(IMPORTED)
+    """Return whether the actor is paused before its imported calls, or until its state is imported."""
+    return commit.parked is not None and commit.parked.reason.startswith((IMPORTED, MOVING))
+
+
+def as_arrived(runs: Sequence[PendingRun], arrivals: Arrivals) -> list[PendingRun]:
+    """Return the runs with the kinds of sender ids and the times that they had in the old system (rule 4)."""
+    found = []
+    for run in runs:
+        rest: PendingRun | None = run
+        while rest is not None and (at := bisect_left(arrivals, rest.first_seq, key=itemgetter(0))) < len(arrivals):
+            last_seq, kind, stored_at_us = arrivals[at]
+            first, rest = _cut(rest, last_seq + 1 - rest.first_seq)
+            if not first.sender_id.endswith(SHARED_ID):  # An edited message has this id, and must not count as a handler's.
+                first = first._replace(sender_id=sender_id_of(sender_of(first.sender_id), SenderKind(kind).outbox_id))
+            found.append(first._replace(stored_at_us=stored_at_us))
+        if rest is not None:
+            found.append(rest)
+    return found
+
+
+def _cut(run: PendingRun, count: int) -> tuple[PendingRun, PendingRun | None]:
+    """Return the run's first `count` messages, and the others if there are any."""
+    if count >= len(run.bodies):
+        return run, None
+
+    def part(some: slice) -> PendingRun:
+        return run._replace(bodies=run.bodies[some], headers=run.headers[some], sent_at_us=run.sent_at_us[some])
+
+    return part(slice(count))._replace(size_bytes=0), part(slice(count, None))._replace(first_seq=run.first_seq + count)
 
 
 def displaced_writes(write: SendEffect, commit: HandlerCommit) -> list[SendEffect]:

@@ -54,6 +54,8 @@ def commit_after(
         commit = commit.awaiting(call_seqs, result.sends, result.awaited_positions, number)
     if result.waits is not None or last.signals or last.taken:
         commit = with_signals(commit, last, result.waits)
+    if last.moved is not None:
+        commit = commit._replace(moved=last.moved)
     if result.forgets:
         commit = commit._replace(state=b"", timers={}, trail=None, is_forgotten=True)
     return commit

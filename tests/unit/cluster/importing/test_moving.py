@@ -179,11 +179,12 @@ def test_both_reports_count_what_stays_behind(old, new, tmp_path) -> None:
     asyncio.run(create_closed(old, "log"))
     old.settle()
     left = export_to(old, tmp_path / "all")["left_behind"]
-    assert (left["states"], left.keys() & {"other", "read_positions", "grants"}) == (2, set())
+    assert left.keys() & {"states", "other", "read_positions", "grants"} == set()
     assert (left["content_types"], left["closed"]) == (1, 1)
     assert load(new, tmp_path / "all").left_behind == left
+    assert load(new, tmp_path / "all", exclude=["Door/*"]).left_behind == left | {"states": 2}
     left = export_to(old, tmp_path / "one", "Door/front")["left_behind"]
-    assert (left["states"], left["read_positions"], left["grants"]) == (1, 1, 2)
+    assert (left["read_positions"], left["grants"]) == (1, 2)
 
 
 def test_every_kind_of_internal_session_is_described() -> None:

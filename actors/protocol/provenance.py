@@ -8,8 +8,6 @@
 4. A written body is JSON only if it is one scalar as `json.dumps` writes it, and no integer that a browser would round.
 5. A live sender's clock may be wrong, and its message may have waited in an outbox. So only an imported message is shown with
    its send time, and never with a time after its import.
-6. A moved message has only its send time to show. It keeps that time, unless readers would then show a noticeably
-   different time than before.
 """
 
 from __future__ import annotations
@@ -44,7 +42,6 @@ SAFE_INTEGER_MAX: Final = 2**53 - 1
 WRITE_DELAY_US_MAX: Final = 86_400_000_000
 """An import keeps the sender id of `Client.write`, and earlier releases have not marked such a message (``headers``). `write`
 has no outbox, so a message that took longer than this was imported too."""
-MOVED_TIME_ERROR_US_MAX: Final = 2_000_000
 _IDS_OF_IMPORTS: Final = *IMPORTED_IDS, SHARED_ID
 _IMPORTED_FORMS: Final = {
     IMPORTED_TEXT_ID: BodyForm.TEXT,
@@ -155,8 +152,3 @@ def shown_time_us(message: Message) -> int:
         return message.stored_at_us
     packed_headers = getattr(message, "packed_headers", b"")
     return original_time_us(message.sender_id, message.sent_at_us, message.stored_at_us, packed_headers)
-
-
-def moved_time_us(sent_at_us: int, shown_us: int) -> int:
-    """Return the send time to give to the copy of a message whose `original_time_us` is `shown_us` (rule 6)."""
-    return sent_at_us if abs(shown_us - sent_at_us) <= MOVED_TIME_ERROR_US_MAX else shown_us

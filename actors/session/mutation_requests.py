@@ -26,7 +26,7 @@ from trilogue.actors.protocol.sequencing.mutations import (
     mutation_of,
     resolve_duplicate,
 )
-from trilogue.actors.protocol.sequencing.placements import placement_of
+from trilogue.actors.protocol.sequencing.placements import Placement, placement_of
 from trilogue.actors.protocol.sequencing.restricted_calls import is_call, name_refusal, only_calls_text
 from trilogue.actors.protocol.sequencing.sequencer_events import Effect, MutationDecidedEffect
 from trilogue.actors.runtime.process import guarded, spawn
@@ -100,8 +100,18 @@ class MutationRequests:
         partition = self._partition
         placement = placement_of(arguments[0], partition.limits)
         asker = _Asker(connection, request)
-        if self._admit(asker, placement.session, adds_content=True):
-            self._run(partition.sequencer.place(asker, placement, partition.time.now_us()))
+        if not self._admit(asker, placement.session, adds_content=True):
+            return
+        deletes = placement.origin is not None and placement.after > 0 and placement.origin.properties.after > 0
+        if deletes and not self._log.allow_record(CLEARED):
+            self._respond(asker, Mutation(placement.session), MutationResult(MutationOutcome.UNAVAILABLE))
+        elif placement.origin is not None and (wait_s := partition.lease_left_s()) > 0:
+            asyncio.get_running_loop().call_later(wait_s, guarded(self._place), asker, placement)
+        else:
+            self._place(asker, placement)
+
+    def _place(self, asker: _Asker, placement: Placement) -> None:
+        self._run(self._partition.sequencer.place(asker, placement, self._partition.time.now_us()))
 
     def _admit(self, asker: _Asker, session: str, *, adds_content: bool) -> bool:
         """Return whether a mutation or placement of the session can be served here. If not, refuse the request."""

@@ -192,6 +192,11 @@ class MutationSender:
         return result
 
 
+def creator_id(sender: str, life: int) -> str:
+    """Return the sender id that a session has if `sender` has created it in this life (rule 3)."""
+    return producer_id_of(sender, _CREATOR, life)
+
+
 def _next_epoch_of_key(result: MutationResult) -> int:
     """Return the producer epoch in which a batch with a key must be sent again, or 0 if `result` is final (rule 4)."""
     epoch, later_messages = split_number(result.last_n)

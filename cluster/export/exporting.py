@@ -18,7 +18,8 @@
    new mark, after checking the mark from before the read. So a restore during an export is noticed too.
 9. If a partition is unavailable, its export starts again after the last finished file, for a bounded time.
 10. If the partitions are divided meanwhile, the whole export starts again after its finished files (``manifest``).
-11. A run ends by replacing the grants, and the counts of what is left behind (``survey``). A restricted token sees neither.
+11. A run ends by replacing the grants, the description of the sessions, and the counts of what is left behind (``survey``). A
+    restricted token sees none of these.
 12. Each run replaces the states of actors and handlers (``states``). A run with a restricted token leaves none.
 """
 
@@ -269,16 +270,16 @@ class _ExportRun:
         return self._states
 
     def save(self, surveyed: Surveyed, states: ExportedStates) -> None:
-        """List the states, replace the export's survey, and remove the files of its earlier grants."""
+        """List the states, replace the export's survey, and remove the files of the earlier one."""
         paths = []
         for number, data in enumerate(packed_files(surveyed.members or ())):
-            paths.append(self.manifest.new_grant_file(number))
+            paths.append(self.manifest.new_note("grants", number))
             self.target.write(paths[-1], data)
-        earlier = self.manifest.grant_files
+        earlier = *self.manifest.grant_files, *self.manifest.session_files
         self._survey = replace(surveyed.survey, files=(*surveyed.survey.files, *paths))
         manifest = replace(self.manifest, survey=self._survey, states=states if states.groups else None)
-        self.list_files(manifest, *paths, *manifest.state_files)
-        for path in {*earlier} - {*self._survey.files}:
+        self.list_files(manifest, *paths, *manifest.session_files, *manifest.state_files)
+        for path in {*earlier} - manifest.names:
             self.target.remove(path)
         self.warnings += surveyed.warnings + (self._states.warnings if self._states else [])
 

@@ -7,16 +7,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping
-from typing import Any, Final
+from typing import Final
 
-from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.grants import GRANTS
 from trilogue.actors.protocol.format.handler_sessions import (
     described_by,
 )
-from trilogue.actors.protocol.format.records import Properties
 from trilogue.actors.protocol.format.stored_kinds import GRANT_KIND, Moving, Reach, prefixes_in, stored_kind_of
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import POSITIONS, RESERVED
 from trilogue.actors.protocol.layout import Layout
 from trilogue.client.parts import ClientParts
@@ -34,12 +31,12 @@ KINDS: Final = {
     "other": "other internal sessions",
     "grants": "grants",
     "read_positions": "members' read positions",
-    "content_types": "sessions' content types and creators",
-    "closed": "sessions' closed states",
+    "content_types": "creators of sessions with many senders",
+    "closed": "sessions' closed states",  # Only the exports of earlier releases have this key.
     "retention_rules": "retention rules and limits",
 }
 """The keys are part of the reports."""
-UNCOUNTED: Final = "settings, tokens, cursors, idempotency keys, and the revisions of edits"
+UNCOUNTED: Final = "settings, tokens, cursors, idempotency keys, and the numbers of senders"
 _OF_ONE_SESSION: Final = prefixes_in(Reach.SESSION)
 
 
@@ -64,22 +61,6 @@ async def count_internal(parts: ClientParts, layout: Layout, covers: Callable[[s
     async for session, _, _ in sessions_under(parts, layout, POSITIONS):
         counts["read_positions"] += not covers(session)
     return counts
-
-
-async def count_properties(parts: ClientParts, log: int, sessions: list[str]) -> Counter[str]:
-    """Count the content types and closed states of these sessions of one log."""
-
-    def read(response: Any) -> list[Properties]:
-        _, _, states, *_ = response
-        if not states:
-            raise ProtocolError("the response to STATES is empty")
-        return [Properties(*more[0]) if more else Properties() for _, _, _, _, _, *more in states]
-
-    stores = parts.tables.stores_of(log)
-    found: list[Properties] = []
-    while rest := sessions[len(found) : len(found) + parts.links.limits.records_sessions_max]:
-        found += await stores.ask(read, MessageType.STATES, [[session, [], []] for session in rest])
-    return Counter(content_types=sum(bool(one.content_type) for one in found), closed=sum(one.closed for one in found))
 
 
 def left_behind_lines(counts: Mapping[str, int], verb: str) -> list[str]:

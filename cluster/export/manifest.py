@@ -13,7 +13,7 @@
 6. A division changes no file. A file that was written before it is *shared* by the partitions that descend from its own. Each
    of them has its ancestor's mark, and applies the edits and deletions of its own sessions.
 7. An export with grants has the format `GRANTS_FORMAT`, so that a release that would drop them refuses it. Any other export
-   keeps `FORMAT`. The data files are the same in both.
+   keeps `FORMAT`. Likewise, one with ``sessions`` or ``states`` has `MOVES_FORMAT`. The data files are the same in all.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, astuple, dataclass, field, replace
 from itertools import groupby
 from operator import itemgetter
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, Literal, NamedTuple, TypeVar
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -40,9 +40,11 @@ from trilogue.cluster.file_trees import UNFINISHED
 
 FORMAT: Final = 3
 GRANTS_FORMAT: Final = 4
+MOVES_FORMAT: Final = 5
 MANIFEST: Final = "partition=00000/_trilogue.parquet"
 _NAMES: Final = re.compile(
-    rf"partition=[0-9]{{5,}}/({UNFINISHED}[^/]*|(_?part|_grants|_states)-[0-9]{{6,}}-([0-9a-f]{{8}}-)?[0-9]{{5,}}\.parquet)",
+    rf"partition=[0-9]{{5,}}/({UNFINISHED}[^/]*|(_?part|_grants|_sessions|_states)"
+    r"-[0-9]{6,}-([0-9a-f]{8}-)?[0-9]{5,}\.parquet)",
     re.ASCII,
 )
 RANGES: Final = pa.schema([("session", pa.string()), ("first_seq", pa.int64()), ("last_seq", pa.int64())])
@@ -111,13 +113,17 @@ class ExportScope:
 
 @dataclass(frozen=True, slots=True)
 class Survey:
-    """What the run with the number `run` has found besides messages (``survey``). `files` hold the grants."""
+    """What the run with the number `run` has found besides messages (``survey``).
+
+    `files` hold the grants, and `session_files` describe the sessions (``sessions``).
+    """
 
     run: int = 0
     scope: ExportScope = ExportScope()
     files: tuple[str, ...] = ()
     grants: int = 0
     left_behind: dict[str, int] = field(default_factory=dict)
+    session_files: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,7 +180,8 @@ class ExportManifest:
             del value["setbacks"]
         if self.states is None:
             del value["states"]
-        return json.dumps({"trilogue_export": GRANTS_FORMAT if self.grant_files else FORMAT, **value}, indent=1).encode()
+        version = MOVES_FORMAT if self.session_files or self.states else GRANTS_FORMAT if self.grant_files else FORMAT
+        return json.dumps({"trilogue_export": version, **value}, indent=1).encode()
 
     @classmethod
     def of_json(cls, data: bytes, where: str, path: str = MANIFEST) -> ExportManifest:
@@ -182,8 +189,8 @@ class ExportManifest:
         try:
             value: dict[str, Any] = json.loads(data)
             version = value.pop("trilogue_export")
-            if version not in range(1, GRANTS_FORMAT + 1):
-                raise NewerFormat(f"{where} is an export of format {version}, this program knows {GRANTS_FORMAT}: upgrade it")
+            if version not in range(1, MOVES_FORMAT + 1):
+                raise NewerFormat(f"{where} is an export of format {version}, this program knows {MOVES_FORMAT}: upgrade it")
             return _SHAPE.validate_python(value)
         except ValidationError as error:
             first = error.errors()[0]
@@ -251,6 +258,11 @@ class ExportManifest:
         return self.survey.files if self.survey is not None else ()
 
     @property
+    def session_files(self) -> tuple[str, ...]:
+        """The paths of the files that describe the sessions."""
+        return self.survey.session_files if self.survey is not None else ()
+
+    @property
     def state_files(self) -> tuple[str, ...]:
         """The paths of the files that hold the states."""
         return (*self.states.index, *self.states.data) if self.states is not None else ()
@@ -258,15 +270,12 @@ class ExportManifest:
     @property
     def names(self) -> set[str]:
         """The paths of all files in the manifest."""
-        return {name for file in self.files for name in (file.path, file.ranges)} | {*self.grant_files, *self.state_files}
+        notes = {*self.grant_files, *self.session_files, *self.state_files}
+        return {name for file in self.files for name in (file.path, file.ranges)} | notes
 
-    def new_grant_file(self, number: int) -> str:
-        """Return the path of a file with grants, for the export in progress."""
-        return f"partition=00000/_grants-{self.run:06d}-{self.run_id}-{number:05d}.parquet"
-
-    def new_state_file(self, number: int) -> str:
-        """Return the path of a file with states, for the export in progress."""
-        return f"partition=00000/_states-{self.run:06d}-{self.run_id}-{number:05d}.parquet"
+    def new_note(self, kind: Literal["grants", "sessions", "states"], number: int) -> str:
+        """Return the path of a file without rows, for the export in progress."""
+        return f"partition=00000/_{kind}-{self.run:06d}-{self.run_id}-{number:05d}.parquet"
 
     def of_partition(self, partition: int) -> list[DataFile]:
         """Return the partition's files, including shared ones, oldest first."""

@@ -85,8 +85,8 @@ class StateExport:
         self._covers = covers
         self._deadline = deadline
         numbers = count()
-        self._data = StreamWriter(target, lambda: manifest.new_state_file(next(numbers)))
-        self._index = StreamWriter(target, lambda: manifest.new_state_file(next(numbers)))
+        self._data = StreamWriter(target, lambda: manifest.new_note("states", next(numbers)))
+        self._index = StreamWriter(target, lambda: manifest.new_note("states", next(numbers)))
         self._read: dict[tuple[str, str], _ReadState] = {}
         self._groups: dict[str, ExportedGroup] = {}
         self._count = 0

@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
 from functools import partial
 from typing import Any, Final
 
@@ -20,12 +21,14 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.client.client import Client, parts_of
 from trilogue.cluster.export.manifest import ExportManifest
 from trilogue.cluster.importing.columns import ORDER, Columns
+from trilogue.cluster.importing.descriptions import Descriptions
 from trilogue.cluster.importing.findings import InputFindings, Unreadable
 from trilogue.cluster.importing.grants import GrantImport
 from trilogue.cluster.importing.handled import warn_about_workers
 from trilogue.cluster.importing.loading import Loader
 from trilogue.cluster.importing.meter import Meter
 from trilogue.cluster.importing.reading import FileRecords
+from trilogue.cluster.importing.requests import Requests
 from trilogue.cluster.importing.rows import Row, RowParser
 from trilogue.cluster.importing.sources import InputSource
 from trilogue.cluster.importing.staging import StagedMessage, Staging
@@ -39,6 +42,9 @@ from trilogue.cluster.urls import shown_url, without_secrets
 PREVIEW_ROWS: Final = 10
 UNSEEN_COLUMN_ROWS: Final = 1_000
 """After this many rows, the user is told that none had a named column. Only the end of the input proves that it is wrong."""
+_NEEDS_UPGRADE: Final = (
+    "only rows are imported, without their sessions' trims and deletions, until all machines of this system are upgraded"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,13 +169,14 @@ class ImportJob:
     def run(self, new_client: Callable[[], Client]) -> ImportReport:
         """Run all steps. Raises the errors of `import_messages`."""
         started_s = time.monotonic()
-        run(_check_access(new_client()))
+        takes_origins = run(_check_access(new_client()))
         try:
-            with closing(Staging(self._findings)) as staging:
+            with closing(Staging(self._findings)) as staging, closing(Descriptions()) as descriptions:
                 with _hiding_secrets(self._options.source):
                     self._read(staging)
+                    self._describe(staging, descriptions, takes_origins=takes_origins)
                 self._sort(staging)
-                loader = run(self._load(new_client(), staging))
+                loader = run(self._load(new_client(), staging, descriptions))
                 first_rows = staging.first_rows(PREVIEW_ROWS) if self._options.dry_run else []
         except (sqlite3.OperationalError, OSError) as error:
             if isinstance(error, OSError) and error.errno not in (errno.ENOSPC, errno.EDQUOT):
@@ -224,6 +231,20 @@ class ImportJob:
             if row is not None:
                 yield number, row
 
+    def _describe(self, staging: Staging, descriptions: Descriptions, *, takes_origins: bool) -> None:
+        """Read what an export says about its sessions, unless the options give its rows other sessions or seqs."""
+        named = self._columns.named
+        if (export := self._source.export) is None or any(named.get(field, field) != field for field in ("session", "seq")):
+            return
+        if takes_origins:
+            descriptions.read(*export, self._is_moved_whole)
+            staging.drop_before_gaps((one.name, one.first_seq) for one in descriptions.sessions())
+        elif export[1].session_files:
+            self._findings.warn(_NEEDS_UPGRADE)
+
+    def _is_moved_whole(self, session: str) -> bool:
+        return self._parser.is_wanted(session) and not any(fnmatchcase(session, pattern) for pattern in self._revived)
+
     def _sort(self, staging: Staging) -> None:
         rows, named = self._rows_read, self._columns.named
         self._meter.begin("sorting", *_share(lambda: staging.message_count, rows, "row"))
@@ -239,11 +260,17 @@ class ImportJob:
         self._findings.check()
         self._meter.warn(self._findings.new_warnings())
 
-    async def _load(self, client: Client, staging: Staging) -> Loader:
+    async def _load(self, client: Client, staging: Staging, descriptions: Descriptions) -> Loader:
         meter, findings = self._meter, self._findings
         async with client:
             loader = Loader(
-                client, staging, findings, is_export=self._source.is_export, is_copy=self._parser.is_copy, revived=self._revived
+                client,
+                staging,
+                findings,
+                is_export=self._source.is_export,
+                is_copy=self._parser.is_copy,
+                revived=self._revived,
+                descriptions=descriptions,
             )
             if (export := self._source.export) is not None:
                 self._grants = GrantImport(client, *export, findings, self._parser.is_wanted, dry_run=self._options.dry_run)
@@ -306,10 +333,14 @@ def _share(done: Callable[[], int], total: int, noun: str) -> tuple[Callable[[],
     return lambda: f"{done():,} of {counted(total, noun)}", lambda: done() / max(total, 1)
 
 
-async def _check_access(client: Client) -> None:
-    """Raise if the system is unreachable or the token is restricted. This runs first, because reading the input may be slow."""
+async def _check_access(client: Client) -> bool:
+    """Raise if the system is unreachable or the token is restricted. This runs first, because reading the input may be slow.
+
+    Return `Requests.takes_origins`.
+    """
     async with client:
         parts_of(client).links.routes.trust.need_all_rights("import messages")
+        return await Requests(client).takes_origins()
 
 
 def _previewed(session: str, message: StagedMessage) -> dict[str, Any]:

@@ -3,7 +3,8 @@
 1. Every session is checked (``planning``) before anything is stored.
 2. A session has at most one placement in flight. If another client writes to the session between two placements, that session
    stops with a conflict. The import of the other sessions continues.
-3. If the session is deleted between two placements, it also stops, and the placement that followed is deleted too.
+3. The sessions that an export describes are then revised (``revising``).
+4. If the session is deleted between two placements, it also stops, and the placement that followed is deleted too.
 """
 
 from __future__ import annotations
@@ -12,22 +13,25 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from time import time_ns
-from typing import Final
+from typing import Final, TypeVar
 
 from trilogue.actors.protocol.errors import ImportConflict, MessageTooLarge, VersionMismatch, counted
 from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE
-from trilogue.actors.protocol.ids import IMPORTED_ID, IMPORTED_TEXT_ID, sender_id_of
+from trilogue.actors.protocol.ids import IMPORTED_ID, sender_id_of
 from trilogue.actors.protocol.limits import KIB
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.actors.protocol.sequencing.mutations import MutationOutcome
-from trilogue.actors.protocol.sequencing.placements import PlacedMessage, Placement
+from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER, PlacedMessage, Placement
 from trilogue.client.calls.large_values import PACKED_NAME, LargeValue, ValueRef, ref_of_body
 from trilogue.client.client import Client, parts_of
+from trilogue.cluster.export.sessions import ExportedSession, crc_of_body
 from trilogue.cluster.importing import markers
+from trilogue.cluster.importing.descriptions import Descriptions
 from trilogue.cluster.importing.findings import PROBLEMS_SHOWN_MAX, InputFindings
 from trilogue.cluster.importing.planning import CLOSED, Conflict, Planner
 from trilogue.cluster.importing.requests import Requests
-from trilogue.cluster.importing.staging import FILLED, IMPORT_SENDER, StagedMessage, StagedSession, Staging, filler
+from trilogue.cluster.importing.revising import Reviser, origin_of
+from trilogue.cluster.importing.staging import FILLED, SessionPlan, StagedMessage, StagedSession, Staging, filler
 
 SESSIONS_AT_ONCE: Final = 64
 PLACEMENT_BYTES: Final = 256 * KIB
@@ -35,9 +39,13 @@ _WITHOUT_ARGUMENTS: Final = (
     "calls of these actors lack their large arguments, and cannot run. Only `trilogue export` includes such arguments"
 )
 _DELETED_AT_SOURCE: Final = (
-    "these sessions were deleted where the export was made, but have messages here. An import deletes nothing, so run "
-    "`trilogue delete` or `trilogue forget` for them"
+    "these sessions were deleted where the export was made, but keep their messages here, so run `trilogue delete` or "
+    "`trilogue forget` for them"
 )
+_TRIMMED_AT_SOURCE: Final = (
+    "rows that were trimmed where the export was made are not stored, unless --revive names their sessions"
+)
+_Session = TypeVar("_Session", StagedSession, ExportedSession)
 
 
 class Loader:
@@ -52,11 +60,14 @@ class Loader:
         is_export: bool,
         is_copy: bool = False,
         revived: Sequence[str] = (),
+        descriptions: Descriptions | None = None,
     ) -> None:
         self._requests = Requests(client)
         self._staging = staging
         self._findings = findings
-        self._planner = Planner(self._requests, staging, findings, is_export, is_copy, revived)
+        self._descriptions = descriptions = descriptions or Descriptions()
+        self._planner = Planner(self._requests, staging, findings, is_export, is_copy, revived, descriptions)
+        self._reviser = Reviser(self._requests, staging, descriptions, findings)
         self._placement_bytes = min(PLACEMENT_BYTES, parts_of(client).links.limits.submit_bytes_max)
         self._conflicts: list[str] = []
         self._conflict_count = 0
@@ -68,30 +79,36 @@ class Loader:
 
     async def check(self, on_step: Callable[[], object]) -> None:
         """Find the seq at which the import of each session must start. Raises `ImportConflict`."""
-        await self._for_each_session(self._check_session, on_step)
+        await self._for_each(self._staging.sessions(), self._check_session, on_step)
         self._raise_conflicts("Nothing was stored: import into a new system, or leave these sessions out with --exclude")
 
     async def warn_about_deleted(self, deletions: Iterable[tuple[str, int]], on_step: Callable[[], object]) -> None:
         """Name the sessions that may still have messages which the export has lost to a deletion."""
         for session, seq in deletions:
-            if await self._requests.has_upto(session, seq):
+            is_described = (described := self._descriptions.of(session)) is not None and seq <= described.properties.after
+            if not is_described and await self._requests.has_upto(session, seq):
                 self._findings.warn(_DELETED_AT_SOURCE, session=session)
             on_step()
 
     async def store(self, on_step: Callable[[], object]) -> None:
         """Store the messages that the system lacks. Raises `ImportConflict` after the other sessions are complete."""
-        await self._for_each_session(lambda session: self._store_session(session, on_step), on_step)
+        await self._for_each(self._staging.sessions(), lambda session: self._store_session(session, on_step), on_step)
+        await self._for_each(self._descriptions.sessions(), self._reviser.revise, on_step)
+        self.edited += self._reviser.edited
         self._raise_conflicts("Every stored message has its own seq, and all other sessions are complete")
 
-    async def _for_each_session(self, work: Callable[[StagedSession], Awaitable[None]], on_step: Callable[[], object]) -> None:
+    async def _for_each(
+        self, sessions: Iterator[_Session], work: Callable[[_Session], Awaitable[None]], on_step: Callable[[], object]
+    ) -> None:
         """Call `work` for each session, several at a time, and collect the conflicts that it raises."""
-        sessions = self._staging.sessions()
 
         async def take_sessions() -> None:
             for session in sessions:
                 try:
                     await work(session)
                 except Conflict as conflict:
+                    if isinstance(session, StagedSession):
+                        self._staging.set_plan(session.name, SessionPlan(0, is_refused=True))
                     self._conflict_count += 1
                     self._conflicts = sorted([*self._conflicts, f"session {session.name!r} {conflict}"])[:PROBLEMS_SHOWN_MAX]
                 on_step()
@@ -118,19 +135,30 @@ class Loader:
             self.present += self._staging.rows_upto(session.name, plan.done)
         elif gap := session.first_seq - 1 - plan.done:
             self._findings.warn(FILLED, gap)
+        if not plan.shift and (described := self._descriptions.of(session.name)) is not None:
+            trimmed = self._staging.rows_upto(session.name, described.first_seq - 1)
+            if (skipped := trimmed - self._staging.rows_upto(session.name, plan.present_upto)) > 0:
+                self._findings.warn(_TRIMMED_AT_SOURCE, skipped)
 
     async def _store_session(self, session: StagedSession, on_step: Callable[[], object]) -> None:
         name, plan = session.name, session.plan
         for edit in self._staging.edits(name) if plan.head else ():
-            await self._requests.edit(name, edit.seq + plan.shift, edit.body)
+            seq = edit.seq + plan.shift
+            if edit.body is None:
+                await self._requests.erase(name, seq)
+            elif not await self._requests.replace(name, seq, edit.body, 0, markers.edited(seq, crc_of_body(edit.body)), 1):
+                continue
             self.edited += 1
         after = plan.head
+        cluster = "" if plan.shift else self._descriptions.cluster
+        described = self._descriptions.of(name)
         for marker, staged in self._marked_batches(session):
             first_seq = staged[0].seq + plan.shift
             refs = await self._write_large_arguments(name, staged) if "/" in name else {}
             now_us = time_ns() // 1000
+            origin = origin_of(cluster, described, staged[-1].seq) if cluster else None
             result = await self._requests.place(
-                Placement(name, marker, after, first_seq, [_placed(one, now_us) for one in staged])
+                Placement(name, marker, after, first_seq, [_placed(one, now_us) for one in staged], origin)
             )
             if result.outcome == MutationOutcome.TOO_LARGE:
                 seq = max(staged, key=lambda one: len(one.body or b"")).seq
@@ -194,6 +222,6 @@ class Loader:
 
 
 def _placed(message: StagedMessage, now_us: int) -> PlacedMessage:
-    outbox_id = SHARED_ID if message.is_written else IMPORTED_TEXT_ID if message.is_text else IMPORTED_ID
+    outbox_id = SHARED_ID if message.is_written else message.outbox_id or IMPORTED_ID
     sender_id = sender_id_of(message.sender or IMPORT_SENDER, outbox_id)
     return PlacedMessage(sender_id, now_us if message.dated_us is None else message.dated_us, message.body, message.headers)

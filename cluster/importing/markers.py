@@ -1,14 +1,16 @@
 """The *markers* by which an import recognizes its earlier runs. The log keeps them permanently, as sender ids.
 
-Each placement logs one marker, which is derived from fingerprints (``staging``, rule 3). They must never change.
+Each placement has a marker, which for rows is derived from fingerprints (``staging``, rule 3). Markers must never change.
 """
 
 from __future__ import annotations
 
 import hashlib
 
+from trilogue.actors.protocol.format.records import Properties
 from trilogue.actors.protocol.ids import RELAYED, sender_id_of
-from trilogue.cluster.importing.staging import FINGERPRINT_BYTES, IMPORT_SENDER, StagedMessage
+from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER
+from trilogue.cluster.importing.staging import FINGERPRINT_BYTES, StagedMessage
 
 
 def completed(last: StagedMessage) -> str:
@@ -29,6 +31,21 @@ def reached(message: StagedMessage, seq: int) -> str:
 def granted(cluster: str, session: str) -> str:
     """A member's grant to this session was imported from that system (``grants``)."""
     return _derived(f"granted {cluster} {session}".encode())
+
+
+def moved(cluster: str, seq: int) -> str:
+    """The session's seqs up to this one have come from that system."""
+    return _derived(f"moved {cluster} {seq}".encode())
+
+
+def revised(cluster: str, seq: int, properties: Properties) -> str:
+    """The session has taken these properties from that system, when it ended at this seq."""
+    return _derived(f"revised {cluster} {seq} {[*properties]}".encode())
+
+
+def edited(seq: int, body_crc: int) -> str:
+    """An import has replaced this message with a body that has this checksum (``revising``)."""
+    return _derived(b"edited %d %d" % (seq, body_crc))
 
 
 def _derived(data: bytes) -> str:

@@ -4,11 +4,14 @@
    the input, the import resumes there. Otherwise the stored messages are compared with the input. A difference is a *conflict*.
 2. A message of an export matches a stored message if they have the same seq, sender and send time. If their bodies differ, the
    original was edited since the last import, and the import repeats that edit in the target system. A message that was already
-   edited in the target system can be erased by the import, but is never replaced.
+   edited in the target system can be erased by the import, but is never replaced. The edits that the export describes are
+   left to ``revising``.
 3. Deleted messages are not stored again, unless the user *revives* their session. They are recognized by a marker, or by their
    seqs if the input is a copy of a system's messages. The input's later messages are stored.
 4. Any other input for a deleted session is *shifted*, so that it follows the deleted seqs. If it is unclear whether an input
    has deleted messages, that is a conflict.
+5. The rows that the export's system has trimmed are skipped, unless the user revives their session. If no row is left to
+   compare with, a marker must show that the stored messages have come from that system.
 """
 
 from __future__ import annotations
@@ -23,7 +26,9 @@ from trilogue.actors.protocol.errors import HistoryTrimmed
 from trilogue.actors.protocol.format.headers import unpack_headers
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.mutations import MutationOutcome, MutationResult
+from trilogue.actors.protocol.sequencing.placements import merged
 from trilogue.cluster.importing import markers
+from trilogue.cluster.importing.descriptions import Descriptions
 from trilogue.cluster.importing.findings import InputFindings
 from trilogue.cluster.importing.handled import has_calls
 from trilogue.cluster.importing.requests import Requests
@@ -38,6 +43,7 @@ from trilogue.cluster.importing.staging import (
 
 PROBES_AT_ONCE: Final = 256
 CLOSED: Final = "is closed"
+EDITED_HERE: Final = "messages that are already edited in this system keep a body that differs from the export"
 _STAY_DELETED: Final = "deleted messages are not imported again, unless --revive names their sessions"
 _REVIVE: Final = "to store all its rows after the deleted seqs, name it with --revive"
 
@@ -57,6 +63,7 @@ class Planner:
         is_export: bool,
         is_copy: bool,
         revived: Sequence[str],
+        descriptions: Descriptions,
     ) -> None:
         self._requests = requests
         self._staging = staging
@@ -64,12 +71,38 @@ class Planner:
         self._is_export = is_export
         self._is_copy = is_copy or is_export
         self._revived = revived
+        self._descriptions = descriptions
 
     async def plan(self, session: StagedSession) -> SessionPlan:
         """Return the session's plan, and stage the edits that it needs. Raises `Conflict`."""
-        name, first_seq, last_seq = session.name, session.first_seq, session.last_seq
+        name, last_seq = session.name, session.last_seq
         last = self._staging.message(name, last_seq)
         found = await self._requests.probe(name, markers.completed(last))
+        if (described := self._descriptions.of(name)) is None:
+            return await self._plan_rows(session, last, found)
+        head = found.head
+        is_moved = bool(head) and await self._requests.has(name, markers.moved(self._descriptions.cluster, head))
+        theirs = described.properties
+        life = merged(found.properties, theirs, head).life
+        if life > found.properties.life:  # The deletion will open it.
+            found = found._replace(properties=found.properties._replace(closed=False))
+        if is_moved and min(head, last_seq) < described.first_seq:
+            if found.properties.closed and described.first_seq <= last_seq:
+                raise Conflict(CLOSED)
+            plan = SessionPlan(head, head)
+        else:
+            plan = await self._plan_rows(
+                session, last, found, is_deleted_there=is_moved and found.properties.after <= theirs.after
+            )
+        if plan.shift:
+            return plan
+        return plan._replace(done=max(plan.done, described.first_seq - 1), life=life, present_upto=min(head, plan.done))
+
+    async def _plan_rows(
+        self, session: StagedSession, last: StagedMessage, found: MutationResult, *, is_deleted_there: bool = False
+    ) -> SessionPlan:
+        """Apply rules 1 to 4. `is_deleted_there` is true if the session has no deletion but those of the export's system."""
+        name, first_seq, last_seq = session.name, session.first_seq, session.last_seq
         head, deleted = found.head, found.properties.after
         was_completed = found.outcome == MutationOutcome.DONE
         is_revived = deleted >= first_seq and self._is_named(name)
@@ -87,7 +120,7 @@ class Planner:
         if done < last_seq and found.properties.closed:
             raise Conflict(CLOSED)
         # An actor that has run here is not paused before imported calls.
-        if done < last_seq and deleted and not self._is_named(name) and has_calls(self._staging, name):
+        if done < last_seq and deleted and not (is_deleted_there or self._is_named(name)) and has_calls(self._staging, name):
             raise Conflict("is a deleted actor, whose imported calls would run at once: to allow that, name it with --revive")
         if shift and head == deleted:
             self._findings.warn("sessions were deleted, so their rows follow the deleted seqs", session=name)
@@ -187,8 +220,10 @@ class Planner:
             return True
         if not self._is_export:
             return False
+        if self._descriptions.has_edit(stored.session, expected.seq) and expected.body is not None:
+            return True
         if expected.body is None or not stored.edit:
             self._staging.add_edit(stored.session, expected.seq)
         else:
-            self._findings.note("messages that are already edited in this system keep a body that differs from the export", 1)
+            self._findings.note(EDITED_HERE, 1)
         return True

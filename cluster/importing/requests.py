@@ -7,19 +7,18 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import Any, Final, TypeVar
 
+from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, Unavailable, VersionMismatch
-from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.records import Properties, messages_of
-from trilogue.actors.protocol.format.wire_messages import LARGE_VALUES_SINCE, MessageType
-from trilogue.actors.protocol.messages import Message
-from trilogue.actors.protocol.sequencing.mutations import APPEND, DELETE, Mutation, MutationOutcome, MutationResult
-from trilogue.actors.protocol.sequencing.placements import Placement
+from trilogue.actors.protocol.format.wire_messages import LARGE_VALUES_SINCE, ORIGINS_SINCE, MessageType
+from trilogue.actors.protocol.layout import Layout
+from trilogue.actors.protocol.messages import Edit, Message
+from trilogue.actors.protocol.sequencing.mutations import APPEND, DELETE, REPLACE, Mutation, MutationOutcome, MutationResult
+from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER, Placement
 from trilogue.client.calls.large_values import LargeValue, ValueRef
 from trilogue.client.client import Client, parts_of
-from trilogue.client.commits.value_review import freeing_values
 from trilogue.client.connection.queries import needs
-from trilogue.cluster.importing.staging import IMPORT_SENDER
 
 OUTAGE_S_MAX: Final = 120.0
 PAGE_MESSAGES_MAX: Final = 500
@@ -37,11 +36,22 @@ class Requests:
 
     async def place(self, placement: Placement) -> MutationResult:
         """Send a placement."""
-        ask = partial(self._parts.links.ask, placement.session, _read_result, MessageType.PLACE, placement, check=_NEEDS_PLACE)
+        check = _NEEDS_PLACE if placement.origin is None else _needs_origins
+        ask = partial(self._parts.links.ask, placement.session, _read_result, MessageType.PLACE, placement.item, check=check)
         try:
             return await patiently(ask)
         except VersionMismatch as error:  # Waiting would not help.
             raise Unavailable(str(error)) from None
+
+    async def takes_origins(self) -> bool:
+        """Return whether the SessionActors of all partitions accept placements with an `Origin`."""
+        links = self._parts.links
+
+        async def ask(layout: Layout) -> bool:
+            statuses = [await links.ask(log, dict, MessageType.STATUS) for log in layout.logs]
+            return all(status.get("version", 0) >= ORIGINS_SINCE for status in statuses)
+
+        return await patiently(partial(links.across, ask))
 
     async def write_arguments(self, session: str, value: LargeValue) -> None:
         """Store the large arguments of a call that is about to be placed. Raises `VersionMismatch`."""
@@ -74,22 +84,39 @@ class Requests:
 
     async def has_upto(self, session: str, seq: int) -> bool:
         """Return whether the session has a readable message with at most this seq."""
+        head = (await patiently(partial(self._client.heads, [session])))[session]
+        return await self.first_seq(session) <= min(seq, head)
+
+    async def first_seq(self, session: str) -> int:
+        """Return the seq of the session's first readable message, or else the one after its last."""
         try:
-            return bool(await patiently(partial(self._client.history, session, after=0, limit=1)))
+            await patiently(partial(self._parts.history.page, session, 0, 1))
         except HistoryTrimmed as trimmed:
-            head = (await patiently(partial(self._client.heads, [session])))[session]
-            return trimmed.first_available <= min(seq, head)
+            return trimmed.first_available
+        return 1
 
-    async def edit(self, session: str, seq: int, body: bytes | None, form: BodyForm = BodyForm.UNKNOWN) -> None:
-        """Replace a message by a body of this form, or erase it if `body` is None."""
-        if body is None:
-            await patiently(partial(self._client.erase, session, seq, sender=IMPORT_SENDER))
-        else:
-            await patiently(partial(self._replace, session, seq, body, form))
+    async def trim(self, session: str, before: int) -> None:
+        """Trim the messages below this seq."""
+        await patiently(partial(self._client.trim, session, before=before))
 
-    async def _replace(self, session: str, seq: int, body: bytes, form: BodyForm) -> None:
-        async with freeing_values(self._parts, session, seq):
-            await self._parts.mutations.replace(session, seq, body, IMPORT_SENDER, form)
+    async def edits(self, session: str) -> AsyncIterator[Edit]:
+        """Yield the session's edits that are in effect."""
+        bulk = self._parts.tables
+        after: tuple[str, int] | None = session, 0
+        while after is not None:
+            edits, after = await patiently(partial(bulk.with_stores_of, session, partial(bulk.edits, after=after)))
+            for edit in edits:
+                yield edit
+
+    async def erase(self, session: str, seq: int) -> None:
+        """Erase a message, even a trimmed one."""
+        await patiently(partial(self._client.erase, session, seq, sender=IMPORT_SENDER))
+
+    async def replace(self, session: str, seq: int, body: bytes, form: int, sender_id: str, n: int) -> bool:
+        """Replace a message unless this number is used. Return False if the message is gone, or its session is closed."""
+        mutation = Mutation(session, REPLACE, body=body, seq=seq, of_anyone=True, form=form)
+        result = await patiently(partial(self._parts.mutations.numbered, mutation, sender_id, n))
+        return result.outcome not in (MutationOutcome.MISSING, MutationOutcome.CLOSED, MutationOutcome.STALE)
 
     async def delete(self, session: str, if_head: int) -> None:
         """Delete the session, unless it has a later message than the seq `if_head`."""
@@ -109,6 +136,11 @@ class Requests:
 async def patiently(once: Callable[[], Awaitable[T]]) -> T:
     """Repeat a request for as long as a failover can take."""
     return await retry_until(asyncio.get_running_loop().time() + OUTAGE_S_MAX, once)
+
+
+def _needs_origins(connection: Connection) -> None:
+    if connection.version < ORIGINS_SINCE:
+        raise VersionMismatch(f"{connection.peer} is too old to take whole sessions: upgrade trilogue there")
 
 
 def _read_result(item: Any) -> MutationResult:

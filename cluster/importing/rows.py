@@ -7,8 +7,9 @@ from collections.abc import Mapping
 from fnmatch import fnmatchcase
 from typing import Any, Final, NamedTuple
 
-from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, check_sender, check_writable
-from trilogue.actors.protocol.provenance import EDITED, are_structures, json_values
+from trilogue.actors.protocol.format.records import RUN
+from trilogue.actors.protocol.ids import IMPORTED_ID, IMPORTED_TEXT_ID, OUTBOX_ID_HEX_DIGITS, check_sender, check_writable
+from trilogue.actors.protocol.provenance import EDITED, are_structures, form_of, imported_id_of, json_values
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.cluster.export.large_calls import EXPORTED, split_exported
 from trilogue.cluster.importing.columns import ORDER, TEXT, Columns, RecordLayout
@@ -40,7 +41,7 @@ class Row(NamedTuple):
     former_body: bytes | None = None
     former_headers: bytes | None = None
     large_arguments: bytes | None = None  # The value to which `body` refers.
-    is_text: bool = False  # True if `body` is a text that readers would otherwise take for JSON.
+    outbox_id: str = IMPORTED_ID  # It tells readers whether `body` is text or JSON (``provenance``).
     order_time_us: int | None = None  # The send time, if its column is named only as the order. It is not hashed.
 
 
@@ -51,16 +52,16 @@ def _former_body(given: Any, body: bytes) -> bytes | None:
     return None if former == body else former
 
 
-def _is_text_like_json(body: bytes, values: Mapping[str, Any], layout: RecordLayout) -> bool:
-    """Return whether the body parses as JSON, although the input shows that it is text."""
-    text = body.decode(errors="replace")
-    if (parsed := json_values(text, EDITED)) is None:
-        return False
+def _outbox_id(body: bytes, headers: bytes, values: Mapping[str, Any], layout: RecordLayout) -> str:
+    """Return the outbox id under which readers take the body for text or for JSON, as the input shows it."""
+    if (parsed := json_values(body.decode(errors="replace"), EDITED)) is None:
+        return IMPORTED_ID
     if _SENDER_ID.fullmatch(sender_id := str(values.get("sender_id"))):  # A copy is read as its original was.
-        return not values.get("edit") and json_values(text, sender_id) is None
+        return IMPORTED_ID if values.get("edit") else imported_id_of(form_of(RUN, sender_id), body, headers)
     if layout.is_exported or type(values.get("body")) is not str or (place := layout.places.get("body")) is None:
-        return False
-    return (place.column, *place.path)[-1].strip().lower() == TEXT or not are_structures(parsed)
+        return IMPORTED_ID
+    is_text = (place.column, *place.path)[-1].strip().lower() == TEXT or not are_structures(parsed)
+    return IMPORTED_TEXT_ID if is_text else IMPORTED_ID
 
 
 class RowParser:
@@ -125,10 +126,10 @@ class RowParser:
         order = self._order(values.get(ORDER)) if self._columns.named.get(ORDER) else None
         former_body = None if body is None else _former_body(values.get("body"), body)
         sent_at_us = self._sent_at_us(values)
-        is_text = body is not None and not self._columns.members and _is_text_like_json(body, values, layout)
+        outbox_id = IMPORTED_ID if body is None or self._columns.members else _outbox_id(body, headers, values, layout)
         return Row(
             session, seq, sender, is_written, sent_at_us, body, headers, order, former_body, former_headers, large_arguments,
-            is_text, self._times.time_us_if_any(self._columns.time_in_order, values.get(ORDER)),
+            outbox_id, self._times.time_us_if_any(self._columns.time_in_order, values.get(ORDER)),
         )  # fmt: skip
 
     def _name(self, values: Mapping[str, Any], field: str, is_typed: bool) -> str:

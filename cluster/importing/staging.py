@@ -26,8 +26,6 @@ from trilogue.cluster.importing.findings import InputFindings
 from trilogue.cluster.importing.ordering import choose_ordering
 from trilogue.cluster.importing.rows import Row
 
-IMPORT_SENDER: Final = "import"
-"""The sender name for what the import itself adds: fillers for missing seqs, progress markers and edits (``loading``)."""
 FILLERS_PER_SESSION_MAX: Final = 100_000
 SESSIONS_PER_QUERY: Final = 1024
 FINGERPRINT_BYTES: Final = (OUTBOX_ID_HEX_DIGITS - len(RELAYED)) // 2
@@ -37,19 +35,21 @@ _TABLES: Final = """
     PRAGMA cache_size = -32768;
     CREATE TABLE rows (
         file, number, session TEXT, seq, sender TEXT, is_written, sent_at_us, place, body, headers, former_body, former_headers,
-        large_arguments, is_text, order_time_us
+        large_arguments, outbox_id TEXT, order_time_us
     );
     CREATE TABLE messages (session TEXT, seq, fingerprint, row, PRIMARY KEY (session, seq)) WITHOUT ROWID;
     CREATE TABLE sessions (
         name TEXT PRIMARY KEY, first_seq, last_seq, has_seqs,
-        done DEFAULT 0, head DEFAULT 0, shift DEFAULT 0, life DEFAULT 0, is_revived DEFAULT 0, was_completed DEFAULT 0
+        done DEFAULT 0, head DEFAULT 0, shift DEFAULT 0, life DEFAULT 0, is_revived DEFAULT 0, was_completed DEFAULT 0,
+        present_upto DEFAULT 0, is_refused DEFAULT 0
     ) WITHOUT ROWID;
     CREATE TABLE assumed_times (session TEXT, seq, time_us, PRIMARY KEY (session, seq)) WITHOUT ROWID;
     CREATE TABLE edits (session TEXT, seq, PRIMARY KEY (session, seq)) WITHOUT ROWID;
 """
+_IN_ORDER: Final = "CREATE INDEX IF NOT EXISTS in_order ON rows (session, seq, place)"
 _MESSAGES: Final = """
     SELECT m.seq, fingerprint, sender, is_written, sent_at_us, body, coalesce(headers, x''), former_body, former_headers,
-        is_text, coalesce(
+        outbox_id, coalesce(
             sent_at_us, order_time_us, (SELECT time_us FROM assumed_times t WHERE t.session = m.session AND t.seq = m.seq)
         )
     FROM messages m LEFT JOIN rows ON rows.rowid = m.row
@@ -65,6 +65,8 @@ class SessionPlan(NamedTuple):
     life: int = 0
     is_revived: bool = False
     was_completed: bool = False  # True if an earlier life of the session has had the whole input.
+    present_upto: int = 0  # The system has had the input's messages up to this seq. `done` also counts those to skip.
+    is_refused: bool = False  # True after a conflict.
 
 
 _PLAN: Final = ", ".join(f"{field} = ?" for field in SessionPlan._fields)
@@ -92,13 +94,18 @@ class StagedMessage(NamedTuple):
     headers: bytes  # packed
     former_body: bytes | None = None  # as in `Row`
     former_headers: bytes | None = None
-    is_text: bool = False
+    outbox_id: str | None = None  # as in `Row`, and None for a filler
     dated_us: int | None = None  # The send time to store (``dating``), or None for the time of the import.
 
 
 def filler(seq: int, dated_us: int | None = None) -> StagedMessage:
     """Return a filler for a seq below the input's first one."""
     return StagedMessage(seq, b"", None, False, None, None, b"", dated_us=dated_us)
+
+
+def _session(row: Any) -> StagedSession:
+    name, first_seq, last_seq, has_seqs, *plan = row
+    return StagedSession(name, first_seq, last_seq, has_seqs, SessionPlan(*plan))
 
 
 class Staging:
@@ -123,7 +130,7 @@ class Staging:
         values = ((file, number, *row) for number, row in rows)
         columns = (
             "file, number, session, seq, sender, is_written, sent_at_us, body, headers, place, former_body, former_headers, "
-            "large_arguments, is_text, order_time_us"
+            "large_arguments, outbox_id, order_time_us"
         )
         self._database.executemany(f"INSERT INTO rows ({columns}) VALUES (?, ?{', ?' * len(Row._fields)})", values)
 
@@ -133,13 +140,24 @@ class Staging:
             f"UPDATE rows SET {field} = substr({field}, 1, length({field}) - 2) WHERE {field} GLOB '*[0-9].0'"
         )
 
+    def drop_before_gaps(self, first_seqs: Iterable[tuple[str, int]]) -> None:
+        """For each (session, first seq to import), drop the rows before a gap that ends at or below that seq."""
+        query = """
+            DELETE FROM rows WHERE session = ?1 AND seq < (
+                SELECT max(seq) FROM rows r WHERE session = ?1 AND seq <= ?2
+                AND NOT EXISTS (SELECT 1 FROM rows WHERE session = ?1 AND seq = r.seq - 1)
+            )
+        """
+        self._database.execute(_IN_ORDER)
+        self._database.executemany(query, first_seqs)
+
     def arrange(self, on_message: Callable[[], object], *, has_order: bool = False, trusts_seqs: bool = True) -> None:
         """Give every row its seq, and a hash of its session up to that row. Conflicting seqs are recorded as input errors.
 
         `choose_ordering` explains the options.
         """
         database = self._database
-        database.execute("CREATE INDEX in_order ON rows (session, seq, place)")
+        database.execute(_IN_ORDER)
         ordering = choose_ordering(database, self._findings, has_order=has_order, trusts_seqs=trusts_seqs)
         self._findings.check()
         seq = "NULL" if ordering.drops_seqs else "seq"
@@ -195,11 +213,14 @@ class Staging:
         """Yield the sessions in name order. `set_plan` may be called meanwhile."""
         query, above = "SELECT * FROM sessions WHERE name > ? ORDER BY name LIMIT ?", ""
         while page := self._database.execute(query, (above, SESSIONS_PER_QUERY)).fetchall():
-            sessions = [
-                StagedSession(name, first, last, has_seqs, SessionPlan(*plan)) for name, first, last, has_seqs, *plan in page
-            ]
+            sessions = [*map(_session, page)]
             yield from sessions
             above = sessions[-1].name
+
+    def session(self, name: str) -> StagedSession | None:
+        """Return one session, or None if it has no rows."""
+        found = self._database.execute("SELECT * FROM sessions WHERE name = ?", (name,)).fetchone()
+        return _session(found) if found else None
 
     def set_plan(self, session: str, plan: SessionPlan) -> None:
         """Record what must be stored of the session."""
@@ -209,6 +230,11 @@ class Staging:
         """Return one message."""
         [found] = self._database.execute(f"{_MESSAGES} WHERE m.session = ? AND m.seq = ?", (session, seq))
         return StagedMessage._make(found)
+
+    def body(self, session: str, seq: int) -> bytes | None:
+        """Return a message's body, or None if it is erased or has no row."""
+        found = self._database.execute(f"{_MESSAGES} WHERE m.session = ? AND m.seq = ?", (session, seq)).fetchone()
+        return StagedMessage._make(found).body if found else None
 
     def messages(self, session: str, after: int) -> Iterator[StagedMessage]:
         """Yield the session's messages after the seq `after`, in order."""

@@ -24,6 +24,7 @@ from typing import Final, TypeVar
 from trilogue.actors.protocol.errors import ImportConflict, InvalidImport, Unavailable, counted
 from trilogue.actors.protocol.format.handler_sessions import values_of
 from trilogue.actors.protocol.ids import partition_of, sender_id_of
+from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commit_codec import commit_of, pack_commit
@@ -43,7 +44,7 @@ from trilogue.cluster.export.states import pages_of
 from trilogue.cluster.export.target import ExportTarget
 from trilogue.cluster.importing.findings import PROBLEMS_SHOWN_MAX, InputFindings
 from trilogue.cluster.importing.requests import patiently
-from trilogue.cluster.importing.staging import IMPORT_SENDER, Staging
+from trilogue.cluster.importing.staging import Staging
 from trilogue.cluster.importing.state_writing import RecordWriter, append
 from trilogue.durable.bookkeeping.checkpoints import ALWAYS_LISTED, Checkpoint
 from trilogue.durable.bookkeeping.parked_list import commits_of, noted_as_parked

@@ -13,8 +13,8 @@
 6. Within its lifetime, an idempotency key belongs to one message of its session. An alias (a deduplicated send) refers to such
    a message and has the same body, as far as compaction has left the key and the body's digest. A deletion frees its keys, and
    may itself be folded: a fold of the key's first message then stands for it.
-7. A session's revisions are 1, 2, 3 …, and a closed session gets no more messages. Unlike a sender's numbers, mutation
-   numbers may have a gap where an HTTP producer starts a new epoch of its own.
+7. A session's revisions are 1, 2, 3 …, except where an import raises them, and a closed session gets no more messages. Unlike
+   a sender's numbers, mutation numbers may have a gap where an HTTP producer starts a new epoch of its own.
 8. Records may be missing only if a fold covers them (``fold_checker``). A span counts as all its frames.
 
 The checker keeps all sessions, senders and unexpired keys in memory. It also keeps each frame's CRC until all stores have
@@ -56,10 +56,11 @@ from trilogue.actors.protocol.format.records import (
     unpack_record,
 )
 from trilogue.actors.protocol.format.watermarks import NO_WATERMARKS
-from trilogue.actors.protocol.ids import follows, partition_of
+from trilogue.actors.protocol.ids import follows, has_epochs, partition_of, sender_of
 from trilogue.actors.protocol.layout import partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Edit
+from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER
 from trilogue.actors.protocol.timing.log_clock import Times, ago
 from trilogue.cluster.verify.fold_checker import FoldChecker, UnfoldedGap
 
@@ -141,6 +142,7 @@ class PartitionChecker:
         self._last_seq: dict[str, int] = {}
         self._last_n: dict[tuple[str, str], int] = {}
         self._properties: dict[str, Properties] = {}
+        self._placed = "", ""  # The frame and the session of the last marker of an import.
         self._keys = KeyChecker(findings, self._folds)
         self._trims = TrimChecker(findings)
 
@@ -329,6 +331,8 @@ class PartitionChecker:
                 self.findings.aliases += 1
             else:
                 self.findings.skips += 1
+        if has_epochs(record.sender_id) and sender_of(record.sender_id) == IMPORT_SENDER:
+            self._placed = where, session
         key = (session, record.sender_id)
         last_n = self._last_n.get(key, 0)
         if not follows(record.sender_id, last_n, first_n):
@@ -348,7 +352,7 @@ class PartitionChecker:
             self._folds.gap(session, "", UnfoldedGap("revision", where, text, before=record.seq + 1))
         revision = record.properties.revision if isinstance(record, Revised) else record.revision
         text = f"session {session!r}: revision {revision} after {before}"
-        if revision > before + 1:
+        if revision > before + 1 and self._placed != (where, session):
             self._folds.gap(session, "", UnfoldedGap("revision", where, text))
         elif revision <= before:
             self.findings.add("revision", where, text)

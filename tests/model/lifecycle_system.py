@@ -88,7 +88,7 @@ class System:
             StoreConfig=partial(StoreConfig, limits=Limits(journal_file_bytes=8 << 20)),  # Each backup copies whole files.
         ):
             self.test = TestSystem(partitions=partitions, timeout_s=DEADLINE_S)
-        self.client = self.test.client
+        self.client, self.kept = self.test.client, 0
         self.located = LocatedSystem(self.test.address.split(","), self.test.token, None)
 
     def start_workers(self) -> None:
@@ -104,6 +104,7 @@ class System:
 
     def keep(self, session: str, count: int) -> None:
         """Set one retention rule, as a Supervisor does."""
+        self.kept = count
 
         async def plan() -> None:
             for address in self.located.addresses:

@@ -302,6 +302,8 @@ class FakeSessionActor:
                 return [0] * len(sessions)
             case MessageType.STATES, [_, upto, asked]:
                 return [0, upto, [[self._head(session), {}, False, {}, False] for session, _, _ in asked], []]
+            case MessageType.KNOWN, [_, _, start, _]:
+                return [sorted(name for name in cluster.sessions if name >= start), None]
             case MessageType.STATUS, _:
                 return {"keep_s": 0, "keep_bytes": 0}
             case MessageType.EDITS, _:

@@ -491,6 +491,9 @@ CONTINUATIONS_SINCE: Final = 14
 CHOICES_SINCE: Final = 15
 """The first wire version whose workers follow an operator's choice to go on anyway, or to start afresh."""
 
+ORIGINS_SINCE: Final = 15
+"""The first wire version in which a placement may have an `Origin`."""
+
 SLOW_SYNCS_SINCE: Final = 10
 """The first wire version in which STORED may have `sync_us`, and ACKED `pace_us`."""
 

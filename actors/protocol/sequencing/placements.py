@@ -4,14 +4,18 @@ Each placement has a *marker*, which is a fingerprint of the session's imported 
 marker is logged as a sender id, because the log keeps senders permanently. A logged marker therefore proves that this input was
 imported, even after the messages are trimmed. Rules, in the order in which they are applied:
 
-1. If the session has the marker, the outcome is DONE and nothing is logged. A placement without messages is a *probe*: it gets
-   MISSING if the session lacks the marker.
-2. A placement is refused if the session is closed, or does not end at the seq `after`. A message is stored only at the seq that
-   the placement gives it.
-3. The first placement of a session may start at any seq. One record accounts for all lower seqs, which count as trimmed.
-4. Each message gets its sender's next number. A message without a body is logged as erased. A message that keeps the sender id
+1. If the session has the marker, the outcome is DONE and nothing is logged. A placement with neither messages nor an `Origin`
+   is a *probe*: it gets MISSING if the session lacks the marker.
+2. A placement is refused if the session does not end at the seq `after`, or if it would add seqs to a session that stays
+   closed. A message is stored only at the seq that the placement gives it.
+3. The first placement of a session may start at any seq, and so may one with an origin. One record accounts for the skipped
+   seqs, and everything before them counts as trimmed.
+4. Before its messages, a placement merges its origin's properties into the session's (`merged`). Nothing is ever taken back, so
+   an older origin changes nothing. The revision becomes at least the origin's, so that a reader who continues after a revision
+   of that system misses no edit.
+5. Each message gets its sender's next number. A message without a body is logged as erased. A message that keeps the sender id
    of `Client.write` is marked as imported (``headers``).
-5. All records share one frame, and the response waits until that frame is committed, as for a mutation.
+6. All records share one frame, and the response waits until that frame is committed, as for a mutation.
 """
 
 from __future__ import annotations
@@ -22,14 +26,17 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError, UsageError
 from trilogue.actors.protocol.format.headers import check_packed, with_import_mark
-from trilogue.actors.protocol.format.records import EDIT, GONE, REVISED, RUN, SKIP, TRIM, Properties
+from trilogue.actors.protocol.format.records import CLEARED, EDIT, GONE, REVISED, RUN, SKIP, TRIM, Properties
 from trilogue.actors.protocol.ids import check_sender_id, check_writable, has_epochs
-from trilogue.actors.protocol.limits import TIME_END_US, Limits
+from trilogue.actors.protocol.limits import CONTENT_TYPE_BYTES_MAX, TIME_END_US, Limits
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.actors.protocol.sequencing.mutations import MutationOutcome, MutationResult
 
+IMPORT_SENDER: Final = "import"
+"""The sender name for what an import itself adds: fillers for missing seqs, markers and edits."""
 PLACED_SEQ_MAX: Final = 2**53
 """The highest seq that a placement may use. JSON readers cannot represent higher numbers exactly."""
+ORIGIN_MARKERS_MAX: Final = 4
 PLACED_RECORD_BYTES: Final = 704
 """An upper bound on the size of a placement's record, with one timestamp and without a body."""
 
@@ -58,6 +65,13 @@ class PlacedMessage(NamedTuple):
         return (3 if self.body is None else 1) * PLACED_RECORD_BYTES + self.content_bytes
 
 
+class Origin(NamedTuple):
+    """What a session has in the system from which it is moved, besides its messages."""
+
+    properties: Properties
+    markers: list[str]  # Further sender ids to log, unless the session has them.
+
+
 class Placement(NamedTuple):
     """Appends `messages` with the seqs from `first_seq` on, if the session's last seq is `after`."""
 
@@ -66,33 +80,71 @@ class Placement(NamedTuple):
     after: int
     first_seq: int
     messages: list[PlacedMessage]
+    origin: Origin | None = None
+
+    @property
+    def item(self) -> Sequence[Any]:
+        """The array to send. SessionActors before `ORIGINS_SINCE` do not know the last field."""
+        return self if self.origin is not None else self[:-1]
+
+    @property
+    def is_probe(self) -> bool:
+        """Whether it only asks for its marker (rule 1)."""
+        return not self.messages and self.origin is None
+
+    @property
+    def markers(self) -> list[str]:
+        """Its own marker, and those of its origin."""
+        return [self.marker, *(self.origin.markers if self.origin is not None else ())]
 
     @property
     def sender_ids(self) -> list[str]:
         """The senders whose last numbers are needed to decide the placement."""
-        return [*dict.fromkeys([self.marker, *(message.sender_id for message in self.messages)])]
+        return [*dict.fromkeys([*self.markers, *(message.sender_id for message in self.messages)])]
 
     @property
     def size_bytes(self) -> int:
         """An upper bound on the size of the placement's records in a frame."""
-        return 2 * PLACED_RECORD_BYTES + sum(message.size_bytes for message in self.messages)
+        records = 2 if self.origin is None else 6 + len(self.origin.markers)
+        return records * PLACED_RECORD_BYTES + sum(message.size_bytes for message in self.messages)
 
 
 _MESSAGE_SHAPES: Final = [[str, int, bytes, bytes], [str, int, type(None), bytes]]
 
 
+_SHAPES: Final = [[str, str, int, int, list], [str, str, int, int, list, list]]
+
+
+def _origin_of(item: list[Any]) -> Origin:
+    match item:
+        case [[str(kind), bool(), int(), int(), int()] as fields, list(markers)] if (
+            len(kind) <= CONTENT_TYPE_BYTES_MAX
+            and kind.isascii()
+            and kind.isprintable()
+            and all(type(number) is int and 0 <= number <= PLACED_SEQ_MAX for number in fields[2:])
+            and len(markers) <= ORIGIN_MARKERS_MAX
+            and all(type(marker) is str for marker in markers)
+        ):
+            return Origin(Properties._make(fields), markers)
+    raise ProtocolError("a placement has an invalid origin")
+
+
 def placement_of(item: Any, limits: Limits) -> Placement:
     """Parse and validate a placement from an array. Raises `ProtocolError`."""
-    if type(item) is not list or [*map(type, item)] != [str, str, int, int, list]:
+    if type(item) is not list or [*map(type, item)] not in _SHAPES:
         raise ProtocolError("a placement has an unknown shape")
-    session, marker, after, first_seq, items = item
+    session, marker, after, first_seq, items, *more = item
+    origin = _origin_of(more[0]) if more else None
     if not all(type(one) is list and [*map(type, one)] in _MESSAGE_SHAPES for one in items):
         raise ProtocolError("a placement has an unknown shape")
     messages = [*map(PlacedMessage._make, items)]
-    placement = Placement(session, marker, after, first_seq, messages)
-    if not 0 <= after < first_seq <= PLACED_SEQ_MAX + 1 - len(messages) or (after and first_seq != after + 1):
+    placement = Placement(session, marker, after, first_seq, messages, origin)
+    if not 0 <= after < first_seq <= PLACED_SEQ_MAX + 1 - len(messages):
         raise ProtocolError("a placement has invalid seqs")
-    if any(one.sender_id == marker or not 0 <= one.sent_at_us < TIME_END_US for one in messages):
+    if (after and first_seq != after + 1) if origin is None else origin.properties.after >= first_seq:
+        raise ProtocolError("a placement has invalid seqs")
+    markers = placement.markers
+    if any(one.sender_id in markers or not 0 <= one.sent_at_us < TIME_END_US for one in messages):
         raise ProtocolError("a placement has an invalid message")
     if sum(one.size_bytes for one in messages[:-1]) > limits.submit_bytes_max:
         raise ProtocolError("a placement is too large")
@@ -102,7 +154,7 @@ def placement_of(item: Any, limits: Limits) -> Placement:
         check_writable(session)
         # The marker must look like a mutation's sender id, because the sequencer refuses resubmitted runs from such ids.
         # Otherwise, a run sent under the marker would count as a retry, and be compared with every seq that the import skipped.
-        if any(has_epochs(check_sender_id(sender_id)) != (sender_id == marker) for sender_id in placement.sender_ids):
+        if any(has_epochs(check_sender_id(sender_id)) != (sender_id in markers) for sender_id in placement.sender_ids):
             raise ProtocolError("a placement has an invalid outbox id")
     except UsageError as error:
         raise ProtocolError(str(error)) from None
@@ -123,12 +175,12 @@ def decide_placement(
     """Apply a placement to a session's state."""
     if (outcome := _outcome_without_change(placement, head, last_n, properties, body_bytes_max)) is not None:
         return PlacementDecision(MutationResult(outcome, 0, head, 0, properties), [], {})
-    session, marker, _, first_seq, messages = placement
-    skipped = first_seq - 1 - head
-    numbers = {marker: skipped or 1}
-    records: list[tuple[Any, ...]] = [(SKIP, session, marker, 1, now_us)]
-    if skipped:
-        records = [(GONE, session, marker, 1, 1, now_us, skipped, []), (TRIM, session, first_seq, now_us)]
+    session, marker, _, first_seq, messages, _ = placement
+    numbers = {one: 1 for one in placement.markers if not last_n.get(one)}
+    numbers[marker] = first_seq - 1 - head or 1
+    records: list[tuple[Any, ...]] = [(SKIP, session, one, 1, now_us) for one in numbers if one != marker]
+    start, properties = _records_before_messages(placement, properties, now_us)
+    records += start
     erasures: list[tuple[Any, ...]] = []
     seq = first_seq
     for sender_id, of_sender in groupby(messages, lambda one: one.sender_id):
@@ -145,14 +197,47 @@ def decide_placement(
     return PlacementDecision(answer, records + erasures, numbers)
 
 
+def merged(ours: Properties, theirs: Properties, head: int) -> Properties:
+    """Return the properties of a session that ends at `head`, after it has taken those of its origin (rule 4)."""
+    if theirs.life > ours.life and theirs.after >= head:
+        new = theirs._replace(revision=ours.revision)
+    else:  # A deletion in the origin spares the messages that were sent here since.
+        new = ours._replace(after=max(ours.after, theirs.after))
+        if theirs.life == ours.life:
+            new = new._replace(content_type=ours.content_type or theirs.content_type, closed=ours.closed or theirs.closed)
+    return new._replace(revision=max(ours.revision + (new != ours), theirs.revision))
+
+
+def _records_before_messages(placement: Placement, ours: Properties, now_us: int) -> tuple[list[tuple[Any, ...]], Properties]:
+    """Return the records of the marker, the skipped seqs and the origin (rules 3 and 4), and the resulting properties."""
+    session, marker, head, first_seq, _, origin = placement
+    new = ours if origin is None else merged(ours, origin.properties, head)
+    skipped = first_seq - 1 - head
+    records: list[tuple[Any, ...]] = []
+    if ours.closed and skipped:  # No log has seqs of a closed session, so it is deleted first.
+        ours = Properties(after=head, life=new.life, revision=ours.revision + 1)
+        new = new._replace(revision=max(new.revision, ours.revision + 1))
+        records += (TRIM, session, head + 1, now_us), (REVISED, session, ours, now_us)
+    records.append((GONE, session, marker, 1, head + 1, now_us, skipped, []) if skipped else (SKIP, session, marker, 1, now_us))
+    if new.after > ours.after:  # An index recognizes a deletion by this record, directly before the properties.
+        records.append((TRIM, session, new.after + 1, now_us))
+    if new != ours:
+        records.append((CLEARED if ours.after < new.after < head else REVISED, session, new, now_us))
+    if skipped:
+        records.append((TRIM, session, first_seq, now_us))
+    return records, new
+
+
 def _outcome_without_change(
     placement: Placement, head: int, last_n: Mapping[str, int], properties: Properties, body_bytes_max: int
 ) -> MutationOutcome | None:
     if last_n.get(placement.marker):
         return MutationOutcome.DONE
-    if not placement.messages:
+    if placement.is_probe:
         return MutationOutcome.MISSING
-    if properties.closed:
+    new = properties if placement.origin is None else merged(properties, placement.origin.properties, head)
+    is_reopened = new.life > properties.life
+    if (new.closed and placement.messages) or (properties.closed and not is_reopened and placement.first_seq > head + 1):
         return MutationOutcome.CLOSED
     if head != placement.after:
         return MutationOutcome.OVERTAKEN

@@ -62,6 +62,7 @@ from trilogue.actors.protocol.format.records import (
     Revised,
     Run,
     Skip,
+    TrimmedRun,
     Unnumbered,
     readable_run,
 )
@@ -423,7 +424,7 @@ class Sequencer:
         session = placement.session
         size = placement.size_bytes
         # An import probes all its sessions first. If that cached the new ones, each would need a lookup after its eviction.
-        if not placement.messages and states.is_new(session):
+        if placement.is_probe and states.is_new(session):
             return [MutationDecidedEffect(source, Mutation(session), MutationResult(MutationOutcome.MISSING))]
         state = states.find(session)
         unknown = [one for one in placement.sender_ids if state is None or not (state.whole or one in state.last_n)]
@@ -709,8 +710,12 @@ class Sequencer:
         """
         session = record[SESSION]
         self._tails.drop(session)
-        if record[KIND] != GONE:
-            self._states.hot[session].deleted_upto = Revised._make(record).properties.after
+        state = self._states.hot[session]
+        if record[KIND] == GONE:
+            gone = TrimmedRun._make(record)
+            state.committed_seq = gone.first_seq + gone.messages - 1
+        else:
+            state.deleted_upto = Revised._make(record).properties.after
         return RevisionChangedEffect(session, is_gap=record[KIND] == GONE)
 
     def _noted(self, record: tuple[Any, ...]) -> None:

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import time
 
-import pytest
-
 from asgi import AsgiRequest
 from in_process_system import System, in_system
 from trilogue.actors.protocol.format.headers import pack_headers
 from trilogue.actors.protocol.ids import producer_id_of
-from trilogue.actors.protocol.provenance import moved_time_us
 from trilogue.actors.protocol.sequencing.placements import PlacedMessage, Placement
 from trilogue.cluster import App
 from trilogue.cluster.gateway import Gateway
@@ -39,8 +36,3 @@ async def test_a_recent_write_shows_its_time_after_an_import_and_its_numbers_con
     app.on("s")(lambda event, ctx: ctx.send("times", b"%d" % event.sent_at_us))
     async with system.working(app), client.subscribe("times", after=0) as times:
         assert [int((await anext(times)).body) for _ in range(2)] == [hour_ago_us] * 2
-
-
-@pytest.mark.parametrize(("sent_s", "expected_s"), [(99, 99), (101, 101), (40, 100), (160, 100)])
-def test_only_a_delay_or_a_wrong_clock_changes_the_send_time(sent_s: int, expected_s: int) -> None:
-    assert moved_time_us(sent_s * 10**6, 100 * 10**6) == expected_s * 10**6

@@ -142,7 +142,7 @@ def test_reviving_a_session_that_was_only_trimmed_warns(room) -> None:
 
 
 @pytest.mark.parametrize("how", ["delete", "forget"])
-def test_a_second_import_names_the_sessions_that_only_the_source_has_deleted(room, tmp_path, how) -> None:
+def test_a_second_import_repeats_the_deletions_of_the_source(room, tmp_path, how) -> None:
     def export_source() -> None:
         located = LocatedSystem(room.system.address.split(","), room.system.token, None)
         asyncio.run(export(located, str(tmp_path / "export"), ExportSelection([], None, 0), lambda _: None))
@@ -155,8 +155,8 @@ def test_a_second_import_names_the_sessions_that_only_the_source_has_deleted(roo
         for client, session in ((room.client, "only there"), (room.client, "in both"), (target.client, "in both")):
             getattr(client, how)(session)
         export_source()
-        [note] = import_messages(tmp_path / "export").notes
-        assert (note.startswith("these sessions were deleted"), note.endswith(": 'only there'")) == (True, True)
+        assert import_messages(tmp_path / "export").notes == ()
+        assert [one.session for one in target.client.sessions()] == ["kept"]
     with TestSystem():
         assert import_messages(tmp_path / "export").notes == ()
 

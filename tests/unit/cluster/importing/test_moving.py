@@ -76,7 +76,7 @@ def test_grants_and_their_later_changes_move(old, new, tmp_path, monkeypatch) ->
     old.settle()
     new.client.grant("bob", "own")
     assert export_to(old, tmp_path)["grants"] == 3
-    assert format_of(tmp_path) == 4
+    assert format_of(tmp_path) == 5
     assert polars.read_parquet(tmp_path).height == 2
     assert (load(new, tmp_path, dry_run=True).grants, new.client.grants("zoë~")) == (3, {})
     assert [load(new, tmp_path).grants for _ in range(2)] == [3, 0]
@@ -179,8 +179,7 @@ def test_both_reports_count_what_stays_behind(old, new, tmp_path) -> None:
     asyncio.run(create_closed(old, "log"))
     old.settle()
     left = export_to(old, tmp_path / "all")["left_behind"]
-    assert left.keys() & {"states", "other", "read_positions", "grants"} == set()
-    assert (left["content_types"], left["closed"]) == (1, 1)
+    assert left.keys() & {"states", "other", "read_positions", "grants", "content_types", "closed"} == set()
     assert load(new, tmp_path / "all").left_behind == left
     assert load(new, tmp_path / "all", exclude=["Door/*"]).left_behind == left | {"states": 2}
     left = export_to(old, tmp_path / "one", "Door/front")["left_behind"]

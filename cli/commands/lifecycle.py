@@ -217,15 +217,16 @@ def up(
             remembered_apps.check_deployable(settings.data)
         moved = ray_move.move_actors_and_gateways(settings, ray_address, apps, timeout, progress) if move else None
         result = up_down.up(settings, ray_address, timeout, progress)
-        if http:
-            if options is not None and (dropped := gateway.dropped_options(result.run.data, options)):
-                text = f"--http replaces all options of the gateway, which now runs without its former {', '.join(dropped)}"
-                warn(text, SettingsWarning)
-            result = result._replace(http=gateway.replace_gateway_actor(result.run, options))
-        has_workers = result.was_running and moved is None
-        changes = remembered_apps.start_apps(result.run, apps, progress, was_running=has_workers, timeout_s=timeout)
-        if moved is not None:
-            result = result._replace(changed=result.changed | ray_move.finish(moved, timeout, progress))
+        with up_down.reporting_applied_changes(result):
+            if http:
+                if options is not None and (dropped := gateway.dropped_options(result.run.data, options)):
+                    text = f"--http replaces all options of the gateway, which now runs without its former {', '.join(dropped)}"
+                    warn(text, SettingsWarning)
+                result = result._replace(http=gateway.replace_gateway_actor(result.run, options))
+            has_workers = result.was_running and moved is None
+            changes = remembered_apps.start_apps(result.run, apps, progress, was_running=has_workers, timeout_s=timeout)
+            if moved is not None:
+                result = result._replace(changed=result.changed | ray_move.finish(moved, timeout, progress))
     _warn_of(result, is_on_new_ray=ray_address is not None and not has_workers)
     end_with(result.report | changes.report, json, lambda _: _print_started(result, changes))
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -23,7 +24,7 @@ from trilogue.cluster.config.descriptions import grace_in_words
 from trilogue.cluster.config.hosts import is_same_address
 from trilogue.cluster.config.keep_rules import options_text
 from trilogue.cluster.config.placement import machine_of
-from trilogue.cluster.config.settings import Settings, changes, check_running, settings_of
+from trilogue.cluster.config.settings import Settings, changes, check_running, option_text, settings_of
 from trilogue.cluster.config.settings import changed as changed_record
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import (
@@ -67,6 +68,7 @@ from trilogue.cluster.on_ray.startup import (
     start_lock,
     start_system,
 )
+from trilogue.cluster.settings_warnings import SettingsWarning, warn
 from trilogue.cluster.status import gather_running, is_change_complete, leading, record_in
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Progress, run, shell_command_line
@@ -105,6 +107,24 @@ def up(settings: Settings, ray_address: str | None, timeout_s: float, progress: 
     result = _up(settings, ray_address, timeout_s, progress)
     if result.run.started_by == "up":
         result = result._replace(warning="; ".join(filter(None, (result.warning, yield_to_up(settings.data)))))
+    with reporting_applied_changes(result):
+        return _add_copies_and_partitions(result, settings, timeout_s, progress)
+
+
+@contextlib.contextmanager
+def reporting_applied_changes(result: UpResult) -> Iterator[None]:
+    """If a later step of the command fails, warn that the changes in `result` are in force all the same."""
+    try:
+        yield
+    except BaseException:
+        if applied := ", ".join(option_text(name, now) for name, (_, now) in result.changed.items()):
+            warn(f"the command did not finish, but these settings were applied: {applied}", SettingsWarning)
+        if result.warning:
+            warn(result.warning, SettingsWarning)
+        raise
+
+
+def _add_copies_and_partitions(result: UpResult, settings: Settings, timeout_s: float, progress: Progress) -> UpResult:
     # Do not hold the lock meanwhile: another `up` may abandon the division, and `down` may stop the system.
     if settings.copies is not None and _is_adding_copies(result.run):
         add_copies(LocatedSystem.of(result.run), settings, timeout_s, progress)

@@ -10,7 +10,8 @@ import pytest
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.cli import main as cli
 from trilogue.cli.commands import handlers
-from trilogue.cli.operations import certs, gateway_launcher, handler_groups, merged_logs
+from trilogue.cli.operations import certs, gateway_launcher, handler_groups, merged_logs, up_down
+from trilogue.cluster.files import RayRun, RunFile
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.on_ray.former_processes import note_gateway
 from trilogue.testing import TestSystem
@@ -112,3 +113,18 @@ def test_logs_name_a_machine_whose_events_are_missing(system, errors_of, monkeyp
     assert errors_of("logs") == ""
     monkeypatch.setattr(merged_logs, "ask", fail)
     assert errors_of("logs").endswith("does not respond, so its events are missing\n")
+
+
+@pytest.mark.parametrize(("step", "option"), [("grow", ("--partitions", 2)), ("replace_gateway_actor", ("--http", 0))])
+def test_up_names_the_settings_that_it_applied_before_it_failed(errors_of, monkeypatch, tmp_path, step, option) -> None:
+    def refuse(*_):
+        raise Unavailable("two actors are restarting")
+
+    run = RunFile("c", str(tmp_path), "", "launch", RayRun(""))
+    monkeypatch.setattr(up_down, "_up", lambda *_: up_down.UpResult(run, True, "", {"keep_s": (0, 86_400)}))
+    monkeypatch.setattr(LocatedSystem, "of", lambda _: None)
+    monkeypatch.setattr(gateway_launcher, "dropped_options", lambda *_: [])
+    monkeypatch.setattr(up_down if step == "grow" else gateway_launcher, step, refuse)
+    errors = errors_of("up", "--data", tmp_path, "--keep-for", "1d", *option, code=1)
+    assert "these settings were applied: --keep-for 1d" in errors
+    assert "two actors are restarting" in errors

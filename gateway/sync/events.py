@@ -102,12 +102,13 @@ def preview(properties: Properties, message: Message, whole: bytes | None = None
 
 
 def _short_content(whole: bytes) -> bytes:
-    """Encode the shortened values, followed by the field `text` if the message has one."""
+    """Encode the shortened values, followed by the fields `text` and `verbatim` if the message has them."""
     try:
         [message] = value_of(whole)
         values = json_of(_with_short_texts(message["values"]))
         if len(values) <= SHORT_VALUES_BYTES_MAX and value_of(values):  # A number may have overflowed to `Infinity`.
-            return values + (b',"text":%b' % json_of(_with_short_texts(message["text"])) if "text" in message else b"")
+            text = b',"text":%b' % json_of(_with_short_texts(message["text"])) if "text" in message else b""
+            return values + text + (b',"verbatim":true' if "verbatim" in message else b"")
     except (BadRequest, RecursionError):
         pass
     return b"[]"

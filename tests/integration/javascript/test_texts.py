@@ -204,6 +204,8 @@ def test_the_sync_stream_has_every_text_in_its_events_and_previews(site: Site) -
 def test_the_javascript_client_gets_every_text_and_orders_rooms_by_the_original_time(site: Site, tmp_path: Path) -> None:
     (path := tmp_path / "texts.json").write_text(json.dumps(site.texts))
     script = Path(__file__).with_name("texts.test.mjs")
+    site.http.put("stream/corrected", json=["posted"]).raise_for_status()
+    site.scripts.command("send", "corrected", "written").finish()
     run_node_tests(script, GATEWAY_URL=site.gateway.url, TEXTS=str(path), SENT_AT_MS=str(SENT_AT_MS))
 
 

@@ -30,3 +30,27 @@ test("texts are exact, fetched or stored, and an old import is the last room", a
     await changed
   }
 })
+
+test("an edit is shown as its editor wrote it, whoever sent the original", async t => {
+  const client = await connect({ url: process.env.GATEWAY_URL })
+  t.after(() => client.close())
+  const room = "corrected"
+  await client.join(room)
+  await client.send(room, "draft")
+  await client.synced()
+  const shown = async seq => {
+    const { text, value } = (await client.messages(room, { stored: true })).find(one => one.seq === seq)
+    return text ?? value
+  }
+  while ((await client.messages(room)).length < 3) await new Promise(resolve => setTimeout(resolve, 20))
+  for (const seq of [1, 2, 3]) {
+    for (const value of ["see you at 6", '"quoted"', "3.10", 42, [1], { a: 1 }]) {
+      await client.edit(room, seq, value)
+      assert.deepEqual(await shown(seq), value)
+    }
+    const request = { method: "PUT", headers: { "content-type": "application/json" }, body: '"posted"' }
+    assert.ok((await fetch(new URL(`v1/message/${room}/${seq}`, process.env.GATEWAY_URL), request)).ok)
+    await client.edit(room, seq % 3 + 1, "fetches the edits")
+    assert.equal(await shown(seq), '"posted"')
+  }
+})

@@ -22,7 +22,7 @@ import msgpack
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.format.handler_sessions import VALUES, described_by, plain_name, values_of
-from trilogue.actors.protocol.format.records import REPLACED
+from trilogue.actors.protocol.format.records import EDITS
 from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.ids import HIDDEN, RESERVED
 from trilogue.actors.protocol.layout import Layout
@@ -284,7 +284,7 @@ async def _arrivals(access: PartitionAccess, waiting: SeqRange, earlier: Arrival
     unread = waiting._replace(after=max([waiting.after, *(last_seq for last_seq, _, _ in found)]))
     async with aclosing(runs_in(access, [unread])) as runs:
         async for run in runs:
-            kind = SenderKind.CLIENT if run.kind == REPLACED else SenderKind.of(run.sender_id)
+            kind = SenderKind.CLIENT if EDITS[run.kind] == "replaced" else SenderKind.of(run.sender_id)
             if kind is not SenderKind.IMPORT and not any(is_call(run.session, body) for body in run.bodies):
                 kind = SenderKind.CLIENT  # The other kinds matter only for calls.
             add(run.first_seq + len(run.bodies) - 1, kind, run.stored_at_us)

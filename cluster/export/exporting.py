@@ -264,8 +264,8 @@ class _ExportRun:
     async def read_states(self, parts: ClientParts, layout: Layout, selected: ExportScope) -> StateExport | None:
         """Begin to export the states of all sessions that any run has selected. Return None for a restricted token."""
         if parts.links.routes.trust.rights is None:
-            covers = (self.manifest.survey or Survey()).scope.including(selected).predicate()
-            self._states = StateExport(parts, layout, self.target, self.manifest, covers, _outage_deadline)
+            scope = (self.manifest.survey or Survey()).scope.including(selected)
+            self._states = StateExport(parts, layout, self.target, self.manifest, scope, _outage_deadline)
             await self._states.read()
         return self._states
 

@@ -36,8 +36,8 @@ from trilogue.client.commits.timers import first_due_us
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange, SessionBounds
 from trilogue.cluster.export.grants import concurrently
-from trilogue.cluster.export.manifest import ExportedGroup, ExportedStates, ExportManifest
-from trilogue.cluster.export.state_files import BUSY, CROWDED, PAUSES, StateEntry, StreamWriter, digest_of
+from trilogue.cluster.export.manifest import ExportedGroup, ExportedStates, ExportManifest, ExportScope
+from trilogue.cluster.export.state_files import BUSY, CROWDED, PARTIAL, PAUSES, StateEntry, StreamWriter, digest_of
 from trilogue.cluster.export.state_reading import Numbered, RecordReader, last_numbers, numbered, outgoing, without_stored_sends
 from trilogue.cluster.export.target import ExportTarget
 from trilogue.durable.bookkeeping.checkpoints import Checkpoint, checkpoint_of
@@ -67,7 +67,7 @@ def pages_of(items: Sequence[T]) -> Iterator[Sequence[T]]:
 
 
 class StateExport:
-    """Exports the states of the sessions that `covers` accepts: await `read` before the messages, and `finish` after them.
+    """Exports the states of the sessions in `scope`: await `read` before the messages, and `finish` after them.
 
     `deadline` returns until when an unavailable partition is retried.
     """
@@ -78,11 +78,12 @@ class StateExport:
         layout: Layout,
         target: ExportTarget,
         manifest: ExportManifest,
-        covers: Callable[[str], bool],
+        scope: ExportScope,
         deadline: Callable[[], float],
     ) -> None:
         self._partitions = [PartitionAccess(parts, number, layout) for number in range(layout.partitions)]
-        self._covers = covers
+        self._covers = scope.predicate()
+        self._is_partial = not scope.is_everything
         self._deadline = deadline
         numbers = count()
         self._data = StreamWriter(target, lambda: manifest.new_note("states", next(numbers)))
@@ -234,6 +235,7 @@ class StateExport:
                 numbers[to] != n for to, n in state.unsent.items()
             )
             pause = BUSY if has_changed or (has_workers and has_work) else CROWDED if len(arrivals) > ARRIVALS_MAX else ""
+            pause = pause or (PARTIAL if self._is_partial and entry.has_children else "")
             return entry._replace(head=head, arrivals=arrivals[:ARRIVALS_MAX], pause=pause)
 
         return [entry for entry in await concurrently(complete, page) if entry is not None]

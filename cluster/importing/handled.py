@@ -22,7 +22,7 @@ _PAUSED: Final = (
     "earlier release run the calls at once, with their sends. The actors' sessions"
 )
 _INCOMPLETE: Final = "some calls of these actors are missing or erased, so resuming them may build wrong states"
-_AWAITING: Final = "these actors have awaited other actors, so resuming them makes those calls a second time"
+_AWAITING: Final = "these actors have awaited other actors, so resuming them stops before it makes those calls a second time"
 _SCHEDULED: Final = "these actors have schedules, so resuming them may repeat scheduled calls that have already run"
 _SENT: Final = (
     "the input has messages that handlers have sent. A group sends them again if it handles the imported messages that caused "

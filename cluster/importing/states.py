@@ -29,7 +29,7 @@ from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commit_codec import commit_of, pack_commit
 from trilogue.client.commits.commits import AT_ONCE, MOVING, REMOVED, SPAN_US, GroupSessionNames, HandlerCommit, Parked, pack
-from trilogue.client.commits.failures.kept import entries_in
+from trilogue.client.commits.failures.kept import entries_in, log_time_us
 from trilogue.client.commits.failures.notes import Shelf, all_lists, unpack_listed
 from trilogue.client.commits.moves import Moved
 from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions, with_partition_for, workers_of
@@ -175,10 +175,8 @@ class StateImport:
         entries = [entry for page in pages for entry in page]
         wanted = [entry for entry in entries if self._is_wanted(entry.session) and entry.session not in shifted]
         self.left_out = len(entries) - len(wanted)
-        survey = self._manifest.survey
-        is_partial = self.left_out or survey is None or not survey.scope.is_everything
         for entry in wanted:
-            pause = entry.pause or (PARTIAL if is_partial and entry.has_children else "")
+            pause = entry.pause or (PARTIAL if self.left_out and entry.has_children else "")
             self._entries[entry.group][entry.session] = entry._replace(pause=pause)
         for session in shifted.intersection(entry.session for entry in entries):
             self._findings.warn(_SHIFTED, session=session)
@@ -304,7 +302,7 @@ class StateImport:
         if hold > 1:
             await writer.delete_earlier()
         commit = HandlerCommit(entry.cursor) if record is None else await writer.write(record, commit_of(record.commit))
-        commit = commit._replace(alarm_us=entry.due_us, moved=self._moved(entry, hold + 1, upto))
+        commit = commit._replace(alarm_us=entry.due_us, moved=await self._moved(access, names, entry, hold + 1, upto))
         if entry.pause and not commit.needs_operator:
             parked = commit.paused(wall_us()).parked
             assert parked is not None
@@ -314,10 +312,12 @@ class StateImport:
         if hold > 1 and (review := await review_for(access, session, honours_leases=False)) is not None:
             await review.free_all(values_of(session))
 
-    def _moved(self, entry: StateEntry, number: int, upto: int) -> Moved:
+    async def _moved(
+        self, access: PartitionAccess, names: GroupSessionNames, entry: StateEntry, number: int, upto: int
+    ) -> Moved:
         arrivals = [(min(last_seq, upto), kind, stored_at_us) for last_seq, kind, stored_at_us in entry.arrivals]
         may_be_resumed = entry.failures or entry.arrivals
-        until_us = wall_us() + Shelf.ERRORS.kept_us if may_be_resumed else 0
+        until_us = await log_time_us(access, names) + Shelf.ERRORS.kept_us if may_be_resumed else 0
         source, setbacks = self._manifest.cluster, self._manifest.setbacks
         return Moved(source, number, entry.version, _digest_of(entry), upto, setbacks, arrivals, until_us)
 
@@ -375,7 +375,9 @@ async def _create_group(group: ExportedGroup, access: PartitionAccess, names: Gr
     [(number, body)] = await access.newest([names.checkpoints])
     if not number or body == REMOVED:
         frame = await access.committed() if group.skips_older else 0
-        first = Checkpoint(frame, wall_us() // SPAN_US, {}, group.patterns, frame, listed_since=ALWAYS_LISTED)
+        first = Checkpoint(
+            frame, await log_time_us(access, names) // SPAN_US, {}, group.patterns, frame, listed_since=ALWAYS_LISTED
+        )
         await access.write_next(names.checkpoints, number + 1, pack(first))
 
 

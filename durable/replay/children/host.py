@@ -21,6 +21,9 @@ class AwaitingHost(Protocol):
 
     sends: list[Send]  # The current event's sends that have not left.
 
+    def check_new_call(self, call: OutgoingCall) -> None:
+        """Raise `CannotContinue` if the event has already made its calls in another system."""
+
     def early_room(self) -> tuple[int, int]:
         """Return how many bytes and how many sends the call's next commit has left, apart from the journal."""
 

@@ -83,6 +83,7 @@ class CallIssuer:
                 request.is_inserted = False
                 self._attempt.identify(request, index)
                 return index
+            self._host.check_new_call(call)
             if request.is_inserted:
                 await self._attempt.yield_to_stop(request)
             self._turns.check_seqs()

@@ -44,6 +44,7 @@ from trilogue.durable.workers.calls.event_requests import EventRequests
 from trilogue.durable.workers.calls.event_writers import EventWriters
 from trilogue.durable.workers.calls.worker_services import Host
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming
+from trilogue.durable.workers.rules.imports import repeating_text
 from trilogue.durable.workers.values.value_transfers import ValueRead
 
 T = TypeVar("T")
@@ -252,6 +253,11 @@ class CallServices(CommitDraft):
     def awaited_calls(self) -> AwaitedCalls:
         """See `RunningCall`."""
         return self.own_requests().own_awaited(self.chain if self.runner is None else [*self.chain, self.session])
+
+    def check_new_call(self, call: OutgoingCall) -> None:
+        """See `AwaitingHost`."""
+        if self.runner is not None and self.event.seq and is_imported_id(self.sender_id):
+            self.own_requests().refuse_unless_chosen(repeating_text(call))
 
     def handles(self, key: str) -> HandleSteps:
         """See `RunningCall`."""

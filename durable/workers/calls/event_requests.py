@@ -26,6 +26,7 @@ from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.replay.stopping import Stop
 from trilogue.durable.replay.waits import WaitRunner
+from trilogue.durable.retries import ASKS_CHOICE
 from trilogue.durable.workers.calls.step_failures import FailuresHost, StepFailures
 
 
@@ -145,6 +146,14 @@ class EventRequests:
             else:
                 self.attempt.recorder.add(JournalEntry(Kind.STARTED, "", 0, start), is_decisive=host.start != recorded)
                 host.start = start
+
+    def refuse_unless_chosen(self, reason: str) -> None:
+        """Park the event with this reason, unless an operator has let it go on anyway."""
+        journal = self.attempt.journal
+        if journal.get(Kind.CHOSEN, "") is None:
+            if not journal.entries:  # The operator's choice needs a journal to join.
+                self.attempt.recorder.add(JournalEntry(Kind.STARTED, "", 0, NO_START))
+            raise self.attempt.cannot_continue(f"{reason}. {ASKS_CHOICE}")
 
     def copy_message(self) -> bool:
         """Add the event's message to the journal (``long_calls``, rule 37). Return whether it was added."""

@@ -3,7 +3,8 @@
 1. An imported call has already run in another system. An actor that begins with such calls is paused, and an operator decides
    whether they run again. An import of an earlier release announced that they would run, so those calls wait only if the
    actor's first calls are missing.
-2. An imported call that runs again sends nothing, because its sends were imported with their own sessions.
+2. An imported call that runs again sends nothing, because its sends were imported with their own sessions. If it would
+   await a call, which cannot be left out, it is parked instead.
 3. An earlier release imported messages under the sender id of a handler's first sends. A committed send whose number such a
    message has taken is stored under another sender id. That id depends only on the number, so every worker chooses the same.
 4. Rules 1 and 2 do not apply to the messages that were still waiting for a state that has moved (``commits.moves``).
@@ -25,6 +26,7 @@ from trilogue.actors.protocol.ids import (
     sender_of,
 )
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
+from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.commits.commits import DISPLACED_IDENTITIES, MOVING, HandlerCommit, Parked
 from trilogue.client.commits.moves import Arrivals, SenderKind
 from trilogue.durable.workers.rules.effects import PendingRun, SendEffect
@@ -50,6 +52,14 @@ def pause_before(runs: Sequence[PendingRun], cursor: int, now_us: int) -> Parked
 def awaits_decision(commit: HandlerCommit) -> bool:
     """Return whether the actor is paused before its imported calls, or until its state is imported."""
     return commit.parked is not None and commit.parked.reason.startswith((IMPORTED, MOVING))
+
+
+def repeating_text(call: OutgoingCall) -> str:
+    """Return why an imported call is parked before it makes this call (rule 2)."""
+    return (
+        f"this imported call has already run in another system, and would call {call.method} of {call.session!r} a second "
+        "time, with effects and an outcome that may differ. An export with states moves the actor without running it"
+    )
 
 
 def as_arrived(runs: Sequence[PendingRun], arrivals: Arrivals) -> list[PendingRun]:

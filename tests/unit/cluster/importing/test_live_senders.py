@@ -203,10 +203,21 @@ def test_an_actor_whose_first_calls_are_missing_is_named_and_paused(tmp_path, is
             bank.state(new.client, "Account/ann", after=2)
 
 
-def test_an_actor_that_has_awaited_another_is_named(tmp_path) -> None:
+def test_a_rebuild_stops_before_it_makes_an_awaited_call_again(tmp_path) -> None:
     path = moved_bank(tmp_path / "rows", is_awaited=True)
-    with TestSystem():
-        assert import_messages(path, dry_run=True).notes[1].endswith("a second time: 'Account/ann'")
+    with TestSystem(bank) as new:
+        new.allow_failures()
+        assert import_messages(path).notes[1].endswith("a second time: 'Account/ann'")
+        new.settle()
+        for who in ("ann", "bob"):
+            operate("bank", f"Account/{who}", "resume")
+        for try_again in (new.settle, lambda: new.start(bank), lambda: new.retry("Account/ann")):
+            try_again()
+            assert balances(new, "bob") == [31]
+            with pytest.raises(SessionParked, match="would call deposit of 'Account/bob' a second time"):
+                bank.state(new.client, "Account/ann", after=3)
+        new.retry("Account/ann", anyway=True)
+        assert balances(new, "ann", "bob") == [70, 32]
 
 
 def test_calls_are_not_imported_into_a_forgotten_actor(tmp_path) -> None:

@@ -96,6 +96,11 @@ class Observations:
     limit_waits: Counter[tuple[str, str]] = field(default_factory=Counter)  # By the session and the limit's name.
     limited_threads: Counter[int] = field(default_factory=Counter)  # The same waits by their threads, if they have any.
 
+    def note_alarm(self, due_us: int) -> None:
+        """Let the virtual clock stop at this time."""
+        heapq.heappush(self.alarms_us, due_us)
+        self.spans.add(due_us // SPAN_US)
+
     @property
     def limits_wait_for_clock(self) -> bool:
         """Whether a wait for a permit or a named limit may last until the test moves the clock or sends a signal."""
@@ -165,6 +170,12 @@ class _VirtualDispatcher(Dispatcher):
     """
 
     virtual_us: dict[int, int] | None = None
+    on_imported_alarm: Callable[[int], None]
+
+    def loaded(self, handled: HandledSession, number: int, body: bytes | None, head: int) -> None:
+        super().loaded(handled, number, body, head)
+        if (commit := handled.commit) is not None and commit.moved is not None and commit.alarm_us:
+            self.on_imported_alarm(commit.alarm_us)
 
     def _keep(self, handled: HandledSession, run: Run, headers: Sequence[bytes]) -> None:
         if self.virtual_us is not None:
@@ -198,6 +209,7 @@ class ProbedPartition(_PartitionWorker):
         super().__init__(worker, access)
         self._seen = worker.seen
         self._dispatcher.virtual_us = worker.seen.virtual_us
+        self._dispatcher.on_imported_alarm = worker.seen.note_alarm
         self._waits = Counter[HandledSession]()  # How many calls each session awaits.
         self._callees = Counter[tuple[str, str]]()  # How many calls each session awaits from each other session.
         self._sleeps = Counter[HandledSession]()  # How many of each session's branches sleep, or wait for a signal.
@@ -349,8 +361,7 @@ class ProbedPartition(_PartitionWorker):
             if isinstance(effect, SendEffect) and effect.session.startswith(self._names.all_alarms):
                 *_, alarms = effect.send
                 for due_us, _ in map(unpack, alarms):
-                    heapq.heappush(seen.alarms_us, due_us)
-                    seen.spans.add(due_us // SPAN_US)
+                    seen.note_alarm(due_us)
         elif isinstance(effect, WriteBookmarksEffect):
             seen.spans.add(effect.span)
         super()._do(effect)

@@ -128,10 +128,11 @@ class Survey:
 
 @dataclass(frozen=True, slots=True)
 class ExportedGroup:
-    """A group of handlers. `skips_older` is true if it has begun "now"."""
+    """A group of handlers. `skips_older` is true if it has begun "now", and `was_running` if it had workers."""
 
     patterns: tuple[str, ...] = ()
     skips_older: bool = False
+    was_running: bool = False
     is_removed: bool = False
 
 

@@ -91,7 +91,6 @@ class StateExport:
         self._read: dict[tuple[str, str], _ReadState] = {}
         self._groups: dict[str, ExportedGroup] = {}
         self._count = 0
-        self._running: set[str] = set()
         self.paused: dict[str, str] = {}
         """By session: why its state will not continue by itself."""
 
@@ -134,11 +133,7 @@ class StateExport:
     @property
     def warnings(self) -> list[str]:
         """What the user must know before switching to a system that has imported these states."""
-        found = [
-            f"{group} has running workers, so its states may change after this export: before the last export of a move, run "
-            f"`trilogue handlers stop {group}`"
-            for group in sorted(self._running)
-        ]
+        found = []
         for reason, named in groupby(sorted(self.paused.items(), key=itemgetter(1, 0)), itemgetter(1)):
             sessions = [repr(session) for session, _ in named]
             more = f" and {len(sessions) - SESSIONS_NAMED_MAX:,} more" * (len(sessions) > SESSIONS_NAMED_MAX)
@@ -194,9 +189,10 @@ class StateExport:
         checkpoint = checkpoint_of(body, 0)
         known = self._groups.get(group, ExportedGroup())
         patterns = (*dict.fromkeys([*known.patterns, *checkpoint.patterns]),)
-        self._groups[group] = ExportedGroup(patterns, known.skips_older or checkpoint.begin > 0)
-        if has_workers := bool((await retry_until(self._deadline(), access.workers)).get(group)):
-            self._running.add(group)
+        has_workers = bool((await retry_until(self._deadline(), access.workers)).get(group))
+        self._groups[group] = ExportedGroup(
+            patterns, known.skips_older or checkpoint.begin > 0, known.was_running or has_workers
+        )
         handled = [
             one
             for one in sessions

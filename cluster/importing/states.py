@@ -124,6 +124,9 @@ class StateImport:
         await asyncio.to_thread(self._read_index, {one.name for one in staging.sessions() if one.plan.shift})
         for group, entries in self._entries.items():
             await self._for_pages(group, entries.values(), self._plan_page)
+            if self._states.groups.get(group, ExportedGroup()).was_running:
+                text = f"{group} had running workers during the export, so what they have done since is missing"
+                self._findings.warn(f"{text}: before the last export of a move, run `trilogue handlers stop {group}` there")
         here = await patiently(
             partial(self._parts.links.across, lambda layout: PartitionAccess(self._parts, 0, layout).groups())
         )

@@ -9,6 +9,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import tempfile
 from collections.abc import Iterator, Mapping
@@ -172,7 +173,7 @@ class _Document:
                 return
             of_file = self._reading.fraction
             share = of_file()
-            self._reading.fraction = lambda: share * copy.buffer.tell() / size_bytes
+            self._reading.fraction = lambda: share * os.lseek(copy.fileno(), 0, os.SEEK_CUR) / size_bytes
             try:
                 yield from self._wrapped(JsonScanner(iter(partial(copy.read, READ_AHEAD_CHARACTERS), "")), members, key, outer)
             finally:

@@ -233,8 +233,7 @@ class ImportJob:
 
     def _describe(self, staging: Staging, descriptions: Descriptions, *, takes_origins: bool) -> None:
         """Read what an export says about its sessions, unless the options give its rows other sessions or seqs."""
-        named = self._columns.named
-        if (export := self._source.export) is None or any(named.get(field, field) != field for field in ("session", "seq")):
+        if (export := self._source.export) is None or self._is_rearranged:
             return
         if takes_origins:
             descriptions.read(*export, self._is_moved_whole)
@@ -242,8 +241,13 @@ class ImportJob:
         elif export[1].session_files:
             self._findings.warn(_NEEDS_UPGRADE)
 
+    @property
+    def _is_rearranged(self) -> bool:
+        return any(self._columns.named.get(field, field) != field for field in ("session", "seq"))
+
     def _is_moved_whole(self, session: str) -> bool:
-        return self._parser.is_wanted(session) and not any(fnmatchcase(session, pattern) for pattern in self._revived)
+        is_revived = any(fnmatchcase(session, pattern) for pattern in self._revived)
+        return self._parser.is_wanted(session) and not is_revived and not self._is_rearranged
 
     def _sort(self, staging: Staging) -> None:
         rows, named = self._rows_read, self._columns.named
@@ -275,7 +279,7 @@ class ImportJob:
             if (export := self._source.export) is not None:
                 self._grants = GrantImport(client, *export, findings, self._parser.is_wanted, dry_run=self._options.dry_run)
                 await self._grants.check()
-                self._states = StateImport(client, *export, findings, self._parser.is_wanted)
+                self._states = StateImport(client, *export, findings, self._is_moved_whole)
             try:
                 meter.begin("checking", *_share(lambda: loader.checked, staging.session_count, "session"))
                 await loader.check(meter.tick)

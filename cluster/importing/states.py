@@ -60,7 +60,6 @@ _NONE: Final = (
 )
 _OLDER: Final = "these sessions keep the states of a newer export"
 _CHANGED: Final = "these sessions keep their states, because this system has changed them"
-_SHIFTED: Final = "the states of these sessions are not imported, because their messages get other seqs here"
 _OVERTAKEN: Final = "has a state that this system has changed, and the export has later messages for it"
 _STATELESS: Final = "has a state from an earlier export, and this export has later messages for it, but no state"
 _ADVICE: Final = (
@@ -72,7 +71,7 @@ _ADVICE: Final = (
 class StateImport:
     """Imports the states of one export. Await `check` and `hold` before the messages are stored, and `place` afterwards.
 
-    `is_wanted` is false for an excluded session. All steps can raise `Unavailable`.
+    `is_wanted` is false for a session that does not move whole. All steps can raise `Unavailable`.
     """
 
     def __init__(
@@ -121,7 +120,7 @@ class StateImport:
             and (survey.left_behind.get("states") or survey.run != self._manifest.run)
         ):
             self._findings.warn(_NONE)
-        await asyncio.to_thread(self._read_index, {one.name for one in staging.sessions() if one.plan.shift})
+        await asyncio.to_thread(self._read_index)
         for group, entries in self._entries.items():
             await self._for_pages(group, entries.values(), self._plan_page)
             if self._states.groups.get(group, ExportedGroup()).was_running:
@@ -171,18 +170,16 @@ class StateImport:
         except DAMAGED as error:
             raise InvalidImport(f"{self._target.name}: the states are unreadable ({error}): export again") from None
 
-    def _read_index(self, shifted: set[str]) -> None:
+    def _read_index(self) -> None:
         for path in self._states.data:
             self._reading(partial(read_part, self._target, path))
         pages = self._reading(lambda: [*read_stream(self._target, self._states.index, StateEntry)])
         entries = [entry for page in pages for entry in page]
-        wanted = [entry for entry in entries if self._is_wanted(entry.session) and entry.session not in shifted]
+        wanted = [entry for entry in entries if self._is_wanted(entry.session)]
         self.left_out = len(entries) - len(wanted)
         for entry in wanted:
             pause = entry.pause or (PARTIAL if self.left_out and entry.has_children else "")
             self._entries[entry.group][entry.session] = entry._replace(pause=pause)
-        for session in shifted.intersection(entry.session for entry in entries):
-            self._findings.warn(_SHIFTED, session=session)
 
     async def _plan_page(self, access: PartitionAccess, names: GroupSessionNames, page: Sequence[StateEntry]) -> None:
         """Apply rules 1 and 2."""

@@ -13,6 +13,7 @@ from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import polars
 import pytest
@@ -25,6 +26,7 @@ from trilogue.client.direct.write_requests import Writes
 from trilogue.client.sync import with_client
 from trilogue.cluster import ImportReport, import_messages
 from trilogue.cluster.export import state_files
+from trilogue.cluster.export.comparison import compare
 from trilogue.cluster.export.exporting import ExportSelection, export
 from trilogue.cluster.export.states import StateExport
 from trilogue.cluster.export.target import ExportTarget
@@ -151,9 +153,12 @@ def new(old) -> Iterator[TestSystem]:
         yield system
 
 
+def located(system: TestSystem, token: str | None = None) -> LocatedSystem:
+    return LocatedSystem(system.address.split(","), token or system.token, None)
+
+
 def export_to(system: TestSystem, place: Path, *sessions: str, token: str | None = None) -> dict[str, Any]:
-    located = LocatedSystem(system.address.split(","), token or system.token, None)
-    return asyncio.run(export(located, str(place), ExportSelection([*sessions], None, 0), lambda _: None))
+    return asyncio.run(export(located(system, token), str(place), ExportSelection([*sessions], None, 0), lambda _: None))
 
 
 def load(system: TestSystem, place: Path, **options: Any) -> ImportReport:
@@ -453,6 +458,8 @@ def test_a_damaged_file_of_states_is_refused_before_anything_is_stored(old, new,
     old.client.actor(Till, "ann").add(1)
     export_to(old, tmp_path)
     min(tmp_path.glob("*/_states-*")).write_bytes(b"damaged")
+    verified = asyncio.run(compare(located(old), str(tmp_path), mock.MagicMock()))
+    assert [problem["kind"] for problem in verified["problems"]] == ["damaged"]
     with pytest.raises(InvalidImport, match="the states are unreadable"):
         load(new, tmp_path)
     assert new.client.heads(["Till/ann"]) == {"Till/ann": 0}

@@ -19,7 +19,7 @@ from typing import Any
 import typer
 
 from trilogue import client
-from trilogue.actors.protocol.format.stored_kinds import GRANT_KIND, STORED_KINDS, Eraser, Lifetime, Reach, ReadBy
+from trilogue.actors.protocol.format.stored_kinds import STORED_KINDS, Eraser, Lifetime, Moving, Reach, ReadBy
 from trilogue.cli.main import app
 from trilogue.cluster import launch  # noqa: F401  (Defines `NeedsRescue`, which belongs in the hierarchy of errors.)
 from trilogue.cluster.health.kinds import KINDS
@@ -156,6 +156,7 @@ _DIVISIONS = {
     Reach.FIRST_PARTITION: "Stays in partition 0",
     Reach.OWN: "Moves by its name",
 }
+_EXPORTS = {Moving.CARRIED: "Included", Moving.REBUILT: "Written anew by the import"}
 
 
 def stored_data() -> Iterator[str]:
@@ -165,7 +166,7 @@ def stored_data() -> Iterator[str]:
         names = "<br>".join(f"`{name}`" for name in kind.prefixes("GROUP") or [kind.prefix])
         erasers = ", ".join(_ERASERS[one] for one in kind.erased_by) or "Nothing"
         bound = f"{kind.bound} {_LIFETIMES[kind.lifetime]}".strip()
-        export = "Included" if kind is GRANT_KIND else f"Counted as `{kind.left_behind}`"
+        export = _EXPORTS.get(kind.moving, f"Counted as `{kind.left_behind}`")
         yield f"| {' | '.join([names, kind.holds, _READERS[kind.readers], erasers, bound, _DIVISIONS[kind.scope], export])} |"
 
 

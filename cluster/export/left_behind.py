@@ -27,7 +27,7 @@ KINDS: Final = {
     "call_events": "actors' call events",
     "failed_calls": "records of failed calls",
     "large_values": "large values, except as arguments of exported calls",
-    "bookkeeping": "records of groups' progress, parked sessions, workers and classes",
+    "bookkeeping": "records of workers and classes",
     "other": "other internal sessions",
     "grants": "grants",
     "read_positions": "members' read positions",

@@ -23,7 +23,7 @@ from typing import Final, TypeVar
 
 from trilogue.actors.protocol.errors import ImportConflict, InvalidImport, Unavailable, counted
 from trilogue.actors.protocol.format.handler_sessions import values_of
-from trilogue.actors.protocol.ids import partition_of, sender_id_of
+from trilogue.actors.protocol.ids import is_imported_id, partition_of, sender_id_of
 from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.client import Client, parts_of
@@ -38,7 +38,16 @@ from trilogue.client.reading.bulk import SeqRange
 from trilogue.cluster.export.formats import DAMAGED
 from trilogue.cluster.export.grants import concurrently
 from trilogue.cluster.export.manifest import ExportedGroup, ExportedStates, ExportManifest
-from trilogue.cluster.export.state_files import PARTIAL, PAUSES, StateEntry, StateRecord, digest_of, read_part, read_stream
+from trilogue.cluster.export.state_files import (
+    BEHIND,
+    PARTIAL,
+    PAUSES,
+    StateEntry,
+    StateRecord,
+    digest_of,
+    read_part,
+    read_stream,
+)
 from trilogue.cluster.export.state_reading import last_numbers, numbered, outgoing
 from trilogue.cluster.export.states import pages_of
 from trilogue.cluster.export.target import ExportTarget
@@ -188,7 +197,7 @@ class StateImport:
         commits = {entry.session: (number, commit_of(body)) for entry, (number, body) in zip(page, newest, strict=True) if body}
         sends = {one: [numbered(names.sender(one), send) for send in outgoing(commit)] for one, (_, commit) in commits.items()}
         numbers = await last_numbers(access, [one for some in sends.values() for one in some])
-        for entry in page:
+        for entry in await concurrently(partial(_paused_if_behind, access, heads), page):
             session = entry.session
             number, commit = commits.get(session, (0, None))
             moved = commit.moved if commit is not None and commit.moved and commit.moved.number == number else None
@@ -346,6 +355,15 @@ class StateImport:
             return await concurrently(lambda one: patiently(partial(work, *one)), partitions)
 
         return await with_all_partitions(self._parts, group, in_partitions)
+
+
+async def _paused_if_behind(access: PartitionAccess, heads: dict[str, int], entry: StateEntry) -> StateEntry:
+    """Return the entry with a pause if its session has imported messages of which its export knows nothing."""
+    if not entry.pause and heads[entry.session] > entry.head:
+        [runs] = await access.read([SeqRange(entry.session, entry.head, entry.head + 1)])
+        if runs and is_imported_id(runs[0].sender_id):
+            return entry._replace(pause=BEHIND)
+    return entry
 
 
 def _digest_of(entry: StateEntry) -> bytes:

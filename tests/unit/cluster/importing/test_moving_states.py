@@ -426,6 +426,16 @@ def test_an_export_without_states_adds_no_call_to_a_moved_actor(old, new, tmp_pa
         load(new, tmp_path)
 
 
+def test_a_state_that_is_older_than_its_imported_calls_is_paused(old, new, tmp_path) -> None:
+    for place, token in ("states", None), ("rows", new_token(old.token, Rights("reader", read=["*"]))):
+        old.client.actor(Till, "ann").add(1)
+        export_to(old, tmp_path / place, token=token)
+    load(new, tmp_path / "rows")
+    assert [[*load(new, tmp_path / "states").paused] for _ in range(2)] == [["Till/ann"]] * 2
+    new.start(app)
+    assert (total_of(new, "ann"), runs["add"]) == (1, 2)
+
+
 def test_only_selected_states_move_and_a_parent_without_its_child_is_paused(old, new, tmp_path) -> None:
     old.client.actor(Order, "parent").relay.start("child")
     for name in ("ann", "bob"):

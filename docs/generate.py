@@ -156,7 +156,7 @@ _DIVISIONS = {
     Reach.FIRST_PARTITION: "Stays in partition 0",
     Reach.OWN: "Moves by its name",
 }
-_EXPORTS = {Moving.CARRIED: "Included", Moving.REBUILT: "Written anew by the import"}
+_EXPORTS = {Moving.CARRIED: "Included", Moving.REBUILT: "Written again by the import"}
 
 
 def stored_data() -> Iterator[str]:

@@ -32,7 +32,7 @@ PAUSES: Final = {
     PARTIAL: "its unfinished call has called actors that may not have moved with it",
     BEHIND: "an earlier import has stored later messages than its state knows, so resuming it may repeat finished calls",
 }
-"""Why a state does not continue by itself. The keys are stored."""
+"""Why a state does not continue automatically. The keys are stored."""
 
 
 class StateEntry(NamedTuple):

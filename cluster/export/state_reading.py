@@ -60,7 +60,7 @@ async def last_numbers(access: PartitionAccess, wanted: Collection[Numbered]) ->
     by_log = defaultdict[int, list[Numbered]](list)
     for session, sender_id in sorted({*wanted}):
         by_log[access.layout.log_of(session)].append((session, sender_id))
-    found = {}
+    found: dict[Numbered, int] = {}
     for log, left in by_log.items():
         stores = access.parts.tables.stores_of(log)
         done = 0

@@ -56,7 +56,7 @@ class _ReadState(NamedTuple):
     entry: StateEntry
     listed: int  # The number of its commit in the first listing.
     unsent: dict[Numbered, int]  # The last numbers of the senders that have more to send.
-    is_waiting: bool  # It is parked or suspended, so that a worker would not go on with its messages.
+    is_waiting: bool  # It is parked or suspended, so that a worker would not continue with its messages.
     is_claimed: bool
     earlier: Arrivals  # Those of an earlier move.
 
@@ -92,7 +92,7 @@ class StateExport:
         self._groups: dict[str, ExportedGroup] = {}
         self._count = 0
         self.paused: dict[str, str] = {}
-        """By session: why its state will not continue by itself."""
+        """By session: why its state will not continue automatically."""
 
     async def read(self) -> None:
         """Write the records."""

@@ -65,7 +65,7 @@ class ImportReport:
             It is None for other input, and for an export without these counts.
         states: The number of an export's states of actors and handlers that this call placed or replaced. A dry run only counts
             them.
-        paused: By session, why its state does not continue by itself.
+        paused: By session, why its state does not continue automatically.
     """
 
     messages: int

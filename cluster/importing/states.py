@@ -106,7 +106,7 @@ class StateImport:
         self.left_out = 0
         """How many of the export's states this import does not bring."""
         self.paused: dict[str, str] = {}
-        """By session: why its state does not continue by itself."""
+        """By session: why its state does not continue automatically."""
 
     @property
     def changed(self) -> int:

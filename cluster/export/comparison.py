@@ -13,7 +13,7 @@ Every message of every file in the manifest is compared with the stores, column 
 4. Memory holds one page from the stores, a few row groups, and the seq ranges of one partition.
 5. A file that several partitions share is read once for each of them. A division makes the comparison start again.
 6. A grant that was revoked or lowered since the export is a problem. Newer grants are only counted.
-7. The files with states must be intact. Their contents are not compared, because every call changes them.
+7. The files with states and with descriptions of sessions must be intact. Their contents are not compared.
 """
 
 from __future__ import annotations
@@ -53,6 +53,7 @@ from trilogue.cluster.export.manifest import (
     rows_in,
     rows_of,
 )
+from trilogue.cluster.export.sessions import read_session_page
 from trilogue.cluster.export.state_files import read_part
 from trilogue.cluster.export.target import ExportTarget
 from trilogue.cluster.locate import LocatedSystem, client_of
@@ -91,7 +92,7 @@ async def compare(system: LocatedSystem, where: str, bars: Bars) -> dict[str, An
 
         comparison = await parts.links.across(compared_in)
     findings = comparison.findings
-    await asyncio.to_thread(_check_state_files, target, manifest, findings)
+    await asyncio.to_thread(_check_notes, target, manifest, findings)
     await asyncio.to_thread(_report_unlisted_files, target, findings)
     return findings.report(
         time.monotonic() - started,
@@ -104,14 +105,16 @@ async def compare(system: LocatedSystem, where: str, bars: Bars) -> dict[str, An
     )
 
 
-def _check_state_files(target: ExportTarget, manifest: ExportManifest, findings: Findings) -> None:
+def _check_notes(target: ExportTarget, manifest: ExportManifest, findings: Findings) -> None:
     """Apply rule 7."""
-    for path in manifest.state_files:
-        try:
-            read_part(target, path)
-        except DAMAGED as error:
-            kind = "missing" if isinstance(error, FileNotFoundError) else "damaged"
-            findings.add(kind, path, f"it has states, but {one_line(error)}: export again")
+    notes = (manifest.state_files, read_part, "has states"), (manifest.session_files, read_session_page, "describes sessions")
+    for paths, read, what in notes:
+        for path in paths:
+            try:
+                read(target, path)
+            except DAMAGED as error:
+                kind = "missing" if isinstance(error, FileNotFoundError) else "damaged"
+                findings.add(kind, path, f"it {what}, but {one_line(error)}: export again")
 
 
 async def _compare_grants(

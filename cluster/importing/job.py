@@ -104,7 +104,8 @@ def import_messages(
     Each message keeps the seq that it has in the input. If the input has no seqs, each session's messages are numbered in
     order. The whole input and all its sessions are checked before anything is stored. The call may be repeated at any time, and
     stores only the messages that are missing, and none that were deleted. It waits for up to two minutes for a failover.
-    An export also brings its grants and the states of actors and handlers, but never undoes a later change in this system.
+    An export also brings its trims, deletions, edits and grants, and the states of actors and handlers. It never undoes a later
+    change in this system.
 
     Args:
         source: The path or URL of an export, a folder or a file, or "-" for standard input.

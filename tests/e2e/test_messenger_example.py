@@ -8,7 +8,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
@@ -37,7 +37,7 @@ def erasing_soon(self, journal, held, indexes, limits, *more, create=Compactor._
     create(self, journal, held, indexes, dataclasses.replace(limits, erase_every_ms=1_000), *more)
 
 Compactor.__init__ = erasing_soon
-with launch(in_process=True, partitions=2, data="data") as cluster:
+with launch(in_process=True, partitions={partitions}, data="{data}") as cluster:
     print(cluster.address, "is up")
     sys.stdin.read()
 """
@@ -94,27 +94,46 @@ class Member:
         eventually(lambda: self.ask("GET", f"stream/chat/{room}").status_code != 403, DEADLINE_S, "the room is granted")
 
 
-@pytest.fixture(scope="module")
-def messenger() -> Iterator[Messenger]:
-    folder = directory_on_disk("messenger-")
-    with ExitStack() as stack:
-        stack.callback(shutil.rmtree, folder)
-        scripts = stack.enter_context(closing(Scripts(folder)))
-        gateway_port, web_port = unused_port(), unused_port()
-        copy_with_ports(EXAMPLES / "messenger", folder, {4437: gateway_port, 8000: web_port})
-        (folder / "jwt.key").write_text(secrets.token_hex(32) + "\n")
-        url = f"http://127.0.0.1:{web_port}"
-        address = re.search(r"(\S+) is up", scripts.start(SYSTEM).until("is up").output)[1]
-        scripts.environment |= {"TRILOGUE_ADDRESS": address, "TRILOGUE_TOKEN_FILE": str(folder / "data/token")}
-        scripts.environment["no_proxy"] = "127.0.0.1"
-        web = scripts.python("-m", "flask", "--app", "backend", "run", "--port", web_port)
+class Installation:
+    """A copy of the example in a folder of its own."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        self.folder = directory_on_disk("messenger-")
+        stack.callback(shutil.rmtree, self.folder)
+        self.scripts = stack.enter_context(closing(Scripts(self.folder)))
+        self.scripts.environment["no_proxy"] = "127.0.0.1"
+        self._gateway_port, self._web_port = unused_port(), unused_port()
+        copy_with_ports(EXAMPLES / "messenger", self.folder, {4437: self._gateway_port, 8000: self._web_port})
+        (self.folder / "jwt.key").write_text(secrets.token_hex(32) + "\n")
+
+    def launch(self, data: str, partitions: int) -> dict[str, str]:
+        """Start a system, and return the variables that lead to it."""
+        output = self.scripts.start(SYSTEM.format(data=data, partitions=partitions)).until("is up").output
+        address = re.search(r"(\S+) is up", output)[1]
+        return {"TRILOGUE_ADDRESS": address, "TRILOGUE_TOKEN_FILE": str(self.folder / data / "token")}
+
+    @contextmanager
+    def serving(self, system: dict[str, str]) -> Iterator[Messenger]:
+        """Run the back end, a worker and a gateway."""
+        scripts, url = self.scripts, f"http://127.0.0.1:{self._web_port}"
+        scripts.environment |= system
+        web = scripts.python("-m", "flask", "--app", "backend", "run", "--port", self._web_port)
         worker = scripts.command("handlers", "run", "messenger:app")
-        gateway = scripts.command("gateway", "--port", gateway_port, "--key", "jwt.key", "--origin", url)
+        gateway = scripts.command("gateway", "--port", self._gateway_port, "--key", "jwt.key", "--origin", url)
         for program, text in ((web, url), (gateway, "://"), (worker, "messenger")):
             program.until(text)
-        yield Messenger(folder, url, f"http://127.0.0.1:{gateway_port}", scripts, worker)
+        yield Messenger(self.folder, url, f"http://127.0.0.1:{self._gateway_port}", scripts, worker)
         for program in (web, gateway, worker):
             assert "Traceback" not in program.output
+            program.process.terminate()
+            program.process.wait(DEADLINE_S)
+
+
+@pytest.fixture(scope="module")
+def messenger() -> Iterator[Messenger]:
+    with ExitStack() as stack:
+        installation = Installation(stack)
+        yield stack.enter_context(installation.serving(installation.launch("data", 2)))
 
 
 @pytest.fixture(scope="module")
@@ -276,6 +295,63 @@ def test_a_deleted_account_leaves_only_its_id_even_after_interruptions(browser: 
     kim.call("attic", "invite", successor).raise_for_status()
     successor.wait_for("attic")
     assert [one.say("attic", "hello").status_code for one in (successor, gone)] == [204, 403]
+
+
+def test_a_move_to_one_partition_changes_nothing_for_two_open_browsers(browser: Browser) -> None:
+    def move() -> None:
+        installation.scripts.command("export", "--to", "moved", **old).finish()
+        installation.scripts.command("import", "moved", **new).finish()
+
+    def seen(messenger: Messenger) -> list:
+        members = [Member(messenger, name) for name in ("ann", "bob")]
+        return [[one.ask("GET", path).json() for path in ("badges", "unread", f"grants/{one.id}")] for one in members]
+
+    def shows_rooms(page: Page, *texts: str) -> None:
+        buttons = page.locator("#rooms button").all_inner_texts
+        eventually(lambda: sorted(buttons()) == [*texts], DEADLINE_S, lambda: str(buttons()))
+
+    with ExitStack() as stack:
+        installation = Installation(stack)
+        old, new = installation.launch("old", 4), installation.launch("new", 1)
+        with installation.serving(old) as messenger:
+            ann, bob = (visit(browser, messenger, name) for name in ("ann", "bob"))
+            founder, member, gone = (Member(messenger, name) for name in ("ann", "bob", "cy"))
+            gone.found("board", founder, member)
+            founder.found("quiet", member)
+            founder.found("tea", member)
+            for room, text in ("board", "salaries"), ("quiet", "old"), ("quiet", "older"), ("tea", "one"), ("tea", "two"):
+                founder.say(room, text).raise_for_status()
+            member.ask("POST", "read", {"chat/quiet": 2}).raise_for_status()
+            move()
+            gone.web("DELETE", "account")
+            founder.ask("PUT", "message/chat/board/1", {"text": "wages"}).raise_for_status()
+            installation.scripts.command("trim", "chat/quiet", "--before", 3).finish()
+            for page in (ann, bob):
+                page.get_by_role("button", name="board").click()
+                shows(page, "#messages li", "ann: wages")
+            shows_rooms(bob, "board (0)", "quiet (0)", "tea (2)")
+            eventually(lambda: member.ask("GET", "badges").json()["chat/board"] == 0, DEADLINE_S, "the position is stored")
+            before = seen(messenger)
+        enter(ann, "#say", "still there?")
+        shows(ann, "#messages li", "ann: wages", "still there? (waiting)")
+        move()
+        for page in (ann, bob):
+            page.context.set_offline(True)
+        with installation.serving(new) as messenger:
+            assert seen(messenger) == before
+            for page in (ann, bob):
+                page.context.set_offline(False)
+                shows(page, "#state", "online")
+                shows(page, "#messages li", "ann: wages", "ann: still there?")
+            shows_rooms(ann, "board (0)", "quiet (0)", "tea (0)")
+            shows_rooms(bob, "board (0)", "quiet (0)", "tea (2)")
+            founder.say("quiet", "new").raise_for_status()
+            shows_rooms(bob, "board (0)", "quiet (1)", "tea (2)")
+            stranger = visit(browser, messenger, "eve")
+            enter(stranger, "#create", "board")
+            shows(stranger, "#problem", "this name is taken")
+            enter(ann, "#remove", "bob")  # Ann owns the room since its founder has gone.
+            shows_rooms(bob, "quiet (1)", "tea (2)")
 
 
 def test_the_packed_client_runs_the_node_example_outside_the_checkout(messenger: Messenger, tmp_path: Path) -> None:

@@ -94,16 +94,9 @@ class Model:
         kept = {(name, seq): self.sessions[name].rows.get(seq) for name, seq in earlier}
         return {place: row for place, row in kept.items() if row} | self.readable()
 
-    def moved(self, exported: Rows) -> Model:
-        """Return the model of a new system that has imported an export of this one, and has then started its workers."""
+    def moved(self) -> Model:
+        """Return the model of a new system that has imported an export of this one."""
         new = Model()
         new.positions = self.positions
-        for (name, seq), row in sorted(exported.items()):
-            session = new.sessions[name]
-            if not session.head:
-                session.first, session.head = seq, seq - 1
-            session.rows |= {missing: Row("import", None) for missing in range(session.head + 1, seq)}
-            session.rows[seq], session.head = row, seq
-        for order in new.sessions["order"].rows.values():
-            new._mail(order)
+        new.sessions |= {name: replace(session, keys={}, files=set()) for name, session in self.sessions.items()}
         return new

@@ -28,7 +28,6 @@ from trilogue.cluster.export.datasets import plan_after
 from trilogue.cluster.export.exporting import ExportSelection, export
 from trilogue.cluster.gateway import Gateway
 from trilogue.cluster.locate import LocatedSystem, connection_to
-from trilogue.durable.management import operator_commands
 from trilogue.testing import TestSystem, in_process
 
 COLUMNS = ["session", "seq", "sender", "body"]
@@ -94,13 +93,6 @@ class System:
     def start_workers(self) -> None:
         self.test.start(shop, bank)
         self.test.settle()
-
-    def resume(self, session: str) -> None:
-        async def order() -> None:
-            async with self.test.async_client() as client:
-                await operator_commands.order(client, "bank", session, "resume")
-
-        asyncio.run(order())
 
     def keep(self, session: str, count: int) -> None:
         """Set one retention rule, as a Supervisor does."""

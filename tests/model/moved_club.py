@@ -199,7 +199,7 @@ class User:
 
     def schedule(self):
         when = self.random.choice([{"after": 2_500}, {"every": 1_700}, None])
-        return self.account.earn.schedule(**when)(1_000) if when else self.account.earn.unschedule()
+        return (self.account.earn.schedule(**when)(1_000) if when else self.account.earn.unschedule()).seq
 
     def forget(self):
         return self.client.forget(self.random.choice([f"Account/{self.member}", f"~read/{self.member}", self.room]))

@@ -212,21 +212,16 @@ class Run:
         self.system.start_workers()
 
     def move(self) -> None:
-        """Continue on a new system, with the export's messages."""
+        """Continue on a new system, with all that the export has."""
         self.continue_export()
         exported = self.resumables["export"]
-        if not exported.rows:
-            return
         self.system.test.close()
         self.system = System(self.folder, partitions=self.choose([1, 2, 3]))
         import_messages(exported.handle, progress=lambda _: None)
-        self.model = self.model.moved(exported.rows)
+        self.model = self.model.moved()
         self.kept, self.files, self.backup = 0, [], None
         self.resumables = {kind: Resumable() for kind in self.resumables}
         self.system.start_workers()
-        for who in ACCOUNTS:
-            if self.model.sessions[f"Account/{who}"].head:
-                self.system.resume(f"Account/{who}")
 
     # ------------------------------------------------------------------ checking
 

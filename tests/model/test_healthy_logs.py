@@ -38,15 +38,16 @@ from trilogue.actors.protocol.format.records import (
     Expiry,
     ExpiryRule,
     LowWatermark,
+    Properties,
     TrimRecord,
     pack_records,
 )
 from trilogue.actors.protocol.format.spans import ChainFollower, expanded, span_of
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.ids import RELAYED
+from trilogue.actors.protocol.ids import RELAYED, sender_id_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.mutations import APPEND, CREATE, DELETE, REPLACE, Mutation, number_of
-from trilogue.actors.protocol.sequencing.placements import PlacedMessage, Placement
+from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER, Origin, PlacedMessage, Placement
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import LogRecordEvent, NumbersAbandonedEvent
 from trilogue.actors.protocol.timing.log_clock import ago
@@ -60,7 +61,7 @@ SENDERS = [f"{name}/{number:032x}" for number, name in enumerate(["ann", "bob"],
 PRODUCER = "web/" + RELAYED.ljust(32, "0")
 WEIGHTS = {
     "send": 20, "send_with_keys": 30, "abandon": 2, "edit": 3, "erase": 6, "trim": 2, "delete": 3, "clear": 2, "close": 1,
-    "append_batch": 2, "import_": 2,
+    "append_batch": 2, "import_": 2, "move": 2,
 }  # fmt: skip
 
 
@@ -199,6 +200,18 @@ class History:
         head = self.look(session).head
         messages = [PlacedMessage(f"cy/{3:032x}", 1, self.rng.choice([bytes(900), None]), b"") for _ in range(3)]
         placement = Placement(session, f"{self.epochs}{PRODUCER}", head, head + 1 if head else 7, messages)
+        self.sequencer.place(None, placement, self.now_us)
+
+    def move(self, session):
+        """Place what a later round of a move may bring: skipped seqs, a deletion and a higher revision."""
+        self.epochs += 1
+        now = self.look(session)
+        first_seq = now.head + self.rng.choice([1, 1, 5])
+        after = self.rng.choice([0, self.rng.randrange(first_seq), first_seq - 1])
+        theirs = Properties("", False, after, now.properties.life + self.rng.randrange(2), now.properties.revision + 3)
+        messages = [PlacedMessage(f"cy/{3:032x}", 1, self.rng.choice([bytes(900), None]), b"")] * self.rng.choice([0, 3])
+        marker, moved = (sender_id_of(IMPORT_SENDER, f"{RELAYED}{2 * self.epochs + k:020x}") for k in range(2))
+        placement = Placement(session, marker, now.head, first_seq, messages, Origin(theirs, [moved]))
         self.sequencer.place(None, placement, self.now_us)
 
     @cached_property

@@ -27,6 +27,8 @@ PARTS = {
         *files("fault", "kills lost_machine handlers_under_kills long_calls_under_kills"),
         "model/test_random_resumptions.py::test_no_history_of_the_agency",
         "model/test_keys_after_setbacks.py::test_a_restore_with_a_clock",
+        "model/test_random_moves.py::test_users_see_what_they_saw_before_a_move",
+        "model/test_random_moves.py::test_each_exception_of_the_manual_is_real",
         "simulation/test_simulation.py::test_no_seeded_run_violates_a_guarantee",
         "simulation/test_real_shells.py::test_real_calls_keep_their_guarantees",
         "simulation/test_real_shells.py::test_real_gateways_behave_like_the_reference_model",

@@ -7,23 +7,21 @@ import json
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 from unittest import mock
 
 import polars
 import pytest
 
+from moving import export_to, load, located
 from trilogue.actors.protocol.format.stored_kinds import STORED_KINDS
 from trilogue.actors.protocol.sequencing.mutations import CREATE, Mutation
 from trilogue.client import InvalidImport, Rights, new_token
 from trilogue.client.client import Client, parts_of
-from trilogue.cluster import App, Context, ImportReport, import_messages
+from trilogue.cluster import App, Context
 from trilogue.cluster.export import grants
 from trilogue.cluster.export.comparison import compare
-from trilogue.cluster.export.exporting import ExportSelection, export
 from trilogue.cluster.export.left_behind import KINDS, kind_of
 from trilogue.cluster.export.target import ExportTarget
-from trilogue.cluster.locate import LocatedSystem
 from trilogue.testing import TestSystem
 
 app = App("rooms")
@@ -37,14 +35,6 @@ class Door:
     def admit(self, ctx: Context, member: str) -> None:
         self.opened += 1
         ctx.grant(member, "tea")
-
-
-def located(system: TestSystem, token: str | None = None) -> LocatedSystem:
-    return LocatedSystem(system.address.split(","), token or system.token, None)
-
-
-def export_to(system: TestSystem, place: Path, *sessions: str, token: str | None = None) -> dict[str, Any]:
-    return asyncio.run(export(located(system, token), str(place), ExportSelection([*sessions], None, 0), lambda _: None))
 
 
 def format_of(place: Path) -> int:
@@ -64,10 +54,6 @@ def old() -> Iterator[TestSystem]:
 def new(old) -> Iterator[TestSystem]:
     with TestSystem(partitions=3) as system:
         yield system
-
-
-def load(system: TestSystem, place: Path, **options: Any) -> ImportReport:
-    return import_messages(place, address=system.address, token=system.token, **options)
 
 
 def test_grants_and_their_later_changes_move(old, new, tmp_path, monkeypatch) -> None:

@@ -21,7 +21,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from trilogue import App, Context, RetryPolicy, SyncClient, launch, retried
+from trilogue import App, Context, RetryPolicy, SyncClient, TrilogueError, launch, retried
 from trilogue.cluster import import_messages
 from trilogue.cluster.backups.places import Directory
 from trilogue.cluster.backups.restore import restore_backup
@@ -245,26 +245,47 @@ def test_a_copy_of_a_data_directory_has_new_keys_but_a_renamed_one_does_not(tmp_
     assert provider.mixed_up == []
 
 
-def test_after_a_move_imported_messages_keep_their_keys_and_no_other_gets_one_that_was_used(tmp_path, monkeypatch):
+@pytest.mark.parametrize("has_states", [False, True])
+def test_after_a_move_imported_messages_keep_their_keys_and_no_other_gets_one_that_was_used(tmp_path, monkeypatch, has_states):
     def move(source: Path, target: Path) -> None:
         """Move the invoices. Then handle an invoice and a payment in the old system, and others in the new one."""
         where = f"{source} export"
         with running(source, monkeypatch) as client, app.start():
-            client.send("invoices", f"moved from {source.name}".encode())
+            app.state(client, "invoices", after=client.send("invoices", f"moved from {source.name}".encode()))
             run(export(locate(None, source), where, ExportSelection(["invoices"], None, 0), Mock()))
             client.actor(Account, "ann").pay(f"payment in {source.name}")
             client.send("invoices", f"left in {source.name}".encode())
             until(lambda: provider.keys[f"left in {source.name}"])
         with running(target, monkeypatch) as client, app.start():
-            import_messages(where)
+            import_messages(where, revive=[] if has_states else ["*"])  # A revived session gets only its rows.
             client.actor(Account, "ann").pay(f"first payment in {target.name}")
             client.send("invoices", f"new in {target.name}".encode())
             until(lambda: provider.keys[f"new in {target.name}"])
 
     move(tmp_path / "a", tmp_path / "b")
-    assert provider.keys["moved from a"] == ["bank/invoices/1"] * 2
+    assert provider.keys["moved from a"] == ["bank/invoices/1"] * (1 if has_states else 2)
     move(tmp_path / "b", tmp_path / "c")
     assert provider.mixed_up == []
+
+
+def test_calls_that_fail_or_wait_between_two_rounds_of_a_move_keep_their_keys(tmp_path, monkeypatch):
+    def move() -> None:
+        with running(tmp_path / "old", monkeypatch):
+            run(export(locate(None, tmp_path / "old"), str(tmp_path / "export"), ExportSelection([], None, 0), Mock()))
+        with running(tmp_path / "new", monkeypatch):
+            import_messages(tmp_path / "export")
+
+    move()
+    with running(tmp_path / "old", monkeypatch) as client:
+        with app.start(), pytest.raises(TrilogueError, match="failed once"):
+            client.actor(Account, "ann").pay_and_fail("failed once")
+        client.actor(Account, "ann").pay.send("waiting")
+    move()
+    provider.is_refusing = False
+    with running(tmp_path / "new", monkeypatch) as client, app.start():
+        app.resume(client, app.calls(client, status="failed"))
+        assert client.actor(Account, "ann").pay("new").startswith("bank/Account/ann/4.")
+    assert (provider.keys["failed once"], provider.keys["waiting"]) == (["bank/Account/ann/1"] * 2, ["bank/Account/ann/2"])
 
 
 def test_a_stamp_survives_the_resumption_of_a_scheduled_call_and_a_rebuild(tmp_path, monkeypatch):

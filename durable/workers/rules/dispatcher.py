@@ -19,7 +19,8 @@ and each of them may stop at any point. Work is then duplicated, but takes effec
    caller. If there is no dead-letter session and no caller, the session is parked instead. A session is also parked if its next
    message was trimmed, or if its event needs other code. Messages that were deleted with their session are skipped.
 7. A session without a commit starts at its first untrimmed message, or at the first message after the group's starting frame.
-   If this worker is the first to see the session's message 1, no commit can exist yet, so none is loaded.
+   If this worker is the first to see the session's message 1, no commit can exist yet, so none is loaded. Only an import
+   writes a commit before the messages.
 8. Only commits below the newest one are trimmed. They are trimmed from time to time, and at once when a handler clears its
    `dict` state. A commit keeps its predecessor's results, unless the predecessor has archived them.
 
@@ -60,7 +61,7 @@ from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.format.records import ERASED, RUN, RUN_FIELDS, Run, headers_of
 from trilogue.actors.protocol.format.wire_messages import Code
-from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, sender_id_of, sender_of
+from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, is_imported_id, sender_id_of, sender_of
 from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.provenance import original_times_us
@@ -310,7 +311,8 @@ class Dispatcher:
         if handled.begins_after is None or run.first_seq <= handled.begins_after:
             handled.begins_after = run.first_seq - 1
             handled.begins_above = arrival.above
-            if run.first_seq == 1 and arrival.is_unseen and handled.commit is None and handled.phase is READY:
+            is_first = run.first_seq == 1 and arrival.is_unseen and not is_imported_id(run.sender_id)
+            if is_first and handled.commit is None and handled.phase is READY:
                 handled.commit, handled.is_new = _NO_COMMIT, True
         if (last_seq := run.first_seq + len(run.bodies) - 1) > handled.head:
             handled.head = last_seq
@@ -363,6 +365,8 @@ class Dispatcher:
         handled = self._idle.pop(session, None)
         if handled is not None:
             self._idle_bytes -= handled.commit_bytes
+            if (commit := handled.commit) is not None and commit.moved is not None and commit.moved.number == handled.number:
+                handled.is_stale = True  # A later import may have replaced it, and its messages may overtake its wake-up.
         else:
             handled = HandledSession(session, *self._names.commits_and_sender(session), handler)
         handled.enter(READY)

@@ -17,7 +17,6 @@ from trilogue.actors.protocol.rights import Rights
 from trilogue.client import Client, ImportConflict, SessionParked, UsageError
 from trilogue.client.commits import commits
 from trilogue.cluster import App, Context, import_messages, read_only
-from trilogue.cluster.importing import loading
 from trilogue.durable.management import operator_commands
 from trilogue.durable.workers.rules import dispatcher
 from trilogue.testing import TestSystem
@@ -61,7 +60,7 @@ def order(event, ctx) -> None:
 def earlier_release() -> Iterator[None]:
     """Give imported messages and a handler's first sends the sender id that earlier releases gave to both."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(loading, "IMPORTED_ID", EARLIER_ID)
+        patch.setattr("trilogue.cluster.importing.rows.IMPORTED_ID", EARLIER_ID)
         patch.setattr(commits, "FIRST_IDENTITY", 1, raising=False)
         patch.setattr(commits, "FORMER_IDENTITY", -1, raising=False)
         patch.setattr(dispatcher, "displaced_writes", lambda *_: [], raising=False)

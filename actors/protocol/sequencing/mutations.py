@@ -78,7 +78,7 @@ class Mutation(NamedTuple):
     of_anyone: bool = False  # True if the replaced message may belong to another sender.
     headers: bytes = b""  # The packed headers of an appended message.
     batch: Sequence[Sequence[bytes]] = ()  # [body, packed headers] of each message to append, instead of `body` and `headers`
-    form: int = BodyForm.UNKNOWN  # The `BodyForm` of a replacing body.
+    form: int = 0  # The `BodyForm` of a replacing body.
 
     @property
     def item(self) -> Sequence[Any]:

@@ -72,7 +72,7 @@ async def edit(client: Client, ask: Ask, party: str, session: str, seq: int, bod
     if party == "python":
         await client.replace(session, seq, body)
     elif party == "import":
-        await Requests(client).edit(session, seq, body, BodyForm.TEXT)
+        await parts_of(client).mutations.replace(session, seq, body, "import", BodyForm.TEXT)
     else:
         query = "?form=value" if party == "browser" else ""
         assert (await ask("PUT", f"message/{session}/{seq}{query}", b"[%b]" % body)).status == 204

@@ -48,6 +48,7 @@ CLIENT_NAMES = {
     "Ack",
     "Edit",
     "SessionInfo",
+    "Badge",
     "Message",
     "Limits",
     "DEFAULT_LIMITS",

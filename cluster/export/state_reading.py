@@ -100,7 +100,7 @@ async def without_stored_sends(
     return commit._replace(sends=sends, parked=parked, headers=headers, call_seqs=call_seqs)
 
 
-class RecordReader:
+class StateRecordReader:
     """`internal` has the partition's internal sessions that have messages, and `values` those of values by `values_of`."""
 
     def __init__(

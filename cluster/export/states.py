@@ -38,7 +38,14 @@ from trilogue.client.reading.bulk import SeqRange, SessionBounds
 from trilogue.cluster.export.grants import concurrently
 from trilogue.cluster.export.manifest import ExportedGroup, ExportedStates, ExportManifest, ExportScope
 from trilogue.cluster.export.state_files import BUSY, CROWDED, PARTIAL, PAUSES, StateEntry, StreamWriter, digest_of
-from trilogue.cluster.export.state_reading import Numbered, RecordReader, last_numbers, numbered, outgoing, without_stored_sends
+from trilogue.cluster.export.state_reading import (
+    Numbered,
+    StateRecordReader,
+    last_numbers,
+    numbered,
+    outgoing,
+    without_stored_sends,
+)
 from trilogue.cluster.export.target import ExportTarget
 from trilogue.durable.bookkeeping.checkpoints import Checkpoint, checkpoint_of
 
@@ -105,7 +112,7 @@ class StateExport:
             for bounds in (one for one in internal.values() if one.session.startswith(VALUES)):
                 values[bounds.session[:_VALUES_OF_ACTOR_CHARACTERS]].append(bounds)
             for names in map(access.names_of, groups):
-                reader = RecordReader(access, names, internal, values)
+                reader = StateRecordReader(access, names, internal, values)
                 failures = await retry_until(self._deadline(), reader.listed_failures)
                 heads = {name: one.last_seq for name, one in internal.items() if name.startswith(names.all_commits)}
                 for page in pages_of(await self._sessions_of(access, names, heads)):
@@ -157,7 +164,7 @@ class StateExport:
         return [one for one in owners if one not in digests and self._covers(one) and names.commits(one) in commits]
 
     async def _read_page(
-        self, access: PartitionAccess, names: GroupSessionNames, reader: RecordReader, sessions: Sequence[str]
+        self, access: PartitionAccess, names: GroupSessionNames, reader: StateRecordReader, sessions: Sequence[str]
     ) -> list[tuple[_ReadState, bytes]]:
         found: dict[str, tuple[_ReadState, bytes]] = {}
 

@@ -165,7 +165,7 @@ async def _states(stores: PartitionStores, sessions: list[str]) -> list[Exported
 
     def read(response: Any) -> list[Any]:
         match response:
-            case [_, _, [_, *_] as states, *_]:
+            case [_, _, list(states), *_] if states:
                 return states
         raise ProtocolError("the response to STATES is malformed")
 

@@ -18,20 +18,19 @@ from unittest import mock
 import polars
 import pytest
 
+from moving import export_to, load, located
 from trilogue import App, Context, DurableList
 from trilogue.client import CallFailed, ImportConflict, InvalidImport, Rights, SessionParked, UsageError, new_token
 from trilogue.client.client import parts_of
 from trilogue.client.commits.partition_io import access_to
 from trilogue.client.direct.write_requests import Writes
 from trilogue.client.sync import with_client
-from trilogue.cluster import ImportReport, import_messages
+from trilogue.cluster import ImportReport
 from trilogue.cluster.export import state_files
 from trilogue.cluster.export.comparison import compare
-from trilogue.cluster.export.exporting import ExportSelection, export
 from trilogue.cluster.export.states import StateExport
 from trilogue.cluster.export.target import ExportTarget
 from trilogue.cluster.importing.state_writing import RecordWriter
-from trilogue.cluster.locate import LocatedSystem
 from trilogue.durable.management.operator_commands import order
 from trilogue.testing import TestSystem
 
@@ -151,18 +150,6 @@ def old() -> Iterator[TestSystem]:
 def new(old) -> Iterator[TestSystem]:
     with TestSystem(partitions=3) as system:
         yield system
-
-
-def located(system: TestSystem, token: str | None = None) -> LocatedSystem:
-    return LocatedSystem(system.address.split(","), token or system.token, None)
-
-
-def export_to(system: TestSystem, place: Path, *sessions: str, token: str | None = None) -> dict[str, Any]:
-    return asyncio.run(export(located(system, token), str(place), ExportSelection([*sessions], None, 0), lambda _: None))
-
-
-def load(system: TestSystem, place: Path, **options: Any) -> ImportReport:
-    return import_messages(place, address=system.address, token=system.token, **options)
 
 
 def switch(old: TestSystem, new: TestSystem, place: Path) -> ImportReport:

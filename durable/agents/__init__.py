@@ -1,1 +1,1 @@
-"""Adapters for agents: durable runs and a session (``openai``), and a saver (``langgraph``). They need the extra ``agents``."""
+"""Adapters for agents: durable runs and a session (``openai``), and a saver (``langgraph``). Each needs an extra."""

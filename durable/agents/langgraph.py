@@ -50,7 +50,7 @@ try:
     from langgraph.checkpoint.base.id import uuid6
     from langgraph.checkpoint.serde.base import SerializerProtocol
 except ModuleNotFoundError as error:
-    error.add_note(f"TrilogueSaver needs more packages: {install_advice('agents')}")
+    error.add_note(f"TrilogueSaver needs more packages: {install_advice('langgraph')}")
     raise
 
 VIEW = "__trilogue_view"  # LangGraph excludes keys that start with two underscores from metadata.

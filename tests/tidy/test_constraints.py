@@ -28,6 +28,11 @@ def test_each_declared_dependency_is_pinned_within_its_range():
     assert [(str(one), pin) for one, pin in pins if pin is None or pin not in one.specifier] == []
 
 
+def test_the_extra_for_langgraph_is_the_part_of_agents_that_pins_no_openai():
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    assert extras["langgraph"] == [one for one in extras["agents"] if not one.startswith("openai")]
+
+
 def test_the_installed_packages_have_the_pinned_versions():
     installed = {canonicalize_name(one.name): one.version for one in distributions()}
     assert {name: installed.get(name) for name in PINS} == PINS

@@ -76,7 +76,7 @@ def test_install_advice_refers_to_a_source_checkout_if_trilogue_has_no_package_m
             "http",
         ),
         ("ray", "from trilogue.cluster import read_sessions; read_sessions()", "data"),
-        ("langchain_core", "import trilogue.client.agents.langgraph", "agents"),
+        ("langchain_core", "import trilogue.client.agents.langgraph", "langgraph"),
     ],
 )
 def test_error_for_a_missing_extra_gives_the_install_command(missing, program, extra):

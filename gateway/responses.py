@@ -131,7 +131,7 @@ _MEMBERS_MAX: Final = 1024  # limit on concatenated gzip streams in a body; deco
 
 def too_large(bytes_max: int) -> BadRequest:
     """Return the 413 error for a body larger than `bytes_max`."""
-    return BadRequest(413, f"a message has {bytes_max} bytes at most: send it in parts, or keep it elsewhere")
+    return BadRequest(413, f"a request's body has {bytes_max} bytes at most: split its content, or keep that elsewhere")
 
 
 def encoding_of(headers: dict[bytes, bytes]) -> bytes:

@@ -13,7 +13,7 @@ from trilogue.client.commits.cancelling import cancel_call, cancel_timer
 from trilogue.client.commits.commits import check_group
 from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.durable.management import operator_commands
-from trilogue.gateway.responses import JSON, BadRequest, Request, too_large, value_of
+from trilogue.gateway.responses import JSON, BadRequest, Request, value_of
 
 BODY_BYTES_MAX: Final = 8 << 10
 _RESPONSES: Final = {
@@ -46,7 +46,7 @@ def json_body(request: Request, bytes_max: int) -> object:
     if request.headers.get(b"content-type", b"").partition(b";")[0].strip().lower() != JSON.encode():
         raise BadRequest(415, f"an action's Content-Type must be {JSON}")
     if len(request.body) > bytes_max:
-        raise too_large(bytes_max)
+        raise BadRequest(413, f"an action's request has {bytes_max} bytes at most")
     return value_of(request.body)
 
 

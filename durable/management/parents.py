@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 from trilogue.actors.protocol.layout import Layout
 from trilogue.client.commits import record_io
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
-from trilogue.client.commits.failures.kept import read_published, read_work
+from trilogue.client.commits.failures.kept import published_failures, read_work
 from trilogue.client.commits.failures.notes import ActorFailures, FailureNote, NoteKind, note_in
 from trilogue.client.commits.partition_io import PartitionAccess, partitions_of_handler
 from trilogue.client.commits.signals import STOP, stop_of
@@ -106,9 +106,9 @@ class Parents:
 async def _holders_in(
     access: PartitionAccess, names: GroupSessionNames, session: str, commit: HandlerCommit
 ) -> _Holders | None:
-    actor, holders = ActorFailures(session), _Holders()
+    [actor] = await published_failures(access, names, [session])
     actor.add(filter(None, [note_in(commit)]))
-    await read_published(access, names, [actor])
+    holders = _Holders()
     for chain in actor.chains():
         last, newest = actor.last_end(chain), actor.newest_failure(chain)
         if last is None or newest is None or last.kind == NoteKind.SETTLED or not last.has_children:

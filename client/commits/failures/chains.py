@@ -22,7 +22,7 @@ from trilogue.client.calls.outcomes import is_error
 from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
-from trilogue.client.commits.failures.kept import read_published, runs_in
+from trilogue.client.commits.failures.kept import published_failures, runs_in
 from trilogue.client.commits.failures.notes import ActorFailures, FailureNote, NoteKind, Shelf, note_in, notes_of
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.parts import ClientParts
@@ -86,8 +86,9 @@ async def present_run(access: PartitionAccess, names: GroupSessionNames, session
             return run
     elif seq in commit.results and not is_error(commit.results[seq]):
         return run
-    run.notes.add(filter(None, [note_in(commit)]))
-    await read_published(access, names, [run.notes])
+    [notes] = await published_failures(access, names, [session])
+    notes.add(filter(None, [note_in(commit)]))
+    run = run._replace(notes=notes)
     if (chain := chain or run.notes.chain_of(seq)) is None:
         return run
     run = run._replace(chain=chain, seqs={seq, *run.notes.seqs_of(chain)})

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from contextlib import aclosing
 from datetime import timedelta
+from itertools import chain
 from typing import Final, Generic, NamedTuple, TypeVar
+from weakref import WeakKeyDictionary
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.records import Run
@@ -33,14 +35,17 @@ from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.commits.record_io import journal_of
 from trilogue.client.commits.record_logs import RecordReader
 from trilogue.client.commits.state_io import once, read_chunks
+from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange
 
 PAGE_ACTORS: Final = 250
 CACHED_ACTORS_MAX: Final = 64
 CACHED_S_MAX: Final = 60.0
+MANY_NOTES: Final = 256
+"""Reading fewer notes costs no more than checking that a cache of them is valid."""
 _SENDER: Final = "$"
 
-Notes = TypeVar("Notes", bound=ActorFailures)
+Notes = TypeVar("Notes")
 
 
 class NotesCache(Generic[Notes]):
@@ -136,10 +141,63 @@ async def read_failures(access: PartitionAccess, names: GroupSessionNames, actor
         await read_published(access, names, page)
 
 
+class _ManyNotes:
+    """All notes of an actor that has many. They are valid for as long as its `_removals_from` stay the same."""
+
+    def __init__(self, session: str) -> None:
+        self.actor = ActorFailures(session)
+        self.removals: list[int] = []
+        self.turn = asyncio.Lock()
+
+
+_MANY: Final = WeakKeyDictionary[ClientParts, NotesCache[_ManyNotes]]()
+
+
+async def _removals_from(access: PartitionAccess, shelves: list[str]) -> list[int]:
+    """Return numbers that change whenever a note of these sessions is erased, deleted or trimmed."""
+    looks = await asyncio.gather(*(access.parts.mutations.look(name, access.layout) for name in shelves))
+    positions = await access.history.seek(shelves, timedelta(0))
+    return [*(one.properties.revision for one in looks), *(positions[name].first_available for name in shelves)]
+
+
+async def published_failures(
+    access: PartitionAccess, names: GroupSessionNames, sessions: Collection[str]
+) -> list[ActorFailures]:
+    """Return the published notes of these actors. Of an actor with many, a client reads only those that it has not read yet.
+
+    Later calls may add to the same objects, so add only notes that are committed.
+    """
+    shelves = {session: [notes_of(names, session, shelf) for shelf in Shelf] for session in sessions}
+    heads = await access.heads(chain.from_iterable(shelves.values()))
+    actors = {session: ActorFailures(session) for session in sessions}
+    counts = {session: sum(heads[name] for name in own) for session, own in shelves.items()}
+    await read_published(access, names, [actors[session] for session, count in counts.items() if 0 < count < MANY_NOTES])
+    for session in (session for session, count in counts.items() if count >= MANY_NOTES):
+        known = _MANY.setdefault(access.parts, NotesCache(_ManyNotes)).of(names, session)
+        async with known.turn:
+            if (removals := await _removals_from(access, shelves[session])) != known.removals:
+                known.actor = ActorFailures(session)
+                known.removals = removals
+            await read_published(access, names, [known.actor])
+            actors[session] = known.actor
+    return [*actors.values()]
+
+
+async def failures_of_all(access: PartitionAccess, names: GroupSessionNames, sessions: Sequence[str]) -> list[ActorFailures]:
+    """Return all notes of these actors, which must be distinct. They are shared as in `published_failures`."""
+    actors: list[ActorFailures] = []
+    for at in range(0, len(sessions), PAGE_ACTORS):
+        page = sessions[at : at + PAGE_ACTORS]
+        commits = await access.newest([*map(names.commits, page)])  # ``notes``, rule 2
+        for actor, (_, body) in zip(await published_failures(access, names, page), commits, strict=True):
+            actor.add(filter(None, [note_in(commit_of(body))] if body else ()))
+            actors.append(actor)
+    return actors
+
+
 async def failures_of(access: PartitionAccess, names: GroupSessionNames, session: str) -> ActorFailures:
-    """Return all notes of one actor."""
-    actor = ActorFailures(session)
-    await read_failures(access, names, [actor])
+    """Like `failures_of_all`, for one actor."""
+    [actor] = await failures_of_all(access, names, [session])
     return actor
 
 

@@ -27,7 +27,7 @@ from trilogue.client.calls.large_values import detach_arguments
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, pack
 from trilogue.client.commits.failures.chains import find_present_run
 from trilogue.client.commits.failures.erasing import erase, erase_withdrawn, is_withdrawn
-from trilogue.client.commits.failures.kept import failures_of, log_time_us, publish, read_failures, read_work
+from trilogue.client.commits.failures.kept import failures_of, failures_of_all, log_time_us, publish, read_work
 from trilogue.client.commits.failures.notes import SKIPPED, ActorFailures, FailureNote, Shelf
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.parts import ClientParts
@@ -152,14 +152,13 @@ async def find_continuations(
     """
 
     async def under(layout: Layout) -> dict[tuple[str, int], bytes]:
-        places: dict[tuple[int, str], list[ActorFailures]] = {}
+        places: dict[tuple[int, str], list[str]] = {}
         for group, session in calls:
-            places.setdefault((partition_of(session, layout.partitions), group), []).append(ActorFailures(session))
+            places.setdefault((partition_of(session, layout.partitions), group), []).append(session)
         found: dict[tuple[str, int], bytes] = {}
-        for (partition, group), actors in places.items():
+        for (partition, group), sessions in places.items():
             access = PartitionAccess(parts, partition, layout)
-            await read_failures(access, access.names_of(group), actors)
-            for actor in actors:
+            for actor in await failures_of_all(access, access.names_of(group), sessions):
                 failures = filter(None, map(actor.failure_of, calls[group, actor.session]))
                 found |= {(actor.session, one.seq): one.continuation.packed() for one in failures if _may_continue(actor, one)}
         return found

@@ -97,7 +97,6 @@ class _StepOnRay:
     def __init__(self, run: StepRun) -> None:
         self._run = run
         self._task = asyncio.current_task()  # None once the step has ended.
-        self._cancellations = 0 if self._task is None else self._task.cancelling()
         self._loop_thread = threading.get_ident()
         self._was_cancelled = False
         self._lock = threading.Lock()
@@ -106,7 +105,9 @@ class _StepOnRay:
 
     @property
     def _is_cancelled(self) -> bool:
-        return self._was_cancelled or ((task := self._task) is not None and task.cancelling() > self._cancellations)
+        return self._was_cancelled or (
+            self._task is not None and (step := self._run.step) is not None and step.is_being_cancelled
+        )
 
     @property
     def _is_in_abandoned_thread(self) -> bool:

@@ -21,7 +21,7 @@ from zlib import crc32
 from trilogue.client.values.classes import is_own_package
 from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
 from trilogue.durable.replay.frames import release_frames
-from trilogue.durable.replay.step_runs import WithOwnVariables
+from trilogue.durable.replay.step_runs import WithOwnVariables, note_cancellation
 
 
 class Waiting(Enum):
@@ -254,6 +254,7 @@ def _is_in_asyncio(frame: FrameType) -> bool:
 
 # ---------------------------------------------------------------------- new tasks and timers
 
+_Notify = Callable[[asyncio.Task[Any]], None]
 _WAIT_FOR: Final = asyncio.wait_for.__code__
 SLEEP_MODULE: Final = "asyncio.futures"
 TIMER_MODULES: Final = {SLEEP_MODULE, "asyncio.tasks", "asyncio.timeouts", "anyio._backends._asyncio", "async_timeout"}
@@ -282,16 +283,18 @@ def intercept_task_factory(loop: asyncio.AbstractEventLoop, wrap: Callable[[Any]
         methods["set_task_factory"] = replace
 
 
-def intercept_cancel(task: asyncio.Task[Any], notify: Callable[[asyncio.Task[Any]], None]) -> None:
-    """Call `notify` before each cancellation of the task. `Task.cancelling` counts differently in each version of Python."""
+def intercept_cancel(task: asyncio.Task[Any], notify: _Notify | None = None) -> None:
+    """Tell the task's steps and `notify` of each cancellation of the task, before it happens."""
     task.cancel = partial(_cancel, ref(task), notify)  # type: ignore[method-assign]
 
 
-def _cancel(weak: ref[asyncio.Task[Any]], notify: Callable[[asyncio.Task[Any]], None], /, *args: Any, **kwargs: Any) -> bool:
+def _cancel(weak: ref[asyncio.Task[Any]], notify: _Notify | None, /, *args: Any, **kwargs: Any) -> bool:
     if (task := weak()) is None:
         return False
     if not task.done():
-        notify(task)
+        note_cancellation(task)
+        if notify is not None:
+            notify(task)
     return type(task).cancel(task, *args, **kwargs)
 
 

@@ -9,6 +9,7 @@ from contextvars import Context, ContextVar, Token
 from typing import Final
 
 from trilogue.durable.replay.loop_hooks import Scope
+from trilogue.durable.replay.step_runs import current_run
 
 
 class AttemptTimeout:
@@ -131,6 +132,7 @@ async def attempt_timeout(timeout_s: float | None, scope: Scope | None = None) -
     def expire() -> None:
         if scope is not None:
             scope.own_branches().root.expired = limit
+        current_run.set(run)  # The steps around this block are not cancelled.
         limit.reschedule(0)
 
     limit = asyncio.timeout(None)
@@ -139,6 +141,7 @@ async def attempt_timeout(timeout_s: float | None, scope: Scope | None = None) -
             if timeout_s is None:
                 yield limit
                 return
+            run = current_run.get()
             timeout = AttemptTimeout(timeout_s, expire)
             outside = timeout.apply()
             try:

@@ -23,7 +23,7 @@ import msgpack
 from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.client.commits.commits import unpack
 from trilogue.client.values.value_format import MARKED_STARTS, SEALED, BadValue, Memory, join, pack_mark, split, unpack_mark
-from trilogue.durable.call_machine import CallPhase
+from trilogue.durable.replay.asyncio_internals import intercept_cancel
 from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.caught import OpenFailure
 from trilogue.durable.replay.failures import describe, thawed
@@ -174,7 +174,8 @@ class Steps:
         request.arguments = digest.before_run
         attempt.begin(request)
         await attempt.prepare_work()
-        task, phase = request.branch.task, attempt.machine.phase
+        if (task := request.branch.task) is not None and type(task.cancel) is not partial:  # It is not intercepted yet.
+            intercept_cancel(task)
         step = attempt.working[name] = WorkingStep((self._event, name), task, current_run.get())
         try:
             try:
@@ -185,12 +186,12 @@ class Steps:
                         lambda: WithOwnVariables(self._run_once(name, work, step)), retry, name, step, attempt.host
                     )
             except asyncio.CancelledError:
-                task = None
+                step.cancellations = 0  # It has absorbed none.
                 raise
             finally:
                 self._work_ended(name, work, step)
-                if task is not None and (task.cancelling(), attempt.machine.phase) != (step.cancellations, phase):
-                    self._note_absorbed(request, name, task.cancelling() - step.cancellations, phase)
+                if step.cancellations and not request.is_nested and not attempt.is_closed:  # ``attempt``, rule 5
+                    attempt.recorder.add(JournalEntry(Kind.ABSORBED, name, 0, step.cancellations))
         except Exception as error:
             if attempt.is_closed:
                 raise
@@ -213,16 +214,6 @@ class Steps:
         if attempt.ending is not None and not attempt.working:
             attempt.ending.finish()
         self._inputs.accept_changes(work)
-
-    def _note_absorbed(self, request: BranchRequest, name: str, cancellations: int, former_phase: CallPhase) -> None:
-        """Record the cancellations that the step's function has got without raising one (``attempt``, rule 5)."""
-        attempt = self.attempt
-        if not request.is_nested and not attempt.is_closed:
-            # The function may have called `uncancel`, but the stop is known to have reached the handler's own task.
-            is_stopped = request.branch is attempt.branches.root and attempt.machine.phase is CallPhase.STOPPING
-            has_got_stop = is_stopped and former_phase is not CallPhase.STOPPING
-            if (count := max(cancellations, int(has_got_stop))) > 0:
-                attempt.recorder.add(JournalEntry(Kind.ABSORBED, name, 0, count))
 
     async def _run_once(self, name: str, function: Callable[[], Any], step: WorkingStep) -> Any:
         if step.is_closed or self.attempt.machine.is_over:

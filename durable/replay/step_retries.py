@@ -19,16 +19,20 @@ async def run_with_retries(
     run: Callable[[], Awaitable[Any]], policy: RetryPolicy, name: str, step: WorkingStep, host: AttemptHost
 ) -> Any:
     """Return the step's result, or raise the error of its last run, or of one that was cancelled."""
-    failures, task, listener = 0, step.task, None
+    failures, listener = 0, None
     try:
         while True:
             began_us = host.now_us()
             try:
-                async with attempt_timeout(policy.timeout_s):
-                    return await run()
+                async with attempt_timeout(policy.timeout_s) as limit:
+                    try:
+                        return await run()
+                    finally:
+                        if step.cancellations and limit.expired():
+                            step.cancellations -= 1
             except Exception as error:
                 failures += 1
-                if step.is_closed or (task is not None and task.cancelling() > step.cancellations):
+                if step.is_closed or step.is_being_cancelled:
                     raise
                 if any(most is not None and failures >= most for most in (policy.attempts, attempts_allowed_by(error))):
                     raise

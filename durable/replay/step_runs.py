@@ -1,11 +1,16 @@
-"""Tells which run of which step the running code belongs to. A step has several *runs* if its work is repeated."""
+"""Tells which run of which step the running code belongs to. A step has several *runs* if its work is repeated.
+
+A step shares its task with the code around it, so `Task.cancelling` does not say whether the step is being cancelled: timeouts,
+task groups and cancel scopes within the step raise that count too. Each step therefore keeps a record of the requests to cancel
+its task that come from outside. The context variables tell these apart, because timers and callbacks inherit them.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Hashable
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Hashable, Iterator
 from concurrent.futures import Future
-from contextvars import ContextVar, copy_context
+from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -17,13 +22,29 @@ class WorkingStep:
 
     is_closed = False  # True once its attempt has ended.
     is_cancelled = False  # True if that end has cancelled it. Its result then does not count.
+    is_interrupted = False  # True once trilogue has cancelled its task, for whatever reason.
+    cancellations = 0  # The requests from outside to cancel its task. That of its own timeout counts only until the run ends.
     run: StepRun | None = None  # None between its retries.
 
     def __init__(self, key: Hashable, task: asyncio.Task[Any] | None, outer: StepRun | None) -> None:
         self.key = key  # It is equal in all attempts at the step's event.
         self.task = task  # None once the step has ended.
-        self.cancellations = 0 if task is None else task.cancelling()
         self._outer = None if outer is None else outer.step
+        self._earlier_cancellations = 0
+        if task is not None:
+            self._earlier_cancellations = task.cancelling()
+            task._trilogue_last_step = self  # type: ignore[attr-defined]
+
+    @property
+    def is_being_cancelled(self) -> bool:
+        """Whether trilogue, the step's own timeout or the code around the step has cancelled it. Any thread may ask.
+
+        A timeout, a task group or a cancel scope within the step does not count. Nor does a request of the program that was
+        withdrawn with `uncancel`, as when another task has cancelled a scope within the step.
+        """
+        if self.is_interrupted:
+            return True
+        return self.cancellations > 0 and (task := self.task) is not None and task.cancelling() > self._earlier_cancellations
 
     @property
     def is_queued(self) -> bool:
@@ -38,12 +59,38 @@ class WorkingStep:
         if self._outer is not None:
             self._outer.cancel()
         self.is_cancelled = True
-        if self.task.cancelling() > self.cancellations:
+        if self.is_being_cancelled:
             return False
-        self.task.cancel(CLOSED_MESSAGE)
+        interrupt(self.task, CLOSED_MESSAGE)
         for wait in () if self.run is None else self.run.thread_waits:  # A limit may be about to grant them.
             wait.cancel()
         return True
+
+
+def _steps_in(task: asyncio.Task[Any]) -> Iterator[WorkingStep]:
+    """Yield the steps that are at work in the task, innermost first."""
+    step: WorkingStep | None = getattr(task, "_trilogue_last_step", None)
+    while step is not None:
+        if step.task is task:
+            yield step
+        step = step._outer
+
+
+def note_cancellation(task: asyncio.Task[Any]) -> None:
+    """Record that the running code cancels the task, for each step in that task to which this code does not belong."""
+    for step in _steps_in(task):
+        run = current_run.get()
+        while run is not None and run.step is not step:
+            run = run.outer
+        if run is None:
+            step.cancellations += 1
+
+
+def interrupt(task: asyncio.Task[Any], message: str | None = None) -> None:
+    """Cancel a task on behalf of trilogue. Its steps then count as cancelled, even if their functions call `uncancel`."""
+    for step in _steps_in(task):
+        step.is_interrupted = True
+    Context().run(task.cancel, message)
 
 
 class StepRun:

@@ -27,6 +27,7 @@ from trilogue.durable.replay.compensation import STOP_MESSAGE, Compensation
 from trilogue.durable.replay.journal import JournalEntry, Kind
 from trilogue.durable.replay.replay_order import Gate
 from trilogue.durable.replay.stalls import PATIENCE_S
+from trilogue.durable.replay.step_runs import interrupt
 
 CATCH_UP_S_MAX: Final = 2 * UNRECORDED_PAUSE_S_MAX
 
@@ -86,7 +87,7 @@ class Stop:
         if self._on_delivery is not None:
             self._on_delivery(self)
         self.bystanders = Bystanders(attempt) if root.running else None
-        root.task.cancel(STOP_MESSAGE)
+        interrupt(root.task, STOP_MESSAGE)
         if self.bystanders is not None:
             self.bystanders.watch(lambda: self.stop_bystanders() if self.stop_bystanders else None)
 

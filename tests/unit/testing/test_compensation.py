@@ -487,7 +487,7 @@ def test_a_compensation_is_retried_after_a_timeout(system, timeout_s):
     assert (ending(system, stop_while_waiting(system, "hurried", timeout_s)), ran) == ("CallCancelled", ["release"] * 2)
 
 
-@fails_without(once, "run_with_retries", "task.cancelling() > step.cancellations", "False")
+@fails_without(once, "run_with_retries", "step.is_being_cancelled", "False")
 def test_the_retry_policy_of_a_step_does_not_swallow_the_stop(system):
     assert (ending(system, stop_in_step(system, "untidy")), ran) == ("CallCancelled", ["reserve", "release"])
 

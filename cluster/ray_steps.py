@@ -11,6 +11,8 @@
    after its handler (`serve_requests`).
 6. A `CancelledError` of the work itself is an ordinary failure of the step.
 7. A Ray that a step starts outlives the step's thread.
+8. To follow its subtasks, a task is submitted as its *twin*, which wraps its function. Ray's head keeps each function until the
+   job ends, so a task has only one twin in the whole cluster. A task whose twin would behave differently is submitted itself.
 
 Ray has no hook for submissions, and a reference does not tell who has created it. So the methods through which all
 submissions pass are wrapped. Nothing happens in a process that has not imported Ray. Those methods are private. If a release of
@@ -27,6 +29,7 @@ import sys
 import threading
 import time
 import traceback
+import uuid
 from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import Future
 from contextlib import suppress
@@ -40,7 +43,7 @@ from trilogue.cluster.actor_subtasks import ActorSubtasks
 from trilogue.cluster.lasting_thread import in_lasting_thread
 from trilogue.cluster.late_imports import after_import
 from trilogue.cluster.ray_internals import private_name
-from trilogue.cluster.ray_subtasks import Subtasks, shorter_grace_s
+from trilogue.cluster.ray_subtasks import GRACE_S_MIN, Subtasks, shorter_grace_s
 from trilogue.cluster.serve_requests import ReplicaQuestion, ServeRequest
 from trilogue.durable.replay.step_runs import StepRun
 
@@ -48,6 +51,7 @@ GRACE_S: Final = 10.0
 WATCH_S_MAX: Final = 600.0
 POLL_S: Final = 0.05
 REPLICA_WAIT_S: Final = 0.01
+_GRACE_KEYWORD: Final = "_trilogue_grace_s"
 _SERVE_HANDLES: Final = "ray.serve.handle"
 _OTHER_OWNERS: Final = ("ray.", "trilogue.client.", "trilogue.cluster.")
 _SUBMITTING_MODULES: Final = ("ray.remote_function", "ray.actor", _SERVE_HANDLES, __name__)
@@ -174,7 +178,7 @@ class _StepOnRay:
         try:
             assignment, metadata = result
             assignment.add_done_callback(functools.partial(_check_sending, request))
-            future = request.begin(assignment, metadata.call_method, lambda: self._is_cancelled)
+            future = request.begin(assignment, metadata.call_method, lambda: self._is_cancelled and not is_clean_up)
         except (AttributeError, TypeError, ValueError):
             _warn_of_unowned("its handles return something unknown", "requests to Serve")
             return result
@@ -267,7 +271,7 @@ def _reporting(submit: Callable[..., Any], *, is_task: bool) -> Callable[..., An
             return submit(target, *arguments, **options)
         if is_task:
             try:
-                target = _waiting_twin(target, shorter_grace_s(GRACE_S))
+                target, options = _followed(target, shorter_grace_s(GRACE_S), options)
             except (AttributeError, TypeError) as error:
                 _warn_of_unowned(f"its tasks cannot be wrapped ({error})", "subtasks")
         actor = None if is_task else getattr(target, "_actor", None)
@@ -296,32 +300,66 @@ def _subtasks_of(actor: Any, call: Any, step: str) -> ActorSubtasks:
 # This code is sent by value, with all that it names. So it uses nothing of trilogue but `ray_subtasks`.
 
 
-def _waiting_twin(task: Any, grace_s: float) -> Any:
-    """Return a remote function that does the same as `task`, but within a `Subtasks`, or else `task` itself."""
+class _KeptTwin:
+    """Keeps a twin for as long as its task exists, but stays behind when Ray pickles that task."""
+
+    def __init__(self, twin: Any) -> None:
+        self.twin = twin
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return tuple, ()
+
+
+def _followed(task: Any, grace_s: float, options: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
+    """Return the task and the options of a submission that does the same as the given one, if possible within a `Subtasks`."""
+    keywords = options.get("kwargs")
+    if not _can_have_twin(task) or keywords is None or _GRACE_KEYWORD in keywords:
+        return task, options
+    if not (kept := vars(task).get("_trilogue_twin")):
+        kept = task._trilogue_twin = _KeptTwin(_waiting_twin(task))
+    return kept.twin, {**options, "kwargs": {**keywords, _GRACE_KEYWORD: grace_s}}
+
+
+def _can_have_twin(task: Any) -> bool:
     import ray
 
-    twins = vars(task).setdefault("_trilogue_twins", {})
-    if grace_s in twins:
-        return twins[grace_s]
+    if task._is_cross_language or task._is_generator or not inspect.isfunction(task._function):
+        return False
+    if task._max_calls > 1:  # A process would count the runs of the task and those of its twin separately.
+        return False
+    return not ray._private.worker.global_worker.load_code_from_local  # Otherwise Ray imports the task itself, by its name.
+
+
+def _waiting_twin(task: Any) -> Any:
+    """Return a remote function that runs `task` within a `Subtasks`. It has the same id in every process (rule 8)."""
+    import ray
+
     function = task._function
-    if task._is_cross_language or task._is_generator or not inspect.isfunction(function):
-        return task
 
     @functools.wraps(function)
-    def run_and_wait(*arguments: Any, **options: Any) -> Any:
-        running, subtasks = _hook_subtasks(), Subtasks(grace_s)
+    def run_and_wait(*arguments: Any, **keywords: Any) -> Any:
+        running, subtasks = _hook_subtasks(), Subtasks(keywords.pop(_GRACE_KEYWORD, GRACE_S_MIN))
         try:
             running[:] = [subtasks]
             with subtasks:
-                return function(*arguments, **options)
+                return function(*arguments, **keywords)
         finally:
             running.clear()
 
+    signature = inspect.signature(function)  # Ray checks each submission against it.
+    parameters = [
+        *signature.parameters.values(),
+        inspect.Parameter(_GRACE_KEYWORD, inspect.Parameter.KEYWORD_ONLY, default=None),
+    ]
+    vars(run_and_wait)["__signature__"] = signature.replace(parameters=sorted(parameters, key=lambda one: one.kind))
+    if function.__module__ == "__main__":  # Ray names such a task after the file of its code.
+        run_and_wait.__module__ = inspect.getmodulename(inspect.getfile(function)) or "__main__"
     for name in __name__, Subtasks.__module__:
         if name in sys.modules:
             ray.cloudpickle.register_pickle_by_value(sys.modules[name])  # type: ignore[no-untyped-call]
-    # Each submission brings all other options along.
-    return twins.setdefault(grace_s, ray.remote(max_calls=task._max_calls)(run_and_wait))
+    twin: Any = ray.remote(max_calls=task._max_calls)(run_and_wait)  # Each submission brings all other options along.
+    twin._uuid = uuid.uuid5(task._uuid, _GRACE_KEYWORD)
+    return twin
 
 
 def _hook_subtasks() -> list[Subtasks]:
@@ -344,7 +382,9 @@ def _reporting_to_task(submit: Callable[..., Any], running: list[Subtasks], *, i
         subtasks = next(iter(running), None)
         if subtasks is None or _submitter(sys._getframe(1)).startswith(_OTHER_OWNERS):
             return submit(target, *arguments, **options)
-        result = submit(_waiting_twin(target, shorter_grace_s(subtasks.grace_s)) if is_task else target, *arguments, **options)
+        if is_task:
+            target, options = _followed(target, shorter_grace_s(subtasks.grace_s), options)
+        result = submit(target, *arguments, **options)
         if (reference := _reference_of(result)) is not None:
             subtasks.add(reference, is_task=is_task)
         return result

@@ -2,7 +2,7 @@
 
 1. Serve reports a cancelled request as ended at once, while its handler may run on. So a request is cancelled only where the
    end of its handler can be seen.
-2. A request that no replica has got yet is withdrawn.
+2. A request that no replica has got yet is withdrawn, also as soon as the step's code stops waiting for it.
 3. An async handler is cancelled. The replica is then asked until the handler has reacted.
 4. A plain handler cannot be interrupted, so its request is left to end. So is one whose replica cannot say which kind it is.
 """
@@ -43,14 +43,21 @@ class ServeRequest:
         self._is_async: bool | None = None
         self._answer: Any = None
 
-    def begin(self, assignment: Any, method: str, is_step_cancelled: Callable[[], bool]) -> Any:
+    def begin(self, assignment: Any, method: str, will_be_stopped: Callable[[], bool]) -> Any:
         """Return the future that the step gets in place of the router's, whose cancellation would break rule 1."""
         self._assignment, self._method = assignment, method
         if not isinstance(assignment, Future):  # The router runs in the step's own loop.
             return assignment
+
+        def give_up(shield: Future[Any]) -> None:
+            if shield.cancelled():
+                self.withdraw()
+                if not will_be_stopped():  # Only Serve can take back a request that is on its way to a replica.
+                    assignment.cancel()
+
         shield = Future[Any]()
         assignment.add_done_callback(lambda _: _copy_outcome(assignment, shield))
-        shield.add_done_callback(lambda _: shield.cancelled() and not is_step_cancelled() and assignment.cancel())
+        shield.add_done_callback(give_up)
         return shield
 
     def send(self, replica: Any, submit: Callable[[], Any]) -> Any:

@@ -6,11 +6,13 @@ import gc
 import os
 import sys
 import time
+from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
 import ray
+from ray.experimental import internal_kv
 
 from local_system.waiting import eventually
 from trilogue import App, CallFailed, Context, RetryPolicy, SyncClient, launch, retried
@@ -113,6 +115,84 @@ def nested_code():
 nested, call, clean_up, inspect_process, Delegating = nested_code()
 
 
+def recursive_code():
+    """Return new tasks, of which Ray's head knows nothing yet."""
+
+    @ray.remote
+    def even(levels):
+        return [odd.remote(levels - 1), even.options(name="again").remote(levels - 1)] if levels else []
+
+    @ray.remote
+    def odd(levels):
+        return [even.remote(levels - 1)] if levels else []
+
+    return even
+
+
+def walk(root):
+    """Return the number of tasks in the tree."""
+    level, size = [root], 0
+    while level:
+        size += len(level)
+        level = [child for children in ray.get(level) for child in children]
+    return size
+
+
+def exported_functions():
+    prefix = f"RemoteFunction:{ray.get_runtime_context().get_job_id()}".encode()
+    return len(internal_kv._internal_kv_list(prefix, namespace=b"fun"))
+
+
+SCRIPT = """
+import ray
+
+def names():
+    context = ray.get_runtime_context()
+    return [context.get_task_name(), context.get_task_function_name()]
+
+def arguments(first, /, second=2, *rest, third=3, **others):
+    return [first, second, [*rest], third, others]
+
+def two(first, second):
+    pass
+
+def flaky(path):
+    with open(path, "a+") as file:
+        print("try", file=file, flush=True)
+        file.seek(0)
+        tries = len(file.readlines())
+    raise (KeyError if tries < 3 else ValueError)(tries)
+
+def items():
+    yield 1
+    yield 2
+
+def returns_a_generator():
+    return items()
+"""
+script = {"__name__": "__main__"}
+exec(compile(SCRIPT, "program.py", "exec"), script)
+USES = {
+    "names": lambda _: ray.get(ray.remote(script["names"]).remote()),
+    "own name": lambda _: ray.get(ray.remote(script["names"]).options(name="mine").remote()),
+    "arguments": lambda _: ray.get(ray.remote(script["arguments"]).remote(1, ray.put(5), 6, fourth=4)),
+    "missing argument": lambda _: ray.remote(script["two"]).remote(1),
+    "unknown argument": lambda _: ray.remote(script["two"]).remote(1, 2, third=3),
+    "retries": lambda path: ray.get(ray.remote(max_retries=5, retry_exceptions=[KeyError])(script["flaky"]).remote(path)),
+    "no result": lambda _: ray.remote(num_returns=0)(script["names"]).remote(),
+    "generator": lambda _: ray.get([*ray.remote(script["items"]).remote()]),
+    "generator of two results": lambda _: ray.get(ray.remote(num_returns=2)(script["items"]).remote()),
+    "returned generator": lambda _: ray.get(ray.remote(num_returns=2)(script["returns_a_generator"]).remote()),
+}
+
+
+def outcome_of(use, path):
+    try:
+        return repr(USES[use](path))
+    except (TypeError, ValueError) as error:
+        return repr(getattr(error, "cause", error))
+
+
 async def awaited(path):
     return await task.remote(path)
 
@@ -152,6 +232,7 @@ STEPS = {
     "inspect": lambda _: inspect_process.remote(1),
     "pair": lambda _: ray.remote(num_returns=2)(lambda: (1, "two")).remote(),
     "generator": lambda _: count.remote(),
+    "given function": lambda _: given["function"](),
     "one fails": lambda path: [task.remote(path), wait_for(Path(path), "begin") or refuse.remote()],
 }
 REPEATED = {
@@ -295,6 +376,42 @@ def test_a_subtask_that_ignores_its_cancellation_is_killed_before_the_tasks_abov
 def test_tasks_and_subtasks_keep_their_options_and_need_no_trilogue(job):
     [processes] = job.run("inspect", "")
     assert [*map(tuple, processes)] == [(False, "1")] * 2
+
+
+def in_a_step(job, function):
+    given["function"] = function
+    [result] = job.run.options(timeout_s=DEADLINE_S)("given function", "")
+    return result
+
+
+@pytest.mark.parametrize("use", USES)
+def test_a_task_behaves_in_a_step_as_it_does_outside(job, use, tmp_path):
+    assert in_a_step(job, lambda: outcome_of(use, tmp_path / "inside")) == outcome_of(use, tmp_path / "outside")
+
+
+def test_recursive_tasks_add_one_function_each_to_ray_s_head_however_many_steps_and_workers_run_them(job):
+    even, before = recursive_code(), exported_functions()
+    for _ in range(2):
+        given["task"] = ray.cloudpickle.loads(ray.cloudpickle.dumps(even))  # Each worker has its own copy.
+        assert [in_a_step(job, lambda: walk(given["task"].remote(5))) for _ in range(2)] == [32, 32]
+    assert exported_functions() - before == 2
+
+
+def test_a_task_that_a_step_has_submitted_carries_nothing_of_that_to_other_processes(job):
+    even = recursive_code()
+    in_a_step(job, lambda: walk(even.remote(0)))
+    assert b"run_and_wait" not in ray.cloudpickle.dumps(even)
+
+
+@pytest.mark.parametrize("max_calls", [1, 2])
+def test_max_calls_counts_the_runs_for_steps_and_for_other_code_together(job, max_calls):
+    # The environment gives these tasks a process of their own.
+    process = ray.remote(max_calls=max_calls, runtime_env={"env_vars": {"MAX_CALLS": str(max_calls)}})(lambda: os.getpid())
+
+    def run():
+        return ray.get(process.remote())
+
+    assert max(Counter([in_a_step(job, run), run(), in_a_step(job, run)]).values()) <= max_calls
 
 
 def test_a_compensation_waits_for_a_task_s_actor_call(job, trace):

@@ -1,6 +1,7 @@
 """A step owns its requests to Ray Serve. The handlers write what they do to a file."""
 
 import asyncio
+import contextlib
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -71,6 +72,55 @@ async def streamed(path):
     return [one async for one in given["handle"].options(stream=True).streams.remote(path)]
 
 
+async def by_timeout(response):
+    async with asyncio.timeout(0.2):
+        await response
+
+
+async def by_cancelling_a_task(response):
+    task = asyncio.ensure_future(response)
+    await asyncio.wait([task], timeout=0.2)
+    task.cancel()
+    await asyncio.wait([task])
+
+
+async def by_cancelling_it(response):
+    response.cancel()
+
+
+WAYS_TO_GIVE_UP = {
+    "timeout": by_timeout,
+    "wait_for": lambda response: asyncio.wait_for(response, 0.2),
+    "cancelled task": by_cancelling_a_task,
+    "cancel": by_cancelling_it,
+}
+
+
+async def free_the_replica(path):
+    """Return once the requests that were queued before have had their turn."""
+    Path(f"{path}.go").touch()
+    await given["handle"].echo.remote(f"{path}.last")
+
+
+async def gives_up(path, way, is_clean_up):
+    if is_clean_up:
+        with contextlib.suppress(asyncio.CancelledError):
+            note(path, "waits")
+            await asyncio.Event().wait()
+    with contextlib.suppress(TimeoutError):
+        await WAYS_TO_GIVE_UP[way](given["handle"].echo.remote(path))
+    await free_the_replica(path)
+
+
+async def cleans_up_slowly(path):
+    try:
+        response = given["handle"].echo.remote(path)
+        note(path, "waits")
+        await response
+    finally:
+        await free_the_replica(path)
+
+
 def step_of(name):
     others = {"in a thread": lambda path: given["handle"].waits.remote(path).result(), "streams": streamed}
     return others.get(name) or getattr(given["handle"], name).remote
@@ -85,6 +135,12 @@ class Job:
         except asyncio.CancelledError:
             await ctx.once("undo", note, path, "undo")
             raise
+
+    async def give_up(self, ctx: Context, path: str, way: str, is_clean_up: bool = False) -> None:
+        await ctx.once("work", gives_up, path, way, is_clean_up)
+
+    async def clean_up_slowly(self, ctx: Context, path: str) -> None:
+        await ctx.once("work", cleans_up_slowly, path)
 
     async def twice(self, ctx: Context, path: str) -> list:
         return [await ctx.once("echo", given["handle"].echo.remote, path) for _ in range(2)]
@@ -136,6 +192,41 @@ def test_a_compensation_waits_for_the_end_of_the_handler(job, step, trace, caplo
 
 def test_a_queued_request_never_begins(job, trace):
     assert stopped(job, "waits", trace, width=4) == ["begin", "end", "undo"]
+
+
+@pytest.fixture
+def busy_replica(client, trace):
+    """Keep the only replica busy until a step frees it."""
+    response = given["handle"].plain.remote(str(trace))
+    eventually(trace.read_text, DEADLINE_S, "the replica is busy")
+    yield
+    Path(f"{trace}.go").touch()
+    response.result(timeout_s=DEADLINE_S)
+
+
+def stop_when_it_waits(handle, trace):
+    eventually(lambda: "waits" in trace.read_text(), DEADLINE_S, "the step waits")
+    assert handle.cancel(running=True)
+    eventually(Path(f"{trace}.last").exists, DEADLINE_S, "the queue is empty")
+    with contextlib.suppress(CallFailed):
+        handle.result()
+
+
+@pytest.mark.parametrize("way", WAYS_TO_GIVE_UP)
+def test_a_queued_request_that_a_step_gives_up_never_begins(job, way, trace, busy_replica):
+    job.give_up.options(timeout_s=DEADLINE_S)(str(trace), way)
+    assert trace.read_text().split() == ["begin", "end"]
+
+
+@pytest.mark.parametrize("way", ["timeout", "cancel"])
+def test_nor_does_one_that_the_clean_up_of_a_cancelled_step_gives_up(job, way, trace, busy_replica):
+    stop_when_it_waits(job.give_up.start(str(trace), way, True), trace)
+    assert trace.read_text().split() == ["begin", "waits", "end"]
+
+
+def test_a_queued_request_does_not_begin_while_its_cancelled_step_cleans_up(job, trace, busy_replica):
+    stop_when_it_waits(job.clean_up_slowly.start(str(trace)), trace)
+    assert trace.read_text().split() == ["begin", "waits", "end"]
 
 
 def test_a_handler_s_own_cancelled_error_is_no_stop(job, trace):

@@ -66,7 +66,7 @@ def _class(owner: str, cls: type) -> Iterator[str]:
         yield from _constructors(owner, cls)
     for base in (base for base in cls.__mro__ if base.__module__.startswith("trilogue.")):
         for name in {*vars(base), *inspect.get_annotations(base), *_assigned_attributes(base)}:
-            if not name.startswith("_") or PROTOCOL_METHODS.fullmatch(name):
+            if name.isidentifier() and (not name.startswith("_") or PROTOCOL_METHODS.fullmatch(name)):
                 yield f"{owner}.{name}"
                 if inspect.isfunction(member := getattr(cls, name, None)) or inspect.ismethod(member):
                     yield from _function(f"{owner}.{name}", member)

@@ -11,12 +11,12 @@ import copy
 from collections.abc import Iterable, Iterator, Mapping, MutableMapping
 from itertools import chain
 from reprlib import recursive_repr
-from typing import Any, Final, NamedTuple, Self, TypeVar, final, overload
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Self, TypeVar, final, overload
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.values.collections.base import DurableCollection, Flushed, ItemCodec, split_all
 from trilogue.client.values.collections.dict_views import Items, Keys, Values
-from trilogue.client.values.collections.for_libraries import array_struct
+from trilogue.client.values.collections.for_libraries import array_struct, arrow_array, json_dict
 from trilogue.client.values.collections.paged import Pages, TableEditor
 from trilogue.client.values.collections.stored import EMPTY_DICT, PUT, REMOVE, Edit, StoredDict, page_of_serial
 from trilogue.client.values.value_format import PRIMITIVES, join
@@ -50,6 +50,9 @@ class DurableDict(DurableCollection, MutableMapping[K, V]):
     __slots__ = ("_added", "_remaining", "_removed", "_stored")
     _plain = dict
     __array_struct__ = property(array_struct)
+    __arrow_array__ = arrow_array
+    if not TYPE_CHECKING:
+        toDict = json_dict
 
     @overload
     def __init__(self, entries: Mapping[K, V] | Iterable[tuple[K, V]] = (), /) -> None: ...

@@ -15,6 +15,7 @@ from typing import Any, Self, SupportsIndex, TypeVar, final, overload
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.values.collections.base import DurableCollection, Flushed, split_all
+from trilogue.client.values.collections.for_libraries import JSON_REFUSAL, attribute_names, json_refusal
 from trilogue.client.values.collections.paged import Rope
 from trilogue.client.values.collections.stored import EMPTY_LIST, SPLICE, Edit, StoredList
 from trilogue.client.values.value_format import PRIMITIVES, join
@@ -34,6 +35,7 @@ class DurableList(DurableCollection, MutableSequence[T]):
 
     __slots__ = ("_appended", "_next_slot", "_slots", "_stored")
     _plain = list
+    __dir__ = attribute_names
 
     def __init__(self, items: Iterable[T] = _NO_ITEMS, /) -> None:
         self._open(Flushed(EMPTY_LIST, (), EMPTY_LIST))
@@ -319,3 +321,6 @@ class DurableList(DurableCollection, MutableSequence[T]):
         if is_unmoved and self._stored is other._stored and self._codecs == other._codecs:
             return ((self._get(index), other._get(index)) for index in self._values.keys() | other._values.keys())
         return zip(self._peeking(), other._peeking(), strict=False)
+
+
+setattr(DurableList, JSON_REFUSAL, property(json_refusal))

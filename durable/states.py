@@ -18,6 +18,15 @@ from trilogue.client.commits.chunked_log import is_manifest
 from trilogue.client.values.collections.references import Attacher, Separator, SplitState, State, data_of, root_of
 from trilogue.client.values.large_fields import split_in_place
 from trilogue.client.values.names import without_names
+from trilogue.client.values.size_bounds import (
+    STATE_BOUND_BYTES,
+    STATE_BYTES_MAX,
+    VALUE_BOUND_BYTES,
+    CollectionsTooLarge,
+    FarTooLarge,
+    checked_size,
+    pack_bounded,
+)
 from trilogue.client.values.value_format import BadValue, Mark, Memory, UnknownFields, join, pack_exact, split
 
 if TYPE_CHECKING:
@@ -26,7 +35,6 @@ if TYPE_CHECKING:
     from trilogue.client.values.shortcuts import Shortcut
     from trilogue.durable.lost_attributes.state_watch import CallWatch, StateWatch
 
-STATE_BYTES_MAX: Final = 256 << 20
 IN_PLACE_BYTES_MIN: Final = 1 << 20
 COMPARED_BYTES_MIN: Final = 16 << 10  # A smaller root is loaded again sooner than it is compared field by field.
 LONG_LIST_ITEMS_MIN: Final = 4
@@ -103,7 +111,7 @@ class StateCodec:
     def save(self, state: Any, *, is_last: bool = False) -> tuple[State, Any]:
         """Return the serialized state, and the state that the next event sees. A `UsageError` names the unstorable field.
 
-        With `is_last`, no event follows, so the second item may be None.
+        With `is_last`, no event follows, so the second item may be None. Plain fields may raise `FarTooLarge`.
         """
         saved: tuple[State, Any] | None = None
         packed: State
@@ -116,12 +124,12 @@ class StateCodec:
             elif not self._unknown:
                 dump, load, marker = shortcut = _shortcut_of(self._kind)
                 if marker is None:
-                    packed = pack_exact(dump(state))
+                    packed = pack_bounded(dump(state))
                     if is_last and self._watch is None:
                         return packed, None
                     saved = packed, load(_unpack(packed, strict_map_key=False))
                 else:
-                    packed = join(dump(state), mark := marker.mark_of(state))
+                    packed = join(dump(state), mark := marker.mark_of(state), pack=pack_bounded)
                     saved = packed, shortcut.decode(_unpack(packed, strict_map_key=False), mark)
                 if self._watch is None:
                     return saved
@@ -156,7 +164,8 @@ class StateCodec:
     def _save_quickly(self, state: Any) -> tuple[State, Any]:
         dump, _, marker = _shortcut_of(self._kind)
         separator = Separator(self._base)
-        packed = separator.state(join(dump(state), marker and marker.mark_of(state), pack=separator.pack), STATE_BYTES_MAX)
+        checked_size(data := dump(state), VALUE_BOUND_BYTES)
+        packed = separator.state(join(data, marker and marker.mark_of(state), pack=separator.pack), STATE_BYTES_MAX)
         return packed, self._load_quickly(packed)
 
     def _save(self, state: Any, is_last: bool) -> tuple[State, Any]:
@@ -169,9 +178,13 @@ class StateCodec:
                 from trilogue.client.values.unknown_fields import pass_on_unknown_fields
 
                 pass_on_unknown_fields(self._owners or self._views_by_path(), state, memory)
-            root = _codec_of(self._kind).dump(state, memory)
+            root = _codec_of(self._kind).dump(state, memory, VALUE_BOUND_BYTES if self._splits else STATE_BOUND_BYTES)
             packed = root if separator is None else separator.state(root, STATE_BYTES_MAX)
             return packed, None if is_last and self._is_loadable(packed, memory) else self._load(packed)
+        except CollectionsTooLarge as error:
+            raise _too_large(error.size_bytes) from None
+        except FarTooLarge:
+            raise
         except (BadValue, RecursionError) as error:
             raise UsageError(f"the state cannot be kept: {error}") from error.__cause__
 
@@ -231,9 +244,13 @@ def _split(root: bytes, split: Callable[[bytes], tuple[Any, Mark]]) -> tuple[Any
 
 def _within_limit(state: SplitState) -> SplitState:
     if state.size_bytes > STATE_BYTES_MAX:
-        text = f"the state would take {state.size_bytes:,} bytes, but the limit is {STATE_BYTES_MAX >> 20} MiB"
-        raise MessageTooLarge(f"{text}: remove items, or divide them among several actors")
+        raise _too_large(state.size_bytes)
     return state
+
+
+def _too_large(size_bytes: int) -> MessageTooLarge:
+    text = f"the state would take {size_bytes:,} bytes, but the limit is {STATE_BYTES_MAX >> 20} MiB"
+    return MessageTooLarge(f"{text}: remove items, or divide them among several actors")
 
 
 def long_fields(state: State) -> list[str]:
@@ -324,8 +341,11 @@ def has_changed(kind: type, state: Any, committed: State) -> bool:
         codec._loaded = root_of(committed)
         return codec.save(one, is_last=True)[0]
 
-    if (packed := saved(state)) == committed:
-        return False
+    try:
+        if (packed := saved(state)) == committed:
+            return False
+    except FarTooLarge:
+        return True
     from trilogue.client.values.equality import are_equal
 
     first = StateCodec(kind).load(committed)
@@ -379,7 +399,7 @@ def _shortcut_of(kind: type) -> Shortcut:
 def _pack_plain(state: Any) -> bytes:
     packed: bytes
     try:
-        packed = pack_exact(state)
+        packed = pack_bounded(state)
     except TypeError:
         packed = msgpack.packb(state, strict_types=True, default=_tuple_as_list, buf_size=1024)
     return packed

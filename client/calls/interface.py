@@ -12,6 +12,7 @@ from trilogue.client.calls.call_messages import Arguments, CallMessage
 from trilogue.client.calls.outcomes import JSON, VALUE, error_of_failure, failure_in, unsent_call
 from trilogue.client.values.annotations import UNRESOLVED, adopt_hints, is_importable, method_hints, signature_of
 from trilogue.client.values.names import without_names
+from trilogue.client.values.size_bounds import FarTooLarge
 
 if TYPE_CHECKING:
     from trilogue.client.values.parameters import Parameter
@@ -96,8 +97,13 @@ class MethodInterface:
         """Return the error that a restricted caller gets if the method is internal."""
         return Forbidden(f"{self.label} is internal: only actors and the system's own token may call it")
 
-    def encode(self, positional: Sequence[Any], named: Mapping[str, Any]) -> dict[str, bytes]:
-        """Encode a call's arguments, in the order of the parameters. Raises `InvalidArguments`."""
+    def encode(
+        self, positional: Sequence[Any], named: Mapping[str, Any], too_large: Callable[[int], Exception] = FarTooLarge
+    ) -> dict[str, bytes]:
+        """Encode a call's arguments, in the order of the parameters. Raises `InvalidArguments`.
+
+        `too_large` makes the error for an argument that is far above the limit, from the bytes that it takes at least.
+        """
         values = self.values
         if named or len(positional) not in self._counts:
             bound = self._bind(positional, named).items()
@@ -108,6 +114,8 @@ class MethodInterface:
             for name, value in bound:
                 encoded[name] = values[name].dump(value)
             return encoded
+        except FarTooLarge as error:
+            raise too_large(error.size_bytes) from None
         except UsageError as error:
             raise unsent_call(f"{self.label}: {error}") from None
 

@@ -7,7 +7,7 @@ from datetime import datetime
 from functools import partial
 from typing import Any, Final, Generic, ParamSpec, Protocol, Self, TypeVar, cast
 
-from trilogue.actors.protocol.errors import CallFailed, InvalidRange
+from trilogue.actors.protocol.errors import CallFailed, InvalidRange, MessageTooLarge
 from trilogue.actors.protocol.ids import check_key
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Ack
@@ -23,6 +23,8 @@ from trilogue.client.calls.pending_schedules import ScheduledCall, listed_argume
 from trilogue.client.calls.schedules import Duration, check_schedule_name, new_schedule
 from trilogue.client.calls.unfinished import ClientExpression, Expression, Scheduler
 from trilogue.client.connection.queries import SEQ_MAX, check_count
+from trilogue.client.values.size_bounds import FarTooLarge
+from trilogue.client.values.value_format import over_limit_text
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -49,7 +51,11 @@ def pack_signal(name: str, value: Any) -> bytes:
     """Encode a signal's value, or raise `UsageError`."""
     from trilogue.client.values.typed_value import TypedValue  # pydantic would slow down the command line.
 
-    return TypedValue(Any, f"signal {name!r}").dump_untyped(value)
+    try:
+        return TypedValue(Any, f"signal {name!r}").dump_untyped(value)
+    except FarTooLarge as error:
+        text = f"the signal {name!r} takes {error.size_bytes:,} bytes"
+        raise MessageTooLarge(f"{text}: store the value in a session, and signal its seq") from None
 
 
 class RunInClient(Protocol):
@@ -189,10 +195,13 @@ class ActorMethod(Generic[P, R]):
         if self._expression is not None:
             self._expression.is_finished = True
 
+    def _too_large(self, size_bytes: int) -> Exception:
+        return MessageTooLarge(over_limit_text(f"the arguments of a call to {self._session!r}", size_bytes))
+
     def _body(self, kind: int, args: Any, kwargs: Any, detail: Any = None) -> bytes:
         if self._expression is not None:
             self._expression.is_finished = True
-        arguments = self._method.encode(args, kwargs)
+        arguments = self._method.encode(args, kwargs, self._too_large)
         size_bytes = 0
         for name in arguments:
             size_bytes += len(arguments[name])

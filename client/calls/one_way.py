@@ -16,6 +16,7 @@ from trilogue.client.calls.interface import ActorInterface, MethodInterface
 from trilogue.client.calls.methods import DEFAULT_TIMEOUT_S, check_timeout, seq_or_none
 from trilogue.client.calls.schedules import Duration, check_schedule_name, new_schedule
 from trilogue.client.calls.unfinished import Expression, Scheduler
+from trilogue.client.values.size_bounds import arguments_too_large
 
 P = ParamSpec("P")
 R = TypeVar("R", default=Any)
@@ -157,7 +158,7 @@ class OneWayMethod(Generic[P, R]):
         raises `CallTimeout` if the call has not begun within its timeout; the call then never runs.
         """
         no_result = "" if self._replies is None else "sends its outcome to reply_to and on_error"
-        return self._send(SEND, self._method.encode(args, kwargs), self._replies, no_result)
+        return self._send(SEND, self._method.encode(args, kwargs, self._too_large), self._replies, no_result)
 
     def send(self, /, *args: P.args, **kwargs: P.kwargs) -> None:
         """Make a one-way call, which leaves with the current event's commit. It needs no `await`, and has no result.
@@ -165,7 +166,7 @@ class OneWayMethod(Generic[P, R]):
         It is stored exactly once if the event commits, and not at all otherwise. Raises like a call.
         """
         # The returned object explains the mistake if it is awaited, as a client's `send` would be.
-        return self._send(SEND, self._method.encode(args, kwargs), self._replies, _SENT)  # type: ignore[return-value]
+        return self._send(SEND, self._method.encode(args, kwargs, self._too_large), self._replies, _SENT)  # type: ignore[return-value]
 
     def start(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, ChildHandle[R]]:
         """Store the call at once, and return its handle without waiting for it to run: ``handle = await method.start(…)``.
@@ -177,7 +178,7 @@ class OneWayMethod(Generic[P, R]):
         self._use()
         if self._replies is not None:
             raise UsageError("a started call cannot have reply_to or on_error: use its handle's result, or `send`")
-        arguments = self._method.encode(args, kwargs)
+        arguments = self._method.encode(args, kwargs, self._too_large)
 
         async def started(requests: HandleRequests) -> ChildHandle[R]:
             return ChildHandle(self._sender, self._method, await requests.start(self._outgoing(SEND, arguments, None)))
@@ -252,7 +253,9 @@ class OneWayMethod(Generic[P, R]):
         schedule = new_schedule(after, at, every, cron, timezone, name)
 
         def send(*args: Any, **kwargs: Any) -> Any:
-            return self._send(SCHEDULE, self._method.encode(args, kwargs), schedule, "is scheduled, so it has no result")
+            return self._send(
+                SCHEDULE, self._method.encode(args, kwargs, self._too_large), schedule, "is scheduled, so it has no result"
+            )
 
         return Scheduler(self._sender._begin_expression(Expression(self._method.label, "schedule")), send)
 
@@ -276,6 +279,9 @@ class OneWayMethod(Generic[P, R]):
         return OutgoingCall(
             self._group, self._session, name, arguments, self._timeout_s, send, self._name, self._has_default_timeout
         )
+
+    def _too_large(self, size_bytes: int) -> Exception:
+        return arguments_too_large(self._session, self._method.name, size_bytes)
 
     def _send(self, kind: int, arguments: Arguments, detail: Any, no_result: str) -> ActorCall[R]:
         call = self._outgoing(kind, arguments, detail)

@@ -74,14 +74,20 @@ def has_objects(value: Any) -> bool:
     return value.dtype.kind in "OT"
 
 
-def dump_objects(value: Any) -> tuple[list[Any], list[Any]]:
-    """Return the values to encode and the detail of an array that `has_objects`. Raises `BadValue`."""
+def dump_objects(value: Any, count: Callable[[int], None]) -> tuple[list[Any], list[Any]]:
+    """Return the values to encode and the detail of an array that `has_objects`. Raises `BadValue`.
+
+    `count` gets the bytes that each copy takes at least, and may raise.
+    """
     _check_shape(value.shape)
     if value.size > VALUE_BYTES_MAX:  # Each item takes at least a byte.
         raise BadValue(over_limit_text("the array", value.size))
-    items, dtype = value.ravel().tolist(), value.dtype
-    if dtype.kind == "O":
-        return items, [OBJECTS, [*value.shape]]
+    if (dtype := value.dtype).kind == "O":
+        return value.ravel().tolist(), [OBJECTS, [*value.shape]]
+    items = []
+    for item in value.flat:  # Each is a new string.
+        count(len(item) if type(item) is str else 0)  # The bound has room for an encoder that counts it again.
+        items.append(item)
     return items + ([dtype.na_object] if hasattr(dtype, "na_object") else []), [_STRINGS, [*value.shape], dtype.coerce]
 
 

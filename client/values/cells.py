@@ -14,6 +14,7 @@ from typing import Any, Final
 from trilogue.client.values.arrays import OBJECTS, dump_array, is_array, load_array, load_numpy, load_objects
 from trilogue.client.values.pandas_scalars import is_pandas_scalar, load_scalar, scalar_detail, scalar_json
 from trilogue.client.values.scalars import SCALARS, Scalar
+from trilogue.client.values.size_bounds import STATE_BOUND_BYTES, FarTooLarge, checked_size
 from trilogue.client.values.value_format import ARRAY, LARGE_BYTES_MIN, PANDAS, PRIMITIVES, BadValue, Mark, pack_exact
 
 DTYPES_CACHED_MAX: Final = 64
@@ -21,13 +22,20 @@ _TEXT_SCALARS: Final = {cls: scalar for cls, scalar in SCALARS.items() if scalar
 _ERRORS: Final = (BadValue, ArithmeticError, AttributeError, LookupError, TypeError, ValueError)
 Marks = dict[int, Mark] | None
 _Dumped = tuple[list[Any], list[Mark]]
+Count = Callable[[int], None]
 
 
-def dump_cells(cells: list[Any]) -> tuple[list[Any], Marks] | None:
-    """Return the data of the cells, and their marks by position. Huge integers and invalid text are left as they are."""
-    with suppress(*_ERRORS):
-        return _dump_cells(cells)
-    return None
+def dump_cells(cells: list[Any], count: Count) -> tuple[list[Any], Marks] | None:
+    """Return the data of the cells, and their marks by position. Huge integers and invalid text are left as they are.
+
+    `count` gets the bytes that the data takes at least, part by part, and may raise `FarTooLarge`.
+    """
+    try:
+        return _dump_cells(cells, count)
+    except FarTooLarge:
+        raise
+    except _ERRORS:
+        return None
 
 
 def load_cells(data: Any, marks: Any) -> list[Any] | None:
@@ -37,23 +45,24 @@ def load_cells(data: Any, marks: Any) -> list[Any] | None:
     return None
 
 
-def _dump_cells(cells: list[Any]) -> tuple[list[Any], Marks]:
+def _dump_cells(cells: list[Any], count: Count) -> tuple[list[Any], Marks]:
+    count(len(cells))
     classes = {*map(type, cells)}
     if classes <= PRIMITIVES:
         return cells, None
     dumpers = {cls: _dumper_for(cls) for cls in classes - PRIMITIVES}
     if len(classes) == 1:
-        data, marks = dumpers[type(cells[0])](cells)
+        data, marks = dumpers[type(cells[0])](cells, count)
     else:
         data, marks = [*cells], [None] * len(cells)
         for cls, dump in dumpers.items():
             positions = [at for at, cell in enumerate(cells) if type(cell) is cls]
-            for at, one, mark in zip(positions, *dump([cells[at] for at in positions]), strict=True):
+            for at, one, mark in zip(positions, *dump([cells[at] for at in positions], count), strict=True):
                 data[at], marks[at] = one, mark
     return data, {at: mark for at, mark in enumerate(marks) if mark is not None} or None
 
 
-def _dumper_for(cls: type) -> Callable[[list[Any]], _Dumped]:
+def _dumper_for(cls: type) -> Callable[[list[Any], Count], _Dumped]:
     if cls is list or cls is dict:
         return _dump_plain
     if is_array(cls):
@@ -63,24 +72,30 @@ def _dumper_for(cls: type) -> Callable[[list[Any]], _Dumped]:
     return partial(_dump_scalars, cls.__name__, _TEXT_SCALARS[cls])
 
 
-def _dump_plain(cells: list[Any]) -> _Dumped:
+def _dump_plain(cells: list[Any], count: Count) -> _Dumped:
+    count(checked_size(cells, STATE_BOUND_BYTES) - len(cells))
     pack_exact(cells)  # It raises if an item needs a mark.
     return cells, [None] * len(cells)
 
 
-def _dump_scalars(tag: str, scalar: Scalar, cells: list[Any]) -> _Dumped:
+def _dump_scalars(tag: str, scalar: Scalar, cells: list[Any], count: Count) -> _Dumped:
     data, marks, usual = [], [], [tag, None, None]
     for text, detail in map(scalar.dump, cells):
+        count(len(text))
         data.append(text)
         marks.append(usual if detail is None else [tag, detail, None])
     return data, marks
 
 
-def _dump_pandas_scalars(cells: list[Any]) -> _Dumped:
-    return [*map(scalar_json, cells)], [[PANDAS, scalar_detail(cell), None] for cell in cells]
+def _dump_pandas_scalars(cells: list[Any], count: Count) -> _Dumped:
+    data = []
+    for text in map(scalar_json, cells):
+        count(len(text) if type(text) is str else 0)
+        data.append(text)
+    return data, [[PANDAS, scalar_detail(cell), None] for cell in cells]
 
 
-def _dump_arrays(cells: list[Any]) -> _Dumped:
+def _dump_arrays(cells: list[Any], count: Count) -> _Dumped:
     data: list[Any] = []
     marks = []
     known: dict[tuple[Any, tuple[int, ...]], Mark] = {}
@@ -91,10 +106,11 @@ def _dump_arrays(cells: list[Any]) -> _Dumped:
             is_usual = cell.dtype == object and (cell.size or cell.ndim == 1)
             mark = known[key] = [ARRAY, [OBJECTS, [*cell.shape]] if is_usual else dump_array(cell)[1], None]
         if mark[1][0] == OBJECTS:
-            items, item_marks = _dump_cells(cell.ravel().tolist())
+            items, item_marks = _dump_cells(cell.ravel().tolist(), count)
             data.append(items)
             marks.append(mark if item_marks is None else [ARRAY, mark[1], item_marks])
         else:
+            count(cell.nbytes)
             data.append(cell.tobytes())
             marks.append(mark)
     return data, marks

@@ -17,6 +17,7 @@ from trilogue.client.values.decoder import Decoder
 from trilogue.client.values.encoder import Encoder
 from trilogue.client.values.hints import Hint
 from trilogue.client.values.placeholders import filled_in
+from trilogue.client.values.size_bounds import NUMBERS, VALUE_BOUND_BYTES, FarTooLarge, checked_size
 from trilogue.client.values.value_format import BadValue, Mark, Memory, join, pack_exact, split
 
 
@@ -32,17 +33,19 @@ class ValueCodec:
         self._name = name
         self._msgpack_compatible = msgpack_compatible
 
-    def dump(self, value: Any, memory: Memory | None = None) -> bytes:
-        """Serialize the value, or raise `BadValue`.
+    def dump(self, value: Any, memory: Memory | None = None, bound_bytes: int = VALUE_BOUND_BYTES) -> bytes:
+        """Serialize the value, or raise `BadValue`. That is `FarTooLarge` if it is found to exceed `bound_bytes`.
 
         `load` saves stored fields that a class no longer defines in `memory`. Pass that object to store them again.
         """
         memory = memory or Memory()
         try:
-            return self._dump(value, memory, False)
+            return self._dump(value, memory, False, bound_bytes)
+        except FarTooLarge:
+            raise
         except Exception:  # Retry on the slower path, which handles huge integers and invalid text, or reports the error.
             with self.naming():
-                return self._dump(value, memory, True)
+                return self._dump(value, memory, True, bound_bytes)
 
     def load(self, packed: bytes, memory: Memory | None = None) -> Any:
         """Deserialize a value, or raise `BadValue`.
@@ -67,13 +70,19 @@ class ValueCodec:
             with self.naming():
                 raise
 
-    def _dump(self, value: Any, memory: Memory, is_careful: bool) -> bytes:
-        encoder = Encoder(memory, is_careful, self._msgpack_compatible, True)
+    def _dump(self, value: Any, memory: Memory, is_careful: bool, bound_bytes: int) -> bytes:
+        encoder = Encoder(memory, is_careful, self._msgpack_compatible, True, bound_bytes)
         encoder.placeholders = {}
         data, mark = encoder.encode(value, self.hint)
         if encoder.needs_overlay:
             encoder.omits_unset = True
+            encoder.built_bytes = 0
             data, mark = encoder.encode(value, self.hint)
+        if data is encoder.checked:
+            if mark is None and memory.pack_root is None and encoder.checked_packed is not None:
+                return encoder.checked_packed
+        elif type(data) not in NUMBERS:
+            checked_size(data, bound_bytes)  # The encoder has not counted the strings that it passed on.
         is_sealed = self._msgpack_compatible and not encoder.is_msgpack
         packed = join(data, mark, sealed=is_sealed, pack=memory.pack_root or pack_exact)
         return filled_in(packed, encoder.placeholders) if encoder.placeholders else packed

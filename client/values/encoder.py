@@ -50,6 +50,7 @@ from trilogue.client.values.overlay import overlay_of
 from trilogue.client.values.pandas_scalars import is_pandas_scalar, scalar_detail, scalar_json
 from trilogue.client.values.placeholders import Placeholders, placeholder_for
 from trilogue.client.values.scalars import SCALARS
+from trilogue.client.values.size_bounds import STATE_BOUND_BYTES, FarTooLarge, checked_size, pack_bounded
 from trilogue.client.values.stand_ins import stand_in_detail
 from trilogue.client.values.tables.kinds import LIBRARY_PREFIXES, annotated_table, kind_of
 from trilogue.client.values.value_format import (
@@ -66,7 +67,6 @@ from trilogue.client.values.value_format import (
     Memory,
     Mismatch,
     Raw,
-    pack_exact,
 )
 
 SECRETS: Final = (pydantic.SecretStr, pydantic.SecretBytes)
@@ -146,14 +146,19 @@ class Encoder:
     """Encodes one value. `is_careful` selects a slower mode, which also supports huge integers and invalid Unicode text.
 
     With `tuples_as_lists`, a tuple that is nested only in lists and dicts becomes a list. With `may_declare`, an undeclared
-    instance that cannot be stored otherwise is stored as if its class were declared.
+    instance that cannot be stored otherwise is stored as if its class were declared. It raises `FarTooLarge` once the data
+    that it has built exceeds `bound_bytes`.
     """
 
     __slots__ = (
+        "_bound_bytes",
         "_is_careful",
         "_may_declare",
         "_memory",
         "_tuples_as_lists",
+        "built_bytes",
+        "checked",
+        "checked_packed",
         "is_msgpack",
         "needs_overlay",
         "omits_unset",
@@ -161,12 +166,24 @@ class Encoder:
     )
 
     def __init__(
-        self, memory: Memory, is_careful: bool = False, tuples_as_lists: bool = False, may_declare: bool = False
+        self,
+        memory: Memory,
+        is_careful: bool = False,
+        tuples_as_lists: bool = False,
+        may_declare: bool = False,
+        bound_bytes: int = STATE_BOUND_BYTES,
     ) -> None:
+        self._bound_bytes = bound_bytes
+        self.built_bytes = 0
+        """A lower bound of the size of the data so far. Whoever discards data must take its size off again."""
         self._memory = memory
         self._is_careful = is_careful or memory.tags_all
         self._tuples_as_lists = tuples_as_lists
         self._may_declare = may_declare
+        self.checked: Any = None
+        """The latest data that is known to be within the bound."""
+        self.checked_packed: bytes | None = None
+        """That data in packed form, unless it is large."""
         self.is_msgpack = True
         """Whether msgpack alone would have accepted the value."""
         self.needs_overlay = False
@@ -187,10 +204,11 @@ class Encoder:
             if cls is Raw:
                 return value.data, value.mark
             if cls in (bytearray, memoryview):
+                self._count(memoryview(value).nbytes)
                 return bytes(value), None
             if cls in (msgpack.ExtType, msgpack.Timestamp):
                 return value, None
-            if (cls is dict or cls is list) and not self._memory.tags_all and _is_data(value):
+            if (cls is dict or cls is list) and not self._memory.tags_all and self._is_data(value):
                 return value, None
             if cls is tuple and self._tuples_as_lists:
                 value, cls = [*value], list
@@ -211,21 +229,18 @@ class Encoder:
             (data, detail) = SCALARS[cls].dump(value)
             marks = None
             self.is_msgpack = False
+            self._count(len(data) if type(data) is str else 0)
         elif cls not in TAGS and is_numpy(cls) and not is_numpy_scalar(cls):
             return self._array(value, hint, option)
         else:
+            built_bytes = self.built_bytes
             try:
                 data, detail, marks = self._contents(value, cls, option)
-            except RecursionError:
-                if option.cls not in PRIMITIVES or cls in PRIMITIVES:
+            except (BadValue, RecursionError) as error:
+                self.built_bytes = built_bytes
+                if (encoded := self._otherwise(value, hint, option, error)) is None:
                     raise
-                return self.encode(_base_value(value, option.cls), hint)
-            except BadValue:
-                if option.cls in PRIMITIVES:  # The hint does not ask for the attributes of a subclass.
-                    return self.encode(_base_value(value, option.cls), hint)
-                if option is UNDECLARED and self._may_declare and (encoded := self._as_declared(value)) is not None:
-                    return encoded
-                raise
+                return encoded
         is_implied = hint.implied.get(type(data)) is cls and not hint.is_custom and not self._memory.tags_all
         if is_implied and not (hint.is_ambiguous and cls in COLLECTIONS):
             return data, None if detail is None and not marks else [None, detail, marks]
@@ -239,6 +254,36 @@ class Encoder:
                     warn_if_transient(cls)
         return data, [tag, detail, marks]
 
+    def _otherwise(self, value: Any, hint: Hint, option: Option, error: Exception) -> Encoded | None:
+        """Encode an instance whose contents have raised this error in another way, if there is one."""
+        if option.cls in PRIMITIVES and type(value) not in PRIMITIVES:  # The hint does not ask for a subclass's attributes.
+            return self.encode(_base_value(value, option.cls), hint)
+        may_declare = option is UNDECLARED and self._may_declare and not isinstance(error, FarTooLarge | RecursionError)
+        return self._as_declared(value) if may_declare else None
+
+    def _count(self, size_bytes: int) -> None:
+        self.built_bytes += size_bytes
+        if self.built_bytes > self._bound_bytes:
+            raise FarTooLarge(self.built_bytes)
+
+    def _is_data(self, value: Any) -> bool:
+        try:
+            size_bytes = len(packed := pack_bounded(value, self._bound_bytes))
+        except (TypeError, ValueError, OverflowError):
+            return False
+        self._count(size_bytes - size_bytes // 8)  # See ``size_bounds`` on floats.
+        self.checked = value
+        self.checked_packed = packed if size_bytes < LARGE_BYTES_MIN else None
+        return True
+
+    def _cells(self, cells: list[Any]) -> tuple[list[Any], Any] | None:
+        if self._is_careful:
+            return None
+        built_bytes = self.built_bytes
+        if (dumped := dump_cells(cells, self._count)) is None:
+            self.built_bytes = built_bytes
+        return dumped
+
     def _tagged(self, value: Any, hint: Hint) -> Encoded:
         """Check the value against its hint, but encode it for a reader that lacks the hint, if that is possible."""
         if self._memory.items is not None:  # A state is not checked, because earlier releases have stored anything here.
@@ -249,7 +294,7 @@ class Encoder:
         memory = copy.copy(self._memory)
         memory.tags_all |= has_serializers
         with contextlib.suppress(BadValue):
-            encoded = Encoder(memory, self._is_careful, may_declare=True).encode(value, ANY)
+            encoded = Encoder(memory, self._is_careful, may_declare=True, bound_bytes=self._bound_bytes).encode(value, ANY)
         return encoded
 
     def _collection(self, value: Any, hint: Hint) -> Encoded:
@@ -281,10 +326,10 @@ class Encoder:
         if not has_objects(value):
             buffer, detail = dump_array(value)
             return self._bytes_of(buffer), [ARRAY, detail, None]
-        items, detail = dump_objects(value)
+        items, detail = dump_objects(value, self._count)
         outer, self._tuples_as_lists = self._tuples_as_lists, False
         try:
-            data, marks = (None if self._is_careful else dump_cells(items)) or self._each(items, repeat(ANY))
+            data, marks = self._cells(items) or self._each(items, repeat(ANY))
         finally:
             self._tuples_as_lists = outer
         return data, [ARRAY, detail, marks]
@@ -298,7 +343,7 @@ class Encoder:
         named: list[Any] = []
 
         def encode(part: Any) -> list[Any]:
-            if type(part) is list and not self._is_careful and (cells := dump_cells(part)) is not None:
+            if type(part) is list and (cells := self._cells(part)) is not None:
                 return [cells[0], cells[1] and [None, None, cells[1]]]
             data, mark = self.encode(part, ANY)
             if may_have_names(mark):  # This mark is part of the table's data, by whose digest a replay recognizes a call.
@@ -325,7 +370,8 @@ class Encoder:
         return text, [PANDAS, scalar_detail(value), None]
 
     def _bytes_of(self, *buffers: memoryview) -> bytes:
-        if self.placeholders is None or sum(map(len, buffers)) < LARGE_BYTES_MIN:
+        self._count(size_bytes := sum(map(len, buffers)))
+        if self.placeholders is None or size_bytes < LARGE_BYTES_MIN:
             return b"".join(buffers)
         return placeholder_for(buffers, self.placeholders)
 
@@ -339,6 +385,8 @@ class Encoder:
         self._may_declare = False
         try:
             data, mark = self.encode(value, hint_of(cls))
+        except FarTooLarge:
+            raise
         except BadValue:
             return None
         finally:
@@ -382,7 +430,7 @@ class Encoder:
         if type(value) is int and not -(1 << 63) <= value < 1 << 64:
             self.is_msgpack = False
             return hex(value), None, None
-        if type(value) is str and not _is_data(value):
+        if type(value) is str and not self._is_data(value):
             self.is_msgpack = False
             return value.encode(errors="surrogatepass"), None, None
         return value, None, None
@@ -400,7 +448,10 @@ class Encoder:
         elif base in COLLECTIONS:
             items = [*base.__iter__(value)]
             if self._memory.sorts_sets and base in (set, frozenset):
+                built_bytes = self.built_bytes
+                checked_size(items, self._bound_bytes)  # The keys are copies.
                 items.sort(key=lambda item: repr(self.encode(item, option.part(0))))
+                self.built_bytes = built_bytes
             data, marks = self._items(items, option, cls)
         else:
             data, marks = _base_value(value, base), None
@@ -434,6 +485,7 @@ class Encoder:
             self.placeholders = outer
 
     def _items(self, items: Sequence[Any], option: Option, cls: type) -> Encoded:
+        self._count(len(items))
         if not (option.is_fixed or self._is_careful) and option.parts and option.parts[0].exact.issuperset(map(type, items)):
             return items, None
         return self._each(items, item_hints(cls, option, len(items)))
@@ -453,6 +505,7 @@ class Encoder:
 
     def _mapping(self, value: dict[Any, Any], option: Option) -> tuple[Any, Any, Any]:
         """Encode a dict. Type annotations go in two tables, one for keys and one for values, both indexed by item position."""
+        self._count(len(value))
         key_hint = option.part(0)
         hint = option.part(1)
         members = {} if option.parts else members_of(option.source)
@@ -484,6 +537,7 @@ class Encoder:
                         raise error.within(f".{name}") from None
                     if mark is not None:
                         marks[name] = mark
+        self._count(sum(map(len, data)))
         return data, marks
 
     def _record(self, value: Any, record: RecordSchema) -> tuple[Any, Any, Any]:
@@ -523,10 +577,15 @@ class Encoder:
         """Whether a class's own serializers are bypassed, because they would write its durable collections in full."""
         if self._memory.pack_root is None or not any(hint.durable for hint in record.hints.values()):
             return False
+        built_bytes = self.built_bytes
         try:
             self._fields(record.fields_of(value), record.hints)
+        except FarTooLarge:
+            raise
         except BadValue:
             return False
+        finally:
+            self.built_bytes = built_bytes
         return True
 
     def _record_detail(self, value: Any, record: RecordSchema) -> dict[str, Any]:
@@ -549,14 +608,6 @@ class Encoder:
 def _base_value(value: Any, base: Any) -> Any:
     """Return an instance of a subclass of a primitive type as that type, without running the subclass's code."""
     return base.__getnewargs__(value)[0]
-
-
-def _is_data(value: Any) -> bool:
-    try:
-        pack_exact(value)
-    except (TypeError, ValueError, OverflowError):
-        return False
-    return True
 
 
 def serialized(value: Any, hint: Hint, omits_unset: bool = False) -> tuple[Any, Any] | None:

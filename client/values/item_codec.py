@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from enum import Enum
 from functools import cached_property, lru_cache
 from typing import Any, Final
 
 from trilogue.client.values.codec import ValueCodec
 from trilogue.client.values.hints import ANY, CLASSES_CACHED_MAX, Hint, Option, is_record, members_of
 from trilogue.client.values.models import hints_within, record_of
+from trilogue.client.values.scalars import SCALARS
 from trilogue.client.values.shortcuts import Shortcut, shortcut_for
+from trilogue.client.values.size_bounds import STATE_BOUND_BYTES, pack_bounded, pack_item
 from trilogue.client.values.unknown_fields import owners_in
 from trilogue.client.values.value_format import PRIMITIVES, Memory, join, pack_exact, split
 
@@ -33,6 +37,13 @@ class HintedItemCodec:
         return shortcut_for(self._hint)
 
     @cached_property
+    def _pack(self) -> Callable[[Any], bytes]:
+        """Only a container can make an item much larger than it is in memory, so only then is it measured first."""
+        hints = hints_within(self._hint, enters_records=True)
+        is_flat = all(not hint.is_any and all(map(_is_flat, hint.by_class)) for hint in hints)
+        return pack_exact if is_flat else pack_item
+
+    @cached_property
     def has_varying_defaults(self) -> bool:
         """See `ItemCodec`."""
         options = (one for hint in hints_within(self._hint, enters_records=True) for one in hint.options)
@@ -45,17 +56,15 @@ class HintedItemCodec:
 
     def dump(self, value: Any, memory: Memory) -> bytes:
         """See `ItemCodec`."""
-        packed: bytes
         try:
             if type(value) in self._exact:
-                packed = pack_exact(value)
-                return packed
+                return pack_bounded(value, STATE_BOUND_BYTES)
             if not memory.unknown:
                 dump, _, marker = self._shortcut
-                return join(dump(value), marker and marker.mark_of(value))
+                return join(dump(value), marker and marker.mark_of(value), pack=self._pack)
         except Exception:
             pass  # Fall back to the full codec, which also reports errors.
-        packed = self._codec.dump(value, memory)
+        packed = self._codec.dump(value, memory, STATE_BOUND_BYTES)
         self._codec.load(packed, Memory(items=UNTYPED))  # An item that cannot be loaded must fail the event that stores it.
         return packed
 
@@ -70,6 +79,10 @@ class HintedItemCodec:
     def owners(self, value: Any, memory: Memory) -> Any:
         """See `ItemCodec`."""
         return owners_in(value, memory) if memory.unknown or memory.has_collections else None
+
+
+def _is_flat(cls: type) -> bool:
+    return cls in PRIMITIVES or cls in SCALARS or is_record(cls) or issubclass(cls, Enum)
 
 
 def _may_draw(data: Any, hint: Hint) -> bool:

@@ -6,7 +6,7 @@ back to those modules.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Container, Iterable
 from enum import Enum
 from typing import Any, Final, NamedTuple
 
@@ -16,10 +16,12 @@ from trilogue.client.values.hints import Hint, Option, is_record
 from trilogue.client.values.models import RecordSchema, record_of
 from trilogue.client.values.names import names_of
 from trilogue.client.values.scalars import SCALARS
+from trilogue.client.values.size_bounds import VALUE_BOUND_BYTES, checked_size
 from trilogue.client.values.value_format import PRIMITIVES, Mark
 
 Convert = Callable[[Any], Any]
 _DEPTH_MAX: Final = 6
+_UNSAMPLED_ITEMS_MAX: Final = 64
 
 
 class Marker(NamedTuple):
@@ -51,6 +53,12 @@ class Shortcut(NamedTuple):
 
 def _miss(_: Any) -> Any:
     raise TypeError
+
+
+def _check_sample(items: Collection[Any], exact: Container[type], dump: Convert) -> None:
+    """Raise an exception if items like the first would be far too large. The encoder then counts them, and stops in time."""
+    first = next(iter(items))
+    checked_size(first if type(first) in exact else dump(first), VALUE_BOUND_BYTES // len(items))
 
 
 def _unchanged(value: Any) -> Any:
@@ -123,6 +131,8 @@ def _collection(option: Option, depth: int) -> Shortcut:
             if cls is not source:
                 raise TypeError
             if convert is not _unchanged and not exact.issuperset(map(type, value)):
+                if convert is items.dump and len(value) > _UNSAMPLED_ITEMS_MAX:
+                    _check_sample(value, exact, convert)
                 value = [one if type(one) in exact else convert(one) for one in value]
             return value if type(value) is target else target(value)
 
@@ -154,6 +164,8 @@ def _dict(option: Option, depth: int) -> Shortcut:
                 raise TypeError
             if convert is _unchanged or exact.issuperset(map(type, value.values())):
                 return value
+            if convert is items.dump and len(value) > _UNSAMPLED_ITEMS_MAX:
+                _check_sample(value.values(), exact, convert)
             return {key: one if type(one) in exact else convert(one) for key, one in value.items()}
 
         return run

@@ -25,7 +25,8 @@ from trilogue.client.values.json_values import (
 )
 from trilogue.client.values.models import hints_within
 from trilogue.client.values.plain_data import has_migrations, migrated_plain
-from trilogue.client.values.value_format import BadValue, Memory, pack_exact, pack_small
+from trilogue.client.values.size_bounds import pack_bounded
+from trilogue.client.values.value_format import BadValue, Memory, pack_small
 
 # An encoded map, array or type-annotated value starts with one of these bytes.
 _CONTAINER_BYTES = frozenset((*range(0x80, 0xA0), 0xC1, *range(0xDC, 0xE0)))
@@ -54,7 +55,7 @@ class TypedValue:
         """Serialize a value in the binary format of `ValueCodec`."""
         if type(value) in self._dumped_as_is:
             try:
-                packed: bytes = pack_exact(value) if type(value) in (str, bytes) else pack_small(value)
+                packed: bytes = pack_bounded(value) if type(value) in (str, bytes) else pack_small(value)
                 return packed
             except (OverflowError, ValueError, TypeError):
                 pass  # The full codec handles huge integers and invalid text.

@@ -60,7 +60,8 @@ from trilogue.client.calls.parties import OWN, Party, StoredEvent, party_of_time
 from trilogue.client.commits.commits import Parked, pack, unpack
 from trilogue.client.commits.state_log import commit_bytes_of
 from trilogue.client.values.collections.references import State
-from trilogue.client.values.value_format import PRIMITIVES
+from trilogue.client.values.size_bounds import FarTooLarge, arguments_too_large, result_too_large
+from trilogue.client.values.value_format import PRIMITIVES, over_limit_text
 from trilogue.durable.handlers import scheduled_calls
 from trilogue.durable.handlers.call_start import (
     NO_START,
@@ -278,10 +279,17 @@ class ActorRunner:
         if method.is_read_only:
             _check_unchanged(method, context.state, running.committed_state)
         if call.kind == CALL:
-            running.results[event.seq] = outcome = method.outcome_of(value, call.is_json)
+            try:
+                running.results[event.seq] = outcome = method.outcome_of(value, call.is_json)
+            except FarTooLarge as error:
+                raise result_too_large(running.session, event.seq, error.size_bytes) from None
             running.sends_bytes += len(outcome)
         elif (receiver := _receivers_in(running, call).reply_to) is not None:
-            context.send(receiver.session, _reply(receiver, method.reply_of(value), running))
+            try:
+                reply = method.reply_of(value)
+            except FarTooLarge as error:
+                raise arguments_too_large(receiver.session, receiver.method, error.size_bytes) from None
+            context.send(receiver.session, _reply(receiver, reply, running))
 
     async def _within_timeout(self, method: MethodInterface, running: Awaitable[Any], scope: Scope | None = None) -> Any:
         if (timeout_s := self._policies.get(method.name, self._retry).timeout_s) is None:
@@ -375,6 +383,8 @@ class ActorRunner:
                 value = await self._within_timeout(method, value)
             _check_unchanged(method, context.state, state)
             return method.outcome_of(value, call.is_json)
+        except FarTooLarge as error:
+            return _failure(MessageTooLarge(over_limit_text("the result", error.size_bytes)), "").to_outcome()
         except BaseException as error:
             if isinstance(error, asyncio.CancelledError) and (task := asyncio.current_task()) and task.cancelling():
                 raise

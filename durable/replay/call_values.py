@@ -29,6 +29,7 @@ from trilogue.client.calls.large_values import (
     ref_of_outcome,
     unpack_ref,
 )
+from trilogue.client.values.size_bounds import arguments_too_large
 from trilogue.client.values.value_format import VALUE_BYTES_MAX, over_limit_text
 
 DETACHED_BYTES_MIN: Final = 256  # A reference would save too little of a smaller value.
@@ -48,7 +49,7 @@ class ValueWrite(NamedTuple):
 def check_arguments(session: str, method: str, arguments: Arguments) -> None:
     """Raise `MessageTooLarge` if the arguments of this call exceed the limit of all values."""
     if (size_bytes := sum(map(len, arguments.values()))) > VALUE_BYTES_MAX:
-        raise MessageTooLarge(over_limit_text(f"the arguments of the call of {method} to {session!r}", size_bytes))
+        raise arguments_too_large(session, method, size_bytes)
 
 
 class CallValues:

@@ -22,7 +22,18 @@ import msgpack
 
 from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.client.commits.commits import unpack
-from trilogue.client.values.value_format import MARKED_STARTS, SEALED, BadValue, Memory, join, pack_mark, split, unpack_mark
+from trilogue.client.values.size_bounds import FarTooLarge
+from trilogue.client.values.value_format import (
+    MARKED_STARTS,
+    SEALED,
+    BadValue,
+    Memory,
+    join,
+    over_limit_text,
+    pack_mark,
+    split,
+    unpack_mark,
+)
 from trilogue.durable.replay.asyncio_internals import intercept_cancel
 from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.caught import OpenFailure
@@ -252,7 +263,8 @@ class Steps:
         except (BadValue, MessageTooLarge) as error:
             if isinstance(error, CallTooLong):
                 self.attempt.lacks_room(_unstorable(name), error)
-            return StepResult(UNSTORABLE + str(error)[:_REASON_CHARS_MAX].encode(errors="replace")), _NOT_LOADED
+            reason = over_limit_text("it", error.size_bytes) if isinstance(error, FarTooLarge) else str(error)
+            return StepResult(UNSTORABLE + reason[:_REASON_CHARS_MAX].encode(errors="replace")), _NOT_LOADED
         if is_large:  # It goes to a log, and every reader of logs knows type annotations.
             return StepResult(packed), _NOT_LOADED
         if packed[:1] in MARKED_STARTS:

@@ -17,6 +17,7 @@ from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.values.collections.backfill import BackfillBudget, BackfillProgress, Drawn
 from trilogue.client.values.collections.for_libraries import apparent_class
 from trilogue.client.values.collections.stored import Edit, Stored
+from trilogue.client.values.size_bounds import STATE_BOUND_BYTES, CollectionsTooLarge, FarTooLarge
 from trilogue.client.values.value_format import BadValue, Mark, Memory, UnknownFields, split
 
 if TYPE_CHECKING:
@@ -65,13 +66,14 @@ class Flushed(NamedTuple):
 class _Collection(ABC):
     """A view of a stored collection. The value codec uses its private methods."""
 
-    __slots__ = ("_base", "_codecs", "_memory", "_owners", "_values")
+    __slots__ = ("_base", "_codecs", "_flushed_bytes", "_memory", "_owners", "_values")
     __hash__: ClassVar[None] = None  # type: ignore[assignment]
     _codecs: Codecs | None  # None until the collection is part of a state.
     _plain: ClassVar[type]  # The built-in class that this one resembles.
 
     def _open(self, base: Flushed, codecs: Codecs | None = None, unknown: UnknownFields | None = None) -> None:
         self._codecs = codecs
+        self._flushed_bytes = 0  # What `_dump` has returned since the latest `_flush` began.
         self._memory = Memory(items=codecs, unknown=unknown)
         self._owners: dict[Any, Any] = {}  # The result of `ItemCodec.owners` for the items that were read, by slot or key.
         self._attach(base)
@@ -109,9 +111,15 @@ class _Collection(ABC):
 
     def _dump(self, index: int, value: Any, place: object) -> bytes:
         try:
-            return self._codec(index).dump(value, self._memory)
+            packed = self._codec(index).dump(value, self._memory)
+        except FarTooLarge as error:
+            raise CollectionsTooLarge(error.size_bytes) from None
         except BadValue as error:
             raise error.within(f"[{place!r}]") from None
+        self._flushed_bytes += len(packed)
+        if self._flushed_bytes > STATE_BOUND_BYTES:
+            raise CollectionsTooLarge(self._flushed_bytes)
+        return packed
 
     def _remember(self, slot: int, value: Any, place: object) -> None:
         self._values[slot] = value

@@ -221,6 +221,7 @@ class DurableDict(DurableCollection, MutableMapping[K, V]):
         return self._added.get(place) if (serial := self._serial_of(place)) is None else self._values.get(serial)
 
     def _flush(self) -> Flushed:
+        self._flushed_bytes = 0
         entries = []
         for serial, value in self._values.items():
             key, former = entry = self._stored.pages[page_of_serial(serial)][serial]

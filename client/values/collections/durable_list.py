@@ -257,6 +257,7 @@ class DurableList(DurableCollection, MutableSequence[T]):
         return self._values.get(place)
 
     def _flush(self) -> Flushed:
+        self._flushed_bytes = 0
         edits = [*self._replacements(), *self._insertions_and_deletions()]
         origin, earlier, stored = self._base
         return Flushed(origin, [*earlier, *edits], stored.edited(edits)) if edits else self._base

@@ -16,6 +16,7 @@ from trilogue.client.values.collections.base import Codecs, DurableCollection, F
 from trilogue.client.values.collections.durable_dict import DurableDict
 from trilogue.client.values.collections.durable_list import DurableList
 from trilogue.client.values.collections.stored import Stored, StoredList
+from trilogue.client.values.size_bounds import STATE_BOUND_BYTES, CollectionsTooLarge
 from trilogue.client.values.value_format import BadValue, Mark, UnknownFields, split
 
 DURABLE: Final[dict[type, Any]] = {list: DurableList, dict: DurableDict}
@@ -72,7 +73,7 @@ class Declared(NamedTuple):
 class Separator:
     """Packs the data of a state that follows `base`. With `trusts_views`, all collections in that data count as `Declared`."""
 
-    __slots__ = ("_base", "_changes", "_collections", "_next_number", "_trusts_views", "_unclaimed", "_views")
+    __slots__ = ("_base", "_changes", "_collections", "_next_number", "_size_bytes", "_trusts_views", "_unclaimed", "_views")
 
     def __init__(self, base: SplitState | None, *, trusts_views: bool = False) -> None:
         self._base = base
@@ -86,6 +87,7 @@ class Separator:
         self._collections: dict[int, Stored] = {}
         self._views: dict[int, DurableCollection] = {}
         self._changes: list[Change] = []
+        self._size_bytes = 0
         packed: bytes = msgpack.packb(data, strict_types=True, default=self._reference, buf_size=1024)
         return packed
 
@@ -122,6 +124,9 @@ class Separator:
         elif type(value) not in DURABLE_CLASSES or not (self._trusts_views or (value._codecs and value._codecs.is_untyped)):
             raise TypeError
         origin, edits, stored = value._flush()
+        self._size_bytes += stored.size_bytes
+        if self._size_bytes > STATE_BOUND_BYTES:
+            raise CollectionsTooLarge(self._size_bytes)
         if (number := self._unclaimed.pop(id(origin), None)) is None:
             number, self._next_number = self._next_number, self._next_number + 1
             self._changes.append(creation_of(number, stored))

@@ -14,21 +14,24 @@ An index is a range, levels with their codes, or a column in a stream of its own
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from datetime import date
 from functools import lru_cache, partial
+from operator import length_hint
 from typing import Any, Final
 
 import numpy as np
 import pyarrow as pa
 
 from trilogue.client.values.pandas_scalars import dump_zone, load_zone
+from trilogue.client.values.size_bounds import FarTooLarge
 from trilogue.client.values.tables.blocks import Block, BlockTable, fits_block, read_columns
 from trilogue.client.values.tables.caching import SizedCache
 from trilogue.client.values.tables.ipc import EMPTY_CELLS_MAX, read_ipc, single, table_of, write_ipc
 from trilogue.client.values.tables.kinds import PANDAS_ARRAY, library, refused_column
-from trilogue.client.values.value_format import BadValue
+from trilogue.client.values.value_format import BadValue, over_limit_text
 
 pd = library("pandas")
 Layout = dict[str, Any]
@@ -44,10 +47,21 @@ _VERSION: Final = tuple(int(part) for part in pd.__version__.split(".")[:2])
 _DAYS: Final = np.array([date.min, date.max], "M8[D]")
 
 
-class PandasWriter:
-    """`encode` returns the stored form of any value, and `bytes_of` that of a stream."""
+class _TooMuchText(BadValue):
+    """The fault of the whole table, and not of one column."""
 
-    def __init__(self, encode: Callable[[Any], Any], bytes_of: Callable[[memoryview], Any]) -> None:
+
+class PandasWriter:
+    """`encode` returns the stored form of any value, and `bytes_of` that of a stream.
+
+    A table whose Python strings exceed `text_bytes_max` is refused before Arrow copies them.
+    """
+
+    def __init__(
+        self, encode: Callable[[Any], Any], bytes_of: Callable[[memoryview], Any], text_bytes_max: int = sys.maxsize
+    ) -> None:
+        self._text_bytes = 0
+        self._text_bytes_max = text_bytes_max
         self._encode = encode
         self._bytes_of = bytes_of
 
@@ -68,6 +82,8 @@ class PandasWriter:
         for at in sorted(others):
             try:
                 columns.arrays[at], forms[at] = self._column(others[at])
+            except (FarTooLarge, _TooMuchText):
+                raise
             except (BadValue, pa.ArrowException, UnicodeError) as error:
                 raise refused_column(labels[at], str(error)) from None
         layout: Layout = {"forms": forms, "allows_duplicates": value.flags.allows_duplicate_labels}
@@ -112,6 +128,8 @@ class PandasWriter:
         if type(values) in _MASKED.values():
             return pa.array(values), ["masked"]
         if type(dtype) is pd.StringDtype:
+            if dtype.storage == "python":
+                self._count_text(np.asarray(values).tolist())
             return pa.array(values), ["string", dtype.storage, dtype.na_value is pd.NA]
         if type(dtype) is pd.ArrowDtype:
             return pa.array(values), ["arrow"]
@@ -129,12 +147,19 @@ class PandasWriter:
             return self._objects(values.to_numpy().tolist())
         raise BadValue(f"Arrow lacks the dtype {dtype}; convert it with `to_numpy()` or `astype`")
 
+    def _count_text(self, cells: list[Any]) -> None:
+        self._text_bytes += sum(map(length_hint, cells))  # That is 0 for a missing value.
+        if self._text_bytes > self._text_bytes_max:
+            raise _TooMuchText(over_limit_text("the table", self._text_bytes))
+
     def _objects(self, cells: list[Any]) -> tuple[Any, Form]:
         types = {*map(type, cells)}
         missing = [_MISSING_BY_TYPE[one] for one in types if one in _MISSING_BY_TYPE] or ["None"]
         present = [one for one in types if one not in _MISSING_BY_TYPE]
         is_simple = len(present) == len(missing) == 1 and present[0] in _SIMPLE_TYPES
         if is_simple and (float not in types or all(one != one for one in cells if type(one) is float)):
+            if present[0] in (str, bytes):
+                self._count_text(cells)
             with contextlib.suppress(UnicodeError, pa.ArrowException):
                 return pa.array(cells, _SIMPLE_TYPES[present[0]], from_pandas=True), ["object", missing[0]]
         return pa.nulls(len(cells)), ["cells", self._encode(cells)]

@@ -16,10 +16,11 @@ from typing import Any
 import pyarrow as pa
 
 from trilogue.client.values.arrays import are_equal_arrays
+from trilogue.client.values.size_bounds import VALUE_BOUND_BYTES
 from trilogue.client.values.tables.blocks import as_table, write_columns
 from trilogue.client.values.tables.ipc import batch_of, read_ipc, single, table_of, write_ipc
 from trilogue.client.values.tables.kinds import KINDS, kind_of, library, refused_column
-from trilogue.client.values.value_format import BadValue
+from trilogue.client.values.value_format import BadValue, over_limit_text
 
 Convert = Callable[[Any], Any]
 
@@ -48,10 +49,21 @@ def as_arrow(value: Any) -> tuple[pa.Table, Any]:
 
 def dump_table(value: Any, encode: Convert, bytes_of: Callable[..., Any]) -> list[Any]:
     """Return a table's data. `encode` returns the stored form of any value, and `bytes_of` that of a stream's parts."""
-    if not kind_of(type(value)).startswith("pandas"):
+    if not (kind := kind_of(type(value))).startswith("pandas"):
+        if kind.startswith("polars"):
+            _check_polars_text(value)
         return [bytes_of(write_ipc(as_arrow(value)[0])), None]
-    columns, layout = _pandas_layout().PandasWriter(encode, bytes_of).write(value)
+    columns, layout = _pandas_layout().PandasWriter(encode, bytes_of, VALUE_BOUND_BYTES).write(value)
     return [bytes_of(*write_columns(columns)), layout]
+
+
+def _check_polars_text(value: Any) -> None:
+    """Polars may keep one string for many cells, but Arrow gets a copy for each."""
+    polars = library("polars")
+    columns = value.get_columns() if isinstance(value, polars.DataFrame) else [value]
+    size_bytes = sum(one.estimated_size() for one in columns if one.dtype in (polars.String, polars.Binary))
+    if size_bytes > VALUE_BOUND_BYTES:
+        raise BadValue(over_limit_text("the table", size_bytes))
 
 
 def load_table(data: Any, kind: Any, decode: Convert) -> Any:

@@ -111,12 +111,17 @@ class CommitDraft:
             self._check_room(size, state_bytes, sends)
         return is_full
 
+    def plain_fields_too_large(self, size_bytes: int) -> MessageTooLarge:
+        """Return the error for a state whose plain fields exceed the limit of all values."""
+        text = over_limit_text(f"the plain fields of {self.session!r}", size_bytes)
+        return MessageTooLarge(f"{text}, or {self._advice_on_size}")
+
     def _check_plain_fields(self, state: State) -> None:
         """Refuse plain fields that are too large, and warn when lists or dicts have made them large."""
         size_bytes, former_bytes = len(root_of(state)), len(root_of(self._done_state))
         what, commit_bytes = f"the plain fields of {self.session!r}", self.limits.commit_bytes_max
         if size_bytes > VALUE_BYTES_MAX:
-            raise MessageTooLarge(f"{over_limit_text(what, size_bytes)}, or {self._advice_on_size}")
+            raise self.plain_fields_too_large(size_bytes)
         if former_bytes <= commit_bytes < size_bytes and not self._effect.may_be_large():
             text = f"{what} would take {size_bytes:,} bytes, but the limit is {commit_bytes:,} while an older release runs"
             raise MessageTooLarge(f"{text}: upgrade all workers and machines")

@@ -44,6 +44,7 @@ from trilogue.client.commits.commits import Parked
 from trilogue.client.commits.failures.notes import MESSAGE_CHARACTERS_MAX, CallError
 from trilogue.client.values.collections.base import is_unreadable_item
 from trilogue.client.values.exceptions import text_of
+from trilogue.client.values.size_bounds import FarTooLarge
 from trilogue.durable.call_machine import RUNNING, CallPhase
 from trilogue.durable.handlers.call_start import NO_START
 from trilogue.durable.handlers.context import Context
@@ -146,7 +147,10 @@ class HandlerCall(CallServices):
                 if has_recorded or self.expressions:
                     self._check_event()
                 self.unstarted = None
-                state, following = codec.save(context.state, is_last=event.seq == last_seq)
+                try:
+                    state, following = codec.save(context.state, is_last=event.seq == last_seq)
+                except FarTooLarge as large:
+                    raise self.plain_fields_too_large(large.size_bytes) from None
                 if following is not None:
                     context.state = following
                 is_full = self._finish_event(state)

@@ -16,6 +16,7 @@ from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import CALL, unpack_call
 from trilogue.client.values.collections.base import is_unreadable_item
 from trilogue.client.values.collections.references import State
+from trilogue.client.values.size_bounds import FarTooLarge, result_too_large
 from trilogue.durable.replay.call_values import ValueWrite
 from trilogue.durable.states import StateCodec
 from trilogue.durable.workers.calls.call_table import CallHost
@@ -44,9 +45,15 @@ def run_if_simple(effect: CallHandlerEffect, host: CallHost) -> CallResult | Non
         isolate_arithmetic()
         actor = codec.load(commit.state if effect.state is None else effect.state)
         arguments = method.decode(call.arguments, call.is_json)
-        outcome = runner.run_simple(actor, method, call, arguments)
+        try:
+            outcome = runner.run_simple(actor, method, call, arguments)
+        except FarTooLarge as large:
+            raise result_too_large(handled.session, seq, large.size_bytes) from None
         results = {seq: outcome}
-        state, _ = codec.save(actor, is_last=True)
+        try:
+            state, _ = codec.save(actor, is_last=True)
+        except FarTooLarge as large:
+            raise host.new_call(effect).plain_fields_too_large(large.size_bytes) from None
         if type(state) is not bytes or 2 * (len(state) + len(outcome)) > host.limits.commit_bytes_max:
             values = _fit(host.new_call(effect), state, results)
     except InvariantBroken:

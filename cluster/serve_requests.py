@@ -52,7 +52,7 @@ class ServeRequest:
         def give_up(shield: Future[Any]) -> None:
             if shield.cancelled():
                 self.withdraw()
-                if not will_be_stopped():  # Only Serve can take back a request that is on its way to a replica.
+                if not will_be_stopped():  # Only Serve can take back a request that is in flight to a replica.
                     assignment.cancel()
 
         shield = Future[Any]()

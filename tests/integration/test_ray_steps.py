@@ -414,6 +414,13 @@ def test_max_calls_counts_the_runs_for_steps_and_for_other_code_together(job, ma
     assert max(Counter([in_a_step(job, run), run(), in_a_step(job, run)]).values()) <= max_calls
 
 
+def test_the_subtask_of_a_task_with_max_calls_is_cancelled(job, trace):
+    parent = ray.remote(max_calls=2)(lambda path: ray.get(task.remote(path)))
+    given["function"] = lambda: parent.remote(str(trace))
+    stopped(job, "given function", trace)
+    wait_for(trace, "end")
+
+
 def test_a_compensation_waits_for_a_task_s_actor_call(job, trace):
     given["actor"] = Blocking.remote()
     handle = job.run.start("task's actor call", str(trace))

@@ -37,7 +37,7 @@ ALLOWED = {
     # Type hints, and the classes of values and states
     "client/values/advice.py": {PRIVATE},
     "client/values/carried_hints.py": {FRAMES},
-    "client/values/collections/for_libraries.py": {FRAMES},
+    "client/values/collections/for_libraries.py": {FRAMES, PRIVATE},
     "client/values/conversion.py": {PRIVATE},
     "client/values/decoder.py": {CODE},
     "client/values/hints.py": {PRIVATE},

@@ -38,11 +38,13 @@ class Tasks:
         if task is None or task.done():
             task = self._shared[name] = asyncio.get_running_loop().create_task(work(), name=name)
             task.add_done_callback(self._unshare)
+        waiter = asyncio.current_task()
+        assert waiter is not None
+        earlier_cancellations = waiter.cancelling()
         try:
             result: Result = await asyncio.shield(task)
         except asyncio.CancelledError:
-            waiter = asyncio.current_task()
-            if self._end is not None and waiter is not None and not waiter.cancelling():
+            if self._end is not None and task.cancelled() and waiter.cancelling() <= earlier_cancellations:
                 raise self._end from None
             raise
         return result

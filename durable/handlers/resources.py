@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import LaunchError, UsageError
 from trilogue.client.values.annotations import signature_of
+from trilogue.durable.replay.asyncio_internals import repair_task_groups
 
 logger = logging.getLogger("trilogue.client.handlers.resources")  # Programs configure this logger by name.
 
@@ -58,6 +59,7 @@ def _has_same_name(first: Any, second: Any) -> bool:
 @contextlib.asynccontextmanager
 async def opened(set_ups: Iterable[SetUp], replaced: Resources) -> AsyncIterator[Resources]:
     """Set up the resources in order, and tear them down in reverse order. Raises `LaunchError` if one cannot be set up."""
+    repair_task_groups(asyncio.get_running_loop())
     values = dict(replaced)
     stack = contextlib.AsyncExitStack()
     try:

@@ -166,8 +166,11 @@ class Replay:
         if (read := first_read_of(effect)) is not None:
             await call.load_arguments(read)
         loop_hooks.install(asyncio.get_running_loop())
+        task = asyncio.current_task()
+        assert task is not None
+        earlier_cancellations = task.cancelling()
         result = await asyncio.create_task(self._run(call))  # As in a worker, the event has its own context variables.
-        if (task := asyncio.current_task()) is not None and task.cancelling():  # `run` has swallowed the cancellation.
+        if task.cancelling() > earlier_cancellations:  # `run` has swallowed the cancellation.
             raise asyncio.CancelledError
         if self._needs_steps and self._steps_upto < self._number:
             await self._load_steps()

@@ -111,6 +111,24 @@ async def _sees_task_group(trial: _Trial) -> bool:
     return internals.waiting_of(branch, trial.branches) is Waiting.BRANCHES and internals.depend_only_on([task], children)
 
 
+async def _survives_failed_group(trial: _Trial) -> bool:
+    async def fail() -> None:
+        raise LookupError
+
+    async def clean_up() -> None:
+        with contextlib.suppress(asyncio.CancelledError):
+            await _never()
+        with contextlib.suppress(ExceptionGroup):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(fail())
+        await asyncio.sleep(0)
+
+    task, _ = await trial.start(clean_up)
+    task.cancel()
+    await asyncio.wait([task])
+    return not task.cancelled() and task.cancelling() == 1
+
+
 async def _sees_shields(trial: _Trial) -> bool:
     (alone, _), (gathered, _) = await trial.start(), await trial.start()
     was_shielded = internals.is_shielded(alone)
@@ -175,6 +193,7 @@ _TRIALS: Final[dict[str, Callable[[_Trial], Coroutine[Any, Any, bool]]]] = {
     "the tasks of asyncio.wait": partial(_sees_join, lambda task: asyncio.wait([task])),
     "the task of asyncio.wait_for": _sees_wait_for,
     "the tasks of a TaskGroup": _sees_task_group,
+    "the difference between a failed TaskGroup and a cancellation": _survives_failed_group,
     "which tasks asyncio.shield protects": _sees_shields,
     "the order of the tasks of asyncio.as_completed": _orders_as_completed,
     "a wait inside an async generator": _sees_generators,

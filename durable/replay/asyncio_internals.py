@@ -12,16 +12,16 @@ import gc
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from enum import Enum, auto
-from functools import partial
+from functools import cache, partial, wraps
 from types import AsyncGeneratorType, FrameType
 from typing import Any, Final
-from weakref import ref
+from weakref import WeakSet, ref
 from zlib import crc32
 
 from trilogue.client.values.classes import is_own_package
 from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
 from trilogue.durable.replay.frames import release_frames
-from trilogue.durable.replay.step_runs import WithOwnVariables, note_cancellation
+from trilogue.durable.replay.step_runs import WithOwnVariables, is_task_cancelled, note_cancellation
 
 
 class Waiting(Enum):
@@ -172,7 +172,7 @@ def is_in_join(branch: Branch) -> bool:
 
 def is_unwinding(branch: Branch) -> bool:
     """Return whether an exception may still end the branch, as while it waits in a `finally` block or in `__aexit__`."""
-    if branch.task is None or branch.task.done() or branch.task.cancelling():
+    if branch.task is None or branch.task.done() or is_task_cancelled(branch.task):
         return True
     coroutines = [*_coroutines_of(branch.task)]
     if any(one.__qualname__ == "_cancel_and_wait" for one in coroutines):  # `wait_for` has timed out.
@@ -316,3 +316,58 @@ def task_creator() -> tuple[str, FrameType | None, bool]:
 def given_to(as_completed: FrameType) -> object:
     """Return the argument of a running `asyncio.as_completed`."""
     return as_completed.f_locals.get("fs")
+
+
+# ---------------------------------------------------------------------- task groups
+
+_repaired_loops: Final = WeakSet[asyncio.AbstractEventLoop]()
+_LEAVES_COUNT_RAISED: Final = sys.version_info < (3, 13)
+
+
+class _GroupParent:
+    """What a `TaskGroup` sees of its task. It keeps a failed group from passing for a cancellation, which happens in two ways:
+
+    1. Before Python 3.13, a group that fails in `__aexit__` cancels its task and never calls `uncancel`. A timeout around it
+       then raises `CancelledError` (python/cpython#116720).
+    2. From then on, a failed group cancels its task again if the count is raised, even by a cancellation that was delivered
+       before the group began. That would cut a compensation short.
+    """
+
+    def __init__(self, group: Any) -> None:
+        self._group = ref(group)
+        self._task: asyncio.Task[Any] = group._parent_task
+        self._earlier_cancellations = self._task.cancelling()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._task, name)
+
+    def cancelling(self) -> int:
+        return max(0, self._task.cancelling() - self._earlier_cancellations)
+
+    def cancel(self, *args: Any, **kwargs: Any) -> bool:
+        is_cancelled = self._task.cancel(*args, **kwargs)
+        if _LEAVES_COUNT_RAISED and (group := self._group()) is not None and group._exiting:
+            group._parent_cancel_requested = False
+            self._task.uncancel()  # These versions deliver the cancellation all the same, and the group swallows it.
+        return is_cancelled
+
+
+def repair_task_groups(loop: asyncio.AbstractEventLoop) -> None:
+    """Give the loop's new task groups a `_GroupParent` where they need one. The groups of other loops stay as they are."""
+    _wrap_group_entry()
+    _repaired_loops.add(loop)
+
+
+@cache
+def _wrap_group_entry() -> None:
+    enter = asyncio.TaskGroup.__aenter__
+
+    @wraps(enter)
+    async def enter_and_repair(group: Any) -> Any:
+        entered = await enter(group)
+        task = getattr(group, "_parent_task", None)
+        if task is not None and task.get_loop() in _repaired_loops and (_LEAVES_COUNT_RAISED or task.cancelling()):
+            group._parent_task = _GroupParent(group)
+        return entered
+
+    asyncio.TaskGroup.__aenter__ = enter_and_repair  # type: ignore[assignment,method-assign]

@@ -468,7 +468,7 @@ class Attempt:
             return  # The journal already says how this request ended.
         expired = next((one.expired for one in request.branch.lineage() if one.expired), None)
         kind = Kind.CANCELLED if expired is None else Kind.TIMED_OUT
-        is_cancelled_again = request.branch.task is not None and request.branch.task.cancelling() > 1
+        is_cancelled_again = not request.is_nested and (task := request.branch.task) is not None and task.cancelling() > 1
         if request.follows_stop and expired is None and is_cancelled_again and not self.machine.is_over:
             text = f"a task of the stopped call to {self.host.session!r} was cancelled again during its compensation"
             self.host.warn("cancelled twice", f"{text}: cancel only the tasks whose cancelling() is 0")

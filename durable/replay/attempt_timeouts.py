@@ -9,7 +9,7 @@ from contextvars import Context, ContextVar, Token
 from typing import Final
 
 from trilogue.durable.replay.loop_hooks import Scope
-from trilogue.durable.replay.step_runs import current_run
+from trilogue.durable.replay.step_runs import StepRun, current_run
 
 
 class AttemptTimeout:
@@ -126,13 +126,18 @@ class TimeoutHold:
 
 
 @contextlib.asynccontextmanager
-async def attempt_timeout(timeout_s: float | None, scope: Scope | None = None) -> AsyncIterator[asyncio.Timeout]:
-    """Like `asyncio.timeout`, with pauses. The replay of `scope` learns of its expiry, but never delays it."""
+async def attempt_timeout(
+    timeout_s: float | None, scope: Scope | None = None, within: StepRun | None = None
+) -> AsyncIterator[asyncio.Timeout]:
+    """Like `asyncio.timeout`, with pauses. The replay of `scope` learns of its expiry, but never delays it.
+
+    `within` is the run of the step around the block, if there is one.
+    """
 
     def expire() -> None:
         if scope is not None:
             scope.own_branches().root.expired = limit
-        current_run.set(run)  # The steps around this block are not cancelled.
+        current_run.set(within)  # That step must not take this for its own cancellation.
         limit.reschedule(0)
 
     limit = asyncio.timeout(None)
@@ -141,7 +146,6 @@ async def attempt_timeout(timeout_s: float | None, scope: Scope | None = None) -
             if timeout_s is None:
                 yield limit
                 return
-            run = current_run.get()
             timeout = AttemptTimeout(timeout_s, expire)
             outside = timeout.apply()
             try:

@@ -16,6 +16,7 @@ from typing import Final
 from trilogue.durable.replay.asyncio_internals import is_blocked, is_shielded, may_proceed
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.branches import Branch
+from trilogue.durable.replay.step_runs import is_task_cancelled
 
 PAUSE_S_MAX: Final = 60.0
 LOOK_AGAIN_S_MIN: Final = 0.02
@@ -36,7 +37,7 @@ class Bystanders:
 
     def __contains__(self, branch: Branch) -> bool:
         for one in branch.lineage():
-            if one.parent is None or one.task is None or one.task.cancelling():
+            if one.parent is None or one.task is None or is_task_cancelled(one.task):
                 break
             if one.born <= self._ticks:
                 return self._shielded.isdisjoint(one.lineage())

@@ -17,6 +17,7 @@ from typing import Any, Final
 from trilogue.durable.replay.asyncio_internals import Waiting, awaited_by, shielded_by, waiting_of
 from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.branches import Branch
+from trilogue.durable.replay.step_runs import interrupt, is_task_cancelled
 
 STOP_MESSAGE: Final = "the call was stopped"
 THREADS_S_MAX: Final = 60.0
@@ -78,9 +79,9 @@ class Compensation:
             task, is_library = child.task, not child.is_own and child.subject == ""
             if task is None or task in self._given_up or child.born > self._ticks or is_library:
                 continue
-            if cancels and task not in self._shielded and not task.cancelling():
-                task.cancel(STOP_MESSAGE)
-            if task.cancelling() or (task in self._shielded and child.subject and isinstance(child.subject, str)):
+            if cancels and task not in self._shielded and not is_task_cancelled(task):
+                interrupt(task, STOP_MESSAGE)
+            if is_task_cancelled(task) or (task in self._shielded and child.subject and isinstance(child.subject, str)):
                 tasks.append(task)
         return tasks
 

@@ -23,6 +23,7 @@ from trilogue.durable.replay.asyncio_internals import (
     intercept_timers,
     module_of,
     release_error,
+    repair_task_groups,
     task_creator,
 )
 from trilogue.durable.replay.branches import SLEEPS_IN_A_ROW_MAX, Branch, Branches, BranchTimer, current_task
@@ -150,9 +151,10 @@ def running_context() -> Any:
 
 
 def install(loop: asyncio.AbstractEventLoop) -> None:
-    """Observe the loop's new tasks and timers, unless that is already done."""
+    """Observe the loop's new tasks and timers, and repair its task groups, unless that is already done."""
     intercept_task_factory(loop, lambda factory: factory if isinstance(factory, _TaskFactory) else _TaskFactory(factory))
     intercept_timers(loop, _set_timer)
+    repair_task_groups(loop)
 
 
 def _set_timer(

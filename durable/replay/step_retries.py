@@ -24,7 +24,7 @@ async def run_with_retries(
         while True:
             began_us = host.now_us()
             try:
-                async with attempt_timeout(policy.timeout_s) as limit:
+                async with attempt_timeout(policy.timeout_s, within=step.outer) as limit:
                     try:
                         return await run()
                     finally:

@@ -24,16 +24,17 @@ class WorkingStep:
     is_cancelled = False  # True if that end has cancelled it. Its result then does not count.
     is_interrupted = False  # True once trilogue has cancelled its task, for whatever reason.
     cancellations = 0  # The requests from outside to cancel its task. That of its own timeout counts only until the run ends.
+    own_cancellations = 0  # The requests that its current run has made from timers, callbacks and other tasks.
     run: StepRun | None = None  # None between its retries.
 
     def __init__(self, key: Hashable, task: asyncio.Task[Any] | None, outer: StepRun | None) -> None:
         self.key = key  # It is equal in all attempts at the step's event.
         self.task = task  # None once the step has ended.
-        self._outer = None if outer is None else outer.step
-        self._earlier_cancellations = 0
+        self.outer = outer
+        self.earlier_cancellations = 0
         if task is not None:
-            self._earlier_cancellations = task.cancelling()
-            task._trilogue_last_step = self  # type: ignore[attr-defined]
+            self.earlier_cancellations = task.cancelling()
+            task.trilogue_last_step = self  # type: ignore[attr-defined]
 
     @property
     def is_being_cancelled(self) -> bool:
@@ -44,7 +45,22 @@ class WorkingStep:
         """
         if self.is_interrupted:
             return True
-        return self.cancellations > 0 and (task := self.task) is not None and task.cancelling() > self._earlier_cancellations
+        return self.cancellations > 0 and (task := self.task) is not None and task.cancelling() > self.earlier_cancellations
+
+    def settle_own_cancellations(self, *, ends_cancelled: bool) -> None:
+        """Withdraw what a function that has just ended has left in its task's count, which timeouts around it would misread.
+
+        If nothing else explains the function's `CancelledError`, those requests count as from outside instead: anyio lets the
+        step itself deliver the cancellation of a scope around it, at the end of a shielded block.
+        """
+        assert self.task is not None
+        left = min(self.own_cancellations, self.task.cancelling() - self.earlier_cancellations - self.cancellations)
+        self.own_cancellations = 0
+        if ends_cancelled and not self.cancellations:
+            self.cancellations = max(0, left)
+        else:
+            for _ in range(left):
+                self.task.uncancel()
 
     @property
     def is_queued(self) -> bool:
@@ -56,8 +72,8 @@ class WorkingStep:
         """Cancel the step and those around it. Return False if it has ended, or is already being cancelled."""
         if self.task is None:
             return False
-        if self._outer is not None:
-            self._outer.cancel()
+        if self.outer is not None and self.outer.step is not None:
+            self.outer.step.cancel()
         self.is_cancelled = True
         if self.is_being_cancelled:
             return False
@@ -69,11 +85,11 @@ class WorkingStep:
 
 def _steps_in(task: asyncio.Task[Any]) -> Iterator[WorkingStep]:
     """Yield the steps that are at work in the task, innermost first."""
-    step: WorkingStep | None = getattr(task, "_trilogue_last_step", None)
+    step: WorkingStep | None = getattr(task, "trilogue_last_step", None)
     while step is not None:
         if step.task is task:
             yield step
-        step = step._outer
+        step = None if step.outer is None else step.outer.step
 
 
 def note_cancellation(task: asyncio.Task[Any]) -> None:
@@ -84,6 +100,15 @@ def note_cancellation(task: asyncio.Task[Any]) -> None:
             run = run.outer
         if run is None:
             step.cancellations += 1
+        elif asyncio.current_task(task.get_loop()) is not task:
+            step.own_cancellations += 1
+
+
+def is_task_cancelled(task: asyncio.Task[Any]) -> bool:
+    """Return whether the task has been asked to end. Unlike `Task.cancelling`, this ignores what happens within its step."""
+    if steps := [*_steps_in(task)]:
+        return steps[-1].earlier_cancellations > 0 or steps[-1].is_being_cancelled
+    return task.cancelling() > 0
 
 
 def interrupt(task: asyncio.Task[Any], message: str | None = None) -> None:

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from trilogue.actors.runtime.tasks import Timer
 from trilogue.durable.replay.asyncio_internals import depend_only_on
 from trilogue.durable.replay.attempt_timeouts import AttemptTimeout
+from trilogue.durable.replay.step_runs import interrupt
 from trilogue.durable.task_machine import ENDED, QueueWait, TaskMachine
 from trilogue.durable.workers.awaiting.stop_holds import StopHolds
 from trilogue.durable.workers.calls.call_places import CallPlaces
@@ -153,7 +154,7 @@ class CallTable:
     def interrupt(self, one: SupervisedCall, result: CallResult | None) -> None:
         """Report this result, and cancel the call's task."""
         self.finish(one, result)
-        one.task.cancel()
+        interrupt(one.task)
 
     def finish(self, one: SupervisedCall, result: CallResult | None) -> bool:
         """Report the handler call's result and return True, or return False if it was already reported."""

@@ -8,6 +8,7 @@ from typing import Any, Final
 from weakref import WeakKeyDictionary
 
 from trilogue.client.values.classes import is_own_package
+from trilogue.durable.replay.step_runs import is_task_cancelled
 from trilogue.durable.workers.calls.worker_services import Host
 from trilogue.durable.workers.rules.effects import HandledSession
 
@@ -49,7 +50,7 @@ class Children:
     def check_soon(self) -> None:
         """Warn about the tasks that are still running, now that the handler has returned."""
         for task in self._tasks:
-            if task.cancelling():
+            if is_task_cancelled(task):
                 asyncio.get_running_loop().call_later(STRAY_GRACE_S, self._warn, task)
             else:
                 self._warn(task)

@@ -105,12 +105,20 @@ class StepWork:
                 places.pool.reclaim(ticket)
 
     async def _call_step(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Any:
-        if inspect.iscoroutinefunction(function):
-            step.has_begun = True
-            result = function()
-        else:
-            result = await self._in_thread(handled, step, function)
-        return await result if type(result) is CoroutineType or inspect.isawaitable(result) else result
+        ends_cancelled = False
+        try:
+            if inspect.iscoroutinefunction(function):
+                step.has_begun = True
+                result = function()
+            else:
+                result = await self._in_thread(handled, step, function)
+            return await result if type(result) is CoroutineType or inspect.isawaitable(result) else result
+        except asyncio.CancelledError:
+            ends_cancelled = True
+            raise
+        finally:
+            if step.step is not None and step.step.own_cancellations:
+                step.step.settle_own_cancellations(ends_cancelled=ends_cancelled)
 
     async def _in_thread(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Any:
         job, places = ThreadJob(function), self._places

@@ -13,14 +13,16 @@ import asyncio
 import contextlib
 import contextvars
 import itertools
-import sys
 import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 from typing import NamedTuple
+
+import anyio
 
 from trilogue.client import CallFailed, SyncCallHandle
 from trilogue.cluster import App, Context, RetryPolicy, retried
@@ -120,10 +122,6 @@ class World:
     @property
     def emits(self):
         return bool({"emit", "stream"} & (self.method.kinds | self.compensation.kinds))
-
-    @property
-    def has_timeouts(self):
-        return bool({"timeout", "wait_for"} & (self.method.kinds | self.compensation.kinds))
 
     def require(self, holds, text):
         if not holds:
@@ -371,6 +369,87 @@ async def fallback(attempt, part):
         await attempt.witness(part.name, "accepted")
 
 
+# ---------------------------------------------------------------------- steps that cancel their own task, and are retried
+
+
+async def decline_soon():
+    await asyncio.sleep(0)
+    raise Declined
+
+
+async def fail_in_group(waits_in_body):
+    async with asyncio.TaskGroup() as group:
+        group.create_task(decline_soon())
+        if waits_in_body:
+            await asyncio.Event().wait()
+
+
+async def fail_in_anyio_group(waits_in_body):
+    async with anyio.create_task_group() as group:
+        group.start_soon(decline_soon)
+        if waits_in_body:
+            await asyncio.Event().wait()
+
+
+async def time_out(handles_group):
+    async with asyncio.timeout(None) as limit:
+        if handles_group:
+            with contextlib.suppress(ExceptionGroup):
+                await fail_in_group(waits_in_body=False)
+        limit.reschedule(0)
+        await asyncio.Event().wait()
+
+
+async def time_out_in_anyio():
+    with anyio.fail_after(0):
+        await asyncio.Event().wait()
+
+
+async def retried_step(attempt, name, mishaps):
+    """Run a step that meets a mishap in each run. It handles the last one, unless it is to use up its attempts."""
+    attempts, succeeds, runs = attempt.choose(name, [1, 2, 3]), attempt.choose(name, [True, True, False]), []
+
+    async def work():
+        runs.append(mishap := attempt.choose(f"{name} {len(runs)}", range(len(mishaps))))
+        earlier = asyncio.current_task().cancelling()
+        try:
+            await mishaps[mishap]()
+        except (ExceptionGroup, TimeoutError):
+            await asyncio.sleep(0)
+        if asyncio.current_task().cancelling() > earlier:  # A group that is failing swallows a cancellation.
+            raise asyncio.CancelledError
+        if len(runs) < attempts or not succeeds:
+            raise Declined(len(runs))
+        await attempt.world.serve(name)
+        return len(runs)
+
+    try:
+        last = await attempt.ctx.once(name, work, retry=RetryPolicy(attempts=attempts, first_delay_s=0.001, timeout_s=None))
+        attempt.world.returned.add(name)
+    except Declined as error:
+        [last] = error.args
+    attempt.world.require(last == attempts and len(runs) in (0, attempts), f"{name} ran {len(runs)} times of {attempts}")
+    if not succeeds:
+        await attempt.witness(f"{name} has failed")
+
+
+@kind()
+async def group_in_step(attempt, part):
+    groups = [partial(fail, waits) for fail in (fail_in_group, fail_in_anyio_group) for waits in (False, True)]
+    await retried_step(attempt, part.name, [groups[0], *groups])
+
+
+@kind()
+async def timeout_in_step(attempt, part):
+    mishaps = [
+        partial(time_out, handles_group=False),
+        partial(time_out, handles_group=True),
+        time_out_in_anyio,
+        lambda: asyncio.wait_for(asyncio.Event().wait(), 0.002),
+    ]
+    await retried_step(attempt, part.name, mishaps)
+
+
 # ---------------------------------------------------------------------- call events, which have the form "place: text"
 
 
@@ -475,10 +554,6 @@ async def fallback_in_parent(attempt, part):
             group.create_task(attempt.risk(part.name))
     except* Declined:
         is_declined = True
-    # Before Python 3.13, a group that fails in `__aexit__` leaves its task's `cancelling()` raised, and a timeout around it
-    # then raises `CancelledError`. Methods without timeouts keep that count, because the worker must cope with it.
-    if sys.version_info < (3, 13) and group._parent_cancel_requested and attempt.world.has_timeouts:
-        asyncio.current_task().uncancel()
     await attempt.witness(part.name, [is_declined, *(task.cancelled() for task in tasks)])
 
 

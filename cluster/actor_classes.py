@@ -177,6 +177,7 @@ class Worker:
 
     _may_run_anywhere = False  # A restart would not move a worker that the user has tied to a node.
     _preferred: Sequence[dict[str, list[str]]] = ()  # The selectors of the lasting nodes, if Ray has an autoscaler.
+    _avoided: dict[str, list[str]] | None = None  # What the worker's first selector excludes, if it is of that form.
 
     def __init__(self, group: Any, namespace: str, place: int, places: int) -> None:
         import ray
@@ -225,7 +226,7 @@ async def _move_when_due(worker: Worker, namespace: str, group_to_spread: str | 
     """When the worker must leave its node, let it finish its running calls and then restart."""
     from trilogue.cluster.worker_moves import until_move_is_due
 
-    reason = await until_move_is_due(namespace, group_to_spread, worker._preferred)
+    reason = await until_move_is_due(namespace, group_to_spread, worker._preferred, worker._avoided)
     worker._moves_because = "" if worker._is_stopped else reason
     worker._thread.stop()
 

@@ -23,7 +23,7 @@ from trilogue.actors.protocol.errors import LaunchError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.connection.ray_calls import call_ray
 from trilogue.cluster.config import lasting_nodes
-from trilogue.cluster.config.lasting_nodes import HEAD_RESOURCE, Scaling, group_of, head_groups, marked
+from trilogue.cluster.config.lasting_nodes import GROUP_LABEL, HEAD_RESOURCE, Scaling, group_of, head_groups, marked
 from trilogue.cluster.config.placement import RayNode, homes_for, lacking
 from trilogue.cluster.config.settings import Settings, open_data
 from trilogue.cluster.files import ClusterRecord, session_names
@@ -99,8 +99,11 @@ def _ask_head() -> tuple[str, list[dict[str, Any] | None]]:
             if not paths:
                 return None
             config = yaml.safe_load(Path(monitor.cwd(), Path(paths[0]).expanduser()).read_bytes())
-            # Only the sizes leave the head, because the file may hold a cloud's credentials.
-            groups = {name: sizes_in(group) for name, group in config.get("available_node_types", {}).items()}
+            # Only the sizes and the groups' labels leave the head, because the file may hold a cloud's credentials.
+            groups = {
+                name: sizes_in(group) | {GROUP_LABEL: (group.get("labels") or {}).get(GROUP_LABEL)}
+                for name, group in config.get("available_node_types", {}).items()
+            }
             provider = dict.fromkeys(config["provider"])
             head = config.get("head_node_type")
             return sizes_in(config) | {"provider": provider, "available_node_types": groups, "head_node_type": head}

@@ -18,14 +18,16 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.process import aligned_delay_s
 from trilogue.client.connection.ray_calls import call_ray
 from trilogue.cluster.autoscaling import scaling_of
-from trilogue.cluster.config.lasting_nodes import Selector, marked, matches_any
+from trilogue.cluster.config.lasting_nodes import Selector, is_avoided_by, marked, matches_any
 from trilogue.cluster.files import WORKERS
 from trilogue.cluster.machines import draining_nodes, free_resources, living_nodes
 
 SPREAD_LOOK_S: Final = 10.0
 
 
-async def until_move_is_due(namespace: str, group_to_spread: str | None, preferred: Sequence[Selector] = ()) -> str:
+async def until_move_is_due(
+    namespace: str, group_to_spread: str | None, preferred: Sequence[Selector] = (), avoided: Selector | None = None
+) -> str:
     """Wait until this worker should finish its running calls and restart, and return the reason."""
     import ray
 
@@ -39,7 +41,7 @@ async def until_move_is_due(namespace: str, group_to_spread: str | None, preferr
                 return "Ray is draining this node, and restarts the worker on another one"
             if group_to_spread is not None and time.monotonic() - looked_s >= SPREAD_LOOK_S:
                 looked_s = time.monotonic()
-                if await asyncio.to_thread(_is_crowded, node, reserved, namespace, group_to_spread, preferred):
+                if await asyncio.to_thread(_is_crowded, node, reserved, namespace, group_to_spread, preferred, avoided):
                     return "all workers of the group are on this machine, and Ray restarts this one elsewhere"
 
 
@@ -60,14 +62,21 @@ def _with_room(free: Mapping[str, Mapping[str, float]], reserved: Mapping[str, f
     return (node for node, has in free.items() if all(has.get(name, 0) >= amount for name, amount in reserved.items()))
 
 
-def _is_crowded(node: str, reserved: Mapping[str, float], namespace: str, group: str, preferred: Sequence[Selector]) -> bool:
+def _is_crowded(
+    node: str,
+    reserved: Mapping[str, float],
+    namespace: str,
+    group: str,
+    preferred: Sequence[Selector],
+    avoided: Selector | None,
+) -> bool:
     """Return whether the group's workers all run on this node's machine, although another machine has room for this one."""
     import ray
 
     living = living_nodes()
     hosts = {one.node_id: one.host for one in living}
     if preferred:  # Ray tries the later selectors only if the first has no room, and this worker's own node will have some.
-        usable = [one for one in living if matches_any(preferred[:1], one)]
+        usable = [one for one in living if matches_any(preferred[:1], one) and not is_avoided_by(avoided or {}, one)]
     else:
         usable = [one for one in marked(living, scaling_of(living)) if not one.is_releasable]
     elsewhere = {one.node_id for one in usable if one.host != hosts[node]}

@@ -6,6 +6,9 @@
    only on lasting nodes (``placement``).
 3. Ray itself chooses the node when it restarts a Supervisor or a worker. These actors therefore get label selectors in the
    order of preference. A worker's last one matches any node, so it still runs if no lasting node has room for it.
+4. A first selector never asks for node ids. Ray would end the actor for good once no node could hold it, despite the others.
+5. The autoscaler sees only the first selector, and compares it with the labels in its configuration. A node gets its id and its
+   group's label only when it starts. The first selector of a worker that may need a new node therefore names what to *avoid*.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ from trilogue.cluster.files import ClusterRecord
 GROUP_LABEL: Final = "ray.io/node-group"
 ID_LABEL: Final = "ray.io/node-id"
 HEAD_RESOURCE: Final = "node:__internal_head__"
+_NO_NODE: Final = {"trilogue/no-node": "true"}
 CHOOSE_NODES: Final = f"choose the lasting nodes with `--on` (`on=` in Python), such as `--on {GROUP_LABEL}=NAME`"
 _LABEL_VALUE: Final = re.compile(r"[A-Za-z0-9]([\w.-]{0,61}[A-Za-z0-9])?", re.ASCII)  # What Ray accepts in a selector.
 
@@ -29,12 +33,18 @@ Selector: TypeAlias = dict[str, list[str]]
 
 
 class Scaling(NamedTuple):
-    """What a cluster's autoscaler may do. `fixed_groups` matters only if it `releases` nodes. `doubt` says what is unknown."""
+    """What a cluster's autoscaler may do. `doubt` says what is unknown.
+
+    The groups matter only if it `releases` nodes. `elastic_groups` is empty if its configuration is unknown. For
+    `labelled_groups`, that configuration spells out the group's label, so a selector that avoids them would get no new node.
+    """
 
     adds: bool = False
     releases: bool = False
     fixed_groups: frozenset[str] = frozenset()
     doubt: str = ""
+    elastic_groups: frozenset[str] = frozenset()
+    labelled_groups: frozenset[str] = frozenset()
 
 
 def scaling_in(config: Mapping[str, Any]) -> Scaling:
@@ -48,7 +58,9 @@ def scaling_in(config: Mapping[str, Any]) -> Scaling:
         for name, group in groups.items()
         if is_full or group.get("min_workers", 0) >= group.get("max_workers", 0 if name == config["head_node_type"] else most)
     )
-    return Scaling(adds=True, releases=len(fixed) < len(groups), fixed_groups=fixed)
+    elastic = frozenset(groups) - fixed
+    labelled = frozenset(filter(None, (group.get(GROUP_LABEL) for group in groups.values())))
+    return Scaling(adds=True, releases=bool(elastic), fixed_groups=fixed, elastic_groups=elastic, labelled_groups=labelled)
 
 
 def group_of(node: RayNode) -> str:
@@ -78,6 +90,10 @@ def releasable_machines(nodes: Sequence[RayNode]) -> dict[str, str]:
     return {node.host: "" if node.hostname in names else node.hostname for node in nodes if node.host not in hosts}
 
 
+def _lasting(record: ClusterRecord | None, nodes: Sequence[RayNode], scaling: Scaling) -> list[RayNode]:
+    return [node for node in marked(nodes, scaling) if not (node.is_left_alone(record) if record else node.is_releasable)]
+
+
 def preferences(record: ClusterRecord | None, nodes: Sequence[RayNode], scaling: Scaling) -> list[Selector]:
     """Return the selectors of the lasting nodes, best first (rule 3). `record` is None if the system runs on another Ray.
 
@@ -85,7 +101,7 @@ def preferences(record: ClusterRecord | None, nodes: Sequence[RayNode], scaling:
     """
     if not scaling.releases:
         return []
-    lasting = [node for node in marked(nodes, scaling) if not (node.is_left_alone(record) if record else node.is_releasable)]
+    lasting = _lasting(record, nodes, scaling)
     groups = sorted(filter(_LABEL_VALUE.fullmatch, scaling.fixed_groups))
     by_group: list[Selector] = [{GROUP_LABEL: groups}] if groups else []
     others = [node for node in lasting if not matches_any(by_group, node)]
@@ -98,6 +114,20 @@ def preferences(record: ClusterRecord | None, nodes: Sequence[RayNode], scaling:
     return [{ID_LABEL: sorted(node.node_id for node in lasting)}, *by_group]
 
 
+def avoidances(record: ClusterRecord | None, nodes: Sequence[RayNode], scaling: Scaling) -> Selector:
+    """Return the values that each label should not have (rule 5). They exclude each of these nodes that is not lasting."""
+    lasting = _lasting(record, nodes, scaling)
+    without_lasting = {*scaling.elastic_groups, *map(group_of, nodes)} - {*scaling.fixed_groups, *map(group_of, lasting)}
+    groups = sorted(filter(_LABEL_VALUE.fullmatch, without_lasting - scaling.labelled_groups))
+    ids = sorted({node.node_id for node in nodes if group_of(node) not in groups} - {node.node_id for node in lasting})
+    return {label: values for label, values in ((GROUP_LABEL, groups), (ID_LABEL, ids)) if values}
+
+
+def is_avoided_by(avoided: Selector, node: RayNode) -> bool:
+    """Return whether the node has one of the `avoided` values."""
+    return matches_any(({label: values} for label, values in avoided.items()), node)
+
+
 def matches_any(selectors: Iterable[Selector], node: RayNode) -> bool:
     """Return whether one of the selectors matches the node."""
     has = node.has | {f"{ID_LABEL}={node.node_id}"}
@@ -108,9 +138,21 @@ def ray_options(selectors: Sequence[Selector], *, or_any: bool = True) -> dict[s
     """Return the options with which Ray tries the selectors in turn, and with `or_any` finally any node."""
     if not selectors:
         return {}
-    first, *later = ({key: f"in({','.join(values)})" for key, values in one.items()} for one in selectors)
-    fallbacks = [{"label_selector": one} for one in (*later, *([{}] if or_any else []))]
-    return {"label_selector": first} | ({"fallback_strategy": fallbacks} if fallbacks else {})
+    before = [_NO_NODE] if ID_LABEL in selectors[0] else []  # Rule 4.
+    return _in_turn(*before, *(_spelled("in", one) for one in selectors), *([{}] if or_any else []))
+
+
+def avoiding_options(avoided: Selector) -> dict[str, Any]:
+    """Return the options with which Ray tries the nodes that are not `avoided`, then any node, and then a new one (rule 5)."""
+    return _in_turn(_spelled("!in", avoided), {}) if avoided else {}
+
+
+def _spelled(operator: str, selector: Selector) -> dict[str, str]:
+    return {key: f"{operator}({','.join(values)})" for key, values in selector.items()}
+
+
+def _in_turn(first: dict[str, str], *later: dict[str, str]) -> dict[str, Any]:
+    return {"label_selector": first} | ({"fallback_strategy": [{"label_selector": one} for one in later]} if later else {})
 
 
 def supervisor_options(record: ClusterRecord, nodes: Sequence[RayNode], scaling: Scaling) -> dict[str, Any]:

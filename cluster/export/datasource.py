@@ -19,7 +19,9 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
+from trilogue.cluster.config.lasting_nodes import ID_LABEL, avoiding_options
 from trilogue.cluster.export.read_tasks import PLAIN, AnyPart, read
+from trilogue.cluster.machines import living_nodes
 from trilogue.cluster.ray_internals import private_name
 
 CPUS_EACH: Final = 0.5
@@ -83,7 +85,9 @@ def _on(node: str) -> dict[str, Any]:
     if not node:
         return {}
     if "label_selector" in signature(ray.data.read_datasource).parameters:
-        return {"label_selector": {"ray.io/node-id": node}, "fallback_strategy": [{"label_selector": {}}]}
+        # With a selector for this node's id, a task that needs a new node would fail instead of getting one.
+        others = sorted(one.node_id for one in living_nodes() if one.node_id != node)
+        return avoiding_options({ID_LABEL: others}) if others else {}
     return {"ray_remote_args": {"scheduling_strategy": NodeAffinitySchedulingStrategy(node, soft=True)}}
 
 

@@ -6,7 +6,8 @@
 3. Workers that the cluster's nodes cannot hold are refused at once, unless an autoscaler may add nodes. No wait for resources
    is unlimited.
 4. With an autoscaler, workers prefer the lasting nodes (``lasting_nodes``). If they all fit there, rule 2 disregards the room
-   on other nodes.
+   on other nodes. A worker that no lasting node could hold gets no selector. Nor does one that needs a new node at once,
+   which any autoscaler then adds, whatever labels its configuration has.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from trilogue.actors.protocol.errors import LaunchError, UsageError, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.connection.discovery import SUPERVISORS
 from trilogue.cluster.autoscaling import scaling_of
-from trilogue.cluster.config.lasting_nodes import matches_any, preferences
+from trilogue.cluster.config.lasting_nodes import avoidances, matches_any, preferences
 from trilogue.cluster.files import ClusterRecord
 from trilogue.cluster.locate import wait_for
 from trilogue.cluster.machines import draining_nodes, free_resources, living_nodes
@@ -85,12 +86,20 @@ class _Deploy:
         self._scaling = scaling_of(self._nodes)
         self._may_grow = self._scaling.adds
         self._only_on: set[str] | None = None  # The nodes whose room counts, if not all do.
+        record = _record_of(blueprint.namespace) if self._scaling.releases else None
+        self._preferred = preferences(record, self._nodes, self._scaling)
+        self._avoided = avoidances(record, self._nodes, self._scaling)
+        self._lasting = {node.node_id for node in self._nodes if matches_any(self._preferred, node)}
 
-    def _prefer_lasting_nodes(self) -> None:
-        """Apply rule 4."""
-        preferred = preferences(_record_of(self._blueprint.namespace), self._nodes, self._scaling)
-        self._blueprint = self._blueprint._replace(preferred=preferred)
-        self._only_on = {node.node_id for node in self._nodes if matches_any(preferred, node)}
+    def _with_selectors(self, blueprint: Blueprint) -> Blueprint:
+        """Apply rule 4. Only a worker that reserves resources may need a new node."""
+        wanted, lasting = wanted_by(blueprint.options), [has for node, has in self._totals.items() if node in self._lasting]
+        if _is_placed_by_user(blueprint.options) or not count_fitting(wanted, lasting):
+            return blueprint
+        return blueprint._replace(preferred=self._preferred, avoided=self._avoided if wanted else None)
+
+    def _count_only_lasting_nodes_if_enough(self) -> None:
+        self._only_on = self._lasting
         if count_fitting(self._wanted, self._free_without([one.origin() for one in self._old])) < self._count:
             self._only_on = None
 
@@ -98,8 +107,9 @@ class _Deploy:
         return {node: has for node, has in nodes.items() if self._only_on is None or node in self._only_on}
 
     def run(self) -> list[WorkerActor]:
-        if self._scaling.releases and not _is_placed_by_user(self._blueprint.options):
-            self._prefer_lasting_nodes()
+        blueprint = self._with_selectors(self._blueprint)
+        if blueprint.preferred:
+            self._count_only_lasting_nodes_if_enough()
         if (most := count_fitting(self._wanted, self._totals.values())) < self._count and not self._may_grow:
             raise LaunchError(f"{self._demand()}, and the nodes of this Ray can hold {most}: ask for less, or add nodes")
         started: list[WorkerActor] = []
@@ -107,9 +117,7 @@ class _Deploy:
         try:
             for place in range(self._count):
                 has_room = self._make_room(self._count - place)
-                # A worker that needs a new node asks for any: not every autoscaler looks beyond the first selector.
-                blueprint = self._blueprint if has_room else self._blueprint._replace(preferred=())
-                started.append(blueprint.create(place, self._count))
+                started.append((blueprint if has_room else self._blueprint).create(place, self._count))
                 self._wait_until_placed(started[-1], has_room)
                 started[-1].until_ready()
                 if self._displaced or self._old:
@@ -206,7 +214,7 @@ class _Deploy:
             for origin in self._displaced:
                 if origin is None:
                     raise LaunchError("an earlier release started them, or they did not respond")
-                worker = origin.blueprint.create(*origin.slot)
+                worker = self._with_selectors(origin.blueprint).create(*origin.slot)
                 self._wait_until_placed(worker, has_room=False)
                 worker.until_ready()
         except LaunchError as second:

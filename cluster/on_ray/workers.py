@@ -24,7 +24,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.connection import discovery
 from trilogue.client.connection.discovery import OwnSystem
 from trilogue.cluster import actor_classes
-from trilogue.cluster.config.lasting_nodes import Selector, ray_options
+from trilogue.cluster.config.lasting_nodes import Selector, avoiding_options, ray_options
 from trilogue.cluster.config.placement import RayNode
 from trilogue.cluster.control.ray_deployment import ACTOR_OPTIONS
 from trilogue.cluster.files import GATEWAYS, WORKERS
@@ -42,7 +42,7 @@ PLACING_OPTIONS: Final = frozenset({"scheduling_strategy", "label_selector", "pl
 class Blueprint(NamedTuple):
     """What a group's workers are made from: the packed `code`, Ray's `options`, and the `system` if it is not on this Ray.
 
-    `preferred` selects the lasting nodes of a cluster with an autoscaler.
+    On a cluster with an autoscaler, `preferred` selects the lasting nodes. If `avoided` is set, Ray is told that instead.
     """
 
     group: str
@@ -51,11 +51,13 @@ class Blueprint(NamedTuple):
     options: dict[str, Any]
     system: OwnSystem | None
     preferred: Sequence[Selector] = ()
+    avoided: Selector | None = None
 
     def create(self, place: int, places: int) -> WorkerActor:
         """Create a worker, without waiting for it."""
         name = f"{WORKERS}{self.group}/{place}/{secrets.token_hex(4)}"
-        options = WORKER_OPTIONS | ray_options(self.preferred) | self.options | {"name": name, "namespace": self.namespace}
+        selectors = ray_options(self.preferred) if self.avoided is None else avoiding_options(self.avoided)
+        options = WORKER_OPTIONS | selectors | self.options | {"name": name, "namespace": self.namespace}
         if "memory" not in self.options and wanted_by(self.options):
             # Any reservation keeps the node. The autoscaler adds none for memory if the node's group declares no amount.
             del options["memory"]
@@ -69,13 +71,14 @@ def _remote_class(blueprint: Blueprint) -> Any:
     with the deploying program, so that the actor could not restart. A node of an earlier release can run this class too.
     """
     code, options, system = blueprint.code, blueprint.options, blueprint.system
-    may_run_anywhere, preferred = PLACING_OPTIONS.isdisjoint(options), blueprint.preferred
+    may_run_anywhere, preferred, avoided = PLACING_OPTIONS.isdisjoint(options), blueprint.preferred, blueprint.avoided
 
     class Worker(actor_classes.Worker):
         def __init__(self, namespace: str, place: int, places: int) -> None:
             # An earlier release knows no preferences, and would restart the worker for a node that it never gets.
             self._slot, self._may_run_anywhere = (place, places), may_run_anywhere and not preferred
             self._preferred = preferred if may_run_anywhere else ()
+            self._avoided = avoided
             if system is not None:
                 discovery.own_systems.append(system)
             unpickler = pickle.Unpickler(io.BytesIO(code))  # noqa: S301
@@ -88,14 +91,14 @@ def _remote_class(blueprint: Blueprint) -> Any:
         async def origin(self) -> dict[str, Any]:
             context = ray.get_runtime_context()
             own = {**options, "runtime_env": dict(context.runtime_env)}
-            made_from = {"code": code, "options": own, "system": system, "preferred": preferred}
+            made_from = {"code": code, "options": own, "system": system}
             return made_from | {"slot": self._slot, "node": context.get_node_id()}
 
     return ray.remote(num_cpus=0)(Worker)
 
 
 class WorkerOrigin(NamedTuple):
-    """How a running worker was made, and on which node it runs."""
+    """How a running worker was made, except for trilogue's selectors, and on which node it runs."""
 
     blueprint: Blueprint
     slot: tuple[int, int]
@@ -145,9 +148,7 @@ class WorkerActor:
         except (AttributeError, ray.exceptions.RayError):
             return None
         group = self.name.removeprefix(WORKERS).rsplit("/", 2)[0]
-        blueprint = Blueprint(
-            group, self._namespace, found["code"], found["options"], found["system"], found.get("preferred", ())
-        )
+        blueprint = Blueprint(group, self._namespace, found["code"], found["options"], found["system"])
         return WorkerOrigin(blueprint, found["slot"], found["node"])
 
     def stop(self) -> None:

@@ -1,4 +1,4 @@
-"""Ray's autoscaler can release the nodes that it has added, unless the user has asked for them."""
+"""Ray's autoscaler adds the nodes that workers need, and can release them unless the user has asked for them."""
 
 import json
 import textwrap
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.long
 
 GROWTH_S = (DEFAULT_LIMITS.machine_joined_ms + 3 * DEFAULT_LIMITS.machines_look_ms) / 1000
 PROGRAM = """
-    import sys, time, warnings
+    import os, sys, time, warnings
     from dataclasses import dataclass
     import ray
     from trilogue import App, SyncClient, launch
@@ -136,3 +136,78 @@ def test_a_worker_gets_the_added_node_that_it_needs_and_doctor_names_that_node(m
     eventually(lambda: not machines.order.exists(), 12 * IDLE_S, "the autoscaler releases the node")
     resume(program)
     assert report_of(program) == "1 True"
+
+
+def test_a_worker_returns_after_the_loss_of_its_node_after_a_first_and_after_a_second_deploy(machines):
+    rest = """
+        for _ in range(2):
+            app.start(workers=1, resources={"rare": 1})
+            report(add())
+            report(add())
+    """
+    program = launched(machines, rest)
+    machines.deliver_node()
+    for before, after in ("1", "2"), ("3", "4"):
+        assert report_of(program) == before
+        machines.lose_node()
+        resume(program)
+        assert report_of(program) == after
+        resume(program)
+
+
+def test_a_worker_gets_a_new_node_while_the_lasting_one_is_full_and_returns_there_when_it_restarts(machines):
+    rest = """
+        def worker():
+            named = ray.util.list_named_actors(all_namespaces=True)
+            [found] = [ray.get_actor(**one) for one in named if one["name"].startswith("worker/")]
+            return found
+
+        def ask(question):
+            while True:
+                try:
+                    return ray.get(worker().__ray_call__.remote(question))
+                except ray.exceptions.ActorUnavailableError:
+                    time.sleep(0.2)
+
+        def address_after_restart():
+            former = ask(lambda _: os.getpid())
+            ray.kill(worker(), no_restart=False)
+            while ask(lambda _: os.getpid()) == former:
+                time.sleep(0.2)
+            return ask(lambda _: ray.util.get_node_ip_address())
+
+        app.start(workers=1, num_cpus=1)
+        # This takes the head's only CPU as soon as the worker frees it, or else after its next restart.
+        rival = ray.util.placement_group([{"CPU": 1, "node:__internal_head__": 0.001}])
+        while address_after_restart() == "10.99.0.1":
+            pass
+        report(add())
+        ray.util.remove_placement_group(rival)
+        while not ray.available_resources().get("CPU"):
+            time.sleep(0.2)
+        report(address_after_restart())
+        report(add())
+    """
+    program = launched(machines, rest)
+    machines.deliver_node()
+    assert report_of(program) == "1"
+    resume(program)
+    assert report_of(program) == "10.99.0.1"
+    eventually(lambda: not machines.order.exists(), 12 * IDLE_S, "the autoscaler releases the node")
+    resume(program)
+    assert report_of(program) == "2"
+
+
+def test_a_dataset_gets_a_new_node_if_the_node_of_its_store_cannot_read_it(machines):
+    rest = """
+        from trilogue import read_sessions
+
+        with SyncClient() as client:
+            client.send("chat/a", b"hello")
+        rival = ray.util.placement_group([{"CPU": 1, "node:__internal_head__": 0.001}])
+        ray.get(rival.ready())
+        report(read_sessions(sessions=["chat/a"]).count())
+    """
+    program = launched(machines, rest)
+    machines.deliver_node()
+    assert report_of(program) == "1"

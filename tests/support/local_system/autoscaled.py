@@ -46,6 +46,7 @@ class AutoscaledMachines(Machines):
         }
         (path := self.root / "autoscaler.yaml").write_text(json.dumps(config))
         variables = {"RAY_FAKE_CLUSTER": "1", "RAY_enable_autoscaler_v2": "1", "AUTOSCALER_UPDATE_INTERVAL_S": "1"}
+        variables["RAY_health_check_timeout_ms"] = "4000"  # Ray then notices a lost node sooner.
         with mock.patch.dict(self.environment, variables, RAY_CLOUD_INSTANCE_ID=HEAD_ID, RAY_NODE_TYPE_NAME="ray.head.default"):
             self.start_ray(1, f"--autoscaling-config={path}")
 
@@ -60,6 +61,20 @@ class AutoscaledMachines(Machines):
         eventually(self.order.exists, 12 * IDLE_S, "the autoscaler orders a node")
         with mock.patch.dict(self.environment, json.loads(self.order.read_text())):
             self.start_ray(2)
+
+    def lose_node(self) -> None:
+        """Cut the power of machine 2, and start a new node there once the autoscaler has ordered another one."""
+        former = self.order.read_text()
+        self.off(2)
+        self.on(2, is_new=True)
+        eventually(lambda: self._ordered() not in ("", former), 30 * IDLE_S, "the autoscaler orders another node")
+        self.deliver_node()
+
+    def _ordered(self) -> str:
+        try:
+            return self.order.read_text()
+        except FileNotFoundError:
+            return ""
 
     def start_program(self, source: str) -> subprocess.Popen[str]:
         """Start a Python program on the head's machine, with pipes. It ends with that machine at the latest."""

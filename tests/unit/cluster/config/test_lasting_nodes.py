@@ -6,6 +6,8 @@ from trilogue.actors.protocol.errors import LaunchError
 from trilogue.cluster import autoscaling
 from trilogue.cluster.config.lasting_nodes import (
     Scaling,
+    avoidances,
+    avoiding_options,
     crowding_in_words,
     marked,
     preferences,
@@ -145,6 +147,53 @@ def test_only_workers_fall_back_to_any_node_and_a_fixed_cluster_gets_no_selector
     assert ray_options(preferences(None, NODES, scaling)) == selector | {"fallback_strategy": [{"label_selector": {}}]}
     assert supervisor_options(RECORD, NODES, scaling) == selector
     assert supervisor_options(RECORD, NODES, Scaling(adds=True)) == {}
+
+
+@pytest.mark.parametrize("on", [(), ("big",)])
+def test_no_first_selector_asks_for_node_ids_which_ray_takes_for_a_hard_affinity(on):
+    record = RECORD._replace(on=on)
+    for options in ray_options(preferences(record, NODES, ELASTIC)), supervisor_options(record, NODES, ELASTIC):
+        assert ID not in options["label_selector"]
+        assert not any(selects(options["label_selector"], labels_of(one)) for one in NODES)
+        assert selects(options["fallback_strategy"][0]["label_selector"], labels_of(HEAD))
+
+
+def labels_of(one):
+    return dict(has.split("=") for has in one.has if "=" in has) | {ID: one.node_id}
+
+
+def selects(selector, labels):
+    """Apply a selector as Ray and its autoscaler do."""
+    return all(
+        (labels.get(key) in text.partition("(")[2].rstrip(")").split(",")) != text.startswith("!")
+        for key, text in selector.items()
+    )
+
+
+@pytest.mark.parametrize(
+    ("scaling", "changes", "lasting"),
+    [
+        (ELASTIC, {}, {"head"}),
+        (scaling_in(config(cpu=(0, 2), gpu=(0, 1))), {}, {"head"}),
+        (scaling_in(config(cpu=(2, 2), gpu=(0, 1))), {}, {"head", "a", "b"}),
+        (ELASTIC, {"on": ("disk=ssd",)}, {"head", "a"}),
+        (ELASTIC, {"places": Places({"store-1": "c"}, {})}, {"head", "c"}),
+    ],
+)
+def test_a_worker_with_resources_tries_the_lasting_nodes_then_any_and_its_first_selector_admits_a_new_node(
+    scaling, changes, lasting
+):
+    options = avoiding_options(avoidances(RECORD._replace(**changes), NODES, scaling))
+    assert {one.node_id for one in NODES if selects(options["label_selector"], labels_of(one))} == lasting
+    assert options["fallback_strategy"] == [{"label_selector": {}}]
+    assert selects(options["label_selector"], {})  # All that the autoscaler knows of a node before it has started.
+
+
+def test_a_group_without_nodes_is_avoided_unless_the_autoscaler_would_then_add_none_to_it():
+    sizes = config(cpu=(0, 2), gpu=(0, 1))
+    assert avoidances(RECORD, [HEAD], scaling_in(sizes)) == {GROUP: ["cpu", "gpu"]}
+    sizes["available_node_types"]["gpu"][GROUP] = "gpu"
+    assert avoidances(RECORD, NODES, scaling_in(sizes)) == {GROUP: ["cpu"], ID: ["c"]}
 
 
 def test_doctor_names_each_kept_node_and_what_runs_there():

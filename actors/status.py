@@ -104,6 +104,7 @@ class SessionActorStatus(ProcessStatus):
     readers_lag: int
     subscriptions: int
     workers: dict[str, dict[str, bool]]  # {group: {worker: whether it owns the partition}}
+    vacant_slots: NotRequired[dict[str, int]]  # how many workers each group lacks, unless it has none
     outdated_groups: NotRequired[list[str]]  # those with a worker of an earlier release
     worker_versions: NotRequired[dict[str, int]]  # the lowest wire version, by group
     blocking_calls: NotRequired[dict[str, list[BlockingCall]]]  # by group

@@ -172,6 +172,7 @@ class SessionActor:
             "readers_lag": services.readers.lag() if services else 0,
             "subscriptions": services.readers.count if services else 0,
             "workers": services.partition.feeds.workers if services else {},
+            "vacant_slots": services.partition.feeds.vacant_slots if services else {},
             "outdated_groups": services.partition.feeds.outdated_groups if services else [],
             "worker_versions": services.partition.feeds.worker_versions if services else {},
             "blocking_calls": blocking_calls_in(services.partition) if services else {},

@@ -261,6 +261,11 @@ APP_STOPPED: Final = _add(ProblemKind(
     "app_stopped", "warning", "15m", "{group} has no worker, but nothing waits for it yet", _START_WORKER,
     about="group", topic="workers", fails=("handlers status",),
 ))
+WORKERS_MISSING: Final = _add(ProblemKind(
+    "workers_missing", "warning", "15m", "{group} has fewer workers than were deployed",
+    "deploy it again, unless `ray status` shows that they wait for a node",
+    about="group", topic="workers", fails=(),
+))
 WORKER_BLOCKED: Final = _add(ProblemKind(
     "worker_blocked", "warning", "2m", "a call blocks a worker of {group}", _SEE_HANDLERS,
     about="group", topic="handlers", query="max by (system, group) (@handler_blocked_workers) > 0 or $problem",

@@ -53,6 +53,7 @@ def system_problems(found: SystemStatus, named: Sequence[object] = ()) -> Iterat
     yield from low_priority(actors)
     yield from _earlier_releases(actors)
     yield from crowded_groups(found)
+    yield from _incomplete_groups(actors)
     yield from deadline_problems(found)
 
 
@@ -190,6 +191,19 @@ def crowded_groups(found: SystemStatus) -> Iterator[HealthProblem]:
             sentence = f"{group} has workers only on {min(machines)}, whose loss would stop its calls"
             remedy = "on Ray, one of them moves when another machine has room" if len(names) > 1 else ""
             yield kinds.WORKERS_TOGETHER.problem(sentence, remedy, group)
+
+
+def _incomplete_groups(actors: Mapping[str, AnyActorStatus]) -> Iterator[HealthProblem]:
+    """Ray gives a worker up if it cannot start on a new node, for example. One that any writer sees is not missing."""
+    vacant: dict[str, int] = {}
+    for writer in session_actors_in(actors).values():
+        for group, count in writer.get("vacant_slots", {}).items():
+            vacant[group] = min(count, vacant.get(group, count))
+    for group, count in sorted(vacant.items()):
+        if count:
+            yield kinds.WORKERS_MISSING.problem(
+                f"{group} has {counted(count, 'worker')} fewer than were deployed", subject=group
+            )
 
 
 def _copies_together(found: SystemStatus) -> Iterator[HealthProblem]:

@@ -43,6 +43,7 @@ from trilogue.cluster.locate import connection_to, locate
 from trilogue.cluster.metrics.exporter import LeaderSampler, SystemCollector
 from trilogue.durable.bookkeeping import failure_eviction
 from trilogue.durable.management import failure_expiry, observations
+from trilogue.durable.workers.worker_thread import WorkerThread
 
 STEPS = 1_000
 OF_THIS_MACHINE = {"fsync", "disk_almost_full", "few_open_files", "low_priority", "saturated"}
@@ -279,6 +280,20 @@ def test_an_overdue_schedule_without_a_worker(operator, shop):
         client.actor(order, "1").place()
     assert operator.hears("no_worker", by=EVERYWHERE) == [0, 1, 1]
     assert "1 overdue timer in 1 session" in operator.run("handlers", "status")[1]
+
+
+@causes("workers_missing")
+def test_an_app_that_has_lost_one_of_its_two_workers(operator, system, shop):
+    app = shop[0]
+    first = WorkerThread(app.group, system.client(), 0, 2)
+    try:
+        assert operator.hears("workers_missing", by=["status"]) == [0]
+        assert "shop has 1 worker fewer than were deployed" in operator.run("doctor")[1]
+        with worker_process(operator, OLD_APP):
+            eventually(lambda: "workers_missing" not in kinds_in(operator.run("metrics")[1]), DEADLINE_S, "it has two")
+    finally:
+        first.stop()
+        first.ended.result(DEADLINE_S)
 
 
 @causes("sessions_parked")

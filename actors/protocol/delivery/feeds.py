@@ -147,6 +147,11 @@ class _Review(NamedTuple):
     lowest_version: int
 
 
+def _vacant(slots: list[WorkerSlot]) -> int:
+    """Workers from another program or deploy make up for missing ones."""
+    return max(0, max(one.places for one in slots) - len({one.worker for one in slots}))
+
+
 def _lowest_version(followers: Iterable[_Follower]) -> int:
     return min([one.version for one in followers])
 
@@ -335,6 +340,13 @@ class Feeds:
         return {
             group: {one.slot.worker: bool(one.shares & ~one.lost) for one in followers.values()}
             for group, followers in self.groups.items()
+        }
+
+    @property
+    def vacant_slots(self) -> dict[str, int]:
+        """Return how many of its slots have no worker, for each group that has a worker."""
+        return {
+            group: _vacant([one.slot for one in followers.values()]) for group, followers in self.groups.items() if followers
         }
 
     @property

@@ -6,7 +6,7 @@
    only on lasting nodes (``placement``).
 3. Ray itself chooses the node when it restarts a Supervisor or a worker. These actors therefore get label selectors in the
    order of preference. A worker's last one matches any node, so it still runs if no lasting node has room for it.
-4. A first selector never asks for node ids. Ray would end the actor for good once no node could hold it, despite the others.
+4. A first selector never asks for node ids. Ray would end the actor permanently once no node could hold it, despite the others.
 5. The autoscaler sees only the first selector, and compares it with the labels in its configuration. A node gets its id and its
    group's label only when it starts. The first selector of a worker that may need a new node therefore names what to *avoid*.
 """

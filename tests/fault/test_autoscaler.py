@@ -177,12 +177,12 @@ def test_a_worker_gets_a_new_node_while_the_lasting_one_is_full_and_returns_ther
             return ask(lambda _: ray.util.get_node_ip_address())
 
         app.start(workers=1, num_cpus=1)
-        # This takes the head's only CPU as soon as the worker frees it, or else after its next restart.
-        rival = ray.util.placement_group([{"CPU": 1, "node:__internal_head__": 0.001}])
+        # Once this waits for the head's only CPU, it gets that before the restarting worker does.
+        rival = ray.remote(num_cpus=1, resources={"node:__internal_head__": 0.001})(type("Rival", (), {})).remote()
         while address_after_restart() == "10.99.0.1":
             pass
         report(add())
-        ray.util.remove_placement_group(rival)
+        ray.kill(rival)
         while not ray.available_resources().get("CPU"):
             time.sleep(0.2)
         report(address_after_restart())

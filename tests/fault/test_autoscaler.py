@@ -203,7 +203,7 @@ def test_a_dataset_gets_a_new_node_if_the_node_of_its_store_cannot_read_it(machi
         from trilogue import read_sessions
 
         with SyncClient() as client:
-            client.send("chat/a", b"hello")
+            client.send("chat/a", b"hello", sender="ann")
         rival = ray.util.placement_group([{"CPU": 1, "node:__internal_head__": 0.001}])
         ray.get(rival.ready())
         report(read_sessions(sessions=["chat/a"]).count())

@@ -152,7 +152,9 @@ class _Reading:
         if isinstance(value, DurableCollection):
             raise _Unreadable
         if isinstance(value, dict | list | tuple | deque | set | frozenset):
-            return value.items() if isinstance(value, dict) else value
+            if len(value) > self._items_left:
+                raise _Unreadable
+            return [*(value.items() if isinstance(value, dict) else value)]  # Other steps' threads may change it meanwhile.
         if isinstance(value, type | ModuleType) or cls.__module__ == "unittest.mock":
             return ()
         return self._parts_of_object(value)

@@ -103,3 +103,17 @@ def test_a_large_log_that_grows_during_the_step_does_not_count():
     log.append(1)
     digest = reading.after_run()
     assert (has_digest(partial(print, log, 10), digest), has_digest(partial(print, log, 11), digest)) == (True, False)
+
+
+def test_a_container_that_another_thread_changes_meanwhile_is_not_too_large() -> None:
+    log = {}
+
+    class Entry:
+        @property
+        def __dict__(self):  # Python code runs while an item is read, so another thread may run too.
+            log[len(log)] = None
+            return {}
+
+    digest = ArgumentDigest(work := partial(print, log, "charge"))
+    log["own"] = Entry()
+    assert has_digest(work, digest.after_run())

@@ -1,8 +1,9 @@
 """The command line: `trilogue` and `python -m trilogue.cluster`.
 
 This module collects the commands and maps their errors to exit codes: 0 success, 1 failure or failed check, 2 usage error, 130
-interrupted. Each command imports its own slow modules, such as Ray and Arrow. Commands with subcommands are loaded from the
-entry points `trilogue.commands`. These are `handlers`, `tokens`, `bench`, and any that other packages add.
+interrupted. Only the named command is loaded, and it imports its own slow modules, such as Ray and Arrow. Commands with
+subcommands come from the entry points `trilogue.commands`. These are `handlers`, `tokens`, `bench`, and any that other
+packages add.
 """
 
 from __future__ import annotations
@@ -13,36 +14,28 @@ import sys
 import traceback
 import warnings
 from collections.abc import Callable, Iterator
+from importlib import import_module
 from typing import Annotated, Any, Final
 
 import typer
+from typer.models import CommandInfo
 
 from trilogue.actors.printable import printable_block, printable_text
 from trilogue.actors.protocol.errors import TrilogueError, UsageError
-from trilogue.cli.commands import actor_calls, data, deployment, importing, lifecycle, monitoring, sessions
-from trilogue.cli.commands.options import flag
 from trilogue.cli.commands.output import FAILURE, SUCCESS, USAGE_ERROR
-from trilogue.cli.commands.overview import SectionedGroup
+from trilogue.cli.commands.overview import OWN_COMMANDS, SectionedGroup
 from trilogue.cluster.settings_warnings import SettingsWarning
 from trilogue.cluster.terminal import INTERRUPTED, Interrupted, prepare_streams, silence, stop_once, write_lines
 from trilogue.cluster.urls import without_secrets
 
 PLUGINS: Final = "trilogue.commands"
-
-app = typer.Typer(
-    name="trilogue",
-    help="A replicated message log with durable actors, for chat back ends, order state machines, event sourcing and agents.",
-    cls=SectionedGroup,
-    add_completion=False,
-    pretty_exceptions_enable=False,
-    rich_markup_mode=None,
+COMMAND_MODULES: Final = "lifecycle", "monitoring", "deployment", "sessions", "actor_calls", "data", "importing"
+_HELP: Final = (
+    "A replicated message log with durable actors, for chat back ends, order state machines, event sourcing and agents."
 )
-for _group in (lifecycle, monitoring, deployment, sessions, actor_calls, data, importing):
-    app.registered_commands += _group.app.registered_commands
 
 
-@app.callback(invoke_without_command=True)
-def root(context: typer.Context, version: Annotated[bool, flag("Show the version.", "--version")] = False) -> None:
+def root(context: typer.Context, version: Annotated[bool, typer.Option("--version", help="Show the version.")] = False) -> None:
     if version:
         from importlib.metadata import version as version_of
 
@@ -68,7 +61,7 @@ def run(arguments: list[str]) -> int:
     """Run one command line and return its exit code. Errors are one line on standard error, never a traceback."""
     # Add a null handler. Without one, Python would print logged warnings next to the error message.
     logging.getLogger("trilogue").addHandler(logging.NullHandler())
-    _add_plugins(arguments)
+    app = _app_for(arguments)
     try:
         with _settings_warnings_as_lines():
             code = app(arguments, prog_name="trilogue", standalone_mode=False)
@@ -108,21 +101,54 @@ def _settings_warnings_as_lines() -> Iterator[None]:
         yield
 
 
-def _add_plugins(arguments: list[str]) -> None:
-    """Load only the command group that the arguments name, since groups are slow to import. Load all if none is named."""
-    first = next((word for word in arguments if not word.startswith("-")), None)
-    if first in {command.name or command.callback.__name__ for command in app.registered_commands if command.callback}:
-        return
+def _new_app() -> typer.Typer:
+    app = typer.Typer(
+        name="trilogue",
+        help=_HELP,
+        cls=SectionedGroup,
+        add_completion=False,
+        pretty_exceptions_enable=False,
+        rich_markup_mode=None,
+    )
+    app.callback(invoke_without_command=True)(root)
+    return app
+
+
+def _commands_in(module: str) -> dict[str, CommandInfo]:
+    declared: list[CommandInfo] = import_module(f"trilogue.cli.commands.{module}").app.registered_commands
+    return {one.name or one.callback.__name__.replace("_", "-"): one for one in declared if one.callback}
+
+
+def _app_for(arguments: list[str]) -> typer.Typer:
+    """Return an app with only the command that the arguments name. If they name none, it can only list the commands."""
+    app = _new_app()
+    name = next((word for word in arguments if not word.startswith("-")), "")
+    if (own := OWN_COMMANDS.get(name)) is not None and own.module:
+        app.registered_commands.append(_commands_in(own.module)[name])
+        return app
     from importlib.metadata import entry_points
 
-    present = {group.name for group in app.registered_groups}
-    points = entry_points(group=PLUGINS)
-    for point in points.select(name=first or "") or points:
-        if point.name not in present:
-            try:
-                app.add_typer(point.load(), name=point.name)
-            except ImportError as error:
-                _print_error(f"the command {point.name!r} cannot be loaded: {error}", FAILURE)
+    points = {point.name: point for point in reversed([*entry_points(group=PLUGINS)])}
+    if name not in points:
+        for one in OWN_COMMANDS.values():
+            if one.name != name:
+                app.command(one.name, help=one.summary)(lambda: None)
+    for wanted in [name] if name in points else sorted(points.keys() - OWN_COMMANDS.keys()):
+        try:
+            app.add_typer(points[wanted].load(), name=wanted)
+        except ImportError as error:
+            _print_error(f"the command {wanted!r} cannot be loaded: {error}", FAILURE)
+    return app
+
+
+def __getattr__(name: str) -> typer.Typer:
+    """Build `app` on first use. It has all commands without subcommands, for programs that describe them."""
+    if name != "app":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    app = globals()[name] = _new_app()
+    for module in COMMAND_MODULES:
+        app.registered_commands += _commands_in(module).values()
+    return app
 
 
 def _print_error(what: object, code: int) -> int:

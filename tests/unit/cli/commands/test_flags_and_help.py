@@ -45,7 +45,8 @@ def test_the_help_mentions_actors_and_lists_each_command_in_its_section(capsys):
     assert cli.run(["--help"]) == 0
     _, summary, _, *sections = capsys.readouterr().out.split("\n\n")
     assert "durable actors" in summary
-    assert {text.partition(":")[0]: tuple(re.findall(r"^  ([a-z-]+) ", text, re.MULTILINE)) for text in sections} == SECTIONS
+    listed = {text.partition(":")[0]: re.findall(r"^  ([a-z-]+) ", text, re.MULTILINE) for text in sections}
+    assert listed == {title: [one.name for one in section] for title, section in SECTIONS.items()}
 
 
 def test_the_help_lists_a_command_of_another_package(capsys):

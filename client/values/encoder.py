@@ -175,7 +175,7 @@ class Encoder:
     ) -> None:
         self._bound_bytes = bound_bytes
         self.built_bytes = 0
-        """A lower bound of the size of the data so far. Whoever discards data must take its size off again."""
+        """A lower bound of the size of the data so far. Code that discards data must subtract its size."""
         self._memory = memory
         self._is_careful = is_careful or memory.tags_all
         self._tuples_as_lists = tuples_as_lists

@@ -66,6 +66,7 @@ class _ReadState(NamedTuple):
     is_waiting: bool  # It is parked or suspended, so that a worker would not continue with its messages.
     is_claimed: bool
     earlier: Arrivals  # Those of an earlier move.
+    is_empty: bool = False  # `forget` leaves such a commit in every group, even in one that does not handle the session.
 
 
 def pages_of(items: Sequence[T]) -> Iterator[Sequence[T]]:
@@ -177,7 +178,8 @@ class StateExport:
             is_waiting = commit.parked is not None or commit.suspension is not None
             entry = _entry_of(names.group, session, number, commit)._replace(digest=digest_of(packed))
             earlier = () if commit.moved is None else commit.moved.arrivals
-            found[session] = _ReadState(entry, number, unsent, is_waiting, commit.claim is not None, earlier), packed
+            is_empty = not any(stored._replace(cursor=0, moved=None))
+            found[session] = _ReadState(entry, number, unsent, is_waiting, commit.claim is not None, earlier, is_empty), packed
             return is_whole
 
         for _ in range(READ_ATTEMPTS_MAX):
@@ -200,11 +202,7 @@ class StateExport:
         self._groups[group] = ExportedGroup(
             patterns, known.skips_older or checkpoint.begin > 0, known.was_running or has_workers
         )
-        handled = [
-            one
-            for one in sessions
-            if (group, one.session) in self._read or any(matches(one.session, pattern) for pattern in checkpoint.patterns)
-        ]
+        handled = [one for one in sessions if (group, one.session) in self._read or _is_handled(one.session, checkpoint)]
         for page in pages_of(handled):
             entries = await retry_until(self._deadline(), partial(self._entries, access, names, checkpoint, page, has_workers))
             self._count += len(entries)
@@ -233,7 +231,8 @@ class StateExport:
             arrivals = await _arrivals(access, SeqRange(session, entry.cursor, head), state.earlier)
             if not entry.digest and not checkpoint.begin and any(kind == SenderKind.IMPORT for _, kind, _ in arrivals):
                 return None  # No worker has paused it yet, and one of the next system will.
-            has_work = state.unsent or (not state.is_waiting and (state.is_claimed or head > entry.cursor))
+            has_messages = head > entry.cursor and (not state.is_empty or _is_handled(session, checkpoint))
+            has_work = state.unsent or (not state.is_waiting and (state.is_claimed or has_messages))
             has_changed = heads[names.commits(session)] != state.listed or any(
                 numbers[to] != n for to, n in state.unsent.items()
             )
@@ -242,6 +241,10 @@ class StateExport:
             return entry._replace(head=head, arrivals=arrivals[:ARRIVALS_MAX], pause=pause)
 
         return [entry for entry in await concurrently(complete, page) if entry is not None]
+
+
+def _is_handled(session: str, checkpoint: Checkpoint) -> bool:
+    return any(matches(session, pattern) for pattern in checkpoint.patterns)
 
 
 def _entry_of(group: str, session: str, number: int, commit: HandlerCommit) -> StateEntry:

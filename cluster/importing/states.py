@@ -201,7 +201,8 @@ class StateImport:
             session = entry.session
             number, commit = commits.get(session, (0, None))
             moved = commit.moved if commit is not None and commit.moved and commit.moved.number == number else None
-            if moved is not None and moved.digest == _digest_of(entry):
+            # A state that was placed without all of its waiting messages does not know how the others have arrived.
+            if moved is not None and moved.digest == _digest_of(entry) and moved.upto == entry.head:
                 self._placed_before[names.group].append(entry)
                 self._note_pause(entry)
             elif (

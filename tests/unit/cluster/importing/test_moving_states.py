@@ -264,6 +264,25 @@ def test_waiting_calls_run_once_with_their_sends_replies_keys_and_times(old, new
     assert new.client.actor(Till, "ann").note.result(noted.seq) == noted.result()
 
 
+def test_a_waiting_call_keeps_its_sends_if_its_row_comes_a_round_after_its_state(old, new, tmp_path) -> None:
+    old.client.actor(Till, "ann").add(10)
+    old.client.send("news", b"hi")
+    first_round(old, new, tmp_path)
+    old.stop(app)
+    old.client.actor(Till, "ann").pay.send("bob", 3)
+    export_to(old, tmp_path, "news")
+    load(new, tmp_path)
+    switch(old, new, tmp_path)
+    assert (total_of(new, "ann"), bodies(new, "receipts")) == (7, [b"ann paid bob"])
+
+
+def test_a_forgotten_session_without_handlers_is_not_paused(old, tmp_path) -> None:
+    old.client.send("news", b"hi")
+    old.client.forget("news")
+    old.client.send("news", b"again")
+    assert export_to(old, tmp_path)["paused"] == {}
+
+
 def test_the_sends_of_a_last_commit_are_stored_once(old, new, tmp_path, monkeypatch) -> None:
     old.client.actor(Till, "ann").pay("bob", 1)
     old.settle()

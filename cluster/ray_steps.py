@@ -327,7 +327,10 @@ def _can_have_twin(task: Any) -> bool:
         return False
     if task._max_calls > 1:  # A process would count the runs of the task and those of its twin separately.
         return False
-    return not ray._private.worker.global_worker.load_code_from_local  # Otherwise Ray imports the task itself, by its name.
+    if not ray.is_initialized():
+        ray.get_runtime_context()  # This starts Ray, as the submission would.
+    worker = ray._private.worker.global_worker
+    return not (worker.connected and worker.load_code_from_local)  # Otherwise Ray imports the task itself, by its name.
 
 
 def _waiting_twin(task: Any) -> Any:

@@ -4,7 +4,6 @@ The exceptions are those that the manual lists. Each is a field that the compari
 """
 
 import re
-from contextlib import suppress
 from random import Random
 
 import pytest
@@ -131,5 +130,8 @@ def test_each_exception_of_the_manual_is_real(tmp_path) -> None:
         assert [*differences] == exceptions()
         for name, read in differences.items():
             expected = read(old)
-            with suppress(TrilogueError):
+            if name in ("n", "Cursors", "Tokens"):
+                with pytest.raises(TrilogueError):
+                    read(new)
+            else:
                 assert read(new) != expected, f"{name} carries over"

@@ -17,7 +17,7 @@ import pytest
 from trilogue import DurableDict, DurableList
 from trilogue.durable.states import StateCodec
 
-# Each sample is built anew from the classes `L` and `D`.
+# Each sample is built again from the classes `L` and `D`.
 LISTS = {
     "numbers": "L([3, 1, 2])",
     "texts": "L(['b', 'a'])",

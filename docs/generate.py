@@ -180,7 +180,7 @@ def problems() -> Iterator[str]:
 
 
 def main(only_checks: bool) -> None:
-    of_operations = {"operations/problems": problems, "operations/stored-data": stored_data}
+    of_operations = {"problems": problems, "operations/stored-data": stored_data}
     for page, generator in {"cli": cli, "errors": errors, "settings": settings, **of_operations}.items():
         path = REFERENCE / f"{page}.md"
         old = path.read_text()

@@ -1,4 +1,4 @@
-"""Decides whether a member may stop or signal a stored call (docs/reference/operations/rights.md#calls-to-actors). Rules:
+"""Decides whether a member may stop or signal a stored call (docs/operate/tokens.md#long-calls). Rules:
 
 1. A member's *own* call is one whose message has the member as its sender. A nameless client's calls have no owner.
    A continuation belongs to the owner of the call that it continues.

@@ -70,7 +70,7 @@ def test_systemd_accepts_the_units_of_one_machine_and_of_a_node(machine, service
 
 def test_systemd_accepts_the_units_during_and_after_a_move_to_another_ray(machine):
     machine.copy("trilogue-node.service", *BACKUP)
-    for command in re.findall(r"(?m)^\$ (sed .* deploy/.*)", (ROOT / "docs/operate/moving.md").read_text()):
+    for command in re.findall(r"(?m)^\$ (sed .* deploy/.*)", (ROOT / "docs/operate/ray.md").read_text()):
         machine.run(command)
     machine.verify("opt/trilogue", "opt/trilogue-2")
     (machine.units / "trilogue-node.service").unlink()

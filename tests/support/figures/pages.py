@@ -12,7 +12,7 @@ from figures import headlines
 from figures.runs import ROOT, NoResult, Results
 from figures.tables import BLOCKS
 
-PAGES = ("README.md", "docs/reference/benchmarks.md", "docs/operate/sizing.md")
+PAGES = ("README.md", "docs/reference/benchmarks.md", "docs/operate/benchmarking.md")
 MARKED = re.compile(r"(<!--figures:([\w-]+)-->\n).*?(<!--/figures-->)", re.DOTALL)
 
 

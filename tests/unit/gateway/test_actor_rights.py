@@ -1,4 +1,4 @@
-"""Who may do what to a durable actor (the table in docs/reference/operations/rights.md), natively and on every HTTP route."""
+"""Who may do what to a durable actor (the table in docs/operate/tokens.md), natively and on every HTTP route."""
 
 from __future__ import annotations
 

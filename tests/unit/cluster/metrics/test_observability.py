@@ -71,7 +71,7 @@ def test_a_gateway_stays_listed_for_ten_minutes_after_its_last_report() -> None:
 
 
 def test_every_metric_is_documented() -> None:
-    text = (Path(__file__).parents[4] / "docs/reference/operations/metrics.md").read_text()
+    text = (Path(__file__).parents[4] / "docs/operate/monitoring.md").read_text()
     assert [one.name for one in METRICS if f"`{one.name}`" not in text] == []
 
 

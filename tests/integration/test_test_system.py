@@ -1,4 +1,4 @@
-"""The tests in docs/guides/actors/testing*.md pass under the pytest plugin, both in memory and against a real system."""
+"""The tests in docs/guides/actors/testing.md pass under the pytest plugin, both in memory and against a real system."""
 
 from __future__ import annotations
 
@@ -10,9 +10,10 @@ from pathlib import Path
 
 import pytest
 
+PAGE = (Path(__file__).parents[2] / "docs/guides/actors/testing.md").read_text()
 TESTS = {
-    f"test_{page.stem.replace('-', '_')}.py": "\n\n".join(re.findall(r"```python\n(.*?)```", page.read_text(), re.DOTALL))
-    for page in (Path(__file__).parents[2] / "docs/guides/actors").glob("testing*.md")
+    name: "\n\n".join(re.findall(r"```python\n(.*?)```", part, re.DOTALL))
+    for name, part in zip(("test_shop.py", "test_crashes.py"), PAGE.split("\n## Crashes\n"), strict=True)
 }
 COUNT = sum(code.count("\ndef test_") for code in TESTS.values())
 

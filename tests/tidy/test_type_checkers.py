@@ -70,8 +70,10 @@ def examples() -> Iterator[tuple[str, str]]:
         yield f"example_{path.name}", path.read_text()
     for page in (ROOT / "README.md", *ROOT.glob("docs/**/*.md")):
         blocks = re.findall(r'^```python(?: title="(.+?)")?\n(.*?)^```', page.read_text(), re.MULTILINE | re.DOTALL)
-        if page.match("guides/actors/testing*.md"):  # Its examples continue each other.
-            blocks = [("", "\n".join(code for _, code in blocks))]
+        if page.match("guides/actors/testing.md"):  # Its examples form two files, each of which defines an app.
+            codes = [code for _, code in blocks]
+            _, second = (at for at, code in enumerate(codes) if "app = App(" in code)
+            blocks = [("", "\n".join(some)) for some in (codes[:second], codes[second:])]
         if page == ROOT / "README.md":  # Its test imports the first program.
             blocks[0] = ("bank.py", blocks[0][1])
         name = re.sub(r"\W", "_", page.relative_to(ROOT).with_suffix("").as_posix())

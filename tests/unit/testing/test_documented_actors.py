@@ -24,7 +24,7 @@ from trilogue.client import ConflictingKey
 from trilogue.cluster import DeadLetter, TerminalError
 from trilogue.testing import TestSystem, at_every_crash_point
 
-GUIDES = ("classes", "calling", "errors", "steps", "children", "schedules", "resources", "changing-code")
+GUIDES = ("classes", "calling", "errors", "steps", "children", "schedules", "changing-code")
 """The guides whose examples form one module."""
 TEXT = "".join((ROOT / f"docs/guides/actors/{name}.md").read_text() for name in GUIDES)
 SERVICES = ("flight", "hotel", "car")
@@ -37,8 +37,9 @@ def module_of(name, *examples):
     return module
 
 
-EXAMPLES = [one for one in re.findall(r"```python\n(.*?)```", TEXT, re.DOTALL) if "import ray" not in one]
-page = module_of("documented_actors", *EXAMPLES)
+TESTED_ELSEWHERE = re.compile(r"import ray|def count_users\(")  # These need Ray or a database.
+EXAMPLES = [one for one in re.findall(r"```python\n(.*?)```", TEXT, re.DOTALL) if not TESTED_ELSEWHERE.search(one)]
+page = module_of("documented_actors", *EXAMPLES, block_with("class Purse:"))
 
 
 @pytest.fixture
@@ -447,7 +448,7 @@ def test_a_failed_shipment_is_resumed_without_a_second_label(trilogue_system, sh
 
 
 def test_swapped_steps_get_their_recorded_results(trilogue_system):
-    """This is the example of reference/actors/replay.md."""
+    """This is the example of guides/actors/changing-code.md."""
     app, names, runs = App("swaps"), ["reserve", "charge"], []
 
     @app.actor
@@ -467,7 +468,7 @@ def test_swapped_steps_get_their_recorded_results(trilogue_system):
 
 
 def test_an_awaited_call_times_out_behind_a_sleeping_call_unless_it_has_no_timeout(trilogue_system):
-    """This is the example of reference/actors/calls.md."""
+    """This is the example of guides/actors/children.md."""
     app = App("naps")
 
     @app.actor

@@ -30,7 +30,7 @@ def page(monkeypatch, tmp_path):
     library.Ridge = Ridge
     for one in (module, library):
         monkeypatch.setitem(sys.modules, one.__name__, one)
-    for example in re.findall(r"```python\n(.*?)```", (ROOT / "docs/guides/actors/large-values.md").read_text(), re.DOTALL):
+    for example in re.findall(r"```python\n(.*?)```", (ROOT / "docs/guides/actors/values.md").read_text(), re.DOTALL):
         exec(compile(example, "<page>", "exec", dont_inherit=True), vars(module))
     module.FOLDER = tmp_path
     return module

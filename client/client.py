@@ -19,13 +19,22 @@ from functools import partial
 from threading import get_ident
 from time import time_ns
 from types import TracebackType
-from typing import TYPE_CHECKING, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.errors import ClientClosed, GivenUp, ProofOfLoss, TrilogueError, Unavailable, Unsent, UsageError
+from trilogue.actors.protocol.errors import (
+    ClientClosed,
+    GivenUp,
+    PostsFailed,
+    ProofOfLoss,
+    TrilogueError,
+    Unavailable,
+    Unsent,
+    UsageError,
+)
 from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.grants import check_grantable, level_of
-from trilogue.actors.protocol.format.headers import Headers
+from trilogue.actors.protocol.format.headers import BatchHeaders, Headers
 from trilogue.actors.protocol.format.records import EDIT
 from trilogue.actors.protocol.ids import check_key, check_sender, check_session, check_writable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
@@ -48,10 +57,11 @@ from trilogue.client.connection.queries import SEQ_MAX, START, Since, check_coun
 from trilogue.client.connection.restores import RESTORED
 from trilogue.client.connection.routes import Routes
 from trilogue.client.connection.state import ClientState, ClientStateTracker, States
-from trilogue.client.direct.batches import BatchHeaders, bodies_of
+from trilogue.client.direct.batches import bodies_of
 from trilogue.client.direct.unread_counts import Badge
+from trilogue.client.outbox.bulk_input import Keys, read_messages
 from trilogue.client.outbox.deadlines import Deadlines, check_deadline
-from trilogue.client.outbox.outbox import Outbox, as_bytes, check_size, with_headers
+from trilogue.client.outbox.outbox import ManyMessages, Outbox, as_bytes, check_size, with_headers
 from trilogue.client.outbox.sender_queue import SenderQueue, Waiter
 from trilogue.client.outbox.sqlite_file import OutboxOnDisk
 from trilogue.client.outbox.submit_pacing import Pacer
@@ -217,6 +227,40 @@ class Client:
             self._watch(queue, future, deadline_s)
         return await future
 
+    def post_many(
+        self,
+        messages: Iterable[tuple[str, bytes]],
+        *,
+        sender: str | None = None,
+        deadline_s: float | None = None,
+        keys: Keys = None,
+        headers: BatchHeaders = None,
+    ) -> asyncio.Future[Sequence[Ack]]:
+        """Enqueue pairs of a session and a body, and immediately return one future for their acks, in the same order.
+
+        The effect is that of one `post` for each pair, with all its guarantees, but it costs less. The messages are not stored
+        atomically; `send_batch` does that within one session. `sender` and `deadline_s` apply to each message. `keys` is a list
+        with an idempotency key or None for each message. `headers` is one mapping for all messages, or a list with one each.
+
+        The future is done when every message has its outcome. If any was refused, given up or left over at `close`, it fails
+        with `PostsFailed`, which has each message's error or ack. Cancelling the future only stops the waiting.
+
+        The call enqueues all messages or none. It raises the errors of `post`, which name the position of a bad message, and
+        `InvalidBatch` if not even an empty outbox could hold them all. After `Overloaded`, await `drain` and repeat the call.
+        An iterator is consumed by then, so pass a list if the outbox may be full.
+        """
+        self._owner.check_open()
+        if deadline_s is not None:
+            deadline_s = check_deadline(deadline_s)
+        many = read_messages(messages, keys, headers, self._limits)
+        future: asyncio.Future[Sequence[Ack]] = self._loop.create_future()
+        if tracer.spans is None:
+            self._enqueue_many(many, sender, future, deadline_s)
+        else:
+            with tracer.spans.sending_many_until(future, many, self._limits.body_bytes_max) as traced:
+                self._enqueue_many(traced, sender, future, deadline_s)
+        return future
+
     async def write(
         self, session: str, body: bytes, *, n: int, sender: str | None = None, headers: Headers | None = None
     ) -> Ack:
@@ -279,18 +323,23 @@ class Client:
         name = self._outbox.writer(session, sender)
         return await parts_of(self).batches.send(session, bodies_of(bodies), name, expected_seq, key, headers)
 
-    def cancel(self, future: asyncio.Future[Ack]) -> bool:
+    def cancel(self, future: asyncio.Future[Ack] | asyncio.Future[Sequence[Ack]]) -> bool:
         """Give up the message of a future from `post`, if the message has not been sent yet.
 
         Returns True, also on repeated calls, if the message will never be stored. The future then fails with `GivenUp`. With an
         outbox file, it fails only once the file records the message as given up. Returns False and changes nothing if the
         message was already sent or settled. In contrast, ``future.cancel()`` only stops the waiting.
+
+        The messages of a future from `post_many` are given up together, and only if none of them has been sent.
         """
         self._owner.check_open()
         return self._give_up(future)
 
     async def drain(self) -> None:
-        """Wait until the outbox has room for a message of any size. If the outbox is full, wait until it is half empty."""
+        """Wait until the outbox has room for a message of any size. If the outbox is full, wait until it is half empty.
+
+        After `post_many` has raised `Overloaded`, also wait until there is room for the messages of that call.
+        """
         self._owner.check_open()
         outbox = self._outbox
         if not outbox.has_room:
@@ -298,6 +347,7 @@ class Client:
                 drained: asyncio.Future[None] = self._loop.create_future()
                 outbox.drainers.append(drained)
                 await drained
+        outbox.wanted_room = None
 
     async def saved(self) -> None:
         """Wait until all messages posted so far are durable in the outbox file (G10). Raises `OutboxUnusable`."""
@@ -852,16 +902,25 @@ class Client:
         self._deadlines.watch(queue, waiter, due, deadline_s)
         self._due.at(due)
 
+    def _enqueue_many(
+        self, many: ManyMessages, sender: str | None, future: Waiter, deadline_s: float | None, passed_s: float = 0.0
+    ) -> None:
+        watch = None
+        if deadline_s is not None:  # All messages are due at the same time, so none is sent after an earlier one was given up.
+            due = self._loop.time() + deadline_s - passed_s
+            watch = partial(self._deadlines.watch, due=due, deadline_s=deadline_s)
+            self._due.at(due)
+        self._outbox.enqueue_many(many, sender, future, time_ns() // 1000, watch)
+
     def _expire(self) -> None:
         due = self._deadlines.expire(self._loop.time())
         if due is not None:
             self._due.at(due)
         self._outbox.wake()
 
-    def _give_up(self, waiter: asyncio.Future[Ack] | concurrent.futures.Future[Ack]) -> bool:
+    def _give_up(self, waiter: asyncio.Future[Any] | concurrent.futures.Future[Any]) -> bool:
         if waiter.done() and not waiter.cancelled():
-            error = waiter.exception()
-            return isinstance(error, GivenUp) and not error.may_be_stored
+            return _is_given_up(waiter.exception())
         cancelled = self._deadlines.cancel(waiter)
         if cancelled:
             self._outbox.wake()
@@ -891,6 +950,13 @@ def successor_of(client: Client) -> Client:
     )
     successor._find = client._find
     return successor
+
+
+def _is_given_up(error: BaseException | None) -> bool:
+    """Return whether the error of a future says that all its messages were given up, and are not stored."""
+    if isinstance(error, PostsFailed):
+        return not any(error.acks) and all(map(_is_given_up, error.errors.values()))
+    return isinstance(error, GivenUp) and not error.may_be_stored
 
 
 def _fresh_id() -> str:

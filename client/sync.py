@@ -27,7 +27,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
 from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, TrilogueError, UsageError
-from trilogue.actors.protocol.format.headers import Content, Headers
+from trilogue.actors.protocol.format.headers import BatchHeaders, Content, Headers
 from trilogue.actors.protocol.ids import check_key
 from trilogue.actors.protocol.limits import ABANDONED_OPENING_S, DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.messages import Ack, Edit, Message, SessionInfo
@@ -41,10 +41,11 @@ from trilogue.client.client import Client
 from trilogue.client.commits.forgetting import check_not_own_session
 from trilogue.client.connection.queries import START, Since
 from trilogue.client.connection.state import ClientState
-from trilogue.client.direct.batches import BatchHeaders, bodies_of
+from trilogue.client.direct.batches import bodies_of
 from trilogue.client.direct.unread_counts import Badge
+from trilogue.client.outbox.bulk_input import Keys, read_messages
 from trilogue.client.outbox.deadlines import check_deadline
-from trilogue.client.outbox.outbox import with_headers
+from trilogue.client.outbox.outbox import ManyMessages, with_headers
 from trilogue.client.ownership import CLOSED
 from trilogue.client.reading.following import OnTrimmed, PatternSubscription
 from trilogue.client.reading.subscriptions import MissedMessages, OnChange, Sessions, Subscription
@@ -60,6 +61,9 @@ A = TypeVar("A")
 OWN_THREAD = "this call would deadlock: inside an event loop's callback use Client, not SyncClient"
 PATCHED_LATER = "gevent has patched this process since this client was opened: patch first, and then open a new client"
 CLOSING_LOOK_S = 0.01
+
+_QueuedPost = tuple[str, Content | ManyMessages, str | None, Future[Any], str | None, float | None, float]
+"""Session, content, sender, future, key, deadline_s and the time of the call. `ManyMessages` has its own sessions and keys."""
 
 
 def new_loop() -> asyncio.AbstractEventLoop:
@@ -114,7 +118,8 @@ class SyncClient:
         self._main: asyncio.Task[None] | None = None  # The main task of the client's thread.
         self._calls: set[Future[Any]] = set()  # Calls that wait for the client's thread.
         self._lock = threading.RLock()  # Reentrant, because a signal handler may call `post` during a `post`.
-        self._posts: list[tuple[str, Content, str | None, Future[Ack], str | None, float | None, float]] = []
+        self._posts: list[_QueuedPost] = []
+        self._queued_messages = 0
         self._queued_bytes = 0
 
     # ------------------------------------------------------------------ sending
@@ -145,13 +150,36 @@ class SyncClient:
                 self._queue(loop, session, traced, sender, future, key, deadline_s)
         return future
 
+    def post_many(
+        self,
+        messages: Iterable[tuple[str, bytes]],
+        *,
+        sender: str | None = None,
+        deadline_s: float | None = None,
+        keys: Keys = None,
+        headers: BatchHeaders = None,
+    ) -> Future[Sequence[Ack]]:
+        """Enqueue pairs of a session and a body, and return one future for their acks immediately. See `Client.post_many`."""
+        loop = self._running()
+        if deadline_s is not None:
+            deadline_s = check_deadline(deadline_s)
+        many = read_messages(messages, keys, headers, self._client._limits)
+        self._client._outbox.check_sessions(many.sessions, sender)
+        future: Future[Sequence[Ack]] = Future()
+        if tracer.spans is None:
+            self._queue(loop, "", many, sender, future, None, deadline_s)
+        else:
+            with tracer.spans.sending_many_until(future, many, self._client._limits.body_bytes_max) as traced:
+                self._queue(loop, "", traced, sender, future, None, deadline_s)
+        return future
+
     def _queue(
         self,
         loop: asyncio.AbstractEventLoop,
         session: str,
-        content: Content,
+        content: Content | ManyMessages,
         sender: str | None,
-        future: Future[Ack],
+        future: Future[Any],
         key: str | None,
         deadline_s: float | None,
     ) -> None:
@@ -159,11 +187,17 @@ class SyncClient:
         with self._lock:
             if self._closed:
                 raise ClientClosed(CLOSED)
-            self._client._outbox.check_room(len(self._posts), self._queued_bytes, len(content), key_bytes)
+            if isinstance(content, ManyMessages):
+                messages, size = len(content.sessions), content.size_bytes
+                self._client._outbox.check_room_for_many(self._queued_messages, self._queued_bytes, content)
+            else:
+                messages, size = 1, len(content)
+                self._client._outbox.check_room(self._queued_messages, self._queued_bytes, size, key_bytes)
             at = monotonic() if deadline_s is not None else 0.0
             if not self._posts:  # Schedule before appending, so that an interrupt in between cannot leave a message unsent.
                 loop.call_soon_threadsafe(self._take)
-            self._queued_bytes += len(content) + key_bytes
+            self._queued_messages += messages
+            self._queued_bytes += size + key_bytes
             self._posts.append((session, content, sender, future, key, deadline_s, at))
 
     def send(
@@ -199,7 +233,7 @@ class SyncClient:
         send = partial(self._client.send_batch, session, bodies_of(bodies))  # Consume a generator in the caller's thread.
         return self._call(lambda: send(expected_seq=expected_seq, key=key, sender=sender, headers=headers))
 
-    def cancel(self, future: Future[Ack]) -> bool:
+    def cancel(self, future: Future[Ack] | Future[Sequence[Ack]]) -> bool:
         """Give up a posted message if it has not been sent yet. See `Client.cancel`."""
 
         async def cancel() -> bool:
@@ -224,7 +258,7 @@ class SyncClient:
         """The number of messages that have no outcome yet. See `Client.waiting`."""
         ownership.check(self._pid)
         with self._lock:
-            return self._client.waiting + len(self._posts)
+            return self._client.waiting + self._queued_messages
 
     @property
     def conflicts(self) -> list[str]:
@@ -578,11 +612,14 @@ class SyncClient:
         """Move the queued posts into the outbox. Runs in the client's loop."""
         with self._lock:
             posts, self._posts = self._posts, []
-            self._queued_bytes = 0
+            self._queued_messages = self._queued_bytes = 0
             for session, body, sender, future, key, deadline_s, at in posts:
                 if not future.set_running_or_notify_cancel():
                     continue
                 try:
+                    if isinstance(body, ManyMessages):
+                        self._client._enqueue_many(body, sender, future, deadline_s, monotonic() - at)
+                        continue
                     queue = self._client._outbox.enqueue(session, body, sender, future, time_ns() // 1000, key)
                     if queue.flow is not None:
                         # A thread may be waiting for the ack, so batch as for one `send`.

@@ -9,7 +9,7 @@ therefore passes positional arguments to ``super().__init__``.
     ├── UsageError                the call is invalid: nothing was stored, and repeating it fails again
     │   ├── InvalidSession        not a non-empty UTF-8 string of at most 255 bytes
     │   ├── InvalidSender         empty, too long, or contains control characters
-    │   ├── InvalidBatch          the batch is empty, or has too many messages
+    │   ├── InvalidBatch          the batch is empty, or has too many messages; or `post_many` exceeds the outbox
     │   ├── InvalidHeaders        the headers do not map text to text, or exceed their bounds
     │   ├── InvalidKey            the idempotency key is not a non-empty UTF-8 string of at most 255 bytes
     │   ├── InvalidArguments      the arguments of a call do not match the method's signature
@@ -28,6 +28,7 @@ therefore passes positional arguments to ``super().__init__``.
     ├── ClientClosed              the client was closed
     │   └── Unsent                … while `count` messages in an in-memory outbox were not acked
     ├── GivenUp                   the message passed its deadline or was cancelled; see `may_be_stored`
+    ├── PostsFailed               some messages of `post_many` were not acked; see `errors` and `acks`
     ├── NotAuthorized             a token or certificate is wrong or missing
     │   ├── VersionMismatch       one side is too old for the other and must be upgraded; the token is not the cause
     │   └── Forbidden             the token lacks the right for this operation: nothing was done
@@ -59,6 +60,7 @@ from collections.abc import Mapping
 from typing import Any, overload
 
 from trilogue.actors.protocol.deprecation import warn_deprecated
+from trilogue.actors.protocol.messages import Ack
 
 
 def counted(count: int, noun: str) -> str:
@@ -91,7 +93,7 @@ class InvalidKey(UsageError, ValueError):
 
 
 class InvalidBatch(UsageError, ValueError):
-    """The batch is empty, or has more than 1,000 messages."""
+    """The batch is empty, or has more than 1,000 messages. For `post_many`, even an empty outbox cannot hold the messages."""
 
 
 class InvalidHeaders(UsageError, ValueError):
@@ -209,6 +211,27 @@ class GivenUp(TrilogueError):
 
     def __str__(self) -> str:
         return str(self.args[0])
+
+
+class PostsFailed(TrilogueError):
+    """At least one message of a `post_many` was not acked. The other messages are stored, so do not repeat the whole call.
+
+    `errors` maps the position of each such message, in ascending order, to the error that `post` would have reported for it.
+    That error says whether the message may be stored. `acks` has the `Ack` of every message, or None if it has an error.
+    """
+
+    def __init__(self, errors: dict[int, TrilogueError], acks: list[Ack | None]) -> None:
+        super().__init__(errors, acks)
+        self.errors = errors
+        self.acks = acks
+
+    def __str__(self) -> str:
+        position, error = next(iter(self.errors.items()))
+        text = f"{len(self.errors):,} of {counted(len(self.acks), 'message')} got no ack (see `errors` and `acks`)"
+        return f"{text}; the first is messages[{position}], with {type(error).__name__}: {error}"
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({str(self)!r})"  # asyncio logs this, and the arguments can have megabytes.
 
 
 class NotAuthorized(TrilogueError):

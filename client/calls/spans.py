@@ -9,9 +9,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final, Protocol
 
 from opentelemetry import trace
@@ -24,11 +24,13 @@ from trilogue.actors.protocol.format.headers import Content, HeadedBody, content
 from trilogue.actors.protocol.messages import Ack
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage, pack_call, unpack_call
 from trilogue.client.calls.outcomes import MESSAGE_CHARACTERS_MAX, Failure, failure_behind, failure_in
+from trilogue.client.outbox.outbox import ManyMessages
 from trilogue.client.values.exceptions import text_of
 
 _W3C: Final = TraceContextTextMapPropagator()
 _OPERATIONS: Final = {CALL: "call", SEND: "send", SCHEDULE: "schedule", UNSCHEDULE: "unschedule"}
 _MESSAGE_ID: Final = "messaging.message.id"
+_DESTINATION: Final = "messaging.destination.name"
 
 
 class _Event(Protocol):
@@ -99,13 +101,23 @@ class Spans:
         The span ends when the block raises, or else when `future` has the message's ack or error.
         """
         span, content = self.begin_send("send", session, content, bytes_max)
-        try:
+        with _ending_with(future, span):
             yield content
-        except BaseException as error:
-            _note_error(span, error)
-            span.end()
-            raise
-        future.add_done_callback(partial(_end_send, span))
+
+    @contextmanager
+    def sending_many_until(self, future: Any, many: ManyMessages, bytes_max: int) -> Iterator[ManyMessages]:
+        """Like `sending_until`, with one span for all messages. A message's own trace takes precedence."""
+        attributes: dict[str, Any] = _attributes("post_many", "send", many.sessions[0] if many.sessions else "")
+        attributes["messaging.batch.message_count"] = len(many.sessions)
+        if not many.sessions or many.sessions.count(many.sessions[0]) < len(many.sessions):
+            del attributes[_DESTINATION]
+        span = self._start_span("post_many", None, SpanKind.PRODUCER, attributes)
+        with _ending_with(future, span):
+            if own := _headers_of(span):
+                add_trace = cache(partial(_headers_with, own))
+                contents = [_with_headers(one, add_trace, bytes_max) for one in many.contents]
+                many = ManyMessages(many.sessions, contents, many.keys, has_headers=True)
+            yield many
 
     def with_trace(self, span: Span, content: Content, bytes_max: int) -> Content:
         """Return the message with the span's headers, if they fit (rule 3)."""
@@ -166,6 +178,9 @@ class Spans:
             actor_class = session.partition("/")[0]
             name = f"{operation} {actor_class}.{method}"
             attributes |= {"messaging.destination.template": f"{actor_class}/*", "trilogue.method": method}
+        return self._start_span(name, parent, role, attributes)
+
+    def _start_span(self, name: str, parent: Context | None, role: SpanKind, attributes: Mapping[str, Any]) -> Span:
         span = self._tracer.start_span(name, parent, role, attributes)
         if span is trace.INVALID_SPAN:  # Without an SDK, older versions of OpenTelemetry drop the parent's trace.
             return trace.NonRecordingSpan(trace.get_current_span(parent).get_span_context())
@@ -188,7 +203,7 @@ def _attributes(operation: str, kind: str, session: str) -> dict[str, str]:
         "messaging.system": "trilogue",
         "messaging.operation.name": operation,
         "messaging.operation.type": kind,
-        "messaging.destination.name": session,
+        _DESTINATION: session,
     }
 
 
@@ -203,6 +218,33 @@ def _headers_of(span: Span) -> dict[str, str]:
     headers: dict[str, str] = {}
     _W3C.inject(headers, trace.set_span_in_context(span))
     return headers
+
+
+def _headers_with(trace_headers: dict[str, str], packed: bytes) -> bytes:
+    """Add a trace to packed headers, unless they have one already, or would exceed their bounds."""
+    headers = unpack_headers(packed)
+    with suppress(InvalidHeaders):
+        return packed if "traceparent" in headers else pack_headers(headers | trace_headers)
+    return packed
+
+
+def _with_headers(content: Content, change: Callable[[bytes], bytes], bytes_max: int) -> Content:
+    """Return the message with changed headers, if they fit (rule 3)."""
+    body, packed = (content.body, content.headers) if isinstance(content, HeadedBody) else (content, b"")
+    changed = content_of(body, change(packed))
+    return changed if len(changed) <= bytes_max else content
+
+
+@contextmanager
+def _ending_with(future: Any, span: Span) -> Iterator[None]:
+    """End the span when the block raises, or else when `future` is done."""
+    try:
+        yield
+    except BaseException as error:
+        _note_error(span, error)
+        span.end()
+        raise
+    future.add_done_callback(partial(_end_send, span))
 
 
 @contextmanager
@@ -240,6 +282,6 @@ def _end_send(span: Span, future: Any) -> None:
     if not future.cancelled():
         if (error := future.exception()) is not None:
             _note_error(span, error)
-        else:
-            span.set_attribute(_MESSAGE_ID, str(future.result().seq))
+        elif isinstance(ack := future.result(), Ack):
+            span.set_attribute(_MESSAGE_ID, str(ack.seq))
     span.end()

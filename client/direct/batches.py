@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import deque
-from collections.abc import Iterable, Mapping, Sequence, Set
+from collections.abc import Iterable, Mapping, Set
 from itertools import islice
 from typing import Final, NamedTuple
 
@@ -29,7 +29,7 @@ from trilogue.actors.protocol.errors import (
     Unavailable,
     UnexpectedSeq,
 )
-from trilogue.actors.protocol.format.headers import Content, HeadedBody, Headers, pack_headers, unpack_headers
+from trilogue.actors.protocol.format.headers import BatchHeaders, Content, HeadedBody, pack_headers, unpack_headers
 from trilogue.actors.protocol.format.idempotency_keys import digest_of
 from trilogue.actors.protocol.ids import POSITIONS, check_key, check_writable, producer_id_of
 from trilogue.actors.protocol.messages import Ack
@@ -52,9 +52,6 @@ from trilogue.client.outbox.outbox import Outbox, as_bytes
 
 UNANSWERED_BATCHES_MAX: Final = 1_024
 """The maximum number of keyless batches that a client remembers because they got no response (rule 3)."""
-
-BatchHeaders = Headers | Sequence[Headers | None] | None
-"""One set of headers for all messages of a batch, or a list with one set per message."""
 
 
 class _Unanswered(NamedTuple):

@@ -15,6 +15,7 @@ from math import isfinite
 
 from trilogue.actors.protocol.errors import GivenUp, InvalidRange, TrilogueError
 from trilogue.actors.protocol.plain_numbers import plain_number
+from trilogue.client.outbox.bulk_posts import future_of, messages_of
 from trilogue.client.outbox.outbox import Outbox
 from trilogue.client.outbox.sender_queue import SenderQueue, Waiter
 
@@ -91,19 +92,22 @@ class Deadlines:
             heapify(self._due)
             self._prune_at = max(DEADLINES_PRUNED_FROM, 2 * len(self._due))
 
-    def cancel(self, waiter: Waiter) -> bool:
-        """Give up the message of `waiter`. Return True if it was never submitted, and False if it is too late.
+    def cancel(self, future: Waiter) -> bool:
+        """Give up the messages of `future`. Return True if none was ever submitted. Otherwise it is too late for all of them.
 
         This scans all messages, which takes a few milliseconds for a full outbox.
         """
+        unsent: list[GiveUpRequest] = []
         for queue in self._outbox.queues.values():
-            if queue.next_n - 1 <= queue.submitted_n:
-                continue
-            for n, other in enumerate(queue.futures, queue.first_n):
-                if other is waiter:
-                    if n > queue.submitted_n and n not in queue.refusals:
-                        self._give_up(GiveUpRequest(queue, n + queue.shift, waiter, "was cancelled"))
-                    return n > queue.submitted_n
+            first = max(queue.submitted_n + 1, queue.first_n)
+            for n, waiter in enumerate(queue.futures[first - queue.first_n :], first):
+                if waiter is not None and future_of(waiter) is future:
+                    unsent.append(GiveUpRequest(queue, n + queue.shift, waiter, "was cancelled"))
+            if unsent and len(unsent) == messages_of(unsent[0].waiter):
+                for request in unsent:
+                    if request.n not in request.queue.refusals:
+                        self._give_up(request)
+                return True
         return False
 
     def expire(self, now: float) -> float | None:

@@ -10,27 +10,52 @@ partition (``partition_flow``). ``durable`` adds a file, and ``deadlines`` gives
 2. Idle queues are evicted when there are too many. Their numbering is never continued: new queues get a new outbox id.
 3. Attachments have their own bounds: `drain` waits above `ATTACHED_BYTES_HIGH`, and new ones are refused at
    `ATTACHED_BYTES_MAX`.
+4. The messages of one `post_many` are enqueued together or not at all. If they did not fit, the next `drain` waits until they
+   do.
 """
 
 from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from itertools import repeat
+from typing import Any
 
-from trilogue.actors.protocol.errors import Forbidden, MessageTooLarge, Overloaded, TrilogueError, Unsent, UsageError
+from trilogue.actors.protocol.errors import (
+    Forbidden,
+    InvalidBatch,
+    MessageTooLarge,
+    Overloaded,
+    TrilogueError,
+    Unsent,
+    UsageError,
+)
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, Headers, content_of, pack_headers
 from trilogue.actors.protocol.ids import KEY_BYTES_MAX, check_sender, check_session, check_writable
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import CONFLICTS_KEPT_MAX, Limits
 from trilogue.actors.protocol.rights import Rights
+from trilogue.client.outbox.bulk_posts import BulkPost, failed_only_with
 from trilogue.client.outbox.bulk_window import BulkWindow
 from trilogue.client.outbox.heads import Heads
 from trilogue.client.outbox.partition_flow import PartitionFlow
 from trilogue.client.outbox.sender_queue import MESSAGE_OVERHEAD_BYTES, Attachment, Flush, SenderQueue, Waiter
 from trilogue.client.outbox.submit_pacing import Pacer
 
-__all__ = ["OnDurable", "Outbox", "SenderQueue", "as_bytes", "check_size", "logger", "with_headers"]
+__all__ = [
+    "ManyMessages",
+    "OnDurable",
+    "Outbox",
+    "SenderQueue",
+    "as_bytes",
+    "at_position",
+    "check_capacity",
+    "check_size",
+    "logger",
+    "with_headers",
+]
 
 logger = logging.getLogger(__name__)
 
@@ -39,6 +64,22 @@ ATTACHED_BYTES_MAX = 2 << 30
 
 OnDurable = Callable[[TrilogueError | None], None]
 """A callback that receives None once a change is durable, or the error that prevents this."""
+
+
+class ManyMessages:
+    """The messages of one `post_many`, as parallel lists. `size_bytes` is the size of their contents and keys."""
+
+    __slots__ = ("contents", "has_headers", "keys", "sessions", "size_bytes", "sizes")
+
+    def __init__(
+        self, sessions: Sequence[str], contents: Sequence[Content], keys: Sequence[str | None] | None, *, has_headers: bool
+    ) -> None:
+        self.sessions = sessions
+        self.contents = contents
+        self.keys = keys
+        self.has_headers = has_headers
+        self.sizes = [*map(len, contents)]
+        self.size_bytes = sum(self.sizes) + (len("".join(filter(None, keys)).encode()) if keys else 0)
 
 
 class Outbox:
@@ -71,6 +112,8 @@ class Outbox:
         self.window = BulkWindow()
         self.conflicts: deque[str] = deque(maxlen=CONFLICTS_KEPT_MAX)
         self.drainers: list[Waiter] = []  # `drain` calls that wait until the outbox is half empty.
+        # The messages and bytes of a `post_many` that did not fit, until `drain` returns (rule 4).
+        self.wanted_room: tuple[int, int] | None = None
         self._named: dict[tuple[str, str | None], SenderQueue] = {}  # Queues by a call's (session, sender) arguments.
         self._attached: tuple[SenderQueue, ...] = ()  # Includes all queues that have attachments.
         self._sender = sender
@@ -137,6 +180,48 @@ class Outbox:
                 self._wake()
         return queue
 
+    def enqueue_many(
+        self,
+        many: ManyMessages,
+        sender: str | None,
+        future: Waiter,
+        now_us: int,
+        on_enqueued: Callable[[SenderQueue, Waiter], object] | None = None,
+    ) -> None:
+        """Enqueue the messages of `post_many`, or raise its errors without enqueueing any (rule 4).
+
+        `on_enqueued` is called after each message, with its queue and its waiter.
+        """
+        if self.refusal is not None:
+            raise type(self.refusal)(*self.refusal.args)
+        queues = self.check_sessions(many.sessions, sender)
+        self.check_room_for_many(0, 0, many)
+        post = BulkPost(future, len(many.sessions))
+        if not many.sessions:
+            post.report()
+        elif queues is not None and many.keys is None and not many.has_headers and on_enqueued is None:
+            self._append_plain(queues, many, post.waiters(), now_us)
+        else:
+            keys: Iterable[str | None] = many.keys or repeat(None)
+            for session, content, key, waiter in zip(many.sessions, many.contents, keys, post.waiters(), strict=False):
+                queue = self.enqueue(session, content, sender, waiter, now_us, key)
+                if on_enqueued is not None:
+                    on_enqueued(queue, waiter)
+
+    def _append_plain(self, queues: list[SenderQueue], many: ManyMessages, waiters: Iterable[Waiter], now_us: int) -> None:
+        """Append checked messages without keys or headers to their queues. This is the hot path of `post_many`."""
+        self.messages += len(queues)
+        self.bytes += many.size_bytes + MESSAGE_OVERHEAD_BYTES * len(queues)
+        for queue, body, size, waiter in zip(queues, many.contents, many.sizes, waiters, strict=True):
+            queue.bodies.append(body)
+            queue.times.append(now_us)
+            queue.futures.append(waiter)
+            queue.size_bytes += size + MESSAGE_OVERHEAD_BYTES
+            if not queue.dirty:
+                queue.dirty = True
+                self.dirty.append(queue)
+        self.wake()
+
     def enqueue_attached(
         self,
         attachment: Attachment,
@@ -176,17 +261,52 @@ class Outbox:
             self.writer(session, sender)
         return body if type(body) is bytes else as_bytes(body)
 
+    def check_sessions(self, sessions: Sequence[str], sender: str | None) -> list[SenderQueue] | None:
+        """Raise unless the sender may post to all these sessions. Return their queues if all are cached. Thread-safe."""
+        with suppress(TypeError):  # An unhashable name; `writer` reports it.
+            queues: list[Any] = [*map(self._named.get, zip(sessions, repeat(sender)))]
+            if queues and all(queues):
+                return queues
+        name = self.name(sender)
+        checked: set[str] = set()
+        for position, session in enumerate(sessions):
+            if isinstance(session, str) and (session in checked or (session, sender) in self._named):
+                continue
+            try:
+                self.writer(session, sender)
+            except TrilogueError as error:
+                raise at_position(position, error) from None
+            if (queue := self.queues.get((session, name))) is not None and queue.stopped is not None:
+                raise at_position(position, queue.stopped)
+            checked.add(session)
+        return None
+
     def check_room(self, more_messages: int, more_bytes: int, body_bytes: int, key_bytes: int) -> None:
         """Raise `MessageTooLarge` or `Overloaded` if the message does not fit.
 
         `more_messages` and `more_bytes` count the posts that are not enqueued yet.
         """
         check_size(body_bytes, self.limits)
-        messages = self.messages + more_messages
+        if not self._fits(more_messages + 1, more_bytes + body_bytes + key_bytes):
+            raise self._overloaded(more_messages, more_bytes, "send the message again")
+
+    def check_room_for_many(self, more_messages: int, more_bytes: int, many: ManyMessages) -> None:
+        """Like `check_room`, for all messages of a `post_many`. Raises `InvalidBatch` if they can never fit."""
+        messages = len(many.sessions)
+        if messages and not self._fits(more_messages + messages, more_bytes + many.size_bytes):
+            check_capacity(messages, many.size_bytes, self.limits)
+            self.wanted_room = (messages, many.size_bytes)
+            raise self._overloaded(more_messages, more_bytes, "repeat the call, which has enqueued nothing")
+
+    def _fits(self, messages: int, size_bytes: int) -> bool:
+        """Return whether there is room for this many more messages, whose contents and keys have this size."""
+        size_bytes += messages * MESSAGE_OVERHEAD_BYTES
+        return self.messages + messages <= self._messages_max and self.bytes + size_bytes <= self._bytes_max
+
+    def _overloaded(self, more_messages: int, more_bytes: int, advice: str) -> Overloaded:
         size = self.bytes + more_bytes + more_messages * MESSAGE_OVERHEAD_BYTES
-        if messages >= self._messages_max or size + body_bytes + key_bytes + MESSAGE_OVERHEAD_BYTES > self._bytes_max:
-            text = f"the outbox is full: {messages} messages, {size} bytes"
-            raise Overloaded(f"{text}; await client.drain(), then send the message again")
+        text = f"the outbox is full: {self.messages + more_messages} messages, {size} bytes"
+        return Overloaded(f"{text}; await client.drain(), then {advice}")
 
     def queue(self, session: str, sender: str) -> SenderQueue:
         """Return the queue of this sender in this session, creating it if needed. Raises for invalid names."""
@@ -340,17 +460,24 @@ class Outbox:
 
     @property
     def has_room(self) -> bool:
-        """Whether there is room for a message of any size."""
-        if self._attached and self._attached_bytes() > ATTACHED_BYTES_HIGH:
+        """Whether there is room for a message of any size, and for `wanted_room`."""
+        if self._must_wait:
             return False
         return self.messages < self._messages_max and self.bytes + self._size_bytes_max + KEY_BYTES_MAX <= self._bytes_max
 
     @property
     def is_half_empty(self) -> bool:
-        """Whether the outbox is at most half full, so that `drain` calls can return."""
-        if self._attached and self._attached_bytes() > ATTACHED_BYTES_HIGH:
+        """Whether the outbox is at most half full, and has `wanted_room`, so that `drain` calls can return."""
+        if self._must_wait:
             return False
         return self.messages <= self._messages_max // 2 and self.bytes <= self._bytes_max // 2
+
+    @property
+    def _must_wait(self) -> bool:
+        """Whether `drain` waits by rule 3 or 4."""
+        if self._attached and self._attached_bytes() > ATTACHED_BYTES_HIGH:
+            return True
+        return self.wanted_room is not None and not self._fits(*self.wanted_room)
 
     def wake_drainers(self) -> None:
         """Resolve the pending `drain` calls if the outbox is half empty."""
@@ -413,7 +540,10 @@ class Outbox:
                 drainer.set_exception(refusal)
 
     def fail_rest(self, cause: TrilogueError | None = None) -> list[Waiter]:
-        """Fail all pending waiters because the client is closing, and return them. `cause` is why it has closed itself."""
+        """Fail all pending waiters because the client is closing. `cause` is why it has closed itself.
+
+        Return the futures that report nothing but this failure.
+        """
         error = self.left_behind(self.messages)
         if cause is not None:
             error = type(cause)(f"{cause}; {error}")
@@ -427,7 +557,7 @@ class Outbox:
                     future.set_exception(error)
                     waiters.append(future)
         self.messages = self.bytes = 0
-        return waiters
+        return failed_only_with(error, waiters)
 
 
 def check_size(body_bytes: int, limits: Limits) -> None:
@@ -435,6 +565,22 @@ def check_size(body_bytes: int, limits: Limits) -> None:
     if body_bytes > limits.body_bytes_max:
         text = f"the body has {body_bytes} bytes, but may have {limits.body_bytes_max} at most"
         raise MessageTooLarge(f"{text} (any headers count too); send it in parts or keep it elsewhere")
+
+
+def check_capacity(messages: int, size_bytes: int, limits: Limits) -> None:
+    """Raise `InvalidBatch` if not even an empty outbox can hold this many messages, of this total size."""
+    if messages > limits.outbox_messages_max:
+        excess = f"{limits.outbox_messages_max:,} messages (outbox_messages_max)"
+    elif size_bytes + messages * MESSAGE_OVERHEAD_BYTES > limits.outbox_bytes_max:
+        excess = f"{limits.outbox_bytes_max:,} bytes (outbox_bytes_max)"
+    else:
+        return
+    raise InvalidBatch(f"the call has more than {excess}, which the outbox can never hold: divide it into smaller calls")
+
+
+def at_position(position: int, error: Exception) -> Exception:
+    """Return an error of the same class that names the message of a `post_many` which has caused it."""
+    return type(error)(f"messages[{position}]: {error}")
 
 
 def with_headers(body: object, headers: Headers | None) -> Content:

@@ -54,6 +54,7 @@ from trilogue.actors.protocol.limits import ANSWERS_KEPT_MAX, Limits
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.timing.backoff import retry_after_s
 from trilogue.actors.protocol.timing.response_time import ResponseTime
+from trilogue.client.outbox.bulk_posts import PositionWaiter, ack_run
 from trilogue.client.outbox.bulk_window import BulkWindow, cost_bytes
 from trilogue.client.outbox.heads import Heads
 from trilogue.client.outbox.sender_queue import GIVEN_UP_BEFORE, MESSAGE_OVERHEAD_BYTES, SenderQueue, SubmitOutcome, Waiter
@@ -415,11 +416,16 @@ class PartitionFlow:
             session = queue.session
             seq = first_seq
             n = first_n
-            for future in self._pop(queue, messages):
-                if future is not None and not future.done():
-                    future.set_result(_new(Ack, (session, seq, sender, sender_id, n, copies, epoch, False, machines)))
-                seq += 1
-                n += 1
+            futures = self._pop(queue, messages)
+            if type(futures[0]) is PositionWaiter:
+                ack_run(futures, _new(Ack, (session, seq, sender, sender_id, n, copies, epoch, False, machines)))
+                seq += messages
+            else:
+                for future in futures:
+                    if future is not None and not future.done():
+                        future.set_result(_new(Ack, (session, seq, sender, sender_id, n, copies, epoch, False, machines)))
+                    seq += 1
+                    n += 1
             if seq > heads.get(session, 1):
                 heads[session] = seq - 1
             if queue.tried_at < oldest:

@@ -30,6 +30,8 @@ HEADERS_NEED_UPGRADE: Final = "a message with headers is refused until trilogue 
 _LONG_MAP: Final = b"\xdf"
 
 Headers = Mapping[str, str]
+BatchHeaders = Headers | Sequence[Headers | None] | None
+"""One set of headers for all messages of a call, or a list with one set per message."""
 
 
 class HeadedBody:

@@ -26,6 +26,8 @@ def example(kind: type[Exception]) -> Exception:
         return errors.UnexpectedSeq("room", 3, 5)
     if kind is GivenUp:
         return GivenUp("it may have been stored", True)
+    if kind is errors.PostsFailed:
+        return errors.PostsFailed({0: GivenUp("it may have been stored", True)}, [None])
     if kind is HistoryTrimmed:
         return HistoryTrimmed("room", 5, 7)
     return kind("the text says what to do")

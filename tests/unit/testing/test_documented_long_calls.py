@@ -1,4 +1,4 @@
-"""The examples of the guides on long calls, signals, stopping and limits work as the pages describe them."""
+"""The examples of the guides on long calls, stopping and limits work as the pages describe them."""
 
 import asyncio
 import re
@@ -27,7 +27,7 @@ def module_of(page):
     return module
 
 
-long_calls, signals, stopping, limits = map(module_of, ("long-calls", "signals", "stopping", "limits"))
+long_calls, stopping, limits = map(module_of, ("long-calls", "stopping", "limits"))
 
 
 def service(*methods):
@@ -36,9 +36,9 @@ def service(*methods):
 
 @pytest.fixture
 def system():
-    long_calls.mail, signals.mail, signals.payments = service("send"), service("send"), service("refund")
+    long_calls.mail, long_calls.payments = service("send"), service("refund")
     stopping.hotel = service("reserve", "release")
-    with TestSystem(long_calls.app, signals.app, stopping.app) as system:
+    with TestSystem(long_calls.app, stopping.app) as system:
         yield system
 
 
@@ -77,31 +77,31 @@ def test_the_reader_ends_with_the_answer_of_the_repeated_step(system, capsys):
 
 @pytest.mark.parametrize(("decision", "outcome"), [(True, "paid"), (False, "refused"), (None, "expired")])
 def test_a_refund_is_paid_only_if_it_is_approved_in_time(system, decision, outcome):
-    seq = run(system, signals.begin_refund, "1")
+    seq = run(system, long_calls.begin_refund, "1")
     system.advance(days=2)
     if decision is not None:
-        assert run(system, signals.decide, "1", seq, decision)
+        assert run(system, long_calls.decide, "1", seq, decision)
     system.advance(days=1)
-    assert system.client.actor(signals.Order, "1").refund.result(seq) == outcome
-    assert not run(system, signals.decide, "1", seq, True)
-    assert (signals.mail.send.call_count, signals.payments.refund.call_count) == (1, outcome == "paid")
+    assert system.client.actor(long_calls.Order, "1").refund.result(seq) == outcome
+    assert not run(system, long_calls.decide, "1", seq, True)
+    assert (long_calls.mail.send.call_count, long_calls.payments.refund.call_count) == (1, outcome == "paid")
 
 
 def test_all_waiting_refunds_are_approved(system):
-    seqs = {order: run(system, signals.begin_refund, order) for order in "12"}
+    seqs = {order: run(system, long_calls.begin_refund, order) for order in "12"}
     system.settle()
-    run(system, signals.approve_all)
-    assert [system.client.actor(signals.Order, order).refund.result(seq) for order, seq in seqs.items()] == ["paid", "paid"]
+    run(system, long_calls.approve_all)
+    assert [system.client.actor(long_calls.Order, order).refund.result(seq) for order, seq in seqs.items()] == ["paid", "paid"]
 
 
 def begin_return(system, order):
-    return system.client.actor(signals.Return, order).process.start(order, Decimal(20))
+    return system.client.actor(long_calls.Return, order).process.start(order, Decimal(20))
 
 
 def test_a_client_signals_one_child_and_a_signal_to_the_parent_does_not_reach_it(system):
     approved, other = begin_return(system, "17"), begin_return(system, "18")
     system.settle()
-    assert run(system, signals.approve_refund, "17")
+    assert run(system, long_calls.approve_refund, "17")
     assert other.signal("approval", True)
     system.advance(days=3)
     assert (approved.result(), other.result()) == ("paid", "expired")
@@ -117,10 +117,10 @@ def test_a_parent_signals_its_child(system):
 
 
 def test_a_parent_signals_a_child_that_it_has_only_just_called(system):
-    system.stop(signals.app)
+    system.stop(long_calls.app)
     handle = begin_return(system, "17")
     handle.signal("parcel arrived")
-    system.start(signals.app)
+    system.start(long_calls.app)
     system.advance(minutes=1)
     assert handle.result() == "paid"
 
@@ -128,7 +128,7 @@ def test_a_parent_signals_a_child_that_it_has_only_just_called(system):
 def test_a_parent_gets_the_result_of_a_child_that_has_ended_before_its_signal(system):
     handle = begin_return(system, "17")
     system.settle()
-    assert run(system, signals.decide, "17", system.client.actor(signals.Order, "17").refund.handle().seq, False)
+    assert run(system, long_calls.decide, "17", system.client.actor(long_calls.Order, "17").refund.handle().seq, False)
     system.settle()
     handle.signal("parcel arrived")
     system.advance(minutes=1)

@@ -261,7 +261,7 @@ class Limits:
     silence_remembered_ms: int = 10_000  # After a late heartbeat, the peer's timeout stays lengthened for this long.
     silence_longest_ms: int = 5_000  # Upper bound on a lengthened heartbeat timeout.
 
-    # Limits on the work in one event loop iteration. Heartbeats and all other connections wait for that work.
+    # The work in one event loop iteration: heartbeats and all other connections wait for that work
     turn_frames_max: int = 128  # Maximum number of wire frames handled from one connection per loop iteration.
     # Limit on the bytes handled per connection and loop iteration. The last wire frame may exceed the limit.
     turn_bytes: int = 256 * KIB
@@ -315,7 +315,7 @@ class Limits:
     status_sessions_max: int = 10_000  # `handlers status` stops reading after this many sessions.
     status_ms: int = 3_000  # `handlers status` stops reading after this long.
 
-    # Datasets and exports. A "part" is a block of a dataset, or a row group of a Parquet file.
+    # Datasets and exports: a "part" is a block of a dataset, or a row group of a Parquet file
     part_rows_max: int = 128 * KIB  # Maximum number of rows in a dataset block or Parquet row group.
     part_bytes: int = 16 * MIB  # Target size of the bodies in a block or row group. The last message may exceed it.
     export_file_rows_max: int = 2 * MIB  # An export starts a new file after this many rows.

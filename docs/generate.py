@@ -102,19 +102,24 @@ _SETTABLE = {
         http_open_max http_queued_max http_queue_ms http_member_bodies_percent""",
     "A gateway's requests and streams": """http_answer_ms http_bodies_bytes_max http_tokens_kept_max http_keys_poll_ms
         http_repeated_gap_ms sse_ms sse_comment_ms long_poll_ms live_bytes_max page_messages_max page_bytes_max
-        credit_messages_max subscriptions_per_connection_max gateway_report_ms""",
+        credit_messages_max subscriptions_per_connection_max""",
+}
+# The fields that no user can change, but that a user can run into.
+_OBSERVABLE = {
+    "Fixed limits of connections: the system's actors and the HTTP server of `trilogue gateway` always use these values": """
+        connections_max http_connections_max http_head_bytes_max http_head_ms http_body_ms http_idle_ms"""
 }
 
 
 def settings() -> Iterator[str]:
-    return _limits_tables({section: names.split() for section, names in _SETTABLE.items()})
+    return _limits_tables({section: names.split() for section, names in (_SETTABLE | _OBSERVABLE).items()})
 
 
 def fixed_limits() -> Iterator[str]:
-    settable = " ".join(_SETTABLE.values()).split()
+    for_users = " ".join((_SETTABLE | _OBSERVABLE).values()).split()
     sections: dict[str, list[str]] = {}
     for name, section, _ in _field_comments(client.Limits):
-        if name not in (*settable, "_"):  # `_` is the marker `KW_ONLY`.
+        if name not in (*for_users, "_"):  # `_` is the marker `KW_ONLY`.
             sections.setdefault(section, []).append(name)
     return _limits_tables(sections)
 

@@ -99,8 +99,10 @@ def test_every_page_and_heading_that_the_source_cites_exists():
 
 def test_a_client_or_a_gateway_reads_each_setting_that_the_reference_offers():
     folders = [ROOT / "client", ROOT / "gateway", ROOT / "actors/net"]
-    readers = [path for folder in folders for path in folder.rglob("*.py") if path.name != "server.py"]  # These get the defaults.
+    # The servers always get the defaults.
+    readers = [path for folder in folders for path in folder.rglob("*.py") if path.name != "server.py"]
     read = {name for path in readers for name in re.findall(r"limits\.(\w+)", path.read_text())}
-    offered = set(re.findall(r"^\| `(\w+)`", (REFERENCE / "settings.md").read_text(), re.MULTILINE))
+    page = (REFERENCE / "settings.md").read_text().partition("## Fixed limits")[0]
+    offered = set(re.findall(r"^\| `(\w+)`", page, re.MULTILINE))
     assert "post_linger_ms" in offered
     assert offered - read == set()

@@ -13,11 +13,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple, TypeVar, cast
 
+from trilogue.actors.protocol.delivery.feed_filters import feed_filter
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.actors.protocol.delivery.named_limits import LimitSettings
 from trilogue.actors.protocol.errors import ClientClosed, TrilogueError
 from trilogue.actors.protocol.format.grants import GRANTS
-from trilogue.actors.protocol.format.records import Run
+from trilogue.actors.protocol.format.records import SESSION, Run
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
@@ -296,11 +297,12 @@ class ProbedPartition(_PartitionWorker):
 
         The feed omits frames that have no work for the group, so this method reads the remaining frames from the log.
         """
+        wants = feed_filter(self._names.group, self._patterns)
         try:
             upto = await self._access.committed()
             while (above := max(self._checked, self._dispatcher.progress.seen_frame or 0)) < upto:
                 last, runs = await self._access.frames(above, upto)
-                if runs and not self._dispatcher.progress.has_seen(last):
+                if any(wants(run[SESSION]) for run in runs) and not self._dispatcher.progress.has_seen(last):
                     return False
                 self._checked = last
         except ClientClosed:  # The worker has crashed or stopped meanwhile.

@@ -36,7 +36,8 @@ class FrameCutter:
     def __init__(self, sequencer: Sequencer, log: ReplicatedLog, server: Server, limits: Limits) -> None:
         self.is_paused = False  # whether the server's connections are not being read (rule 2)
         self.has_grown = asyncio.Event()  # set after every `GROWTH_BYTES` of frames
-        self._grown_bytes = 0
+        self.log_bytes = 0  # the size of all payloads so far
+        self._grown_at_bytes = 0
         self._sequencer = sequencer
         self._log = log
         self._server = server
@@ -116,9 +117,9 @@ class FrameCutter:
             records = sequencer.cut_frame(index)
             payload = pack_records(records)
             log.propose(payload, len(records))
-            self._grown_bytes += len(payload)
-            if self._grown_bytes >= GROWTH_BYTES:
-                self._grown_bytes = 0
+            self.log_bytes += len(payload)
+            if self.log_bytes - self._grown_at_bytes >= GROWTH_BYTES:
+                self._grown_at_bytes = self.log_bytes
                 self.has_grown.set()
             self._server.counts.frames += 1
             if pacer.sync_us:

@@ -23,7 +23,7 @@ _UNSTAMPED = (
     "a worker of an earlier release runs calls, and may give them the ctx.key of calls that this system has lost in a restore, "
     "a rescue or a move: upgrade the workers"
 )
-_FEED_TYPES = [[above, str, str, int, int] for above in (int, type(None))]
+_FEED_TYPES = [[above, str, str, int, int, *patterns] for above in (int, type(None)) for patterns in ([bytes], [])]
 
 
 def blocking_calls_in(partition: OpenPartition) -> dict[str, list[BlockingCall]]:
@@ -49,15 +49,14 @@ class WorkerFeed:
         """Serve FEED."""
         if [*map(type, arguments)] not in _FEED_TYPES:
             raise UnknownShape
-        above, group, worker, place, places = arguments
+        above, group, worker, place, places, *patterns = arguments
         if places <= 0:
             raise UnknownShape
         partition = self._partition
         slot = WorkerSlot(group, worker, place, places)
         self._on_request(connection, slot)
-        self._respond(
-            self._feeds.ask(connection, request, slot, above, partition.log.committed, partition.now_ms(), connection.version)
-        )
+        committed, now_ms = partition.log.committed, partition.now_ms()
+        self._respond(self._feeds.ask(connection, request, slot, above, committed, now_ms, connection.version, *patterns))
 
     def dismiss(self, connection: Connection, request: int, arguments: list[Any]) -> None:
         """Serve DISMISS."""
@@ -82,7 +81,8 @@ class WorkerFeed:
 
     def committed(self, upto: int, runs: Sequence[Run]) -> None:
         """Add the runs of the frames up to `upto` to the feed. Call this only while the feed is in use (`Feeds.is_kept`)."""
-        self._respond(self._feeds.committed(upto, runs, self._partition.now_ms()))
+        partition = self._partition
+        self._respond(self._feeds.committed(upto, runs, partition.now_ms(), partition.cutter.log_bytes))
 
     def lost(self, connection: Connection) -> None:
         """Hand the shares of the workers on this closed connection to others."""

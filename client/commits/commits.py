@@ -31,7 +31,6 @@ from typing import Any, Final, NamedTuple
 
 import msgpack
 
-from trilogue.actors.protocol.delivery.feeds import ALARMS
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.format.grants import GRANTS, restored_name
 from trilogue.actors.protocol.format.handler_sessions import (
@@ -43,6 +42,7 @@ from trilogue.actors.protocol.format.handler_sessions import (
     TAKEOVERS,
     WORKERS,
     Results,
+    alarms_prefix,
     name_in_partition,
     plain_name,
 )
@@ -431,7 +431,7 @@ class GroupSessionNames:
         self.workers = self._here(f"{WORKERS}{group}")
         # Name prefixes.
         self.all_commits = f"{COMMITS}{group}/"
-        self.all_alarms = f"{ALARMS}{group}/"
+        self.all_alarms = alarms_prefix(group)
         self.all_results = f"{RESULTS}{group}/"
         self.all_kept_outcomes = f"{STATES}{group}:awaited/"  # No release expires this prefix, and each divides it.
 

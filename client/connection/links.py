@@ -325,9 +325,16 @@ class PartitionLink:
             self.leave(connection, why)
             raise Unavailable(why) from None
 
-    async def poll(self, wait_ms: int, message_type: MessageType, *items: Any, urgent: bool = False) -> Any:
-        """Like `ask`, for a long poll that may take `wait_ms`. Its delay is not taken as a sign that the partition moved."""
+    async def poll(
+        self, wait_ms: int, message_type: MessageType, *items: Any, urgent: bool = False, last_since: int = 0
+    ) -> Any:
+        """Like `ask`, for a long poll that may take `wait_ms`. Its delay is not taken as a sign that the partition moved.
+
+        The last item is left out if the connection's wire version is below `last_since`.
+        """
         connection = await self.readable(self._loop.time() + self._limits.answer_s)
+        if connection.version < last_since:
+            items = items[:-1]
         self._polls += 1
         try:
             self._watch()

@@ -34,6 +34,7 @@ from typing import Any, Final, Generic, TypeVar, get_args
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.contests import Begun
+from trilogue.actors.protocol.delivery.feed_filters import FEED_FILTERS_SINCE, pack_patterns
 from trilogue.actors.protocol.delivery.feeds import FeedOwnership, WorkerSlot
 from trilogue.actors.protocol.delivery.named_limits import LimitSettings
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, SHARES_SINCE
@@ -404,6 +405,7 @@ class _PartitionWorker:
         self.limits = limits = self._access.limits
         self._brief_limits = replace(limits, call_ms=min(limits.call_ms, SHARED_TURN_MS))
         group = worker.group
+        self._patterns = pack_patterns(group.patterns)
         self._dispatcher = self._dispatcher_class(
             names,
             group.patterns,
@@ -598,7 +600,8 @@ class _PartitionWorker:
             await link.readable(self._access.links.deadline())
             # After a failover, let the worker that owned the partition poll first.
             await asyncio.sleep(self.limits.look_ms / 1000)
-        return await link.poll(self.limits.feed_wait_ms, MessageType.FEED, above, *slot, urgent=True)
+        request = above, *slot, self._patterns
+        return await link.poll(self.limits.feed_wait_ms, MessageType.FEED, *request, urgent=True, last_since=FEED_FILTERS_SINCE)
 
     # ------------------------------------------------------------------ effects
 

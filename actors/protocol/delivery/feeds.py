@@ -24,6 +24,10 @@ only decides which worker does the work, so two simultaneous owners duplicate wo
    `REGROUP_MS`, those that have just served this partition keep it among themselves.
 8. A request concerns only its worker, and a commit only the owners. All workers of a group are *reviewed* only when one of them
    comes, goes or recovers, and otherwise every `REVIEW_MS`. So workers that serve other partitions add no cost to a commit.
+9. A worker that names its patterns gets only the runs that concern it (``feed_filters``). Runs that concern no worker are kept
+   only for pattern readers.
+10. A response that *skips* runs, of other shares or other patterns, makes the worker write a checkpoint. A successor must read
+    the log from the last one. So skipped runs end a request after `checkpoint_ms`, once the log has grown by `RESCAN_BYTES`.
 """
 
 from __future__ import annotations
@@ -37,6 +41,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import msgpack
 
+from trilogue.actors.protocol.delivery.feed_filters import FeedFilter, feed_filter
 from trilogue.actors.protocol.delivery.pattern_pages import Chunk, PageBuilder, chunks_of
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, SHARES_SINCE, divide, share_of
 from trilogue.actors.protocol.format.handler_sessions import ALARMS as ALARMS
@@ -52,6 +57,7 @@ LOWEST_VERSION_SINCE: Final = 10
 REVIEW_MS: Final = 100
 REGROUP_MS: Final = 1_500
 PAGE_OVERHEAD_BYTES: Final = 128
+RESCAN_BYTES: Final = 256 * 1024
 COMMITS_BEHIND_MAX: Final = 4096
 """A pattern reader must read from a store if it lags by more than this many batches of committed frames."""
 REVISED_SESSIONS_MAX: Final = 1024
@@ -91,17 +97,10 @@ class FeedResponse(NamedTuple):
     lowest_version: int = BEFORE_SHARES  # Among the connections of the group's workers.
 
 
-class _Commit(NamedTuple):
-    """The runs of the frames from `after` + 1 to `upto`.
+class _PackedRuns(NamedTuple):
+    """Some runs of one commit. `by_share` is filled only if a worker owns a part of the partition."""
 
-    `pages` holds the runs in packed form. `chunks` wraps the same bytes, and is built only if there are pattern readers.
-    `by_share` has the packed runs of each share. It is filled only if a worker owns a part of the partition.
-    """
-
-    after: int
-    upto: int
     pages: list[bytes]
-    chunks: list[Chunk]
     size_bytes: int
     by_share: dict[int, list[bytes]]
 
@@ -117,14 +116,32 @@ class _Commit(NamedTuple):
         return [b"".join([_ARRAY32, len(runs).to_bytes(4), *runs])] if runs else []
 
 
+class _Commit(NamedTuple):
+    """The runs of the frames from `after` + 1 to `upto`.
+
+    `by_filter` has those that pass each filter, if any do. The filter None passes all. `chunks` wraps the bytes of all runs,
+    and is built only if there are pattern readers.
+    """
+
+    after: int
+    upto: int
+    by_filter: dict[FeedFilter | None, _PackedRuns]
+    chunks: list[Chunk]
+    size_bytes: int
+
+
 @dataclass(slots=True)
 class _Follower:
     source: Hashable
     slot: WorkerSlot
-    came_at: int  # the last committed frame when the worker connected
+    came_at: int  # the last committed frame when the worker connected, or changed its patterns
+    patterns: bytes | None = None  # packed
+    wants: FeedFilter | None = None
     since_ms: int = 0  # the time of its last request or response
     request: int | None = None
-    above: int | None = None
+    asked_above: int | None = None  # the frame that its request names
+    asked_at_bytes: int = 0  # the size of the log at that time
+    above: int | None = None  # `asked_above`, or a later frame if all runs between them were skipped
     version: int = BEFORE_SHARES  # the wire version of its connection
     assigned: int = 0  # the shares that it should own
     granted: int = 0  # the same, but each blocked share stays with its worker
@@ -134,7 +151,6 @@ class _Follower:
     blocked_ms: int = 0  # the time at which it last reported that call
     blocking: tuple[str, int] | None = None  # that call's session and the time of its first report, until the next request
     known_version: int = BEFORE_SHARES  # what it believes to be the group's lowest version
-    has_skipped: bool = False  # whether `above` has passed runs of other shares during this request
     ends: bool = False
     preferred_until_ms: int = 0  # rule 7
 
@@ -189,7 +205,10 @@ class Feeds:
         self._dropped = self._committed = 0  # the last frame evicted from memory, and the last committed frame
         self._revised = OrderedDict[str, int]()  # the last frame that revised each session, in ascending order
         self._all_revised = 0  # the last frame that may have revised any other session
-        self._gap = 0  # the last frame with an imported gap, which counts in positions but is not in the feed
+        self._gap = 0  # the last frame with seqs that pattern readers cannot get here: an imported gap, or runs of rule 9
+        self._filters: set[FeedFilter | None] = set()  # those of all workers
+        self._last_with_runs = 0  # the last frame with runs that rule 5 admits
+        self._log_bytes = 0
         self._followed_until_ms = 0
 
     def ask(
@@ -201,22 +220,34 @@ class Feeds:
         committed: int,
         now_ms: int,
         version: int = BEFORE_SHARES,
+        patterns: bytes | None = None,
     ) -> list[FeedResponse]:
-        """Handle a worker's request for the runs after frame `above`. If `above` is None, the worker only awaits ownership."""
+        """Handle a worker's request for the runs after frame `above`. If `above` is None, the worker only awaits ownership.
+
+        If the packed `patterns` are malformed, this raises `ProtocolError` and changes nothing.
+        """
+        one = self.groups[slot.group].get(source) if slot.group in self.groups else None
+        if one is not None and patterns == one.patterns:
+            wants = one.wants
+        else:
+            wants = None if patterns is None else feed_filter(slot.group, patterns)
         self._keep(committed)
-        followers = self.groups.setdefault(slot.group, {})
-        if (one := followers.get(source)) is None:
-            one = followers[source] = _Follower(source, slot, committed)
+        if one is None:
+            one = self.groups.setdefault(slot.group, {})[source] = _Follower(source, slot, committed, patterns, wants)
+            self._filters.add(wants)
             self._regrouped_ms = self._regrouped_ms or now_ms + REGROUP_MS
             if above is not None and self._partitions > 1:
                 one.preferred_until_ms = self._regrouped_ms
             self._reviews.pop(slot.group, None)
         elif one.blocked or now_ms - one.since_ms >= self._limits.feed_silent_ms:
             self._reviews.pop(slot.group, None)
+        if patterns != one.patterns:
+            one.came_at, one.patterns, one.wants = committed, patterns, wants
+            self._collect_filters()
         one.request = request
         one.version = version
-        one.above = above
-        one.has_skipped = False
+        one.asked_above = one.above = above
+        one.asked_at_bytes = self._log_bytes
         one.blocked = 0
         one.blocking = None
         one.since_ms = now_ms
@@ -234,24 +265,40 @@ class Feeds:
                 if one.blocking is None or one.blocking[0] != session:
                     one.blocking = session, now_ms
 
-    def committed(self, upto: int, runs: Iterable[Sequence[Any]], now_ms: int) -> list[FeedResponse]:
-        """Add newly committed runs from the frames up to `upto`. Call this only while the feed is in use (`is_kept`)."""
+    def committed(self, upto: int, runs: Iterable[Sequence[Any]], now_ms: int, log_bytes: int = 0) -> list[FeedResponse]:
+        """Add newly committed runs from the frames up to `upto`. Call this only while the feed is in use (`is_kept`).
+
+        `log_bytes` grows with the log (rule 10).
+        """
+        self._log_bytes = log_bytes
         after = self._committed
         self._committed = upto
         if not (new_runs := in_feed(runs)):
             return []
-        if now_ms < self._followed_until_ms:
-            chunks = chunks_of(new_runs)
-            pages = [chunk.runs for chunk in chunks]
+        self._last_with_runs = upto
+        by_filter: dict[FeedFilter | None, _PackedRuns] = {}
+        chunks = chunks_of(new_runs) if now_ms < self._followed_until_ms else []
+        size_bytes = 0
+        if chunks:
             size_bytes = sum([len(chunk.runs) + len(chunk.sessions) + 2 * PAGE_OVERHEAD_BYTES for chunk in chunks])
-        else:
-            chunks = []
-            pages = [pack_records(new_runs)]
-            size_bytes = len(pages[0]) + PAGE_OVERHEAD_BYTES
-        self._commits.append(_Commit(after, upto, pages, chunks, size_bytes, {}))
+            by_filter[None] = _PackedRuns([chunk.runs for chunk in chunks], size_bytes, {})
+        for wants in self._filters:
+            if not (wanted := new_runs if wants is None else [run for run in new_runs if wants(run[SESSION])]):
+                continue
+            key = None if len(wanted) == len(new_runs) else wants  # The filters that pass all runs share one copy.
+            if key not in by_filter:
+                page = pack_records(wanted)
+                by_filter[key] = packed = _PackedRuns([page], len(page) + PAGE_OVERHEAD_BYTES, {})
+                size_bytes += packed.size_bytes
+            by_filter[wants] = by_filter[key]
+        if None not in by_filter:
+            self._gap = upto
+        if not by_filter:
+            return []
+        self._commits.append(_Commit(after, upto, by_filter, chunks, size_bytes))
         self._bytes += size_bytes
         while self._bytes > self._limits.feed_bytes_max:
-            _, self._dropped, _, _, size_bytes, _ = self._commits.popleft()
+            _, self._dropped, _, _, size_bytes = self._commits.popleft()
             self._bytes -= size_bytes
         return self._all_answers(now_ms)
 
@@ -261,7 +308,11 @@ class Feeds:
             followers.pop(source, None)
         self.groups = {group: followers for group, followers in self.groups.items() if followers}
         self._divided_among = {group: among for group, among in self._divided_among.items() if source not in among}
+        self._collect_filters()
         return self.tick(now_ms)
+
+    def _collect_filters(self) -> None:
+        self._filters = {one.wants for followers in self.groups.values() for one in followers.values()}
 
     def revised(self, upto: int, session: str | None = None, *, is_gap: bool = False) -> None:
         """Note that a frame up to `upto` has trimmed, edited or deleted messages of this session, or of any (rule 6)."""
@@ -297,8 +348,9 @@ class Feeds:
             return False
         if commits and (not may_serve or commits[-1].after < above or self._is_revised(builder, commits[-1].upto)):
             return False
-        for after, upto, pages, chunks, size_bytes, _ in reversed(commits):
+        for after, upto, by_filter, chunks, _ in reversed(commits):
             builder.pass_over(after)
+            pages, size_bytes, _ = by_filter[None]
             room -= size_bytes
             if not builder.add_chunks(upto, chunks or chunks_of(unpack_items(pages[0]))) or room <= 0 or not builder.has_time():
                 return True
@@ -399,10 +451,14 @@ class Feeds:
             has_update = (shares and (one.above is None or pages != [])) or (
                 one.version >= SHARES_SINCE and lowest_version != one.known_version
             )
-            if has_update or shares != one.shares or one.ends or now_ms - one.since_ms >= self._limits.feed_wait_ms:
+            has_skipped = shares and pages == [] and one.asked_above is not None and one.asked_above < self._last_with_runs
+            wait_ms = self._limits.feed_wait_ms
+            if has_skipped and self._log_bytes - one.asked_at_bytes >= RESCAN_BYTES:
+                wait_ms = min(wait_ms, self._limits.checkpoint_ms)
+            if has_update or shares != one.shares or one.ends or now_ms - one.since_ms >= wait_ms:
                 turn = FeedOwnership.ON if shares else FeedOwnership.END if one.ends else FeedOwnership.OFF
                 # An empty page makes the worker record its progress, so that the group's checkpoint does not fall behind.
-                pages = [_NO_RUNS] if pages == [] and one.has_skipped else pages
+                pages = [_NO_RUNS] if has_skipped else pages
                 answers.append(FeedResponse(one.source, one.request, turn, upto, pages, shares, lowest_version))
                 one.request = None
                 one.since_ms = now_ms
@@ -454,12 +510,13 @@ class Feeds:
         room = self._limits.history_bytes_max
         last = above
         for commit in reversed([*takewhile(lambda one: one.upto > above, reversed(self._commits))]):
-            packed = commit.pages_of(shares)
-            room -= commit.size_bytes if shares == ALL_SHARES else sum(map(len, packed)) + PAGE_OVERHEAD_BYTES * len(packed)
-            if room < 0:
-                return (last, pages) if pages else (commit.upto, None)
-            pages += packed
+            if (runs := commit.by_filter.get(one.wants)) is not None:
+                packed = runs.pages_of(shares)
+                room -= runs.size_bytes if shares == ALL_SHARES else sum(map(len, packed)) + PAGE_OVERHEAD_BYTES * len(packed)
+                if room < 0:
+                    return (last, pages) if pages else (commit.upto, None)
+                pages += packed
             last = commit.upto
         if last > above and not pages:  # The next commit need not look at these again.
-            one.above, one.has_skipped = last, True
+            one.above = last
         return max(above, self._committed), pages

@@ -64,6 +64,11 @@ class LogKind(StrEnum):
     EVENTS = ":events"  # These are not chunks, but what an actor's calls have emitted.
 
 
+def alarms_prefix(group: str) -> str:
+    """Return the prefix of the sessions that hold a group's alarms."""
+    return f"{ALARMS}{group}/"
+
+
 def commits_name_for(chunks: str) -> str:
     """Return the name of the commits that list these chunks, apart from its number K."""
     group, slash, session = chunks.removeprefix(STATES).partition("/")

@@ -123,7 +123,8 @@ class MessageType(IntEnum):
     # that were committed after the frame `above`. It gets them only if it owns the partition, which `turn` reports. `place` is
     # the worker's slot among its group's `places` slots (``feeds``). Since version 9, the response also has the worker's packed
     # ``shares`` of the partition, and whether its group has a worker before version 9. Since version 10, it ends with the
-    # lowest version among the group's workers and this SessionActor. Since version 15, the `Setbacks` follow if there are any
+    # lowest version among the group's workers and this SessionActor. Since version 15, the `Setbacks` follow if there are any,
+    # and the request may end with the worker's packed patterns (``feed_filters``)
     FEED = 92
     # [id, group, alone] -> None: instruct the group's workers to exit, or only the requesting worker if `alone` is true
     DISMISS = 93

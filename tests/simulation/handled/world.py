@@ -14,6 +14,7 @@ from random import Random
 from typing import Any
 
 from indexed_log import Log
+from trilogue.actors.protocol.delivery.feed_filters import pack_patterns
 from trilogue.actors.protocol.delivery.feeds import FeedOwnership, FeedResponse, Feeds, WorkerSlot, in_feed
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey
@@ -201,12 +202,13 @@ class Partition(PartitionAccess):
             if self.feeds.groups:
                 self.tell(self.feeds.committed(len(self.records), runs_in(self.records[-1:]), self._world.now_us // 1000))
 
-    def feed(self, seat: WorkerSlot, above: int | None) -> Answer:
+    def feed(self, seat: WorkerSlot, above: int | None, patterns: bytes) -> Answer:
         self._unanswered.append(answer := Answer())
         request = len(self._unanswered) - 1
         now_ms = self._world.now_us // 1000
         version = 10 if seat.worker in self._world.current else 8
-        self.tell(self.feeds.ask(seat.worker, request, seat, above, len(self.records), now_ms, version))
+        named = patterns if seat.worker in self._world.current else None
+        self.tell(self.feeds.ask(seat.worker, request, seat, above, len(self.records), now_ms, version, named))
         return answer
 
     def tell(self, answers: list[FeedResponse]) -> None:
@@ -256,6 +258,7 @@ class Shell:
             GroupSessionNames(group.name, number, len(self._world.partitions)),
         )
         name = worker.seat.worker
+        self._patterns = pack_patterns(group.patterns)
         self.dispatcher = Dispatcher(
             self._names,
             group.patterns,
@@ -298,7 +301,7 @@ class Shell:
                 self._room = Answer()
                 await self._room
             above = dispatcher.progress.feed_after
-            if (fed := await self._home.feed(self._worker.seat, above)) is None:
+            if (fed := await self._home.feed(self._worker.seat, above, self._patterns)) is None:
                 continue
             if self._worker.is_leaving:
                 self._worker.leave()

@@ -50,6 +50,7 @@ MALFORMED: list[list[Any]] = [
     [MessageType.WRITE, 1, []], [MessageType.WRITE, 1, [5]], [MessageType.WRITE, 1, [["s", "a", 1, [1], [b""]]] * 2],
     [MessageType.FEED, 1], [MessageType.FEED, 1, 0, "g", "w", 0, 0], [MessageType.FEED, 1, "0", "g", "w", 0, 1],
     [MessageType.DISMISS, 1, 5], [MessageType.RECALLS, 1, 0, 0, [5]], [MessageType.RECALLS, 1, 0, 0, [["s", "a", 1, "1"]]],
+    [MessageType.FEED, 1, 0, "g", "w", 0, 1, ["*"]], [MessageType.FEED, 1, 0, "g", "w", 0, 1, b"*"],
     [MessageType.WITHDRAW], [MessageType.WITHDRAW, "1"],
 ]  # fmt: skip
 

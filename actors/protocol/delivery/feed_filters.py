@@ -1,0 +1,51 @@
+"""Which sessions of the feed concern a worker: those that its handlers' patterns match, and the alarms of its group. Pure.
+
+The alarms are the only internal sessions that a worker needs from the feed. Signals, cancellations and operators' commands
+wake a session through an alarm, and the results of calls do not travel in the feed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import lru_cache
+from typing import Final
+
+import msgpack
+
+from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.format.handler_sessions import alarms_prefix
+from trilogue.actors.protocol.globs import compile_globs
+from trilogue.actors.protocol.ids import HIDDEN
+
+FEED_FILTERS_SINCE: Final = 15
+"""The first wire version in which FEED may have the worker's patterns."""
+FILTERS_CACHED_MAX: Final = 32
+VERDICTS_CACHED_MAX: Final = 4096  # for each filter
+
+FeedFilter = Callable[[str], bool]
+"""Returns whether a session concerns the worker."""
+
+
+def pack_patterns(patterns: Sequence[str]) -> bytes:
+    """Serialize a worker's patterns. Every FEED repeats them, so the SessionActor only compares these bytes."""
+    packed: bytes = msgpack.packb(sorted(patterns), unicode_errors="surrogatepass")
+    return packed
+
+
+@lru_cache(FILTERS_CACHED_MAX)
+def feed_filter(group: str, packed_patterns: bytes) -> FeedFilter:
+    """Return the filter for the group's workers that have these patterns. Raises `ProtocolError` if they are malformed."""
+    try:
+        patterns = msgpack.unpackb(packed_patterns, unicode_errors="surrogatepass")
+    except (ValueError, msgpack.UnpackException):
+        patterns = None
+    if type(patterns) is not list or not {*map(type, patterns)} <= {str}:
+        raise ProtocolError("the patterns of a FEED request have an unknown shape")
+    matches = compile_globs(patterns).matches
+    alarms = alarms_prefix(group)
+
+    @lru_cache(VERDICTS_CACHED_MAX)
+    def concerns(session: str) -> bool:
+        return session.startswith(alarms) if session.startswith(HIDDEN) else bool(matches(session))
+
+    return concerns

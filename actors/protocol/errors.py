@@ -221,17 +221,15 @@ class PostsFailed(TrilogueError):
     """
 
     def __init__(self, errors: dict[int, TrilogueError], acks: list[Ack | None]) -> None:
-        super().__init__(errors, acks)
+        position, error = next(iter(errors.items()))
+        text = f"{len(errors):,} of {counted(len(acks), 'message')} got no ack (see `errors` and `acks`)"
+        super().__init__(f"{text}; the first is messages[{position}], with {type(error).__name__}: {error}")
         self.errors = errors
         self.acks = acks
 
-    def __str__(self) -> str:
-        position, error = next(iter(self.errors.items()))
-        text = f"{len(self.errors):,} of {counted(len(self.acks), 'message')} got no ack (see `errors` and `acks`)"
-        return f"{text}; the first is messages[{position}], with {type(error).__name__}: {error}"
-
-    def __repr__(self) -> str:
-        return f"{type(self).__name__}({str(self)!r})"  # asyncio logs this, and the arguments can have megabytes.
+    def __reduce__(self) -> tuple[Any, ...]:
+        # `args` has only the text, because asyncio logs them, and the outcomes can have megabytes.
+        return PostsFailed, (self.errors, self.acks), vars(self)
 
 
 class NotAuthorized(TrilogueError):

@@ -40,7 +40,7 @@ def test_error_survives_pickling_with_its_text_and_its_class(kind: type[Exceptio
         assert type(twin) is kind
         assert str(twin) == str(error)
         assert twin.args == error.args
-        assert vars(twin) == vars(error)
+        assert repr(vars(twin)) == repr(vars(error))  # An attribute may hold errors, which never equal their copies.
 
 
 def test_count_of_unsent_messages_survives_pickling() -> None:

@@ -12,8 +12,8 @@ This module does not import Ray.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby
 from operator import attrgetter
@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from trilogue.actors.protocol.errors import ConflictingKey, Unavailable, UsageError
+from trilogue.actors.protocol.errors import ConflictingKey, Overloaded, PostsFailed, TrilogueError, Unavailable, UsageError
 from trilogue.actors.protocol.limits import MIB
 from trilogue.actors.protocol.messages import Ack
 from trilogue.client.client import Client
@@ -35,7 +35,8 @@ from trilogue.cluster.importing.values import body_of, is_null, name_of
 SLICE_ROWS: Final = 8_192
 SLICE_BYTES: Final = 32 * MIB
 """The rows that are Python objects at one time are limited in number and in size."""
-SESSIONS_AT_ONCE: Final = 1_024
+POST_ROWS: Final = 1_024
+"""The rows of one `post_many`. Its result shows that the system makes progress."""
 Kept = tuple[tuple[str, str], ...]
 """(field, column) for each kept column (``kept``). It is not among the `Fields`, which earlier releases must unpickle."""
 
@@ -168,50 +169,71 @@ def _where(session: object, key: object) -> str:
     return f"the row with the key {short(key)} of session {short(session)}"
 
 
+def _rounds(sessions: Mapping[str, list[_Row]]) -> list[dict[str, list[_Row]]]:
+    """Divide the rows into rounds, each by sender. A session's next round begins where its sender changes (rule 1)."""
+    rounds: defaultdict[int, defaultdict[str, list[_Row]]] = defaultdict(lambda: defaultdict(list))
+    for rows in sessions.values():
+        for number, (sender, of_sender) in enumerate(groupby(rows, attrgetter("sender"))):
+            rounds[number][sender] += of_sender
+    return [*rounds.values()]
+
+
 class _Sending:
-    """Sends the rows of several sessions concurrently, for as long as any of them makes progress."""
+    """Sends the rows of several sessions, for as long as they make progress."""
 
     def __init__(self, client: Client, written: Written) -> None:
         self._client = client
         self._written = written
         self._outage = asyncio.timeout(OUTAGE_S_MAX)
+        self._posted: deque[tuple[list[_Row], asyncio.Future[Sequence[Ack]]]] = deque()
 
     async def send(self, sessions: Mapping[str, list[_Row]]) -> None:
         """Raise `TimeoutError` after an outage, or else the first error of a row."""
-        waiting = iter(sessions.values())
         try:
-            async with self._outage, asyncio.TaskGroup() as tasks:
-                for _ in range(min(len(sessions), SESSIONS_AT_ONCE)):
-                    tasks.create_task(self._take(waiting))
-        except ExceptionGroup as errors:
-            raise errors.exceptions[0] from None
+            async with self._outage:
+                for by_sender in _rounds(sessions):
+                    for rows in by_sender.values():
+                        for start in range(0, len(rows), POST_ROWS):
+                            await self._post(rows[start : start + POST_ROWS])
+                    while self._posted:
+                        await self._count_oldest()
+        finally:
+            for _, acks in self._posted:  # Otherwise asyncio logs the error of each call that was not awaited.
+                if not acks.cancel() and not acks.cancelled():
+                    acks.exception()
 
-    async def _take(self, waiting: Iterator[list[_Row]]) -> None:
-        for rows in waiting:
-            for _, of_sender in groupby(rows, attrgetter("sender")):
-                posted: list[tuple[_Row, asyncio.Future[Ack]]] = []
-                try:
-                    for row in of_sender:
-                        await self._client.drain()
-                        posted.append((row, self._post(row)))
-                    for row, ack in posted:
-                        await self._count(row, ack)
-                finally:
-                    for _, ack in posted:  # Otherwise asyncio logs the error of each row that was not awaited.
-                        ack.cancel()
-                if not self._outage.expired():
-                    self._outage.reschedule(asyncio.get_running_loop().time() + OUTAGE_S_MAX)
+    async def _post(self, rows: list[_Row]) -> None:
+        """Enqueue rows of one sender. A refused call is halved, until it fits the outbox or has only the bad row."""
+        messages = [(row.session, row.body) for row in rows]
+        keys, headers = [row.key for row in rows], [row.headers for row in rows]
+        while True:
+            try:
+                self._posted.append((rows, self._client.post_many(messages, sender=rows[0].sender, keys=keys, headers=headers)))
+                return
+            except Overloaded:
+                await (self._count_oldest() if self._posted else self._client.drain())
+            except UsageError as error:
+                if len(rows) == 1:
+                    text = str(error).removeprefix("messages[0]: ")
+                    raise type(error)(f"{_where(rows[0].session, rows[0].key)}: {text}") from None
+                break
+        await self._post(rows[: len(rows) // 2])
+        await self._post(rows[len(rows) // 2 :])
 
-    def _post(self, row: _Row) -> asyncio.Future[Ack]:
+    async def _count_oldest(self) -> None:
+        rows, future = self._posted.popleft()
+        errors: Mapping[int, TrilogueError] = {}
+        acks: Sequence[Ack | None]
         try:
-            return self._client.post(row.session, row.body, sender=row.sender, key=row.key, headers=row.headers)
-        except UsageError as error:
-            raise type(error)(f"{_where(row.session, row.key)}: {error}") from None
-
-    async def _count(self, row: _Row, ack: asyncio.Future[Ack]) -> None:
-        try:
-            outcome = "already_present" if (await ack).duplicate else "stored"
-        except ConflictingKey:
-            outcome = "conflicting"
-            self._written.conflict = self._written.conflict or _where(row.session, row.key)
-        self._written.counts[outcome] += 1
+            acks = await future
+        except PostsFailed as failure:
+            acks, errors = failure.acks, failure.errors
+        for position, error in errors.items():
+            if not isinstance(error, ConflictingKey):
+                raise error
+            self._written.conflict = self._written.conflict or _where(rows[position].session, rows[position].key)
+        self._written.counts.update(
+            "conflicting" if ack is None else "already_present" if ack.duplicate else "stored" for ack in acks
+        )
+        if not self._outage.expired():
+            self._outage.reschedule(asyncio.get_running_loop().time() + OUTAGE_S_MAX)

@@ -10,7 +10,7 @@ import pyarrow as pa
 import pytest
 
 from in_process_system import TOKEN, System, in_system
-from trilogue.client import Client, Unavailable, Unsent, UsageError
+from trilogue.client import Client, Limits, Unavailable, Unsent, UsageError
 from trilogue.cluster.importing.block_writer import Fields, write_table
 
 ROW = {"session": "s", "sender": "ann", "id": 1, "body": "x"}
@@ -98,6 +98,16 @@ async def test_a_bad_row_is_named_with_its_cause(system: System, row: dict[str, 
     with pytest.raises(UsageError, match=cause):
         await write_table(system.client, table({"at": 0} | row), Fields("id", order="at"))
     assert await system.bodies("s") == []
+
+
+@in_system
+async def test_rows_pass_a_small_outbox_in_order_up_to_a_bad_one(system: System):
+    rows = table(*({"id": k, "session": "$trilogue/x" if k == 45 else "s", "body": str(k)} for k in range(46)))
+    limits = Limits(outbox_messages_max=8, in_flight_messages_max=8)
+    async with Client(address=",".join(system.known.addresses), token=TOKEN, limits=limits) as client:
+        with pytest.raises(UsageError, match=r"^the row with the key '45' of session '.trilogue/x': session .* reserved"):
+            await write_table(client, rows, Fields("id"))
+    assert await system.bodies("s") == [b"%d" % k for k in range(45)]
 
 
 @pytest.fixture

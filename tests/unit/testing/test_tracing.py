@@ -124,6 +124,26 @@ def test_all_messages_of_a_batch_share_one_trace_span(system, traced):
     assert first.headers == {"k": "v", "traceparent": second.headers["traceparent"]}
 
 
+@pytest.mark.parametrize("is_async", [False, True])
+def test_the_messages_of_post_many_share_one_span_unless_they_have_their_own_trace(system, traced, is_async):
+    tracer, exporter = traced
+    own = {"traceparent": f"00-{'1' * 32}-{'2' * 16}-01"}
+    messages, headers = [("order-1", b"x"), ("s", b"y"), ("s", b"z")], [{"k": "v"}, None, own]
+
+    async def post_many():
+        async with system.async_client() as client:
+            await client.post_many(messages, headers=headers)
+
+    with tracer.start_as_current_span("request"):
+        asyncio.run(post_many()) if is_async else system.client.post_many(messages, headers=headers).result()
+    system.settle()
+    assert "request > post_many > process order-*" in paths(exporter)
+    [first], (second, third) = system.client.history("order-1"), system.client.history("s")
+    assert (first.headers, third.headers) == ({"k": "v", "traceparent": second.headers["traceparent"]}, own)
+    [attributes] = [span.attributes for span in exporter.get_finished_spans() if span.name == "post_many"]
+    assert (attributes["messaging.batch.message_count"], attributes.get("messaging.destination.name")) == (3, None)
+
+
 def errors(exporter):
     """Return the `error.type` of each span, and check that its status and events agree."""
     for span in exporter.get_finished_spans():

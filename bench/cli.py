@@ -37,6 +37,7 @@ GROWING_CHAT = "growing-chat"
 GROWING_CHAT_TURNS = 100_000
 MEMBERS = 5_000
 SCALE_WORKLOADS = ("sends", "calls", "pipelined")
+BULK = "bulk"
 SCALE_SECONDS = 4
 ROUNDS = 6
 SCALE_PARTITIONS = "1,2,4,8"
@@ -45,7 +46,7 @@ SCALE_SESSIONS = 256
 ON_THIS_MACHINE = ("failover", "handlers", "idle", "peers", "sessions")  # They signal or watch the actors' processes.
 PEERS = ("trilogue", "nats", "kafka", "redis")
 PEER_CONFIGURATIONS = ("default", "syncing")
-PEER_WORKLOADS = ("lone", "callers", "new-sessions", "history", "pipelined", "failover", "cold-reads")
+PEER_WORKLOADS = ("lone", "callers", "new-sessions", "history", "pipelined", "failover", "cold-reads", BULK)
 
 app = Commands(
     name="bench",
@@ -165,8 +166,12 @@ def throughput(
     follow: Annotated[
         bool, typer.Option("--follow", help="Also run and verify a pattern reader of all sessions; report its lag and memory.")
     ] = False,
+    bulk: Annotated[
+        bool,
+        typer.Option("--bulk", help=f"Use post_many, with {limits.BURST_MESSAGES} messages in each call, instead of post."),
+    ] = False,
 ) -> None:
-    """Measure how many messages per second one client stores on three disks, with a future per message."""
+    """Measure how many messages per second one client stores on three disks, with `post` or `post_many`."""
 
 
 @_benchmark("scenarios.throughput")
@@ -194,7 +199,7 @@ def chat(
     a schedule without waiting, and its latency counts from each send's scheduled time.
 
     The workload `neighbours` runs only if --workloads names it, and on a new system of its own. It measures a light user's
-    latency beside each of five heavy users. It takes about three minutes, and up to 12 GiB of disk for messages of 1 MiB.
+    latency beside each of six heavy users. It takes about three minutes, and up to 12 GiB of disk for messages of 1 MiB.
 
     If RAY_ADDRESS is set, as in a Ray job, the system and the client processes are spread over that Ray cluster.
     """
@@ -221,6 +226,8 @@ def peers(
 
     Each system is started on loopback with three copies, once in its default configuration and once configured to sync to disk.
     All run at once, and take turns in rounds. A ratio is the median of the rounds, and is a tie if their range includes 1.
+
+    In the workload `bulk`, each client uses its own call for many messages. The output names each call.
 
     Servers are found on the PATH, or through NATS_SERVER, KAFKA_HOME and REDIS_SERVER. If a server is missing, its install
     command is printed.
@@ -272,7 +279,7 @@ def scale(
     cores: Annotated[
         float | None, typer.Option(metavar="N", help="Cores of each simulated machine, or 0 for no cap (default: what fits).")
     ] = None,
-    workloads: Annotated[str | None, _names("Run only these workloads", SCALE_WORKLOADS)] = None,
+    workloads: Annotated[str | None, _names("Run only these workloads", (*SCALE_WORKLOADS, BULK))] = None,
     seconds: Annotated[int | None, _duration(f"Duration of each turn (default: {SCALE_SECONDS}).")] = None,
     repeats: Annotated[
         int, typer.Option("--repeats", "--rounds", metavar="N", min=1, max=limits.ROUNDS_MAX, help=ROUNDS_HELP)
@@ -303,7 +310,13 @@ def scale(
 
     With --partitions, --nodes, --messages, --sessions or --processes, it measures CPU time per message by partition count
     instead, with the same pipelined load on a system for each count.
+
+    The workload `pipelined` uses `post`, and `bulk` uses `post_many`. The latter runs only if --workloads names it. By
+    partition count, --workloads may name one of these two.
     """
+    chosen = [*SCALE_WORKLOADS] if workloads is None else _chosen("--workloads", workloads, (*SCALE_WORKLOADS, BULK))
+    if chosen in (["pipelined"], [BULK]):
+        workloads = None  # Both comparisons have these.
     by_machines = _first_given(machines=machines, cores=cores, workloads=workloads, seconds=seconds, control=control or None)
     by_partitions = _first_given(partitions=partitions, nodes=nodes, messages=messages, sessions=sessions, processes=processes)
     if by_machines and by_partitions:
@@ -318,7 +331,7 @@ def scale(
     counts = _counts("--partitions", SCALE_PARTITIONS if partitions is None else partitions, PARTITIONS_MAX, SCALE_PARTITIONS)
     return {
         "machines": None if machines is None else sorted({*_counts("--machines", machines, limits.MACHINES_MAX, "3,6,12")}),
-        "workloads": _chosen("--workloads", workloads, SCALE_WORKLOADS),
+        "workloads": chosen,
         "seconds": seconds or SCALE_SECONDS,
         "counts": counts if by_partitions else None,
         "partitions": None,

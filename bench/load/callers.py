@@ -107,7 +107,7 @@ class Share(TimedShare):
         self._seed = seed + process
 
     async def _work(self) -> int:
-        special = {"pipelined": self._pipeline, "open": self._open_loop, "failover": self._fail_over}
+        special = {"pipelined": self._pipeline, "bulk": self._pipeline, "open": self._open_loop, "failover": self._fail_over}
         await special.get(self._job.shape.kind, self._closed_loop)()
         return len(self._receipts.sessions)
 
@@ -141,6 +141,7 @@ class Share(TimedShare):
         """Keep the maximum number of messages in flight. Latency is measured from the submission of a burst to its last ack."""
         connection = self._connection
         receipts = self._receipts
+        submit = connection.submit_bulk if self._job.shape.kind == "bulk" else connection.submit
         draw = random.Random(self._seed).choices
         sessions = list(itertools.chain(*self._sessions_by_caller))
         in_flight: deque[asyncio.Task[None]] = deque()
@@ -155,7 +156,7 @@ class Share(TimedShare):
             while (first := len(receipts.sessions)) < limits.MESSAGES_MAX:
                 burst = receipts.issue_many(draw(sessions, k=connection.burst_messages))
                 began_ns = time.monotonic_ns()
-                in_flight.append(asyncio.create_task(collect(first, began_ns, await connection.submit(burst))))
+                in_flight.append(asyncio.create_task(collect(first, began_ns, await submit(burst))))
                 await asyncio.sleep(0)
                 while in_flight and (in_flight[0].done() or len(in_flight) >= connection.bursts_in_flight):
                     await in_flight.popleft()

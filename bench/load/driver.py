@@ -16,7 +16,8 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Literal, Self, TypeVar
+from itertools import chain
+from typing import Any, Final, Literal, Self, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -52,11 +53,15 @@ class Shape:
 
     name: str
     title: str
-    kind: Literal["send", "history", "pipelined", "open", "failover", "call", "read-only", "workflow"]
+    kind: Literal["send", "history", "pipelined", "bulk", "open", "failover", "call", "read-only", "workflow"]
     callers: int
     sessions: int
     per_s: float = 0.0  # requests per second that an open-loop workload schedules
     reuses_actors: bool = False  # whether calls go to the actors of the preceding job, if any, instead of new ones
+
+
+CLIENT_CALLS: Final = {"pipelined": "post", "bulk": "post_many"}
+"""The call of `Client` that each kind of workload without waiting callers measures."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,8 +150,20 @@ def disable_gc() -> None:
         gc.disable()
 
 
+async def post_many_when_room(client: Client, messages: Sequence[tuple[str, bytes]]) -> asyncio.Future[Sequence[Ack]]:
+    """Wait until the outbox has room for these messages, and return their future."""
+    while True:
+        try:
+            return client.post_many(messages)
+        except Overloaded:
+            await client.drain()
+
+
 class ClientLoad:
-    """A client together with the timings and acks of its messages. Use it as an async context manager."""
+    """A client together with the timings and acks of its messages. Use it as an async context manager.
+
+    With `bulk`, `submit_all` uses `post_many`, and all messages must be from the client's own sender.
+    """
 
     def __init__(
         self,
@@ -157,6 +174,7 @@ class ClientLoad:
         outbox: str | None = None,
         burst_messages: int = limits.BURST_MESSAGES,
         timed_every: int | None = None,
+        bulk: bool = False,
     ) -> None:
         self.client = target.client(outbox)
         self.submitted = 0  # number of messages submitted so far
@@ -171,7 +189,8 @@ class ClientLoad:
         self._target = target
         self._workload = workload
         self._burst_messages = burst_messages
-        self._futures: list[asyncio.Future[Ack]] = []  # the futures of messages whose acks are not in `acks` yet
+        self._bulk = bulk
+        self._futures: list[asyncio.Future[Any]] = []  # the futures of messages whose acks are not in `acks` yet
         self.first = self.began_ns = 0  # message number and time at which measurement started
         self._ended_ns = self._span_ns = 0
 
@@ -190,31 +209,46 @@ class ClientLoad:
 
         `after_burst` is awaited after each burst, so that the event loop reads acks while messages are being generated.
         """
-        post = self.client.post
-        keep = self._futures.append
-        clock = time.monotonic_ns
-        every = self.timed_every
+        submit = self._post_many if self._bulk else self._post_each
         step, since = min(self._burst_messages, limits.BURST_MESSAGES), 0
         for first in range(self.submitted, upto, step):
             self.submitted = min(first + step, upto)
-            for number, (session, body, sender) in enumerate(self._workload.items(first, self.submitted), first):
-                while True:
-                    try:
-                        future = post(session, body, sender=sender)
-                        break
-                    except Overloaded:
-                        await self.client.drain()
-                keep(future)
-                if number % every == 0:
-                    future.add_done_callback(partial(self._record_latency, number, clock()))
+            await submit(first, self.submitted)
             since += step
             if since >= self._burst_messages:
                 since = 0
                 await after_burst()
-                if len(self._futures) > limits.FUTURES_MAX:
+                if self.submitted - len(self.acks.seqs) > limits.FUTURES_MAX:
                     self.collect_acks()
         await self.client.flush()
-        self._ended_ns = clock()
+        self._ended_ns = time.monotonic_ns()
+
+    async def _post_each(self, first: int, upto: int) -> None:
+        post = self.client.post
+        keep = self._futures.append
+        clock = time.monotonic_ns
+        every = self.timed_every
+        for number, (session, body, sender) in enumerate(self._workload.items(first, upto), first):
+            while True:
+                try:
+                    future = post(session, body, sender=sender)
+                    break
+                except Overloaded:
+                    await self.client.drain()
+            keep(future)
+            if number % every == 0:
+                future.add_done_callback(partial(self._record_latency, number, clock()))
+
+    async def _post_many(self, first: int, upto: int) -> None:
+        """Submit one call. The latency of each of its timed messages lasts until the call's result."""
+        sessions, _ = self._workload.addressing(first, upto)
+        future = await post_many_when_room(
+            self.client, [*zip(sessions, self._workload.bodies(range(first, upto)), strict=True)]
+        )
+        self._futures.append(future)
+        submitted_ns = time.monotonic_ns()
+        for number in range(first + -first % self.timed_every, upto, self.timed_every):
+            future.add_done_callback(partial(self._record_latency, number, submitted_ns))
 
     async def send_one_by_one(self, upto: int) -> None:
         """Send the messages numbered below `upto` one at a time, waiting for each ack."""
@@ -285,7 +319,8 @@ class ClientLoad:
         for future in futures[:done_count]:
             if (error := future.exception()) is not None:
                 raise Unavailable(f"a message was not acked: {type(error).__name__}: {error}")
-        self.acks.add([future.result() for future in futures[:done_count]])
+        results = [future.result() for future in futures[:done_count]]
+        self.acks.add([*chain.from_iterable(results)] if self._bulk else results)
         del futures[:done_count]
 
     # ------------------------------------------------------------------ timing
@@ -331,7 +366,7 @@ class ClientLoad:
         await asyncio.sleep(0)
         self.collect_acks()
         if self._futures:
-            raise Unavailable(f"{len(self._futures)} of {self.submitted} messages were not acked")
+            raise Unavailable(f"{self.submitted - len(self.acks.seqs)} of {self.submitted} messages were not acked")
         self.verdict.add(self.acks.check_order())
         return self.acks
 
@@ -426,10 +461,13 @@ async def send_all(
     outbox: str | None = None,
     burst_messages: int = limits.BURST_MESSAGES,
     is_read_back: bool = True,
+    bulk: bool = False,
 ) -> Report:
     """Send the whole workload. The first `warm_up` messages are verified but not measured."""
     every = 1 if one_by_one else None
-    async with ClientLoad(parent, target, workload, outbox=outbox, burst_messages=burst_messages, timed_every=every) as load:
+    async with ClientLoad(
+        parent, target, workload, outbox=outbox, burst_messages=burst_messages, timed_every=every, bulk=bulk
+    ) as load:
         parent.enter("warming up", warm_up)
         await load.submit_all(warm_up)
         async with load.clock("sending", workload.messages - warm_up):
@@ -445,10 +483,10 @@ async def send_all(
 
 
 async def send_share(
-    parent: Parent, target: LoadTarget, workload: Workload, warm_up: int, burst_messages: int
+    parent: Parent, target: LoadTarget, workload: Workload, warm_up: int, burst_messages: int, *, bulk: bool = False
 ) -> dict[str, Anomalies]:
     """Like `send_all`, for one of the clients of a `Trial`. It takes one job, which lasts until the whole workload is acked."""
-    async with ClientLoad(parent, target, workload, burst_messages=burst_messages) as load:
+    async with ClientLoad(parent, target, workload, burst_messages=burst_messages, bulk=bulk) as load:
         parent.enter("warming up", warm_up)
         await load.submit_all(warm_up)
         load.collect_acks()

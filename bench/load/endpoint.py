@@ -16,7 +16,7 @@ from functools import partial
 from trilogue.actors.protocol.errors import Overloaded, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.bench import limits
-from trilogue.bench.load.driver import LoadTarget, pages_of, read_each
+from trilogue.bench.load.driver import LoadTarget, pages_of, post_many_when_room, read_each
 from trilogue.client import Ack, Client
 
 Outgoing = tuple[str, int, bytes]  # the session, a number that is unique within it, and the body
@@ -39,6 +39,10 @@ class LogConnection(ABC):
     @abstractmethod
     async def submit(self, burst: Sequence[Outgoing]) -> Awaitable[Sequence[int]]:
         """Enqueue messages, in call order. Return an awaitable that gives their positions once all of them are acked."""
+
+    async def submit_bulk(self, burst: Sequence[Outgoing]) -> Awaitable[Sequence[int]]:
+        """Like `submit`, through the client's call for many messages. The default suits a `submit` that already uses it."""
+        return await self.submit(burst)
 
     async def recent(self, session: str, count: int) -> list[bytes]:
         """Return the bodies of the session's last `count` messages, oldest first."""
@@ -91,8 +95,16 @@ class _TrilogueConnection(LogConnection):
                     await self._client.drain()
         return self._positions(futures)
 
+    async def submit_bulk(self, burst: Sequence[Outgoing]) -> Awaitable[Sequence[int]]:
+        return self._bulk_positions(await post_many_when_room(self._client, [(session, body) for session, _, body in burst]))
+
     async def _positions(self, futures: Sequence[asyncio.Future[Ack]]) -> list[int]:
-        acks = [await future for future in futures]
+        return self._positions_of([await future for future in futures])
+
+    async def _bulk_positions(self, future: asyncio.Future[Sequence[Ack]]) -> list[int]:
+        return self._positions_of(await future)
+
+    def _positions_of(self, acks: Sequence[Ack]) -> list[int]:
         return [ack.seq if ack.copies >= self._copies else -ack.seq for ack in acks]
 
     async def recent(self, session: str, count: int) -> list[bytes]:

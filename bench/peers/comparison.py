@@ -28,13 +28,15 @@ from trilogue.bench.peers.peer import PARTITIONS, Peer
 
 PEERS: Final = (TRILOGUE, NATS, KAFKA, REDIS)
 PIPELINED: Final = Shape("pipelined", "pipelined, 64 sessions", "pipelined", 1, 64)
+BULK: Final = Shape("bulk", "in bulk, 64 sessions", "bulk", 1, 64)
 FAILOVER: Final = Shape("failover", "leader killed, 64 callers", "failover", 64, 64)
 COLD_READS: Final = Shape("cold-reads", "send and read the last 20, 256 callers, 10,000 new sessions", "history", 256, 10_000)
-SHAPES: Final = (*CLOSED_LOOPS, PIPELINED, FAILOVER, COLD_READS)  # the order of the results, which programs may rely on
+SHAPES: Final = (*CLOSED_LOOPS, PIPELINED, FAILOVER, COLD_READS, BULK)  # the order of the results, which programs may rely on
 RUNNING_ORDER: Final = (
     *CLOSED_LOOPS,
     COLD_READS,
     PIPELINED,
+    BULK,
 )  # The failover follows the rounds, because it leaves a server dead.
 BEFORE_KILL_S: Final = 1.0
 

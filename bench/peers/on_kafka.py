@@ -8,7 +8,7 @@ import os
 import secrets
 import shutil
 import threading
-from collections.abc import AsyncIterator, Awaitable, Collection, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Collection, Iterator, Sequence, Sized
 from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -126,19 +126,43 @@ class _KafkaConnection(LogConnection):
                 errors.append(error)
 
         async def acked() -> list[int]:
-            # Poll for Kafka's delivery reports in this task, because a polling thread would compete for the GIL once per
-            # message. The lock lets only the task with the oldest messages poll.
-            async with self._polls_bursts:
-                while len(positions) < len(burst) and not errors:
-                    if not self._batching.poll(0):
-                        await asyncio.sleep(limits.TICK_S)
-            if errors:
-                raise Unavailable(str(errors[0]))
+            await self._reported(len(burst), positions, errors)
             return [positions[k] for k in range(len(burst))]
 
         for k, (session, _, body) in enumerate(burst):
             produce(TOPIC, body, session, on_delivery=partial(delivered, k))
         return acked()
+
+    async def submit_bulk(self, burst: Sequence[Outgoing]) -> Awaitable[Sequence[int]]:
+        """All messages share one callback. The topic has one partition, so their reports arrive in order."""
+        positions = list[int]()
+        errors = list[Any]()
+
+        def delivered(error: Any, message: Any) -> None:
+            if error is None:
+                positions.append(message.offset() + 1)
+            else:
+                errors.append(error)
+
+        async def acked() -> list[int]:
+            await self._reported(len(burst), positions, errors)
+            return positions
+
+        batch = [{"key": session, "value": body} for session, _, body in burst]
+        if self._batching.produce_batch(TOPIC, batch, on_delivery=delivered) < len(batch):
+            raise Unavailable(str(next(message["_error"] for message in batch if "_error" in message)))
+        return acked()
+
+    async def _reported(self, messages: int, positions: Sized, errors: Sequence[Any]) -> None:
+        """Wait until the callbacks have collected this many positions. Raises `Unavailable` if they collect an error."""
+        # Poll for Kafka's delivery reports in this task, because a polling thread would compete for the GIL once per
+        # message. The lock lets only the task with the oldest messages poll.
+        async with self._polls_bursts:
+            while len(positions) < messages and not errors:
+                if not self._batching.poll(0):
+                    await asyncio.sleep(limits.TICK_S)
+        if errors:
+            raise Unavailable(str(errors[0]))
 
     async def read(self, sessions: Collection[str], visit: Visitor) -> None:
         from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, TopicPartition
@@ -267,6 +291,7 @@ KAFKA: Final = Peer(
     },
     missing=_missing,
     deploy=_deploy,
+    client_calls={"pipelined": "produce", "bulk": "produce_batch"},
     unsupported=dict.fromkeys(READING_WORKLOADS, "no request returns the last 20 messages of a key"),
     warm_up_s_min=45,  # on two cores, the JIT compiler keeps raising the rate for about 40 s
 )

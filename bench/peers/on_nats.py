@@ -181,5 +181,6 @@ NATS: Final = Peer(
     acks={"default": "two of three copies, not synced", "syncing": "two of three copies, synced"},
     missing=_missing,
     deploy=_deploy,
+    client_calls=dict.fromkeys(("pipelined", "bulk"), "an atomic batch, or publish_async before NATS 2.12"),
     unsupported=dict.fromkeys(READING_WORKLOADS, "no request returns the last 20 messages of a subject"),
 )

@@ -107,5 +107,6 @@ REDIS: Final = Peer(
     },
     missing=_missing,
     deploy=_deploy,
+    client_calls=dict.fromkeys(("pipelined", "bulk"), "a pipeline of XADD with one WAIT"),
     unsupported={"failover": "no automatic failover without Sentinel or Cluster, which this benchmark does not start"},
 )

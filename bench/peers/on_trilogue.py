@@ -10,6 +10,7 @@ from typing import Final
 from trilogue.actors.release import RELEASE
 from trilogue.bench.harness.system import SystemOptions, running_system
 from trilogue.bench.limits import OWN_DEFERRAL_S
+from trilogue.bench.load.driver import CLIENT_CALLS
 from trilogue.bench.load.endpoint import trilogue_endpoint
 from trilogue.bench.output.report import Progress
 from trilogue.bench.peers.peer import PARTITIONS, Peer, PeerDeployment
@@ -32,5 +33,10 @@ def _deploy(directory: Path, configuration: str, progress: Progress) -> Iterator
 
 
 TRILOGUE: Final = Peer(
-    "trilogue", acks={"default": "three copies, all synced"}, missing=list, deploy=_deploy, deferral_s=OWN_DEFERRAL_S
+    "trilogue",
+    acks={"default": "three copies, all synced"},
+    missing=list,
+    deploy=_deploy,
+    client_calls=CLIENT_CALLS,
+    deferral_s=OWN_DEFERRAL_S,
 )

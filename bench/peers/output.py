@@ -51,6 +51,7 @@ class SystemResult:
             "configuration": self.configuration,
             "version": self.version,
             "ack_means": self.peer.acks[self.configuration],
+            "client_calls": self.peer.client_calls,
             "stall_ms": failover.stall_ms if failover else None,
             "workloads": [one.as_json() for one in self.measurements.values()],
             "unsupported": self.peer.unsupported,
@@ -118,10 +119,11 @@ def _workload(shape: Shape, results: Sequence[SystemResult]) -> Iterator[Rendera
             costs = map(figure, (one.latency_ms.p50, one.latency_ms.p99, one.cpu_us["client"], _server_us(one)))
             cells = (figure(one.stall_ms),) if is_failover else (figure(one.per_s), _ratio_text(result, shape, results), *costs)
             table.add_row(result.label, *cells, verdict_cell(one.verdict))
-    reasons = {one.peer.name: one.peer.unsupported[shape.name] for one in results if shape.name in one.peer.unsupported}
+    peers = {one.peer.name: {**one.peer.client_calls, **one.peer.unsupported} for one in results}
+    notes = [f"{name}: {about[shape.name]}" for name, about in peers.items() if shape.name in about]
     yield table if table.row_count else Text(shape.title, "bold")
-    if reasons:
-        yield Text("\n".join(f"{name}: {reason}" for name, reason in reasons.items()), "dim")
+    if notes:
+        yield Text("\n".join(notes), "dim")
 
 
 def _acks(results: Sequence[SystemResult]) -> Table:

@@ -43,13 +43,14 @@ class Peer:
 
     `acks` describes what an ack means in each configuration. `missing` lists what must be installed first, with the install
     commands. ``deploy(directory, configuration, progress)`` starts the system on loopback. `unsupported` names the workloads
-    that the system cannot run, each with the reason.
+    that the system cannot run, each with the reason. `client_calls` names the client's call in the workloads that pipeline.
     """
 
     name: str
     acks: Mapping[str, str]
     missing: Callable[[], list[str]]
     deploy: Callable[[Path, str, Progress], AbstractContextManager[PeerDeployment]]
+    client_calls: Mapping[str, str]
     unsupported: Mapping[str, str] = field(default_factory=dict)
     warm_up_s_min: int = 0
     deferral_s: float = 0.0  # how long it may rest after a load, before its background work begins

@@ -27,7 +27,7 @@ from trilogue.bench.scenarios.loads.neighbours import OPERATIONS, Footprint, Hea
 
 QUIET: Final = "quiet"
 CONTROL: Final = "busy-core"
-LOADS: Final = (QUIET, CONTROL, "reads", "pipelined", "large", "new-sessions", "one-way-calls")
+LOADS: Final = (QUIET, CONTROL, "reads", "pipelined", "large", "new-sessions", "one-way-calls", "bulk")
 WORKER_LEAD_S: Final = 4.0
 HEAVY_LEAD_S: Final = 2.0
 REST_S: Final = 3.0
@@ -65,6 +65,7 @@ class Beside:
         """Return the figures as `--json` writes them."""
         return {
             "load": self.load,
+            "heavy_call": users.HEAVY_CALLS.get(self.load),
             **{name: {"p50_ms": self.latency_ms(name, 50), "p99_ms": self.latency_ms(name, 99)} for name in OPERATIONS},
             "heavy_per_s": None if self.heavy_per_s is None else round(self.heavy_per_s, 1),
             "seconds": self.seconds,
@@ -148,5 +149,6 @@ def _table(rows: Sequence[Beside]) -> Table:
     table = table_of("beside", *(f"{name}, ms\np50 / p99" for name in OPERATIONS), "heavy\nper s", "s", "lost/dup\n/reord")
     for row in rows:
         latencies = (f"{row.latency_ms(name, 50):,} / {row.latency_ms(name, 99):,}" for name in OPERATIONS)
-        table.add_row(row.load, *latencies, figure(row.heavy_per_s), f"{row.seconds:g}", verdict_cell(row.verdict))
+        label = f"{row.load}\n({users.HEAVY_CALLS[row.load]})" if row.load in users.HEAVY_CALLS else row.load
+        table.add_row(label, *latencies, figure(row.heavy_per_s), f"{row.seconds:g}", verdict_cell(row.verdict))
     return table

@@ -1,6 +1,6 @@
 """`trilogue bench scale`: CPU time per message by partition count. ``scale_out`` compares numbers of machines instead."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
@@ -16,7 +16,7 @@ from trilogue.bench.harness.rounds import Rounds
 from trilogue.bench.harness.system import MeasuredSystem, ray_nodes, running_system
 from trilogue.bench.harness.trial import Measurement, Trial, combined
 from trilogue.bench.limits import BODY_BYTES, OWN_DEFERRAL_S
-from trilogue.bench.load.driver import LoadTarget, Report, Shape, send_share
+from trilogue.bench.load.driver import CLIENT_CALLS, LoadTarget, Report, Shape, send_share
 from trilogue.bench.load.workload import at_random
 from trilogue.bench.output import plots
 from trilogue.bench.output.ratios import RATIO_NOTE, RoundRatio, Steadiness
@@ -37,11 +37,13 @@ def scale(
     sessions: int,
     processes: int | None,
     repeats: int,
+    workloads: Collection[str],
     **by_machines: Any,
 ) -> BenchOutcome:
     """Run the same load on a system for each partition count, in rounds. Without `counts`, run `scale_out`."""
     if counts is None:
-        return scale_out(bench, rounds=repeats, **by_machines)
+        return scale_out(bench, rounds=repeats, workloads=workloads, **by_machines)
+    bulk = "bulk" in workloads
     bench.progress.print_lines()
     with ray_nodes(bench.options, bench.progress), ExitStack() as stack:
         systems = {}
@@ -54,10 +56,9 @@ def scale(
         processes = processes or min(first.clients().machines, messages, sessions)
         rounds = min(repeats, messages // processes)  # Each process needs a message in each round.
         floor = bench.baseline(first.scratch)
+        sizes = [len(range(k, messages, rounds)) for k in range(rounds)]
         turns = {
-            name: partial(
-                next, _turns(bench, system, [len(range(k, messages, rounds)) for k in range(rounds)], sessions, processes)
-            )
+            name: partial(next, _turns(bench, system, sizes, sessions, processes, bulk=bulk))
             for name, system in systems.items()
         }
         # Each turn has new clients, which warm up themselves.
@@ -66,7 +67,7 @@ def scale(
         )[SENDING]
         floor = floor.merged_with(bench.baseline(first.scratch))
         settings = {"sessions": sessions, "body_bytes": BODY_BYTES, "outbox": "memory", "burst_messages": BURST_MESSAGES}
-        settings |= {"seed": bench.seed, "processes": processes}
+        settings |= {"seed": bench.seed, "processes": processes, "call": CLIENT_CALLS["bulk" if bulk else "pipelined"]}
         totals = [Measurement.of_turns(measured[name]) for name in systems]
         runs = [
             combined([total], total.verdict, floor, first.scratch, settings | system.settings)
@@ -75,10 +76,12 @@ def scale(
     return _outcome(counts, messages, runs, totals)
 
 
-def _turns(bench: Bench, system: MeasuredSystem, sizes: Sequence[int], sessions: int, processes: int) -> Iterator[Measurement]:
+def _turns(
+    bench: Bench, system: MeasuredSystem, sizes: Sequence[int], sessions: int, processes: int, *, bulk: bool
+) -> Iterator[Measurement]:
     """Yield a verified measurement for each number of messages in `sizes`."""
     for number, messages in enumerate(sizes):
-        loads = divided(system.target, messages, sessions, processes, bench.seed, f"{number}/" if number else "")
+        loads = divided(system.target, messages, sessions, processes, bench.seed, f"{number}/" if number else "", bulk=bulk)
         with ExitStack() as stack:
             trial = Trial(stack, loads, system.clients(), bench.progress)
             measurement = trial.run(SENDING, seconds=0)
@@ -104,7 +107,8 @@ def _outcome(
         for run, count, cost in zip(runs, counts, costs, strict=True)
     ]
     steadiness = Steadiness.of(len(totals[0].turns), (total.rates for total in totals))
-    total = merged_runs(runs, {"partitions": ",".join(map(str, counts)), "messages_each": messages})
+    settings = {"partitions": ",".join(map(str, counts)), "messages_each": messages, "call": runs[0].settings["call"]}
+    total = merged_runs(runs, settings)
     result = replace(total.result("scale", **steadiness.as_json()), rows=rows)
     partitions = counted(counts[0], "partition") if len(counts) == 1 else f"{counts[0]} to {counts[-1]} partitions"
     summary = f"{result.messages_per_s:,.0f} messages/s over {partitions}"
@@ -121,12 +125,16 @@ def _outcome(
     )
 
 
-def divided(target: LoadTarget, messages: int, sessions: int, processes: int, seed: int, prefix: str = "") -> list[ClientWork]:
+def divided(
+    target: LoadTarget, messages: int, sessions: int, processes: int, seed: int, prefix: str = "", *, bulk: bool = False
+) -> list[ClientWork]:
     """Divide the measured messages and the sessions evenly. No two clients share a session, as the checker requires."""
     loads = list[ClientWork]()
     for k in range(processes):
         own_messages, own_sessions = (len(range(k, total, processes)) for total in (messages, sessions))
         warm_up = warm_up_count(own_messages)
         workload = at_random(warm_up + own_messages, own_sessions, BODY_BYTES, seed + k, f"{prefix}client-{k}/")
-        loads.append(partial(send_share, target=target, workload=workload, warm_up=warm_up, burst_messages=BURST_MESSAGES))
+        loads.append(
+            partial(send_share, target=target, workload=workload, warm_up=warm_up, burst_messages=BURST_MESSAGES, bulk=bulk)
+        )
     return loads

@@ -40,7 +40,8 @@ THAWING_S: Final = 0.5  # for the timers that became due while a system was froz
 SHAPES: Final = (
     Shape("sends", "waiting sends", "send", 64, 64),
     Shape("calls", "actor calls", "call", 64, 64, reuses_actors=True),
-    Shape("pipelined", "pipelined sends", "pipelined", 1, 64),
+    Shape("pipelined", "pipelined sends (post)", "pipelined", 1, 64),
+    Shape("bulk", "bulk posts (post_many)", "bulk", 1, 64),
 )
 
 

@@ -15,7 +15,7 @@ from trilogue.bench.harness.fleet import Fleet
 from trilogue.bench.harness.measure import MeasuredRun, merged_runs
 from trilogue.bench.harness.trial import Measurement
 from trilogue.bench.load.checker import Anomalies
-from trilogue.bench.load.driver import Report, Shape
+from trilogue.bench.load.driver import CLIENT_CALLS, Report, Shape
 from trilogue.bench.output import plots
 from trilogue.bench.output.ratios import RATIO_NOTE, RoundRatio, Steadiness
 from trilogue.bench.output.report import BenchOutcome, figure, table_of, verdict_cell
@@ -84,16 +84,20 @@ def outcome(
     beside = {shape.name: _control_json(curves[shape], point) for shape, point in controls.items()}
     scaling = {shape.name: [point.as_json(curve[0]) for point in curve] for shape, curve in curves.items()}
     points = [point for curve in (*curves.values(), controls.values()) for point in curve]
+    calls = {shape.name: CLIENT_CALLS[shape.kind] for shape in curves if shape.kind in CLIENT_CALLS}
     steadiness = Steadiness.of(len(points[0].runs), (point.rates for point in points))
     axis = fleet.kind + (f", {fleet.cores:g} cores each" if fleet.cores else "")
     tables = [_table(shape, curve, controls.get(shape)) for shape, curve in curves.items()]
+    result = total.result(
+        "scale", **fleet.as_json(), scaling=scaling, control=beside, client_calls=calls, **steadiness.as_json()
+    )
     return total.outcome(
-        replace(total.result("scale", **fleet.as_json(), scaling=scaling, control=beside, **steadiness.as_json()), rows=rows),
+        replace(result, rows=rows),
         steadiness.headline(_summary(fleet, curves, controls)),
         read=f"{counted(sum(run.messages for point in points for run in point.runs), 'operation')} verified",
         tables=[Text(fleet.description), *tables, Text(RATIO_NOTE, "dim"), *steadiness.notes],
         panels=[_panel(shape, axis, curve, controls.get(shape)) for shape, curve in curves.items()],
-        widths=(1, 1, 1),
+        widths=(1,) * len(curves),
     )
 
 

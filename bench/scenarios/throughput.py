@@ -11,7 +11,7 @@ from trilogue.actors.protocol.errors import UsageError
 from trilogue.bench import limits
 from trilogue.bench.harness.measure import Bench, Work, warm_up_count
 from trilogue.bench.limits import BODY_BYTES
-from trilogue.bench.load.driver import Report, send_all
+from trilogue.bench.load.driver import CLIENT_CALLS, Report, send_all
 from trilogue.bench.load.workload import at_random
 from trilogue.bench.output import plots
 from trilogue.bench.output.report import BenchOutcome, Latency, Row
@@ -20,11 +20,20 @@ from trilogue.client.paths import absolute_data_path
 
 
 def throughput(
-    bench: Bench, *, messages: int, sessions: int, body_bytes: int, outbox: str = "memory", follow: bool = False
+    bench: Bench,
+    *,
+    messages: int,
+    sessions: int,
+    body_bytes: int,
+    outbox: str = "memory",
+    follow: bool = False,
+    bulk: bool = False,
 ) -> BenchOutcome:
-    """Measure the maximum send rate of one client, with a future per message. With `follow`, a pattern reader runs too."""
+    """Measure the maximum send rate of one client, with `post` or `post_many`. With `follow`, a pattern reader runs too."""
     warm_up = warm_up_count(messages)
+    call = CLIENT_CALLS["bulk" if bulk else "pipelined"]
     settings = {
+        "call": call,
         "sessions": sessions,
         "body_bytes": body_bytes,
         "outbox": "memory" if outbox == "memory" else "file",
@@ -34,12 +43,12 @@ def throughput(
     with _new_outbox(outbox) as file, bench.system() as system:
         workload = at_random(warm_up + messages, sessions, body_bytes, bench.seed, system.prefix)
         work: Work[Report] = partial(send_followed, prefix=system.prefix) if follow else send_all
-        run = bench.measure(system, settings, work, workload, warm_up=warm_up, outbox=file)
+        run = bench.measure(system, settings, work, workload, warm_up=warm_up, outbox=file, bulk=bulk)
     own, rows = _follower_figures(run.report) if isinstance(run.report, FollowedReport) else ({}, [])
     result = run.result("throughput", **own)
     curves = plots.percentiles({"full load": run.report.waits_ns, "floor, one frame": run.floor_ns})
     panels = [plots.over_time(result, run.report), curves]
-    return run.outcome(result, result.rate_summary, rows=rows, panels=panels, widths=(1, 1))
+    return run.outcome(result, f"{call}: {result.rate_summary}", rows=rows, panels=panels, widths=(1, 1))
 
 
 def _follower_figures(report: FollowedReport) -> tuple[dict[str, Any], list[Row]]:
@@ -63,7 +72,7 @@ def _follower_figures(report: FollowedReport) -> tuple[dict[str, Any], list[Row]
 def latency(bench: Bench, *, messages: int) -> BenchOutcome:
     """Measure the time from send to ack with one message in flight."""
     warm_up = 500
-    settings = {"sessions": 1, "body_bytes": BODY_BYTES, "outbox": "memory", "in_flight": 1, "seed": bench.seed}
+    settings = {"call": "send", "sessions": 1, "body_bytes": BODY_BYTES, "outbox": "memory", "in_flight": 1, "seed": bench.seed}
     with bench.system() as system:
         workload = at_random(warm_up + messages, 1, BODY_BYTES, bench.seed, system.prefix)
         run = bench.measure(system, settings, send_all, workload, warm_up=warm_up, one_by_one=True)

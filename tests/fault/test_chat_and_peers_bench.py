@@ -47,7 +47,7 @@ def test_the_chat_benchmark_runs_the_neighbours_after_another_workload():
     assert [one["workload"] for one in result["workloads"]] == ["lone"]
     quiet, control, *others = result["neighbours"]
     assert [(one["load"], one["heavy_per_s"]) for one in (quiet, control)] == [("quiet", None), ("busy-core", None)]
-    assert [one["load"] for one in others] == ["reads", "pipelined", "large", "new-sessions", "one-way-calls"]
+    assert [one["load"] for one in others] == ["reads", "pipelined", "large", "new-sessions", "one-way-calls", "bulk"]
     assert all(one["heavy_per_s"] > 0 and one["call"]["p99_ms"] >= one["call"]["p50_ms"] > 0 for one in others)
 
 
@@ -116,7 +116,7 @@ def test_the_peers_benchmark_runs_every_supported_workload_in_each_configuration
         pytest.skip("; ".join(advice))
     systems = bench(f"peers --peers {peer.name} --warm-up 1 --rounds 2")["systems"]
     assert [one["configuration"] for one in systems] == (["default"] if peer.name == "trilogue" else ["default", "syncing"])
-    names = ["lone", "callers", "new-sessions", "history", "pipelined", "failover", "cold-reads"]
+    names = ["lone", "callers", "new-sessions", "history", "pipelined", "failover", "cold-reads", "bulk"]
     for system in systems:
         measured = [one["workload"] for one in system["workloads"] if one["operations"]]
         assert measured == [name for name in names if name not in system["unsupported"]]

@@ -103,13 +103,13 @@ async def read_pattern(parent: Parent, target: LoadTarget, workload: Workload, p
 
 
 async def send_followed(
-    parent: Parent, target: LoadTarget, workload: Workload, *, prefix: str, warm_up: int, outbox: str | None
+    parent: Parent, target: LoadTarget, workload: Workload, *, prefix: str, warm_up: int, outbox: str | None, bulk: bool = False
 ) -> FollowedReport:
     """Send the whole workload at the maximum rate, like `send_all`, while a pattern reader follows it."""
     with BenchSubprocess(read_pattern, target, workload, prefix, warm_up) as reader:
         parent.enter("starting the reader")
         await asyncio.to_thread(next, reader.reports(), None)
-        async with ClientLoad(parent, target, workload, outbox=outbox) as load:
+        async with ClientLoad(parent, target, workload, outbox=outbox, bulk=bulk) as load:
             parent.enter("warming up", warm_up)
             await load.submit_all(warm_up)
             async with load.clock("sending", workload.messages - warm_up):

@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 from trilogue.actors.protocol.limits import KIB, MIB
 from trilogue.bench import limits
 from trilogue.bench.load.checker import Anomalies
-from trilogue.bench.load.driver import LoadTarget
+from trilogue.bench.load.driver import CLIENT_CALLS, LoadTarget, post_many_when_room
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.scenarios.loads import calls
 from trilogue.client import Client, Message
@@ -37,6 +37,8 @@ ONE_WAY_CALLERS: Final = 512
 CALL_BYTES: Final = 256  # about what a call and its commit store
 SAMPLE_SESSIONS: Final = 500
 READY: Final = "ready"
+HEAVY_CALLS: Final = {**CLIENT_CALLS, "new-sessions": "post", "large": "send", "reads": "history"}
+"""The call of `Client` that each heavy user makes, unless it calls actors."""
 
 app = App("bench-neighbours")
 
@@ -183,6 +185,7 @@ class HeavyUser:
         self._began_s = time.monotonic()
         loads: dict[str, tuple[Callable[[int], Awaitable[None]], int]] = {
             "pipelined": (lambda _: self._flood(PIPELINED_SESSIONS), 1),
+            "bulk": (lambda _: self._flood(PIPELINED_SESSIONS), 1),
             "new-sessions": (lambda _: self._flood(10**9), 1),
             "large": (self._send_large, LARGE_SENDERS),
             "reads": (self._read, READERS),
@@ -216,10 +219,15 @@ class HeavyUser:
             self._done += limits.BURST_MESSAGES
 
         targets = names()
+        ack: asyncio.Future[Any]
         while self._may_submit(limits.BURST_MESSAGES * len(body)):
-            for _ in range(limits.BURST_MESSAGES):
-                await client.drain()
-                ack = client.post(next(targets), body)
+            if self._load == "bulk":
+                burst = [(name, body) for name in itertools.islice(targets, limits.BURST_MESSAGES)]
+                ack = await post_many_when_room(client, burst)
+            else:
+                for _ in range(limits.BURST_MESSAGES):
+                    await client.drain()
+                    ack = client.post(next(targets), body)
             ack.add_done_callback(count_burst)
             posted += limits.BURST_MESSAGES
             await asyncio.sleep(0)

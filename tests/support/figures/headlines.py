@@ -18,6 +18,7 @@ WORKLOADS = {
     ("peers", "lone"): "Sends, 1 caller",
     ("peers", "callers"): "Sends, 64 callers",
     ("peers", "pipelined"): "Sends, one pipelining client",
+    ("peers", "bulk"): "Sends, one client in bulk",
     ("peers", "history"): "Sends with a read of the last 20, 64 callers",
     ("calls", "callers"): "Calls of a counter, 64 callers",
     ("calls", "five-steps"): "Calls with five steps, 64 callers",

@@ -58,6 +58,7 @@ RUNS = {
     "growing-chat": _bench("calls --workloads growing-chat --turns 20000", "--turns 100 --seconds 1"),
     "chat": _bench("chat --workloads open-loop --seconds 3", "--seconds 1"),
     "throughput": _bench("throughput", "--messages 5000"),
+    "throughput-bulk": _bench("throughput --bulk", "--messages 5000"),
     "throughput-wide": _bench("throughput --sessions 10000", "--messages 5000"),
     "follow": _bench("throughput --sessions 10000 --follow", "--messages 5000"),
     "failover": _bench("failover --kills 10", "--kills 1", has_plot=True),

@@ -30,6 +30,7 @@ PEER_COLUMNS = {
     "history": "With a read, 64 sessions",
     "cold-reads": "With a read, 10,000 sessions",
     "pipelined": "Pipelined",
+    "bulk": "In bulk",
 }
 CALL_ROWS = {
     "lone": "1 caller",
@@ -232,7 +233,8 @@ def pipelining(results: Results) -> Paragraphs:
         p50 = number(one["latency_ms"]["p50"], "ms")
         return options(results, name), number(one["messages_per_s"]), cpu(one["cpu_us_per_message"]), p50
 
-    yield table(("`trilogue bench …`", "Messages/s", SEND_CPU, "Median latency"), map(row, ("throughput", "throughput-wide")))
+    rows = map(row, ("throughput", "throughput-bulk", "throughput-wide"))
+    yield table(("`trilogue bench …`", "Messages/s", SEND_CPU, "Median latency"), rows)
 
 
 @block

@@ -114,6 +114,27 @@ def test_every_message_is_submitted_once_in_order_and_read_back(parent: Any, one
     assert system.drained > 0
 
 
+def test_a_bulk_load_submits_every_message_once_in_order_and_times_it(parent: Any) -> None:
+    class InBulk(FakeSystem):
+        bulk_calls = 0
+
+        def post_many(self, messages: list[tuple[str, bytes]]) -> asyncio.Future[list[Ack]]:
+            self.is_full_at = 0
+            self.bulk_calls += 1
+            if self.bulk_calls == 2:
+                raise Overloaded("the outbox is full: wait (drain)")
+            return asyncio.gather(*(self.post(session, body, sender="bench") for session, body in messages))
+
+        async def flush(self) -> None:
+            await super().flush()
+            await asyncio.sleep(0.001)  # `gather` needs further iterations of the loop.
+
+    system: Any = InBulk()
+    report = asyncio.run(send_all(parent, system, at_random(1000, 5, 32, seed=1), warm_up=100, bulk=True))
+    assert (report.messages, len(report.waits_ns), report.verdict.examples) == (900, 900, [])
+    assert (system.bulk_calls, system.drained, sum(map(len, system.sessions.values()))) == (6, 1, 1000)
+
+
 @pytest.mark.guarantee("G2")
 def test_message_that_cannot_be_read_back_counts_as_lost(parent: Any) -> None:
     class Forgetful(FakeSystem):

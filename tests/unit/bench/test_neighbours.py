@@ -56,6 +56,7 @@ def test_the_light_user_keeps_its_schedule_and_counts_a_stall_for_each_operation
     ("load", "bytes_max", "sessions", "stored"),
     [
         ("pipelined", 2**17, 64, 512),
+        ("bulk", 2**17, 64, 512),
         ("new-sessions", 2**16, 256, 256),
         ("large", 3 * 2**20, 3, 3),
         ("one-way-calls", 2**14, 64, 64),

@@ -159,6 +159,11 @@ class Connection(asyncio.BufferedProtocol):
         return self._authentication.handshake.rights
 
     @property
+    def has_more_input(self) -> bool:
+        """Whether further bytes have arrived together with the message that is being handled."""
+        return self._writer.batches_responses
+
+    @property
     def client_certificate(self) -> tuple[int, str] | None:
         """The end and the name of an authenticated client's certificate, or None without mutual TLS."""
         return None if self._stream.tls is None else self._stream.tls.client_certificate
@@ -167,37 +172,30 @@ class Connection(asyncio.BufferedProtocol):
 
     def send(self, message: list[Any]) -> None:
         """Serialize and send a message. Never blocks, and does nothing if the connection is closed."""
-        self.send_packed(pack(message))
+        self._writer.write(pack(message))
 
     def send_packed(self, packed: bytes) -> None:
         """Send a wire frame that `pack` has serialized."""
         self._writer.write(packed)
-        if self.principal is not None:
-            self.spend(len(packed))
-
-    def _send_batched(self, packed: bytes) -> None:
-        self._writer.add_to_batch(packed)
-        if self.principal is not None:
-            self.spend(len(packed))
 
     def _send_soon(self, packed: bytes) -> None:
         if not self._writer.batch:
             self._loop.call_soon(self._writer.flush)
-        self._send_batched(packed)
+        self._writer.add_to_batch(packed)
 
     def reply(self, request_id: int, value: Any) -> None:
         """Send the response to a request."""
-        send = self._send_batched if self._writer.batches_responses else self.send_packed
+        send = self._writer.add_to_batch if self._writer.batches_responses else self._writer.write
         send(pack_large([REPLY, request_id, 0, value]))
 
     def reply_owed(self, request_id: int, value: Any) -> None:
         """Send a response that `owes` has counted. It shares one write with those that the same event completes."""
-        send = self._send_soon if self._reader.owed > 1 else self.send_packed
+        send = self._send_soon if self._reader.owed > 1 else self._writer.write
         send(pack_large([REPLY, request_id, 0, value]))
 
     def reply_packed(self, request_id: int, *parts: bytes) -> None:
         """Send a response whose value is already serialized, as the concatenation of `parts`."""
-        send = self._send_batched if self._writer.batches_responses else self.send_packed
+        send = self._writer.add_to_batch if self._writer.batches_responses else self._writer.write
         send(pack_parts(pack_item([REPLY, request_id, 0, None])[:-1], *parts))  # [:-1] drops the None placeholder
 
     def refuse(self, request_id: int, code: Code, text: str) -> None:
@@ -253,7 +251,7 @@ class Connection(asyncio.BufferedProtocol):
         packed = pack_large([message_type, request_id, *items])
         future = requests.add(request_id, message_type, timeout_ms or self._limits.request_timeout_ms, self.peer)
         if urgent or requests.is_alone:
-            self.send_packed(packed)
+            self._writer.write(packed)
         else:
             self._send_soon(packed)
         return request_id, future
@@ -344,12 +342,15 @@ class Connection(asyncio.BufferedProtocol):
     def buffer_updated(self, size_bytes: int) -> None:
         if not size_bytes or self.closed:  # uvloop also reports a read that has found nothing.
             return
-        if self._reader.missing and self._stream.tls is None:
-            self.heard += 1
-            self._counts.bytes_in += size_bytes
+        if self._stream.tls is not None or self._stream.set_aside is not None:
+            self.data_received(self._shared[:size_bytes])
+            return
+        self.heard += 1
+        self._counts.bytes_in += size_bytes
+        if self._reader.missing:
             self._reader.filled(size_bytes)
         else:
-            self.data_received(self._shared[:size_bytes])
+            self._reader.read(self._shared, size_bytes)
 
     def data_received(self, data: bytes | memoryview) -> None:
         """Take bytes from the peer, without keeping a reference to them. A transport in memory calls this directly."""
@@ -452,6 +453,8 @@ class Connection(asyncio.BufferedProtocol):
             self._on_message = self._acceptor.admit(self)
         bytes_max = limits.wire_bytes_max if self.rights is None else limits.submit_bytes_max + limits.body_bytes_max + 64 * KIB
         self._reader.admit(bytes_max, is_limited=self.principal is not None)
+        if self.principal is not None:
+            self._writer.charge = self.spend
 
     def _on_handshake_timeout(self) -> None:
         self._authentication.fail(Unavailable(f"{self.peer} {NO_HANDSHAKE}: is it a trilogue actor?"))

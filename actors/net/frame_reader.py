@@ -113,12 +113,16 @@ class FrameReader:
             part, view = view[: len(self.missing)], view[len(self.missing) :]
             self.missing[: len(part)] = part
             self.filled(len(part))
+        self.read(view, len(view))
+
+    def read(self, view: memoryview, size_bytes: int) -> None:
+        """Like `feed`, for the first `size_bytes` of a buffer. None of them may belong to `missing`."""
         if self._buffer or self._is_limited or self._is_behind:
-            self._buffer += view
+            self._buffer += view[:size_bytes]
             if not self._is_behind:
                 self._take_buffered()
-        elif view and (used := self._take(view)) < len(view):
-            self._keep(view[used:])
+        elif size_bytes and (used := self._take(view, size_bytes)) < size_bytes:
+            self._keep(view[used:size_bytes])
         if self._is_behind:
             self._update_reading()
 
@@ -142,7 +146,7 @@ class FrameReader:
             return
         whole = self._long
         self._long = self.missing = _NOTHING
-        if not self._take(whole):
+        if not self._take(whole, len(whole)):
             self._keep(whole)
         elif self.must_yield:
             self._end_turn()
@@ -154,7 +158,7 @@ class FrameReader:
         receiver = self._receiver
         began_s = thread_time() if self._is_limited else None
         with memoryview(self._buffer) as view:
-            used = self._take(view)
+            used = self._take(view, len(view))
         if began_s is not None:
             receiver.spend(used, thread_time() - began_s)
         # Replace the buffer: it cannot be resized while an exception or a profiler holds a view of it.
@@ -165,12 +169,11 @@ class FrameReader:
             self._buffer = bytearray()
             self._keep(rest)
 
-    def _take(self, view: memoryview) -> int:
-        """Handle the complete wire frames in `view`, up to the limits for one loop iteration. Return the bytes consumed."""
+    def _take(self, view: memoryview, size: int) -> int:
+        """Handle the complete wire frames in `view[:size]`, as far as rule 2 allows. Return the bytes consumed."""
         receiver = self._receiver
         writer = self._writer
         frames_left = self._limits.turn_frames_max
-        size = len(view)
         offset = 0
         self.must_yield = False
         try:

@@ -19,11 +19,12 @@ BATCH_BYTES_MAX: Final = 64 * KIB
 class FrameWriter:
     """The sending side of a connection. Wire frames are dropped before `start` and after `stop`."""
 
-    __slots__ = ("_counts", "_write", "batch", "batches_responses")
+    __slots__ = ("_counts", "_write", "batch", "batches_responses", "charge")
 
     def __init__(self, counts: Counts) -> None:
         self.batch = bytearray()  # the wire frames for the next write
         self.batches_responses = False  # true while more received data follows the message that is being handled
+        self.charge: Callable[[int], None] | None = None  # gets the size of each wire frame, if the peer has rate limits
         self._counts = counts
         self._write: Callable[[bytes], object] | None = None
 
@@ -47,6 +48,8 @@ class FrameWriter:
         if self._write is not None:
             self._write(packed)
             self._counts.bytes_out += len(packed)
+            if self.charge is not None:
+                self.charge(len(packed))
 
     def add_to_batch(self, packed: bytes) -> None:
         """Keep a wire frame for the next write. The caller must ensure a `flush` in this loop iteration or the next."""
@@ -55,6 +58,8 @@ class FrameWriter:
         elif self._write is not None:
             self.batch += packed
             self._counts.bytes_out += len(packed)
+            if self.charge is not None:
+                self.charge(len(packed))
             if len(self.batch) >= BATCH_BYTES_MAX:
                 self.flush()
 

@@ -72,9 +72,10 @@ class Tasks:
 class Timer:
     """A one-shot timer that calls `callback`. If it is set several times before it fires, the earliest time applies."""
 
-    __slots__ = ("_callback", "_handle", "_when")
+    __slots__ = ("_callback", "_handle", "_when", "is_set")
 
     def __init__(self, callback: Callable[[], object]) -> None:
+        self.is_set = False  # whether the timer is pending
         self._callback = callback
         self._when = 0.0
         self._handle: asyncio.TimerHandle | None = None
@@ -85,6 +86,7 @@ class Timer:
             self.stop()
             self._when = when
             self._handle = asyncio.get_running_loop().call_at(when, self._fire)
+            self.is_set = True
 
     def after(self, seconds: float) -> None:
         """Fire in `seconds`, unless the timer is already set to an earlier time."""
@@ -95,12 +97,9 @@ class Timer:
         if self._handle is not None:
             self._handle.cancel()
             self._handle = None
-
-    @property
-    def is_set(self) -> bool:
-        """Whether the timer is pending."""
-        return self._handle is not None
+            self.is_set = False
 
     def _fire(self) -> None:
         self._handle = None
+        self.is_set = False
         self._callback()

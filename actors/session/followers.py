@@ -32,11 +32,10 @@ from trilogue.actors.protocol.delivery.pattern_index import PatternIndex
 from trilogue.actors.protocol.delivery.pattern_pages import LARGE_FILTERS_SINCE, FilterKey, PageBuilder, PageQuery, is_large
 from trilogue.actors.protocol.errors import InvalidRange, Unavailable
 from trilogue.actors.protocol.format.marks import Mark
-from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, KIND, SESSION, TRIM
+from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, KIND, SESSION, TRIM, Run
 from trilogue.actors.protocol.format.wire_messages import SINCE, Code, MessageType
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     Effect,
-    ReadableEffect,
     RecordCommittedEffect,
     RevisionChangedEffect,
 )
@@ -74,12 +73,11 @@ class _Turns:
         self._worked_s += worked_s
 
 
-def _extended_sessions(effects: list[Effect]) -> Iterator[str]:
+def _extended_sessions(runs: list[Run], effects: list[Effect]) -> Iterator[str]:
     """Yield the sessions to which a commit has added messages or a gap."""
+    yield from [run[SESSION] for run in runs]
     for effect in effects:
-        if isinstance(effect, ReadableEffect):
-            yield from [run[SESSION] for run in effect.runs]
-        elif isinstance(effect, RevisionChangedEffect) and effect.is_gap:
+        if isinstance(effect, RevisionChangedEffect) and effect.is_gap:
             yield effect.session
 
 
@@ -87,6 +85,7 @@ class Followers:
     """Serves the pattern readers of one partition."""
 
     def __init__(self, partition: OpenPartition) -> None:
+        self.has_watches = False  # While this is false, the indexes may miss commits.
         self._partition = partition
         self._limits = partition.limits
         self._log = partition.log
@@ -136,8 +135,11 @@ class Followers:
         await self._marks.check(known)
         return await self._marks.at(self._partition.last_frame_with_records if frame is None else frame)
 
-    def committed(self, upto: int, effects: list[Effect]) -> None:
-        """Wake the requests that a commit concerns, and report its revisions to the feed. Call this for every commit."""
+    def committed(self, upto: int, runs: list[Run], effects: list[Effect]) -> None:
+        """Wake the requests that a commit concerns, and report its revisions to the feed.
+
+        `effects` are those other than its runs and acks. Call this if there are any, and for every commit while `has_watches`.
+        """
         feeds = self._partition.feeds
         revised: list[str] = []
         has_expiry = False
@@ -152,11 +154,12 @@ class Followers:
                 feeds.revised(upto)
                 has_expiry = True
         now_ms = self._partition.now_ms()
-        for woken in self._index.committed(upto, _extended_sessions(effects), now_ms):
+        for woken in self._index.committed(upto, _extended_sessions(runs, effects), now_ms):
             woken.set()
-        changed = None if has_expiry else chain(revised, _extended_sessions(effects))
+        changed = None if has_expiry else chain(revised, _extended_sessions(runs, effects))
         for woken in self._index_of_changes.committed(upto, changed, now_ms):
             woken.set()
+        self.has_watches = self._index.has_watches or self._index_of_changes.has_watches
 
     async def _respond(self, connection: Connection, request: int, query: PageQuery, known: Mark | None, asker: object) -> None:
         try:
@@ -202,6 +205,9 @@ class Followers:
     ) -> None:
         """Wait until a commit may have a matching message, or until the deadline."""
         began_s = thread_time()
+        if not self.has_watches:
+            self.committed(self._log.committed, [], [])  # A new watch knows only of the commits after the index's last one.
+            self.has_watches = True
         index.add(filters, woken := asyncio.Event())
         turns.charge(connection, began_s)
         try:

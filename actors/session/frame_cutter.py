@@ -81,8 +81,6 @@ class FrameCutter:
 
     def _is_paced_frame_due(self) -> bool:
         """Return whether the waiting records may join the frames in flight. If it is too early, set the timer."""
-        if not self._sequencer.waiting_bytes:
-            return False
         due_s = self._log.pacer.due_s
         if due_s - self._loop.time() <= PACE_S_MIN / 2:  # A timer would round this delay to zero, and fire repeatedly.
             return True
@@ -111,7 +109,11 @@ class FrameCutter:
             self._has_checked_queue = False
         elif not self._may_cut_while_full():
             return
-        while sequencer.is_frame_due(in_flight := log.frames_under_way) or (pacer.pace_us and self._is_paced_frame_due()):
+        while sequencer.waiting_bytes:
+            if not (
+                sequencer.is_frame_due(in_flight := log.frames_under_way) or (pacer.pace_us and self._is_paced_frame_due())
+            ):
+                break
             if self._held_by or in_flight * self._limits.frame_bytes_target >= window_bytes or not (index := log.next_index):
                 break
             records = sequencer.cut_frame(index)
@@ -124,8 +126,10 @@ class FrameCutter:
             self._server.counts.frames += 1
             if pacer.sync_us:
                 pacer.proposed(index, self._loop.time())
-        queued_bytes = sequencer.waiting_bytes + sequencer.parked_bytes
-        queued_bytes_max = min(self._limits.waiting_bytes_max, window_bytes)
+        if (queued_bytes := sequencer.waiting_bytes + sequencer.parked_bytes) or self.is_paused:
+            self._regulate_reading(queued_bytes, min(self._limits.waiting_bytes_max, window_bytes))
+
+    def _regulate_reading(self, queued_bytes: int, queued_bytes_max: int) -> None:
         if queued_bytes > queued_bytes_max and not self.is_paused:
             self.is_paused = True
             for connection in self._server.connections:

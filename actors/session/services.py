@@ -14,7 +14,7 @@ from trilogue.actors.config import SessionConfig
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.delivery.result_waiters import ResultWaiters
-from trilogue.actors.protocol.format.records import STORED_AT_US, Run, message_count
+from trilogue.actors.protocol.format.records import STORED_AT_US, Run
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
@@ -73,6 +73,7 @@ class PartitionServices:
         self._read_only_calls = ReadOnlyCalls(partition)
         self._holds = BackupHolds(partition)
         self._grants = GrantChanges(partition)
+        self._counted_messages = 0
 
     def add_routes(self, router: MessageRouter) -> None:
         """Have the router pass the partition's messages to their services."""
@@ -129,9 +130,20 @@ class PartitionServices:
         """Handle a commit: send acks, deliver to readers and workers, and propose the next frames."""
         partition = self.partition
         effects = partition.sequencer.committed(upto)
-        if partition.feeds.is_kept:
-            self._extend_feed(upto, effects)
-        self._followers.committed(upto, effects)
+        runs: list[Run] = []
+        changes: list[Effect] = []  # Most commits have none.
+        for at, effect in enumerate(effects):
+            if type(effect) is ReadableEffect:
+                runs, runs_at = effect.runs, at
+            elif type(effect) is not AckedEffect:
+                changes.append(effect)
+        if is_fed := partition.feeds.is_kept:
+            self._worker_feed.committed(upto, runs)
+        if changes or self._followers.has_watches:
+            self._followers.committed(upto, runs, changes)
+        if is_fed and runs:  # With a feed, a commit's runs are delivered before its acks.
+            del effects[runs_at]
+            self._readable(runs)
         self._run_effects(effects)
         partition.cutter.committed(upto)
 
@@ -143,12 +155,6 @@ class PartitionServices:
         self._contested.lost(connection)
         self._read_only_calls.review()
         self._holds.release(connection)
-
-    def _extend_feed(self, upto: int, effects: list[Effect]) -> None:
-        """Add a commit to the feed, and pass it on. Reorder its effects, so that its runs are delivered before its acks."""
-        effects.sort(key=lambda effect: not isinstance(effect, ReadableEffect))
-        runs = effects[0].runs if effects and isinstance(effects[0], ReadableEffect) else ()
-        self._worker_feed.committed(upto, runs)
 
     def _run_effects(self, effects: Iterable[Effect]) -> None:
         for effect in effects:
@@ -186,6 +192,7 @@ class PartitionServices:
             self._grants.committed(runs)
         self.readers.deliver(runs)
         partition = self.partition
-        messages = message_count(runs)
+        messages = partition.sequencer.readable_messages - self._counted_messages
+        self._counted_messages += messages
         partition.counts.messages_in += messages
         partition.counts.waited(max(0, partition.time.now_us() - runs[0][STORED_AT_US]) / 1e6, messages)

@@ -85,11 +85,10 @@ class Submissions:
         sequencer = partition.sequencer
         submit = sequencer.submit_any if has_columns else sequencer.submit
         partition.counts.lookups += len(runs)
-        parked_bytes = sequencer.parked_bytes
-        sessions = sequencer.hot_sessions
+        cold_runs = sequencer.cold_runs
         if effects := submit(connection, runs, partition.time.now_us()):
             partition.run_effects(effects)
-        if sequencer.parked_bytes > parked_bytes or sequencer.hot_sessions > sessions:
+        if sequencer.cold_runs > cold_runs:
             connection.yield_to_loop()  # a new sender costs ten times as much CPU as a known one
         partition.cutter.cut_soon()
 

@@ -541,16 +541,10 @@ class StoreActor:
         if queue is None or self._full or (space is not None and space.is_full and space.refuses(event)):
             self._refuse(event)
             return
-        for effect in self._held.state.handle(event):
-            if not isinstance(effect, RespondEffect):
-                queue.add(effect)
-            elif effect.after_sync:
-                queue.add(effect)
-                # A response waits for a sync only if the request came from the current writer. Such a request therefore
-                # counts as the writer's heartbeat.
-                self._note_heard(event.partition, effect.source)
-            else:
-                effect.source.send(effect.message)
+        if queue.execute(event.source, self._held.state.handle(event)):
+            # A response waits for a sync only if the request came from the current writer. Such a request therefore counts as
+            # the writer's heartbeat.
+            self._note_heard(event.partition, event.source)
 
     def _refuse(self, event: Event) -> None:
         is_full = self._queue is not None
@@ -564,8 +558,8 @@ class StoreActor:
     def _synced(self, batch: WriteBatch) -> None:
         self._server.counts.waited(batch.took_s)
         self._held.stored(batch.writes, batch.positions)
-        if self._space is not None:
-            self._space.wrote()
+        if self._space is not None and batch.positions[-1].segment != self._space.checked_segment:
+            self._space.check()  # Other writes go to space that is already allocated.
         if self._has_new_layouts and batch.has_records:
             self._has_new_layouts = False
             self._follow_layouts()

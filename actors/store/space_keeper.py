@@ -24,6 +24,7 @@ class SpaceKeeper:
         self.is_full = False
         self.lacks_inodes = False
         self.total_bytes: int | None = None  # None if space is unlimited.
+        self.checked_segment = 0  # The journal's last segment at the last check. A write to a later one needs a check.
         self._config = config
         self._journal = journal
         self._held = held
@@ -31,7 +32,6 @@ class SpaceKeeper:
         self._report = SpaceReport()
         self._disk: str | None = None  # The first store on this disk gives it its name.
         self._writers: set[Connection] = set()
-        self._segments = journal.closed_segments()
 
     def serve(self, connection: Connection, request: int) -> None:
         """Send a fresh report, and from now on each change."""
@@ -40,15 +40,9 @@ class SpaceKeeper:
         connection.send([MessageType.SPACE_LEFT, *self._report])
         connection.reply(request, self._disk)
 
-    def wrote(self) -> None:
-        """Check the space if a write has begun a segment. Other writes go to space that is already allocated."""
-        if self._journal.closed_segments() != self._segments:
-            self.check()
-
     def check(self) -> None:
         """Maintain the reserve, and report any change. Call this regularly."""
-        journal = self._journal
-        self._segments = journal.closed_segments()
+        self.checked_segment = self._journal.closed_segments().stop
         self._writers = {writer for writer in self._writers if not writer.closed}
         before = self._report
         report = self._report = self._measure()

@@ -7,6 +7,9 @@
    responses reflect those at once.
 4. The loop also waits once `QUEUED_BYTES_MAX` are pending, or a sync hangs. The store then stops reading and responding.
 5. If the disk is full, the following batch fails too, because its frames continue the lost ones.
+6. A batch is written at the end of the event loop iteration, so that the writers whose frames arrive together share a sync.
+   A *lone* writer, which has sent the last `LONE_REQUESTS_MIN` requests, has nobody to wait for. Its frame is written at once,
+   unless it is large or more bytes have arrived, because the next frame may then follow in this iteration.
 """
 
 from __future__ import annotations
@@ -21,13 +24,24 @@ from typing import Final
 from trilogue.actors.journal.control_records import FenceRecord, FillRecord, JoinRecord, Position
 from trilogue.actors.journal.journal import Journal, Record
 from trilogue.actors.journal.medium import JournalFull
+from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.format.wire_messages import SLOW_SYNCS_SINCE, STORED
-from trilogue.actors.protocol.storage.store_state import RespondEffect, Write, WriteFence, WriteFill, WriteFrame, WriteJoin
+from trilogue.actors.protocol.storage.store_state import (
+    Effect,
+    RespondEffect,
+    Write,
+    WriteFence,
+    WriteFill,
+    WriteFrame,
+    WriteJoin,
+)
 from trilogue.actors.protocol.timing.slow_syncs import SyncGauge
 from trilogue.actors.runtime.process import guarded
 
 QUEUED_BYTES_MAX: Final = 16 * 1024 * 1024
 HUNG_SYNC_S: Final = 1.0
+LONE_REQUESTS_MIN: Final = 8
+LONE_FRAME_BYTES_MAX: Final = 16 * 1024
 
 
 class WriteBatch:
@@ -79,23 +93,38 @@ class WriteQueue:
         self._flush = guarded(self._flush_now)
         self._thread_done = guarded(self._continue_after)
         self._flush_is_due = False
+        self._last_source: Connection | None = None
+        self._requests_in_a_row = 0  # from `_last_source`
 
-    def add(self, effect: Write | RespondEffect) -> None:
-        """Queue a write, or a response that must wait until all earlier writes are on disk."""
+    def execute(self, source: Connection, effects: Iterable[Effect]) -> bool:
+        """Execute the effects of one request from `source`. Return whether its response depends on a sync."""
         batch = self._pending
-        if isinstance(effect, RespondEffect):
-            batch.responses.append(effect)
-        elif isinstance(effect, WriteFrame):
-            batch.writes.append(effect)
-            batch.entries.append(effect.frame)
-            batch.frame_bytes += len(effect.frame)
+        is_accepted = False
+        for effect in effects:
+            if isinstance(effect, WriteFrame):
+                batch.writes.append(effect)
+                batch.entries.append(effect.frame)
+                batch.frame_bytes += len(effect.frame)
+            elif not isinstance(effect, RespondEffect):
+                batch.writes.append(effect)
+                batch.entries.append(record_of(effect))
+                batch.has_records = True
+            elif effect.after_sync:
+                batch.responses.append(effect)
+                is_accepted = True
+            else:
+                effect.source.send(effect.message)
+        self._requests_in_a_row = self._requests_in_a_row + 1 if source is self._last_source else 1
+        self._last_source = source
+        if self._flush_is_due or not (batch.writes or batch.responses):
+            return is_accepted
+        is_lone = self._requests_in_a_row >= LONE_REQUESTS_MIN and not batch.has_records
+        if is_lone and batch.frame_bytes <= LONE_FRAME_BYTES_MAX and not source.has_more_input:
+            self._flush_now()
         else:
-            batch.writes.append(effect)
-            batch.entries.append(record_of(effect))
-            batch.has_records = True
-        if not self._flush_is_due:
             self._flush_is_due = True
             self._loop.call_soon(self._flush)
+        return is_accepted
 
     def close_segment(self, segment: int) -> None:
         """Start a new segment if `segment` is the last one."""

@@ -30,6 +30,7 @@ from trilogue.actors.net.addresses import split_address
 from trilogue.actors.net.byte_stream import TLS_PREAMBLE
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.dialling import connect
+from trilogue.actors.net.frame_writer import FrameWriter
 from trilogue.actors.net.framing import pack
 from trilogue.actors.net.tokens import Trust, rights_in
 from trilogue.actors.protocol.errors import DataError, NotAuthorized, ProtocolError, Unavailable, UsageError
@@ -122,18 +123,18 @@ def principal(data: bytes) -> None:
         await asyncio.gather(*map(talk, [*system.known.addresses, system.store_address]))
         assert await system.bodies("closed") == [SECRET]
 
-    def watched(connection: Connection, packed: bytes) -> None:
-        if connection.rights is not None and SECRET in packed and SECRET not in data:
+    def watched(writer: FrameWriter, packed: bytes) -> None:
+        if writer.charge is not None and SECRET in packed and SECRET not in data:
             leaks.append(packed)
-        send_packed(connection, packed)
+        write(writer, packed)
 
     leaks: list[Any] = []
-    send_packed, Connection.send_packed = Connection.send_packed, watched
+    write, FrameWriter.write = FrameWriter.write, watched
     LOOP.set_exception_handler(lambda _, context: leaks.append(context))
     try:
         LOOP.run_until_complete(on_each_port())
     finally:
-        Connection.send_packed = send_packed
+        FrameWriter.write = write
     assert leaks == []
 
 

@@ -117,7 +117,7 @@ class _Watch(Generic[Waiter]):
 
 
 class PatternIndex(Generic[Waiter]):
-    """The watches of one partition, whose last committed frame is `committed`. It must be told of every later commit."""
+    """The watches of one partition, whose last committed frame is `committed`. A watch must not miss a later commit."""
 
     def __init__(self, committed: int) -> None:
         self._committed = committed

@@ -106,8 +106,7 @@ class LogWriter:
         `silent` lists the connected replicas that did not respond to the takeover, as (key, start of the silence in ms).
         """
         self.epoch = record.epoch
-        self.record = record
-        self.version = version
+        self._adopt(record, version)
         self.committed = committed
         self.last_index = tail[-1].frame_index if tail else committed
         self.open_at = self.last_index
@@ -150,6 +149,13 @@ class LogWriter:
             self.propose(pack_records(records), len(records))
             self.open_at = self.last_index
 
+    def _adopt(self, record: PartitionRecord, version: int) -> None:
+        """Go on with a record that the register has confirmed."""
+        self.record = record
+        self.version = version
+        # The fewest copies of any committed frame. Old frames count too, because a retry's ack may be for an old message.
+        self.copies = min([len(one.members) for one in record.ranges])
+
     @property
     def members(self) -> tuple[Replica, ...]:
         """The current replicas."""
@@ -159,11 +165,6 @@ class LogWriter:
     def committed_crc(self) -> int:
         """The header CRC of the last committed frame."""
         return self._committed_crc
-
-    @property
-    def copies(self) -> int:
-        """The fewest copies of any committed frame. Old frames count too, because a retry's ack may be for an old message."""
-        return min([len(one.members) for one in self.record.ranges])
 
     @property
     def machines(self) -> int:
@@ -544,8 +545,7 @@ class LogWriter:
         record = merge if merge is not None else change.record if change is not None else None
         require(record is not None, "a compare-and-set is settled that was never asked for")
         assert record is not None
-        self.record = record
-        self.version = event.version
+        self._adopt(record, event.version)
         inside = {member.key for member in self.members}
         for key in [key for key in self._votes if key not in inside]:
             del self._votes[key]

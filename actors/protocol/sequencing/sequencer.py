@@ -160,6 +160,8 @@ class Sequencer:
         self._waiting_from: list[Source] = []
         self._waiting_sizes: list[int] = []  # an upper bound on each record's size in a frame, in bytes
         self.waiting_bytes = 0
+        self.readable_messages = 0  # how many messages the commits so far have made readable
+        self.cold_runs = 0  # how many runs have needed a lookup, or have added a session to the cache
         self._in_frames: deque[tuple[int, list[tuple[Any, ...]], list[Source]]] = deque()
         self._last_cut = self._committed = committed
         self._cut_records = self._committed_records = 0  # how many records were put into frames, and how many are committed
@@ -519,13 +521,16 @@ class Sequencer:
             refusals.append(refusal)
             return None
         states = self._states
+        was_cached = session in states.hot
         state = states.find(session)
         if state is not None and session not in states.awaited and not (keys and states.lacks(state, keys)):
             if sender_id in state.last_n:
                 return state
             if state.whole:
+                self.cold_runs += not was_cached
                 states.add_sender(session, sender_id)
                 return state
+        self.cold_runs += 1
         size = sum(len(key) for key in keys if key is not None)
         size += sum(sum(map(len, item[column])) for column in (SUBMITTED_BODIES, SUBMITTED_HEADERS) if column < len(item))
         states.park(session, sender_id, source, item, size + MESSAGE_OVERHEAD_BYTES * count + RECORD_OVERHEAD_BYTES, keys)
@@ -647,7 +652,9 @@ class Sequencer:
         readable: list[Run] = []
         sessions = self._states.hot
         in_frames = self._in_frames
-        self._committed = max(upto, self._committed)
+        messages = 0
+        if upto > self._committed:
+            self._committed = upto
         while in_frames and in_frames[0][_FRAME_INDEX] <= upto:
             _, records, sources = in_frames.popleft()
             self._committed_records += len(records)
@@ -661,6 +668,7 @@ class Sequencer:
                     plain = record if len(record) == RUN_FIELDS else record[:RUN_FIELDS]
                     _, session, sender_id, first_n, first_seq, _, _, bodies = plain
                     count = len(bodies)
+                    messages += count
                     sessions[session].committed_seq = first_seq + count - 1
                     ack = (session, sender_id, first_n, count, first_seq, False)
                     readable.append(record)  # type: ignore[arg-type]  # a plain tuple shaped like a Run saves 0.3 µs
@@ -675,6 +683,7 @@ class Sequencer:
                     last_seq = run.first_seq + len(run.bodies) - 1
                     sessions[run.session].committed_seq = last_seq
                     ack = (run.session, run.sender_id, run.first_n, len(run.bodies), run.first_seq, False)
+                    messages += len(run.bodies)
                     readable.append(run)
                 elif kind == ALIAS:
                     alias = Alias._make(record)
@@ -695,6 +704,7 @@ class Sequencer:
             effects += [one for due, one in self._decided if due <= self._committed_records]
             self._decided = [(due, one) for due, one in self._decided if due > self._committed_records]
         if readable:
+            self.readable_messages += messages
             self._tails.extend(readable)
             effects.append(_new(ReadableEffect, (readable,)))
         if self._retries:

@@ -239,15 +239,17 @@ def check_runs(runs: list[Any], limits: Limits) -> bool:
             raise ProtocolError(_UNKNOWN_SHAPE)
         if type(session) is not str or type(sender_id) is not str or type(first_n) is not int or first_n <= 0:
             raise ProtocolError(_UNKNOWN_SHAPE)
-        if type(sent_at_us) is not list or type(bodies) is not list or not len(bodies) == len(sent_at_us) <= run_messages_max:
+        if type(sent_at_us) is not list or type(bodies) is not list:
             raise ProtocolError(_UNKNOWN_SHAPE)
-        if len(bodies) == 1:  # three times as fast as the sets below
+        if not (count := len(bodies)) == len(sent_at_us) <= run_messages_max:
+            raise ProtocolError(_UNKNOWN_SHAPE)
+        if count == 1:  # three times as fast as the sets below
             if type(bodies[0]) is not bytes or type(sent_at_us[0]) is not int:
                 raise ProtocolError(_UNKNOWN_SHAPE)
         elif {*map(type, bodies)} != _BYTES or {*map(type, sent_at_us)} != _INTS:  # An empty run fails here too.
             raise ProtocolError(_UNKNOWN_SHAPE)
         if not is_plain:
-            _check_keys_and_headers(run, len(bodies), limits)
+            _check_keys_and_headers(run, count, limits)
             keyed = True
     return keyed
 

@@ -169,7 +169,7 @@ class StoreState:
         if epoch != fence.epoch or event.writer != fence.writer or epoch == 0:
             text = f"epoch {epoch} does not hold partition {partition}: epoch {fence.epoch} does"
             return [self._not_stored(event, Code.DEPOSED, text)]
-        checked = self._checked(event)
+        checked = self._checked(event, is_append=True)
         effects: list[Effect] = []
         for header, frame in checked:
             index = header.index
@@ -191,12 +191,11 @@ class StoreState:
             effects.append(_new(RespondEffect, (event.source, [STORED, partition, epoch, index, crc], True)))
         return effects
 
-    def _checked(self, event: AppendRequestEvent | BackfillRequestEvent) -> list[tuple[Header, bytes]]:
+    def _checked(self, event: AppendRequestEvent | BackfillRequestEvent, *, is_append: bool) -> list[tuple[Header, bytes]]:
         """Validate all frames and return (header, frame) pairs. Raises `ProtocolError` if a frame does not belong here."""
         log_id = self._log_id
         frame_bytes_max = self._limits.frame_bytes_max
         checked = []
-        is_append = isinstance(event, AppendRequestEvent)
         decode = decode_frame if is_append else header_of  # Backfilled frames may be compacted.
         for frame in event.frames:
             header = decode(frame, frame_bytes_max)
@@ -241,7 +240,7 @@ class StoreState:
         if not state.obeys(event.epoch, event.writer):
             return [self._deposed(event, state)]
         effects: list[Effect] = []
-        for header, frame in sorted(self._checked(event), key=lambda checked: -checked[0].index):
+        for header, frame in sorted(self._checked(event, is_append=False), key=lambda checked: -checked[0].index):
             if (link := state.part_wanted(header)) is None:
                 continue
             part = frame if link == Link.of(header) else clipped(frame, link)

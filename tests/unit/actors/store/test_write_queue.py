@@ -21,7 +21,7 @@ class Rig:
     def __init__(self, monkeypatch, sync_s=0.02, version=10):
         self.now_s, self.sync_s, self.version = 0.0, sync_s, version
         self.disk, self.sent, self.failed, self.threads = [], [], [], set()
-        self.error = None
+        self.error, self.has_more_input = None, False
         self.has_begun, self.may_end = threading.Event(), threading.Event()
         monkeypatch.setattr(write_queue, "monotonic", lambda: self.now_s)
         self.queue = WriteQueue(self, lambda _: None, self.failed.extend)
@@ -47,8 +47,7 @@ class Rig:
         self.sent.append(message)
 
     def frame(self, index):
-        self.queue.add(WriteFrame(0, index, b"%d" % index))
-        self.queue.add(RespondEffect(self, [STORED, 0, 1, index, 7], True))
+        self.queue.execute(self, [WriteFrame(0, index, b"%d" % index), RespondEffect(self, [STORED, 0, 1, index, 7], True)])
 
     async def warm_up(self):
         self.may_end.set()
@@ -81,7 +80,7 @@ async def test_only_slow_syncs_use_a_thread_and_only_new_writers_learn_of_them(m
 async def test_frames_that_arrive_during_a_sync_share_the_next_and_none_is_confirmed_early(monkeypatch):
     rig = Rig(monkeypatch)
     await rig.hold_a_sync()
-    rig.queue.add(RespondEffect(rig, [STORED, 0, 1, 11, 7], True))  # The writer has sent the frame again.
+    rig.queue.execute(rig, [RespondEffect(rig, [STORED, 0, 1, 11, 7], True)])  # The writer has sent the frame again.
     for index in (12, 13):
         await asyncio.sleep(0)
         rig.frame(index)
@@ -99,9 +98,9 @@ async def test_the_loop_waits_for_the_running_sync(monkeypatch, cause):
     await rig.hold_a_sync()
     threading.Timer(0.05, rig.may_end.set).start()
     if cause == "fence":
-        rig.queue.add(WriteFence(0, Fence(2, "w", "h:1")))
+        rig.queue.execute(rig, [WriteFence(0, Fence(2, "w", "h:1"))])
     elif cause == "backlog":
-        rig.queue.add(WriteFrame(0, 12, bytes(16 << 20)))
+        rig.queue.execute(rig, [WriteFrame(0, 12, bytes(16 << 20))])
     elif cause == "hang":
         rig.now_s += 2
         rig.queue.wait_if_hung()
@@ -136,3 +135,25 @@ async def test_a_sync_that_fails_in_the_thread_ends_the_process(monkeypatch):
     rig.may_end.set()
     await until(lambda: reasons, "the process ends")
     assert (reasons, rig.sent) == (["JournalBroken: cannot sync"], [])
+
+
+@pytest.mark.parametrize("company", [None, "another writer", "more input", "a large frame", "a fence"])
+@in_loop
+async def test_only_the_small_frame_of_a_lone_writer_is_written_at_once(monkeypatch, company):
+    rig = Rig(monkeypatch, 3e-4)
+    await rig.warm_up()
+    rig.disk.clear()
+    if company == "another writer":
+        rig.queue.execute(object(), [WriteFrame(1, 1, b"1")])
+    elif company == "a large frame":
+        rig.queue.execute(rig, [WriteFrame(0, 11, bytes(1 << 20))])
+    elif company == "a fence":
+        rig.queue.execute(rig, [WriteFence(0, Fence(2, "w", "h:1"))])
+    elif company == "more input":
+        rig.has_more_input = True
+        rig.frame(11)
+        rig.has_more_input = False
+    rig.frame(12)
+    assert rig.disk == ([] if company else [[b"12"]])
+    await until(lambda: rig.sent[-1] == [STORED, 0, 1, 12, 7], "the frame is confirmed")
+    assert [*map(len, rig.disk)] == [2 if company else 1]

@@ -28,6 +28,9 @@ from trilogue.bench.scenarios.loads.neighbours import OPERATIONS, Footprint, Hea
 QUIET: Final = "quiet"
 CONTROL: Final = "busy-core"
 LOADS: Final = (QUIET, CONTROL, "reads", "pipelined", "large", "new-sessions", "one-way-calls", "bulk")
+"""The order of the results, which programs may rely on."""
+RUNNING_ORDER: Final = (CONTROL, "reads", "pipelined", "bulk", "large", "new-sessions", "one-way-calls")
+"""The one-way calls are last, because they leave the worker a backlog."""
 WORKER_LEAD_S: Final = 4.0
 HEAVY_LEAD_S: Final = 2.0
 REST_S: Final = 3.0
@@ -112,7 +115,7 @@ def _measure(bench: Bench, system: MeasuredSystem, seconds: int) -> list[Beside]
         bench.progress.phase(f"neighbours: {QUIET}")
         alone = run_light()
         rows.append(Beside(QUIET, alone.timings, None, [alone.footprint]))
-        for load in LOADS[1:]:
+        for load in RUNNING_ORDER:
             bench.progress.phase(f"neighbours: {load}")
             bytes_max = min(limits.HEAVY_BYTES_MAX, shutil.disk_usage(system.scratch).free // (2 * target.copies))
             with BenchSubprocess(users.run_heavy, target, names.randbytes(4).hex(), load, bytes_max) as heavy:
@@ -128,7 +131,7 @@ def _measure(bench: Bench, system: MeasuredSystem, seconds: int) -> list[Beside]
     for row in rows:
         for _ in row.footprints:
             row.verdict.add(next(verdicts))
-    return rows
+    return sorted(rows, key=lambda row: LOADS.index(row.load))
 
 
 def _next_report(process: BenchSubprocess, who: str, expected_s: float = 0) -> Any:

@@ -195,7 +195,7 @@ def test_a_forbidden_or_stopped_session_refuses_the_whole_call() -> None:
 
 
 @in_loop
-async def test_more_bytes_than_the_outbox_holds_are_refused_for_good() -> None:
+async def test_more_bytes_than_the_outbox_holds_are_an_invalid_call() -> None:
     large = ("red", bytes(2 << 20))
     async with system() as (client, _):
         for messages in ([large] * 32, itertools.repeat(large)):
@@ -330,7 +330,7 @@ def test_the_sync_client_keeps_the_order_and_counts_each_message() -> None:
 @pytest.mark.guarantee("G4", "G5", "G10")
 @pytest.mark.parametrize("seed", range(6))
 async def test_random_calls_match_a_model_through_refusals_reconnects_and_restarts(seed: int, tmp_path: Path) -> None:
-    """The model is a list for each session. A message whose body ends in "!" is refused for good."""
+    """The model is a list for each session. A message whose body ends in "!" is permanently refused."""
     rng = random.Random(seed)
     model: dict[str, list[bytes]] = {f"room-{k}": [] for k in range(5)}
     posted: dict[str, list[bytes]] = {name: [] for name in model}

@@ -133,6 +133,7 @@ class Client:
         self._file: OutboxOnDisk | None = None
         self._due = Timer(self._expire)  # Fires at the next message deadline.
         self._linger = Timer(self._pump)  # Fires when messages that were delayed for batching must be submitted.
+        self._polled: list[Pacer] = []
         self._tracker = ClientStateTracker(lambda: self._outbox.messages, NOT_OPEN, limits)
         self._parts: ClientParts | None = None
         self._ending: asyncio.Task[None] | None = None  # Closes the client after a restore.
@@ -879,14 +880,20 @@ class Client:
         self._pump()
 
     def _poll_soon(self, pacer: Pacer) -> None:
-        self._loop.call_soon(self._poll, pacer)
+        if not self._polled:
+            self._loop.call_soon(self._poll, self._outbox.messages_added)
+        self._polled.append(pacer)
 
-    def _poll(self, pacer: Pacer) -> None:
+    def _poll(self, added_before: int) -> None:
+        """Ask the pacers that have had a response whether the last iteration of the event loop has ended their delay."""
         self._outbox.save()
-        if pacer.is_ready():
+        added = self._outbox.messages_added
+        polled = self._polled
+        self._polled = [pacer for pacer in polled if not pacer.is_ready(has_outbox_grown=added > added_before)]
+        if self._polled:
+            self._loop.call_soon(self._poll, added)
+        if len(self._polled) < len(polled):
             self._pump()
-        else:
-            self._poll_soon(pacer)
 
     def _pump(self) -> None:
         if self._parts is not None:

@@ -46,6 +46,7 @@ from trilogue.client.direct.unread_counts import Badge
 from trilogue.client.outbox.bulk_input import Keys, read_messages
 from trilogue.client.outbox.deadlines import check_deadline
 from trilogue.client.outbox.outbox import ManyMessages, with_headers
+from trilogue.client.outbox.submit_pacing import PIPELINE_MESSAGES_MIN
 from trilogue.client.ownership import CLOSED
 from trilogue.client.reading.following import OnTrimmed, PatternSubscription
 from trilogue.client.reading.subscriptions import MissedMessages, OnChange, Sessions, Subscription
@@ -118,6 +119,7 @@ class SyncClient:
         self._main: asyncio.Task[None] | None = None  # The main task of the client's thread.
         self._calls: set[Future[Any]] = set()  # Calls that wait for the client's thread.
         self._lock = threading.RLock()  # Reentrant, because a signal handler may call `post` during a `post`.
+        self._senders: set[threading.Thread] = set()  # The threads that are in `send`.
         self._posts: list[_QueuedPost] = []
         self._queued_messages = 0
         self._queued_bytes = 0
@@ -211,9 +213,13 @@ class SyncClient:
         headers: Headers | None = None,
     ) -> Ack:
         """Send a message and wait for its `Ack`. An interrupt only stops the waiting. See `Client.send`."""
-        if threading.current_thread() is self._thread:
+        if (thread := threading.current_thread()) is self._thread:
             raise UsageError(OWN_THREAD)
-        return self.post(session, body, sender=sender, deadline_s=deadline_s, key=key, headers=headers).result()
+        try:
+            self._senders.add(thread)
+            return self.post(session, body, sender=sender, deadline_s=deadline_s, key=key, headers=headers).result()
+        finally:
+            self._senders.discard(thread)
 
     def write(self, session: str, body: bytes, *, n: int, sender: str | None = None, headers: Headers | None = None) -> Ack:
         """Store `body` as message number `n` of the sender, unless that number is taken. See `Client.write`."""
@@ -612,6 +618,8 @@ class SyncClient:
         """Move the queued posts into the outbox. Runs in the client's loop."""
         with self._lock:
             posts, self._posts = self._posts, []
+            # Unless the program is pipelining, a thread may also be waiting for the ack of a post.
+            is_awaited = bool(self._senders) or self._client.waiting + self._queued_messages < PIPELINE_MESSAGES_MIN
             self._queued_messages = self._queued_bytes = 0
             for session, body, sender, future, key, deadline_s, at in posts:
                 if not future.set_running_or_notify_cancel():
@@ -621,8 +629,7 @@ class SyncClient:
                         self._client._enqueue_many(body, sender, future, deadline_s, monotonic() - at)
                         continue
                     queue = self._client._outbox.enqueue(session, body, sender, future, time_ns() // 1000, key)
-                    if queue.flow is not None:
-                        # A thread may be waiting for the ack, so batch as for one `send`.
+                    if is_awaited and queue.flow is not None:
                         queue.flow.pacer.awaited = queue.flow.pacer.awaited or 1
                     if deadline_s is not None:
                         self._client._watch(queue, future, deadline_s, monotonic() - at)

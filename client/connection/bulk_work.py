@@ -6,6 +6,8 @@
    (``protocol.delivery.light_users``). If one has, the client's submissions and its pages of history are each limited by a
    `BulkWindow`. Otherwise nothing is limited.
 3. A SessionActor that is too old for the request, or does not respond, counts as having no light user.
+4. Heavy clients that start together count as light users until they have declared their work. So the limit ends as soon as
+   each partition that reported a light user reports none.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ PAGE_SHARES: Final = 2
 FIRST_LOOK_S: Final = 0.1
 LOOK_S: Final = 0.25
 YIELDS_S: Final = 1.0
-"""How long a client keeps yielding after a partition has last reported a light user."""
+"""How long a client keeps yielding after a partition has reported a light user, if no other response follows."""
 
 
 class BulkWork:
@@ -57,7 +59,7 @@ class BulkWork:
         self._is_watching = False
         self._asking: set[int] = set()  # The logs whose response to BULK is due.
         self._read_at = -inf  # When the last large page arrived.
-        self._yields_until = -inf
+        self._yields_until: dict[int, float] = {}  # By log, for those whose last report was of a light user.
 
     def watch(self) -> None:
         """Start to look at the client's work at intervals, until it has no bulk work left."""
@@ -65,9 +67,9 @@ class BulkWork:
             self._is_watching = True
             self._tasks.spawn(self._watch(), "trilogue-bulk-work")
 
-    def begin_yielding(self) -> None:
-        """Limit bulk work for the next `YIELDS_S`, because a partition has a light user."""
-        self._yields_until = self._loop.time() + YIELDS_S
+    def begin_yielding(self, log: int) -> None:
+        """Limit bulk work for the next `YIELDS_S`, because the log's partition has a light user."""
+        self._yields_until[log] = self._loop.time() + YIELDS_S
         self._set_yielding(True)
         self.watch()
 
@@ -105,7 +107,8 @@ class BulkWork:
                 for log in (self._routes.writers.keys() & layout.logs) - self._asking:
                     self._asking.add(log)
                     self._tasks.spawn(self._declare(log), "trilogue-bulk")
-            is_yielding = now < self._yields_until
+            self._yields_until = {log: until for log, until in self._yields_until.items() if now < until}
+            is_yielding = bool(self._yields_until)
             self._set_yielding(is_yielding)
             if not is_bulk and not is_yielding and not self._asking:
                 self._is_watching = False
@@ -115,13 +118,17 @@ class BulkWork:
     async def _declare(self, log: int) -> None:
         # The declaration must use the link if there is one, because that connection would otherwise count as a light user.
         connection = self._connection_of(log)
+        reported = self._yields_until.get(log)  # A notification may arrive together with the response, and is then newer.
         with contextlib.suppress(TrilogueError, Refused):
             if connection is not None:
                 has_light_user = await connection.request(MessageType.BULK)
             else:
                 has_light_user = await self._routes.ask(self._routes.writers[log].address, MessageType.BULK)
             if has_light_user is True:
-                self.begin_yielding()
+                self.begin_yielding(log)
+            elif reported is not None and self._yields_until.get(log) == reported:
+                del self._yields_until[log]
+                self._set_yielding(bool(self._yields_until))
         self._asking.discard(log)
 
     def _set_yielding(self, is_yielding: bool) -> None:

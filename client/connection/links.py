@@ -554,7 +554,7 @@ class PartitionLink:
             case MessageType.AWAIT_AGAIN:
                 self.has_dropped_waits = True
             case MessageType.LIGHT_USER:
-                self._links.bulk.begin_yielding()
+                self._links.bulk.begin_yielding(self.log)
             case MessageType.OPEN:
                 _, log, epoch, _, self.body_bytes_max = message
                 self._on_open(connection, log, epoch)

@@ -102,6 +102,7 @@ class Outbox:
         self.dirty: list[SenderQueue] = []
         self.messages = 0
         self.bytes = 0
+        self.messages_settled = 0  # All that have ever left the outbox.
         self.refusal: TrilogueError | None = None  # If set, new messages are refused with this error.
         self.trouble = ""  # The reason why saving currently fails, or "".
         self.rights: Callable[[], Rights | None] = lambda: None  # Returns the rights of the client's token.
@@ -496,9 +497,15 @@ class Outbox:
         for queue in self.queues.values() if queues is None else queues:
             if queue.bodies:
                 flush.queues_left += 1
+                queue.urgent_n = queue.next_n - 1
                 queue.flushes = [*(queue.flushes or ()), (queue.next_n - 1 + queue.shift, flush)]
         if not flush.queues_left:
             flush.passed()
+
+    @property
+    def messages_added(self) -> int:
+        """The number of messages that have ever been enqueued."""
+        return self.messages_settled + self.messages
 
     @property
     def given_up(self) -> int:

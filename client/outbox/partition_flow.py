@@ -58,7 +58,7 @@ from trilogue.client.outbox.bulk_posts import PositionWaiter, ack_run
 from trilogue.client.outbox.bulk_window import BulkWindow, cost_bytes
 from trilogue.client.outbox.heads import Heads
 from trilogue.client.outbox.sender_queue import GIVEN_UP_BEFORE, MESSAGE_OVERHEAD_BYTES, SenderQueue, SubmitOutcome, Waiter
-from trilogue.client.outbox.submit_pacing import Pacer
+from trilogue.client.outbox.submit_pacing import FLOOD_RUNS_MAX, PIPELINE_MESSAGES_MIN, Pacer
 
 Submission = tuple[list[list[Any]], list[list[Any]]]
 """The runs for SUBMIT, and the numbers for GIVE_UP."""
@@ -81,6 +81,7 @@ class FlowOwner(Protocol):
     heads: Heads
     messages: int
     bytes: int
+    messages_settled: int
     drainers: list[Waiter]
     new_pacer: Callable[[], Pacer]
     window: BulkWindow
@@ -119,6 +120,7 @@ class PartitionFlow:
         self._outbox = outbox
         self._limits = outbox.limits
         self.pacer = outbox.new_pacer()
+        self.pacer.sharing_partitions = self._sharing_partitions
         self.response_time = ResponseTime()  # Of the writes since the last OPEN.
         self._unanswered_at = inf  # The first submission of what has been resubmitted since the last ack.
         self._resubmits_at = -inf  # When the rates of rule 3 allow the next resubmission.
@@ -195,6 +197,19 @@ class PartitionFlow:
         if runs:
             self.pacer.submitted(now, len(runs), has_waiting=bool(self.waiting))
         return (runs, given_up) if runs or given_up else None
+
+    def _sharing_partitions(self) -> int:
+        """Return the number of partitions with waiting messages, or 1 if the pacer must not extend its delay for them."""
+        outbox = self._outbox
+        if outbox.messages < PIPELINE_MESSAGES_MIN or len(self.waiting) >= FLOOD_RUNS_MAX:
+            return 1
+        if any(queue.urgent_n > queue.submitted_n for queue in self.waiting):
+            return 1
+        messages = sum(queue.saved - queue.sent for queue in self.waiting)
+        size = sum(queue.saved_bytes - queue.sent_bytes for queue in self.waiting)
+        if cost_bytes(messages, size) >= self._limits.submit_bytes_max:
+            return 1
+        return sum(bool(flow.waiting) for flow in outbox.flows.values())
 
     def _take_share(self, messages_left: int, bytes_left: int, now: float) -> Submission | None:
         """Like `take`, within the window."""
@@ -446,7 +461,7 @@ class PartitionFlow:
             self._unanswered_at = inf
             if outbox.window.is_on:
                 outbox.window.responded(now, now - oldest, is_limiting=any(flow.waiting for flow in outbox.flows.values()))
-        self.pacer.responded(len(runs), has_waiting=bool(self.waiting))
+        self.pacer.responded(len(runs), has_waiting=bool(self.waiting), is_outbox_empty=not outbox.messages)
         if len(heads) > outbox.heads.half:
             outbox.heads.bound()
         if outbox.drainers:
@@ -614,6 +629,7 @@ class PartitionFlow:
         self.in_flight_bytes -= sent_bytes - queue.sent_bytes
         outbox = self._outbox
         outbox.messages -= messages
+        outbox.messages_settled += messages
         outbox.bytes -= size
         if queue.batches:
             outbox.settled(queue)

@@ -143,6 +143,7 @@ class SenderQueue:
         "times",
         "tried_at",
         "tries",
+        "urgent_n",
         "watched",
     )
 
@@ -155,6 +156,7 @@ class SenderQueue:
         self.first_n = first_n  # The lowest unsettled number. It belongs to bodies[0].
         self.shift = 0
         self.submitted_n = first_n - 1
+        self.urgent_n = 0  # The last message that has a deadline, or that a `flush` waits for.
         self.retried_n = 0  # Messages up to this number may have been submitted more than once.
         self.bodies: list[Content] = []
         self.has_headers = False  # True once a message of this queue has had headers.
@@ -194,6 +196,7 @@ class SenderQueue:
         self.refusals = {n - before: error for n, error in self.refusals.items()}
         self.first_n = 1
         self.submitted_n = 0
+        self.urgent_n = 0
         self.retried_n = 0
 
     @property

@@ -5,7 +5,8 @@ For the client, the SessionActor and the stores, an extra submission costs far m
 1. An idle client submits at once.
 2. While a submission has no response, new messages accumulate.
 3. After the response, messages keep accumulating until an iteration of the event loop adds none. The ack wakes several callers,
-   and this lets their next messages share one submission. A program that posts without pause gets large submissions.
+   and this lets their next messages share one submission. A program that posts without pause gets large submissions. Unless a
+   caller of `send` is waiting, a message for any partition counts, because a program's posts are spread over all of them.
 4. The delay ends at most `post_linger_s` after the previous submission. If a caller of `send` is waiting, the limit is
    `send_linger_s` instead.
 5. Callers of durable actors are woken by their results, not by the ack. So after a submission with such calls, rules 2 and 3
@@ -19,6 +20,10 @@ For the client, the SessionActor and the stores, an extra submission costs far m
    again whenever they are woken stay in one submission, because two groups would wait for each other's syncs.
 8. Otherwise, `GROUP_CALLERS_MIN` waiting callers are worth a submission of their own, and twice as many are divided if nothing
    is in flight. The client, the SessionActor and the worker then work on different groups at the same time.
+9. A client with `PIPELINE_MESSAGES_MIN` messages in its outbox is *pipelining*. With one submission to each partition per
+   `post_linger_s`, each further partition would make them all smaller. So the delay of a submission that is not full lasts
+   `post_linger_s` for each partition with waiting messages, up to `PARTITIONS_COUNTED_MAX`. This extension does not apply
+   to a `send`, to a message with a deadline, or to one that a `flush` waits for.
 """
 
 from __future__ import annotations
@@ -30,6 +35,8 @@ from typing import Final
 RESULT_ROUND_TRIPS: Final = 4
 FLOOD_RUNS_MAX: Final = 1_500
 GROUP_CALLERS_MIN: Final = 96
+PIPELINE_MESSAGES_MIN: Final = 256
+PARTITIONS_COUNTED_MAX: Final = 16
 INDEPENDENCE_MIN: Final = 8  # A submission with a late send adds two to the evidence, and any other subtracts one.
 
 
@@ -41,13 +48,17 @@ class Pacer:
     - `submit_at(time)` schedules an attempt to submit.
     - `poll(pacer)` makes the client call `is_ready` after each loop iteration, and submit once that returns True.
 
-    The outbox sets `has_grown` when it adds messages. It counts those that come from `send` in `awaited`.
+    The outbox sets `has_grown` when it adds messages. It counts those that come from `send` in `awaited`. The flow sets
+    `sharing_partitions`, which returns how many partitions count for rule 9, or 1 if that rule does not apply.
     """
 
     __slots__ = (
+        "_extended_until",
+        "_had_only_posts",
         "_has_late_send",
         "_has_several_callers",
         "_independence",
+        "_is_idle_for_sends",
         "_is_polled",
         "_poll",
         "_post_linger_s",
@@ -63,6 +74,7 @@ class Pacer:
         "awaited",
         "has_grown",
         "pace_s",
+        "sharing_partitions",
     )
 
     def __init__(
@@ -79,6 +91,8 @@ class Pacer:
         self._submitted_at = -inf  # Time of the previous submission, from which the batching delay is measured.
         self._has_several_callers = False
         self._is_polled = False
+        self._had_only_posts = False  # True if no caller of `send` waited for the last submission.
+        self._is_idle_for_sends = False  # True while only the posts to other partitions keep the delay from ending (rule 3).
         self.has_grown = False
         self.awaited = 0
         self._round = 0  # A round is one submission with its results (rule 5).
@@ -89,6 +103,8 @@ class Pacer:
         self.pace_s = 0.0  # That of the last ack, or 0 if it had none (rule 7).
         self._independence = 0
         self._has_late_send = False
+        self.sharing_partitions: Callable[[], int] = lambda: 1
+        self._extended_until = -inf  # When to check again whether rule 9 extends the delay.
 
     def runs_max(self, *, is_idle: bool) -> float:
         """Return the maximum number of runs in the next submission. `is_idle` means that no message is in flight."""
@@ -98,7 +114,7 @@ class Pacer:
 
     def delays(self, now: float) -> bool:
         """Return whether waiting messages must be held back for now. If so, schedule another attempt to submit them."""
-        if self.awaited >= GROUP_CALLERS_MIN and not self.pace_s:
+        if self.awaited and (self._is_idle_for_sends or (self.awaited >= GROUP_CALLERS_MIN and not self.pace_s)):
             return False
         due = self._submitted_at + (self._send_linger_s if self.awaited else self._post_linger_s)
         if self._results_until > now:
@@ -109,6 +125,8 @@ class Pacer:
             self._has_late_send |= now >= paced and not may_be_woken
             if self._independence >= INDEPENDENCE_MIN:
                 due = min(due, paced)
+        if now >= due > -inf and not self.awaited:
+            due = self._extended(now)
         if now >= due:
             if due > -inf:
                 self.release()
@@ -116,6 +134,13 @@ class Pacer:
             return False
         self._submit_at(due)
         return True
+
+    def _extended(self, now: float) -> float:
+        """Apply rule 9 to a delay that has otherwise ended. Counting is costly, so it happens once per `post_linger_s`."""
+        if now >= self._extended_until:
+            ends_at = self._submitted_at + self._post_linger_s * min(self.sharing_partitions(), PARTITIONS_COUNTED_MAX)
+            self._extended_until = min(now + self._post_linger_s, ends_at)
+        return self._extended_until
 
     def submitted(self, now: float, runs: int, *, has_waiting: bool) -> None:
         """Record a submission of this many runs. The next delay begins once all runs that are due have been submitted."""
@@ -126,6 +151,9 @@ class Pacer:
         if self._post_linger_s and (not has_waiting or self.runs_max(is_idle=False) <= 0):
             self._submitted_at = self._round_began = now
             self._runs_left = inf
+            self._extended_until = -inf
+            self._had_only_posts = not self.awaited
+            self._is_idle_for_sends = False
             self.awaited = 0
 
     def submits_alone(self, now: float) -> bool:
@@ -137,16 +165,20 @@ class Pacer:
             if self._has_several_callers or self._results_until > now:
                 return False
             self._submitted_at = self._round_began = now
+            self._had_only_posts = self._is_idle_for_sends = False
         return True
 
-    def responded(self, runs: int, *, has_waiting: bool) -> None:
+    def responded(self, runs: int, *, has_waiting: bool, is_outbox_empty: bool = True) -> None:
         """Record that the SessionActor has acked `runs` runs, and that their callers were woken."""
         if self._results_due:
             self._submitted_at = -inf
             if has_waiting:
                 self._submit_at(self._results_until)
-        else:
+        elif has_waiting or is_outbox_empty or not self._had_only_posts:
             self._wake(runs, has_waiting)
+        else:
+            self._is_idle_for_sends = True
+            self._wake(runs, True)
 
     def expects_result(self, now: float) -> int:
         """Record that an acked message is a call whose caller still waits. Pass the return value to `got_result`."""
@@ -175,9 +207,9 @@ class Pacer:
             self.has_grown = False
             self._poll(self)
 
-    def is_ready(self) -> bool:
+    def is_ready(self, *, has_outbox_grown: bool = False) -> bool:
         """Return whether to submit now. Call this once per event loop iteration after a response."""
-        if self.has_grown:
+        if self.has_grown or (has_outbox_grown and not self.awaited):
             self.has_grown = False
             return False
         self.release()
@@ -190,3 +222,4 @@ class Pacer:
         self._results_until = -inf
         self._results_due = 0
         self._runs_left = inf
+        self._is_idle_for_sends = False

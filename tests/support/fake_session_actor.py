@@ -243,7 +243,7 @@ class FakeSessionActor:
         match message:
             case [MessageType.SUBMIT, runs]:
                 self.submitter = connection
-                self._submit(connection, runs)
+                self.submit(connection, runs)
             case [MessageType.GIVE_UP, numbers]:
                 known = {(s, i, n): self.cluster.numbers(s, i).get(n) for s, i, n in numbers}
                 self.cluster.skips |= {number for number, seq in known.items() if seq is None}
@@ -327,7 +327,7 @@ class FakeSessionActor:
     def _head(self, session: str) -> int:
         return self.answer_head(session, len(self.cluster.sessions.get(session, [])))
 
-    def _submit(self, connection: Connection, runs: list[list[Any]]) -> None:
+    def submit(self, connection: Connection, runs: list[list[Any]]) -> None:
         acks: list[list[Any]] = []
         refusals: list[list[Any]] = []
         for session, sender_id, first_n, _, bodies, *keys in runs:

@@ -85,6 +85,23 @@ async def test_the_window_is_lifted_when_the_light_user_has_left():
         actors[0].release()
 
 
+@pytest.mark.parametrize("remaining", [[], [1]])
+@in_loop
+async def test_the_window_is_lifted_by_the_next_report_if_no_partition_has_a_light_user_any_more(remaining):
+    async with systems({}) as (client, actors):
+        for actor in actors:
+            actor.has_light_user = True
+        await begin_bulk_work(client, actors)
+        actors[0].holding = True
+        for _ in range(2000):
+            client.post(ROOMS[0], b"")
+        for partition, actor in enumerate(actors):
+            actor.has_light_user = partition in remaining
+        await asyncio.sleep(0.4)
+        assert (sum(submitted(actors[0])) == 2000) == (not remaining)
+        actors[0].release()
+
+
 @in_loop
 async def test_a_heavy_client_yields_as_soon_as_it_is_notified_of_a_light_user():
     async with systems({}) as (client, actors):

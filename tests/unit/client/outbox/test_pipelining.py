@@ -1,0 +1,128 @@
+"""A pipelining client's submissions do not shrink as partitions are added, and nothing urgent waits longer for that."""
+
+import asyncio
+import contextlib
+import itertools
+from statistics import median
+
+import pytest
+
+from fake_session_actor import in_loop, systems, until
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.ids import partition_of
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.client import Limits
+
+LINGER_S = 0.002
+"""An iteration of the virtual loop takes 10 µs, so a program that posts in each one makes 200 messages in this time."""
+QUICK = Limits(post_linger_ms=2, send_linger_ms=1)
+
+
+def rooms(partitions, each=8):
+    names = [f"room-{k}" for k in range(40 * partitions * each)]
+    own = [[name for name in names if partition_of(name, partitions) == partition][:each] for partition in range(partitions)]
+    return [name for row in zip(*own, strict=True) for name in row]
+
+
+def sizes(actors):
+    return [sum(len(run[4]) for run in runs) for actor in actors for _, runs in actor.received(MessageType.SUBMIT)]
+
+
+def acks_at_once(actors):
+    """The fake's own bookkeeping is too slow for thousands of messages."""
+    for actor in actors:
+
+        def ack(connection, runs, actor=actor):
+            acks = [[session, sender_id, n, len(bodies), n, False] for session, sender_id, n, _, bodies in runs]
+            connection.send([MessageType.ACKED, actor.epoch, 3, acks, 1])
+
+        actor.submit = ack
+
+
+async def post_steadily(client, names, count, burst=2, body=b""):
+    for number, name in zip(range(count), itertools.cycle(names)):
+        client.post(name, body)
+        if number % burst == 0:
+            await asyncio.sleep(0)
+
+
+async def usual_size(partitions, count, limits=QUICK, **posting):
+    async with systems({}, partitions, limits=limits) as (client, actors):
+        acks_at_once(actors)
+        names = rooms(partitions)
+        await asyncio.gather(*(client.send(name, b"") for name in names))
+        for actor in actors:
+            actor.heard.clear()
+        await post_steadily(client, names, count, **posting)
+        await client.flush()
+        assert sum(sizes(actors)) == count
+        return median(size for size in sizes(actors) for _ in range(size))
+
+
+@pytest.mark.parametrize("burst", [2, 6])
+@pytest.mark.parametrize("partitions", [3, 12])
+@in_loop
+async def test_submissions_are_as_large_with_many_partitions_as_with_one(partitions, burst):
+    count = 800 * burst
+    assert await usual_size(partitions, partitions * count, burst=burst) >= 0.9 * await usual_size(1, count, burst=burst)
+
+
+@in_loop
+async def test_a_full_submission_does_not_wait_for_the_other_partitions():
+    limits = Limits(post_linger_ms=2, send_linger_ms=1, submit_bytes_max=64 * 1024)
+    assert 128 <= await usual_size(12, 12_000, limits) < 200
+
+
+@contextlib.asynccontextmanager
+async def flooded(partitions):
+    """Yield a client that posts in every iteration, just after a large submission to the first partition."""
+    async with systems({}, partitions, limits=QUICK) as (client, actors):
+        acks_at_once(actors)
+        names = rooms(partitions)
+        await asyncio.gather(*(client.send(name, b"") for name in names))
+        flood = asyncio.ensure_future(post_steadily(client, names, 20_000))
+        for _ in range(5_000):
+            await asyncio.sleep(0)
+            if sizes(actors[:1])[-1] > 100:
+                break
+        else:
+            pytest.fail("no large submission was made")
+        yield client
+        flood.cancel()
+
+
+URGENT = {
+    "send": lambda client, name: client.send(name, b""),
+    "deadline": lambda client, name: client.post(name, b"", deadline_s=5),
+    "flush": lambda client, _: client.flush(),
+}
+
+
+@pytest.mark.parametrize("kind", URGENT)
+@in_loop
+async def test_what_is_urgent_waits_no_longer_with_many_partitions(kind):
+    async with flooded(12) as client:
+        clock = asyncio.get_running_loop().time
+        began = clock()
+        await URGENT[kind](client, rooms(12)[0])
+        assert clock() - began < 1.5 * LINGER_S
+
+
+@in_loop
+async def test_the_delay_is_bounded_however_many_partitions_there_are():
+    async with flooded(24) as client:
+        clock = asyncio.get_running_loop().time
+        began = clock()
+        await client.post(rooms(24)[0], b"")
+        assert 8 * LINGER_S < clock() - began < 17 * LINGER_S
+
+
+@in_loop
+async def test_a_backlog_is_submitted_as_soon_as_the_program_pauses():
+    async with systems({}, 12) as (client, actors):
+        acks_at_once(actors)
+        clock = asyncio.get_running_loop().time
+        await post_steadily(client, rooms(12), 3_000)
+        paused = clock()
+        await until(lambda: not client.waiting, "all are acked")
+        assert clock() - paused < DEFAULT_LIMITS.post_linger_ms / 1000 / 2

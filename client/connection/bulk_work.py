@@ -8,6 +8,8 @@
 3. A SessionActor that is too old for the request, or does not respond, counts as having no light user.
 4. Heavy clients that start together count as light users until they have declared their work. So the limit ends as soon as
    each partition that reported a light user reports none.
+5. A partition without a light user notifies an open link when one appears. That declaration only needs renewing, every
+   `RENEW_S`. With many partitions, more frequent ones would outnumber the submissions.
 """
 
 from __future__ import annotations
@@ -33,6 +35,7 @@ PAGES_TARGET_S: Final = 0.016  # Longer than for writes, because no ack waits fo
 PAGE_SHARES: Final = 2
 FIRST_LOOK_S: Final = 0.1
 LOOK_S: Final = 0.25
+RENEW_S: Final = 1.0
 YIELDS_S: Final = 1.0
 """How long a client keeps yielding after a partition has reported a light user, if no other response follows."""
 
@@ -58,6 +61,7 @@ class BulkWork:
         self._page_turns = asyncio.Semaphore(PAGE_SHARES)
         self._is_watching = False
         self._asking: set[int] = set()  # The logs whose response to BULK is due.
+        self._renews_at: dict[Connection, float] = {}  # For the links of rule 5.
         self._read_at = -inf  # When the last large page arrived.
         self._yields_until: dict[int, float] = {}  # By log, for those whose last report was of a light user.
 
@@ -103,15 +107,18 @@ class BulkWork:
             now = self._loop.time()
             is_bulk = cost_bytes(self._outbox.messages, self._outbox.bytes) >= BULK_BYTES or self._read_at > looked_at
             looked_at = now
+            self._renews_at = {connection: at for connection, at in self._renews_at.items() if now < at}
             if is_bulk and (layout := self._routes.layout) is not None:
                 for log in (self._routes.writers.keys() & layout.logs) - self._asking:
-                    self._asking.add(log)
-                    self._tasks.spawn(self._declare(log), "trilogue-bulk")
+                    if log in self._yields_until or self._connection_of(log) not in self._renews_at:
+                        self._asking.add(log)
+                        self._tasks.spawn(self._declare(log), "trilogue-bulk")
             self._yields_until = {log: until for log, until in self._yields_until.items() if now < until}
             is_yielding = bool(self._yields_until)
             self._set_yielding(is_yielding)
             if not is_bulk and not is_yielding and not self._asking:
                 self._is_watching = False
+                self._renews_at.clear()
                 return
             await asyncio.sleep(LOOK_S)
 
@@ -121,6 +128,7 @@ class BulkWork:
         reported = self._yields_until.get(log)  # A notification may arrive together with the response, and is then newer.
         with contextlib.suppress(TrilogueError, Refused):
             if connection is not None:
+                self._renews_at[connection] = self._loop.time() + RENEW_S - LOOK_S / 2
                 has_light_user = await connection.request(MessageType.BULK)
             else:
                 has_light_user = await self._routes.ask(self._routes.writers[log].address, MessageType.BULK)

@@ -16,7 +16,7 @@ from collections.abc import Collection, Hashable
 from typing import Any, Final
 
 LIGHT_S: Final = 10.0
-BULK_S: Final = 2.0
+BULK_S: Final = 4.0
 
 
 class LightUsers:

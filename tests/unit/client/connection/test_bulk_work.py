@@ -102,6 +102,19 @@ async def test_the_window_is_lifted_by_the_next_report_if_no_partition_has_a_lig
         actors[0].release()
 
 
+@pytest.mark.parametrize(("has_light_user", "declarations"), [(False, 5), (True, 20)])
+@in_loop
+async def test_a_linked_partition_is_asked_often_only_while_it_has_a_light_user(has_light_user, declarations):
+    async with systems({}) as (client, actors):
+        actors[0].has_light_user = has_light_user
+        actors[0].holding = True
+        for _ in range(300):
+            client.post(ROOMS[0], b"")
+        await asyncio.sleep(5)
+        assert [len(actor.received(MessageType.BULK)) for actor in actors] == [declarations, 20]
+        actors[0].release()
+
+
 @in_loop
 async def test_a_heavy_client_yields_as_soon_as_it_is_notified_of_a_light_user():
     async with systems({}) as (client, actors):

@@ -570,7 +570,7 @@ class PartitionLink:
     def _on_open(self, connection: Connection, log: int, epoch: int) -> None:
         if log != self.log:
             self.leave(connection, f"{connection.peer} has partition {partition_number(log)} now")
-        elif not self.flow.opened(epoch):
+        elif not self.flow.opened(self._loop.time(), epoch):
             self.leave(connection, f"{connection.peer} has lost partition {self.partition} to epoch {self.flow.epoch}")
         else:
             if self._route is None or epoch > self._route.epoch:  # Trust the epoch that the SessionActor itself reports.
@@ -591,10 +591,11 @@ class PartitionLink:
             return
         self._routes.dialer.answered()
         self._set_trouble(f"it waits: {text}")
-        self.flow.closed()
         if readable:
+            self.flow.paused()
             self._readable.set()
         else:
+            self.flow.closed()
             self._readable.clear()
         self._watch()
 
@@ -655,7 +656,7 @@ class PartitionLink:
 
     def _may_have_moved(self, now: float) -> bool:
         """Whether the connection has been quiet long enough to check if the partition has moved."""
-        if self.flow.in_flight_messages or self._requests:
+        if (self.flow.in_flight_messages and self.flow.is_open) or self._requests:
             return now - self._heard_at >= self.flow.response_time.patience_s(self._check_s, self._tick_s)
         return self._is_pinged and (not self.flow.is_open or now - self._pinged_at >= self._check_s)
 

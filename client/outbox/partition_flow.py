@@ -7,7 +7,8 @@ Pure: events are method calls that receive `now`, and `PartitionFlow.take` retur
    saved once its commit returns. A message with an `Attachment` also waits, each time, until that is in the system.
 2. A *submission* is one request that carries messages to a SessionActor. Nothing is submitted before the SessionActor sends
    OPEN, or if the SessionActor's epoch is below the highest epoch seen. After each OPEN, a queue restarts from its lowest
-   unsettled number.
+   unsettled number. The exception is a *pause*, in which the SessionActor only waits for a store, and keeps what it has got.
+   Repeating that would add to the load that has often caused the wait.
 3. An unacked queue is resubmitted after 1, 3, 5, 5 … seconds, and any outcome resets this backoff. The delay restarts with each
    ack of a submission that was sent before the queue's own. Acks of later submissions do not restart it. Such acks can arrive
    first, because the SessionActor handles cached sessions ahead of sessions that it must look up. While acks are slow, the
@@ -108,6 +109,7 @@ class PartitionFlow:
         self.log = log
         self.queues: dict[tuple[str, str], SenderQueue] = {}  # By (session, sender_id).
         self.is_open = False
+        self._is_paused = False
         self.takes_headers = True  # False while the SessionActor is too old for headers.
         self.was_restored = False  # True if the system has ever been restored from a backup.
         self.epoch = 0  # The highest epoch seen.
@@ -153,8 +155,11 @@ class PartitionFlow:
 
     # ------------------------------------------------------------------ connection state
 
-    def opened(self, epoch: int) -> bool:
+    def opened(self, now: float, epoch: int) -> bool:
         """Handle an OPEN for `epoch`. Return False if the epoch is stale, which means that the partition has moved."""
+        if self._is_paused and epoch == self.epoch:
+            self._resume(now)
+            return True
         self.closed()
         if epoch < self.epoch:
             return False
@@ -165,9 +170,29 @@ class PartitionFlow:
         self.is_open = True
         return True
 
-    def closed(self) -> None:
-        """Pause after a lost connection or a WAITING message. Unsettled messages are resubmitted after the next OPEN."""
+    def paused(self) -> None:
+        """Handle a WAITING message of an open partition. What is in flight stays so (rule 2)."""
         self.is_open = False
+        self._is_paused = True
+
+    def _resume(self, now: float) -> None:
+        """End a pause. Refused messages are resubmitted at once, and the retry delays of the others restart."""
+        self.is_open = True
+        self._is_paused = False
+        self._unanswered_at = inf
+        self.pacer.release()
+        for queue in self._watched:
+            queue.tried_at = now
+            queue.tries = 0
+            if queue.held:
+                queue.held = False
+                queue.back_to = 0
+                self._rewind(queue, queue.first_n)
+                self.ready(queue)
+
+    def closed(self) -> None:
+        """Handle a lost connection, or a partition that is not open. Unsettled messages are resubmitted after the next OPEN."""
+        self.is_open = self._is_paused = False
         self.response_time = ResponseTime()
         self._unanswered_at = inf
         self._resubmits_at = -inf
@@ -457,7 +482,8 @@ class PartitionFlow:
                     break
                 acks.pop()
             acks.append((oldest, now))
-            self.response_time.note(now - (oldest if oldest < self._unanswered_at else self._unanswered_at))
+            if self.is_open:  # The length of a pause says nothing about later responses.
+                self.response_time.note(now - (oldest if oldest < self._unanswered_at else self._unanswered_at))
             self._unanswered_at = inf
             if outbox.window.is_on:
                 outbox.window.responded(now, now - oldest, is_limiting=any(flow.waiting for flow in outbox.flows.values()))

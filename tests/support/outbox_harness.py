@@ -51,7 +51,7 @@ class OutboxHarness:
         self.outbox = outbox or Outbox(limits, lambda: f"{next(ids):032x}", lambda: None)
         self.outbox.route(partitions=1)
         self.flow = self.outbox.flow(0)
-        self.flow.opened(1)
+        self.flow.opened(0.0, 1)
 
     def post(self, *bodies: bytes, session: str = "red", sender: str = "ann") -> list[Caller]:
         callers = [Caller() for _ in bodies]

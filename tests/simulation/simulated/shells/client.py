@@ -319,14 +319,16 @@ class ClientProcess(Process):
         self.world.client_network.answered(self)
         match message:
             case [MessageType.OPEN, 0, epoch, _, _]:
-                if not self.flow.opened(epoch):
+                if not self.flow.opened(self.world.now / SCALE, epoch):
                     self.world.count("client: an old epoch is left")
                     link.close(self)
                     return
                 self._subscribe_all()
-            case [MessageType.WAITING, partition, _, _]:
+            case [MessageType.WAITING, partition, _, readable]:
                 if partition != 0:
                     link.close(self)
+                elif readable:
+                    self.flow.paused()
                 else:
                     self.flow.closed()
             case [MessageType.ACKED, epoch, copies, runs, machines]:

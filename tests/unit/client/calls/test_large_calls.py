@@ -224,7 +224,7 @@ async def test_arguments_are_written_again_after_an_outage_that_outlasts_their_l
     later_us = large_calls.wall_us() + LEASE_S * 1_000_000
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(large_calls, "wall_us", lambda: later_us)
-        flow.opened(flow.epoch)
+        flow.opened(0.0, flow.epoch)
         parts.links.pump()
         await call
     assert await stored_sizes(system) == [SIZE]

@@ -109,19 +109,50 @@ def test_the_client_resends_from_the_lowest_unacked_n_when_the_partition_reopens
     bench.flow.closed()
     bench.post(b"4")
     assert bench.submitted() == []
-    assert bench.flow.opened(2)
+    assert bench.flow.opened(0.0, 2)
     assert bench.submitted() == [(bench.queue.sender_id, 2, [b"2", b"3", b"4"])]
+
+
+def test_after_a_wait_for_a_store_only_new_messages_are_submitted_and_the_retry_delay_restarts() -> None:
+    bench = OutboxHarness()
+    callers = bench.post(b"1", b"2")
+    bench.submitted()
+    bench.flow.paused()
+    callers += bench.post(b"3")
+    bench.ack(1, 1, 1, now=20.0)
+    assert bench.submitted(now=20.0) == []
+    assert bench.flow.opened(30.0, 1)
+    bench.flow.retry(30.5)
+    assert [bodies for _, _, bodies in bench.submitted(now=30.5)] == [[b"3"]]
+    bench.flow.retry(31.5)
+    assert [bodies for _, _, bodies in bench.submitted(now=31.5)] == [[b"2", b"3"]]
+    bench.ack(2, 2, 2, now=31.6)
+    assert seqs(callers) == [1, 2, 3]
+
+
+@pytest.mark.parametrize("event", ["refused", "disconnected", "new epoch"])
+def test_after_a_wait_for_a_store_whatever_the_session_actor_lacks_is_submitted_at_once(event: str) -> None:
+    bench = OutboxHarness()
+    bench.post(b"1", b"2")
+    bench.submitted()
+    bench.flow.paused()
+    if event == "refused":
+        bench.refuse(1, 2, Code.FULL, now=0.1)
+    elif event == "disconnected":
+        bench.flow.closed()
+    assert bench.flow.opened(0.2, 2 if event == "new epoch" else 1)
+    assert [bodies for _, _, bodies in bench.submitted(now=0.2)] == [[b"1", b"2"]]
 
 
 @pytest.mark.guarantee("G9")
 def test_acks_and_partition_open_notices_from_an_older_epoch_are_ignored() -> None:
     bench = OutboxHarness()
     callers = bench.post(b"1")
-    bench.flow.opened(5)
+    bench.flow.opened(0.0, 5)
     bench.submitted()
     bench.ack(1, 1, 1, epoch=4)
     assert seqs(callers) == [None]
-    assert not bench.flow.opened(4)
+    assert not bench.flow.opened(0.0, 4)
     assert bench.submitted() == []
 
 
@@ -131,7 +162,7 @@ def test_a_buffered_out_of_order_ack_is_dropped_when_the_epoch_changes() -> None
     callers = bench.post(b"1", b"2")
     bench.submitted()
     bench.ack(2, 1, 2)
-    bench.flow.opened(2)
+    bench.flow.opened(0.0, 2)
     assert [n for _, n, _ in bench.submitted()] == [1]
     bench.ack(1, 1, 1, epoch=2)
     assert seqs(callers) == [1, None]
@@ -227,7 +258,7 @@ def test_a_permanently_refused_message_is_never_resubmitted() -> None:
     bench.submitted()
     bench.refuse(2, 1, Code.MESSAGE_TOO_LARGE, 2)
     bench.flow.closed()
-    bench.flow.opened(2)
+    bench.flow.opened(0.0, 2)
     sender_id = bench.queue.sender_id
     assert bench.submitted() == [(sender_id, 1, [b"1"]), ("give up", 2, []), (sender_id, 3, [b"3"])]
 

@@ -68,7 +68,7 @@ def test_all_runs_are_resubmitted_after_a_refusal_and_on_a_new_connection():
     bench.flow.refused(0.0, 1, [[*key, 1, 1, Code.UNAVAILABLE, "why", 1] for key in bench.flow.queues])
     bench.flow.retry(1.0)
     assert len(bench.submitted(1.0)) == 2_000
-    bench.flow.opened(1)
+    bench.flow.opened(0.0, 1)
     assert len(bench.submitted(1.0)) == 2_000
 
 

@@ -214,7 +214,7 @@ class MemoryMachine(RuleBasedStateMachine):
     # ------------------------------------------------------------------ the network and the server
 
     def open(self) -> None:
-        self.flow.opened(self.server.epoch)
+        self.flow.opened(self.now, self.server.epoch)
 
     @precondition(lambda self: self.to_server)
     @rule(lose=st.integers(0, 9))

@@ -1,7 +1,7 @@
 """The value codec, which preserves values and their types. If an item cannot be stored, it raises a `BadValue` naming it.
 
 `ValueCodec` supports any type hint. It pickles nothing, and imports a stored class only with `Memory.may_import`.
-docs/reference/actors/values.md lists the supported types.
+docs/guides/actors/values.md lists the supported types.
 """
 
 from __future__ import annotations

@@ -250,7 +250,7 @@ class Context:
 
         The work runs at least once. After its result is stored, it never runs again. Later attempts at this event get the
         stored result for this name. If the work raises, no result is stored. A plain function runs in a thread.
-        docs/reference/actors/values.md lists the supported result types. This resembles Restate's `ctx.run`, but earlier
+        docs/guides/actors/values.md lists the supported result types. This resembles Restate's `ctx.run`, but earlier
         events are not replayed.
 
         With ``retry=RetryPolicy(…)``, failed work is repeated within this attempt, and the last failure is raised. That keyword

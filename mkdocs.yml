@@ -58,52 +58,45 @@ plugins:
 
 nav:
   - Learn:
-      - Overview: index.md
+      - All pages: index.md
+      - Overview: overview.md
+      - Installation: learn/install.md
       - Tutorial: learn/tutorial.md
       - Concepts: learn/concepts.md
       - Examples: learn/examples.md
-      - Installation: learn/install.md
       - Comparison: learn/comparison.md
   - Guides:
-      - Writing actors:
-          - Actor classes: guides/actors/classes.md
-          - Calling an actor: guides/actors/calling.md
-          - State: guides/actors/state.md
-          - Steps: guides/actors/steps.md
-          - Errors and retries: guides/actors/errors.md
-          - Calls between actors: guides/actors/children.md
-          - Schedules: guides/actors/schedules.md
-          - Resources: guides/actors/resources.md
-          - Logging and print: guides/actors/logging.md
-          - Testing: guides/actors/testing.md
-          - Testing crashes: guides/actors/testing-crashes.md
-      - Long calls and jobs:
-          - Long calls: guides/actors/long-calls.md
-          - Signals and approvals: guides/actors/signals.md
-          - Stopping a call: guides/actors/stopping.md
-          - Rate and concurrency limits: guides/actors/limits.md
-          - Batch jobs: guides/actors/jobs.md
-          - Agents: guides/actors/agents.md
-          - Agents' threads: guides/actors/agent-threads.md
-      - Actors in your program:
-          - Embedding: guides/actors/embedding.md
-          - Databases: guides/actors/databases.md
-          - Models and large data: guides/actors/large-values.md
-          - Ray tasks: guides/actors/ray-tasks.md
-          - From Ray actors: guides/actors/from-ray.md
-          - Running workers: guides/actors/workers.md
-          - Changing the code: guides/actors/changing-code.md
-          - Listing and forgetting: guides/actors/lifecycle.md
-          - Handlers: guides/actors/handlers.md
       - Messages:
           - Sending and reading: guides/messages/client.md
           - Starting a system: guides/messages/launching.md
           - Following a pattern: guides/messages/following.md
-          - Atomic batches: guides/messages/batches.md
-          - Conditional writes: guides/messages/conditional-writes.md
+          - Batches and conditional writes: guides/messages/batches.md
           - Editing and deleting: guides/messages/deleting.md
           - Retention: guides/messages/retention.md
           - Ray Data: guides/messages/ray-data.md
+      - Writing actors:
+          - Actor classes: guides/actors/classes.md
+          - Calling an actor: guides/actors/calling.md
+          - State: guides/actors/state.md
+          - Values: guides/actors/values.md
+          - Steps: guides/actors/steps.md
+          - Calls between actors: guides/actors/children.md
+          - Errors and retries: guides/actors/errors.md
+          - Schedules: guides/actors/schedules.md
+          - Testing: guides/actors/testing.md
+      - Long calls and jobs:
+          - Long calls and signals: guides/actors/long-calls.md
+          - Stopping a call: guides/actors/stopping.md
+          - Rate and concurrency limits: guides/actors/limits.md
+          - Batch jobs: guides/actors/jobs.md
+          - Agents: guides/actors/agents.md
+      - Actors in your program:
+          - Embedding and logging: guides/actors/embedding.md
+          - Ray tasks and Ray actors: guides/actors/ray-tasks.md
+          - Workers: guides/actors/workers.md
+          - Changing the code: guides/actors/changing-code.md
+          - List, rebuild and forget: guides/actors/lifecycle.md
+          - Handlers: guides/actors/handlers.md
       - The web:
           - HTTP gateway: guides/web/gateway.md
           - Authenticating users: guides/web/authentication.md
@@ -115,29 +108,24 @@ nav:
   - Operate:
       - Deploying:
           - Everyday commands: operate/operations.md
-          - Running as a service: operate/service.md
           - Your own Ray: operate/ray.md
           - Setting up a cluster: operate/cluster.md
           - Several machines: operate/machines.md
           - Kubernetes: operate/kubernetes.md
           - Stores on Redis: operate/redis.md
           - Security: operate/security.md
-          - Tokens: operate/tokens.md
-          - Running benchmarks: operate/benchmarking.md
-          - Sizing: operate/sizing.md
+          - Tokens and rights: operate/tokens.md
+          - Sizing and benchmarks: operate/benchmarking.md
       - Operating:
           - Console: operate/console.md
           - Monitoring: operate/monitoring.md
-          - Tracing: operate/tracing.md
           - Troubleshooting: operate/troubleshooting.md
-          - Hung and parked actors: operate/hung-actors.md
+          - Stuck and failed calls: operate/hung-actors.md
           - Disks: operate/disks.md
           - Growing a system: operate/growth.md
-          - Moving to another Ray: operate/moving.md
           - Upgrading: operate/upgrading.md
       - Data:
-          - Backups: operate/backups.md
-          - Restoring: operate/restoring.md
+          - Backups and restoring: operate/backups.md
           - Recovery: operate/recovery.md
           - Exports: operate/exports.md
           - Importing: operate/importing.md
@@ -147,70 +135,27 @@ nav:
       - Benchmarks: reference/benchmarks.md
       - Command line: reference/cli.md
       - Errors: reference/errors.md
+      - Problems and alerts: reference/problems.md
       - Settings: reference/settings.md
       - Environment variables: reference/environment.md
       - HTTP API: reference/http.md
       - Python API:
-          - Client: reference/python/client.md
-          - SyncClient: reference/python/sync-client.md
+          - Clients: reference/python/client.md
           - App and Context: reference/python/app.md
           - Calls to actors: reference/python/calls.md
           - launch, datasets and imports: reference/python/cluster.md
           - Agent adapters: reference/python/agents.md
           - Gateway: reference/python/gateway.md
           - Testing: reference/python/testing.md
-      - Rules of actors:
-          - Classes: reference/actors/classes.md
-          - Calls: reference/actors/calls.md
-          - Failed calls: reference/actors/errors.md
-          - Steps and replay: reference/actors/replay.md
-          - States: reference/actors/state.md
-          - Values: reference/actors/values.md
-          - Schedules: reference/actors/schedules.md
-          - Long calls: reference/actors/long-calls.md
-          - Stopping: reference/actors/stopping.md
-          - Named limits: reference/actors/limits.md
-          - Workers: reference/actors/workers.md
-          - Handlers: reference/actors/handlers.md
-          - Listing and forgetting: reference/actors/lifecycle.md
-          - Agents: reference/actors/agents.md
-          - The test system: reference/actors/testing.md
-      - Rules of messages:
-          - Sending: reference/messages/sending.md
-          - Reading: reference/messages/reading.md
-          - Pattern readers: reference/messages/patterns.md
-          - Batches: reference/messages/batches.md
-          - Edits and deletions: reference/messages/deletion.md
-          - Retention: reference/messages/retention.md
-      - Rules of the gateway:
-          - Sessions: reference/web/sessions.md
-          - Actor calls: reference/web/actor-calls.md
-          - A member's rooms: reference/web/rooms.md
-          - Access and limits: reference/web/access.md
-          - The server: reference/web/server.md
-          - JavaScript API: reference/web/javascript.md
-          - The chat page: reference/web/chat-page.md
-      - Rules of operation:
-          - Commands: reference/operations/commands.md
-          - Nodes: reference/operations/nodes.md
-          - Placement: reference/operations/placement.md
-          - Growth: reference/operations/growth.md
-          - Disks: reference/operations/disks.md
-          - Hung and sleeping calls: reference/operations/hung-actors.md
-          - Commands for failed calls: reference/operations/failed-calls.md
-          - Problems and alerts: reference/operations/problems.md
-          - Metrics: reference/operations/metrics.md
-          - The console: reference/operations/console.md
-          - Rights: reference/operations/rights.md
-          - Kinds of stored data: reference/operations/stored-data.md
-          - Backups: reference/operations/backups.md
-          - Exports and datasets: reference/operations/exports.md
-          - Imports: reference/operations/imports.md
   - Internals:
       - Architecture: architecture.md
       - Design decisions: internals/decisions.md
+      - Internal terms: internals/terms.md
       - Formats: internals/formats.md
+      - Kinds of stored data: internals/stored-data.md
+      - Fixed limits: internals/fixed-limits.md
       - Benchmark methods: internals/benchmark-methods.md
+      - Releases before 0.5.0: internals/earlier-releases.md
   - Project:
       - Contributing: contributing.md
       - Reporting a vulnerability: reporting.md

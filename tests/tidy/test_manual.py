@@ -79,6 +79,12 @@ def test_the_api_reference_documents_every_exported_name(package):
     assert missing <= {"Limits", "DEFAULT_LIMITS", *vars(errors)}  # These have generated pages.
 
 
+def test_the_index_lists_every_page_and_users_have_at_most_80():
+    pages = {page.relative_to(ROOT / "docs").as_posix() for page in (ROOT / "docs").rglob("*.md")}
+    assert set(re.findall(r"\]\((\w[\w/-]+\.md)\)", (ROOT / "docs/index.md").read_text())) == pages - {"index.md"}
+    assert len([page for page in pages if not page.startswith("internals/")] + ["README.md", "CHANGELOG.md"]) <= 80
+
+
 def test_every_command_in_the_manual_exists():
     pages = [ROOT / "README.md", *(ROOT / "docs").rglob("*.md")]
     named = {name for page in pages for name in re.findall(r"(?:`|\$ )trilogue ([a-z][a-z-]*)", page.read_text())}

@@ -9,6 +9,7 @@ packages add.
 from __future__ import annotations
 
 import contextlib
+import gc
 import logging
 import sys
 import traceback
@@ -51,7 +52,12 @@ def main() -> None:
     prepare_streams()
     stop_once()
     try:
-        sys.exit(run(sys.argv[1:]))
+        # Loading creates many lasting objects and little garbage. Collecting those, also at exit, would add a quarter to its time.
+        gc.disable()
+        app = _app_for(sys.argv[1:])
+        gc.freeze()
+        gc.enable()
+        sys.exit(_run(app, sys.argv[1:]))
     except Exception:  # Python would print the traceback without escapes.
         write_lines(*printable_block(traceback.format_exc().rstrip()).split("\n"), stderr=True)
         sys.exit(FAILURE)
@@ -59,9 +65,12 @@ def main() -> None:
 
 def run(arguments: list[str]) -> int:
     """Run one command line and return its exit code. Errors are one line on standard error, never a traceback."""
+    return _run(_app_for(arguments), arguments)
+
+
+def _run(app: typer.Typer, arguments: list[str]) -> int:
     # Add a null handler. Without one, Python would print logged warnings next to the error message.
     logging.getLogger("trilogue").addHandler(logging.NullHandler())
-    app = _app_for(arguments)
     try:
         with _settings_warnings_as_lines():
             code = app(arguments, prog_name="trilogue", standalone_mode=False)

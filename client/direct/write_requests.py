@@ -43,6 +43,7 @@ UNKNOWN = "may be stored (repeat the call to find out)"
 OnOutcome = Callable[[RunOutcome | TrilogueError], object]
 """A callback that receives a run's outcome, or the error that left the outcome unknown."""
 _Response = tuple[tuple[int, int, int], list[RunOutcome | TrilogueError]]
+_Posted = tuple[list[Any], bool, int, OnOutcome]  # A run, whether it has headers, its size in a request, and its callback.
 
 
 class _Write(NamedTuple):
@@ -61,7 +62,7 @@ class Writes:
         self._links = history.links
         self._limits = history.links.limits
         self._tasks = tasks
-        self._waiting: defaultdict[int, deque[tuple[list[Any], OnOutcome]]] = defaultdict(deque)  # by log
+        self._waiting: defaultdict[int, deque[_Posted]] = defaultdict(deque)  # by log
         self._in_flight: Counter[int] = Counter()
         self._in_tasks: Counter[int] = Counter()  # WRITEs sent by background tasks. Later WRITEs must not overtake them.
         self._due: set[int] = set()  # Logs whose runs are sent in the next event loop iteration.
@@ -107,9 +108,11 @@ class Writes:
         times = [time_ns() // 1000]
         if len(bodies) > 1 or type(bodies[0]) is not bytes:
             run = [session, sender_id, first_n, times * len(bodies), *run_columns(bodies, [])]
+            has_headers, size_bytes = len(run) > RUN_ITEMS, _content_bytes(run)
         else:
             run = [session, sender_id, first_n, times, bodies]
-        self._waiting[log].append((run, notify))
+            has_headers, size_bytes = False, MESSAGE_OVERHEAD_BYTES + len(bodies[0])
+        self._waiting[log].append((run, has_headers, RECORD_OVERHEAD_BYTES + size_bytes, notify))
         if log not in self._due:
             self._due.add(log)
             self._loop.call_soon(self._send_due, log)
@@ -185,29 +188,27 @@ class Writes:
             notify(outcome)
         self.send(write.log)
 
-    def _take(self, waiting: deque[tuple[list[Any], OnOutcome]]) -> tuple[list[list[Any]], list[OnOutcome]]:
+    def _take(self, waiting: deque[_Posted]) -> tuple[list[list[Any]], list[OnOutcome]]:
         """Dequeue the runs of the next WRITE, which holds at most one run per session and sender."""
         runs: dict[tuple[str, str], list[Any]] = {}
         callbacks: list[OnOutcome] = []
         room = self._limits.submit_bytes_max
-        first_run, _ = waiting[0]
-        has_headers = len(first_run) > RUN_ITEMS
+        _, all_have_headers, _, _ = waiting[0]
         while waiting and room > 0:
-            run, notify = waiting[0]
-            if (len(run) > RUN_ITEMS) != has_headers:  # rule 4
-                break
-            if has_headers:
-                session, sender_id, _, _, bodies, _, headers = run
-                room -= sum(map(len, headers))
-            else:
-                session, sender_id, _, _, bodies = run
-            if (sender := (session, sender_id)) in runs:
+            run, has_headers, size_bytes, notify = waiting[0]
+            if has_headers != all_have_headers or (sender := (run[0], run[1])) in runs:  # rule 4
                 break
             waiting.popleft()
             runs[sender] = run
             callbacks.append(notify)
-            room -= RECORD_OVERHEAD_BYTES + MESSAGE_OVERHEAD_BYTES * len(bodies) + sum(map(len, bodies))
+            room -= size_bytes
         return [*runs.values()], callbacks
+
+
+def _content_bytes(run: list[Any]) -> int:
+    _, _, _, _, bodies, *more = run
+    _, headers = more or ((), ())
+    return MESSAGE_OVERHEAD_BYTES * len(bodies) + sum(map(len, bodies)) + sum(map(len, headers))
 
 
 class _TooOld(Exception):

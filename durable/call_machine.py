@@ -56,6 +56,7 @@ class CallInput(IntEnum):
 RUNNING: Final = CallPhase.RUNNING
 _SUSPENDED: Final = CallPhase.SUSPENDED
 _END: Final = CallInput.END
+_COMMIT_STORED: Final = CallInput.COMMIT_STORED
 _TASK_END: Final = TaskInput.END
 
 _ANY_TIME: Final = CallInput.SIGNAL_STORED, CallInput.STOP_STORED, CallInput.WAIT_ENDED, CallInput.COMMIT_STORED
@@ -134,9 +135,9 @@ class CallMachine:
     _claimed_at = -1  # The last handled seq when the call last claimed its session.
 
     def _enter(self, kind: CallInput) -> None:
-        if (phase := CALL_TRANSITIONS[self.phase].get(kind)) is None:
+        if kind not in (row := CALL_TRANSITIONS[self.phase]):
             violated("a call in phase {} got the input {}", self.phase.name, kind.name)
-        self.phase = phase
+        self.phase = phase = row[kind]
         if phase >= _SUSPENDED and not self.is_over:
             self.end()
 
@@ -165,7 +166,7 @@ class CallMachine:
 
     def commit_written(self, cursor: int, *, is_stored: bool) -> None:
         """Note the outcome of a commit that the call has waited for. Such a commit has a claim (rule 5)."""
-        self._enter(CallInput.COMMIT_STORED if is_stored else _END)
+        self._enter(_COMMIT_STORED if is_stored else _END)
         if is_stored:
             self._claimed_at = cursor
 

@@ -83,7 +83,7 @@ class StateCodec:
         """Decode a commit's state, or create a new state if `packed` is empty. A `UsageError` names the invalid field."""
         kind, state = self._kind, None
         try:
-            if isinstance(packed, SplitState):
+            if type(packed) is SplitState:
                 self._base = packed
                 state = self._load_quickly(packed)
             elif packed and (0x80 <= packed[0] <= 0x8F or packed[0] == 0xDE):  # A plain msgpack map has no type annotations.
@@ -96,7 +96,7 @@ class StateCodec:
         except Exception:
             pass  # Fall back to the full codec, which also reports errors.
         if state is None:
-            if isinstance(packed, bytes) and is_manifest(packed):
+            if packed and isinstance(packed, bytes) and is_manifest(packed):
                 raise UsageError(MISSING_CHUNKS)
             try:
                 state = self._load(packed) if packed else kind()

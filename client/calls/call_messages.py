@@ -96,9 +96,9 @@ def unpack_call(body: bytes) -> CallMessage | None:
         items = msgpack.unpackb(body)
     except (ValueError, TypeError, msgpack.UnpackException):
         return None
-    if type(items) is not list or len(items) < _FIELDS:
+    if type(items) is not list or (count := len(items)) < _FIELDS:
         return None
-    if len(items) > _FIELDS:
+    if count > _FIELDS:
         del items[_FIELDS:]
     kind, method, arguments, is_json, _ = items
     if type(kind) is not int or type(method) is not str or type(arguments) is not dict or type(is_json) is not bool:

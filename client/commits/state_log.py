@@ -73,7 +73,7 @@ def commit_bytes_of(state: State, limits: Limits, may_be_large: Callable[[], boo
 
     Unless `may_be_large()`, a root that fits into a commit counts in full, because an earlier release may put it there.
     """
-    size_bytes = len(state) if isinstance(state, bytes) else len(state.root) + _tail_bytes_max(limits) + _FIELDS_BYTES_MAX
+    size_bytes = len(state.root) + _tail_bytes_max(limits) + _FIELDS_BYTES_MAX if type(state) is SplitState else len(state)
     if 2 * size_bytes <= limits.commit_bytes_max or not is_large(state, limits):
         return size_bytes
     is_logged = len(root_of(state)) > limits.commit_bytes_max or may_be_large()

@@ -67,6 +67,11 @@ class ArgumentDigest:
         return changed << _CRC_BITS | _crc_of(before, changed)
 
 
+def digest_of_bare(work: partial[Any]) -> int:
+    """Return what `ArgumentDigest` finds both before and after the run of bare work (``fingerprints``)."""
+    return _crc_of([*work.args], 0)
+
+
 def has_digest(work: partial[Any], digest: int) -> bool:
     """Return whether a step has the inputs of an earlier run, of which `ArgumentDigest.after_run` has returned this."""
     return digest != NO_DIGEST and _digest_without(_inputs_of(work), digest >> _CRC_BITS, ITEMS_MAX) == digest

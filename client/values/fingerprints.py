@@ -36,6 +36,9 @@ from trilogue.client.values.tables.checksums import cells_in, checksum_of, is_mu
 from trilogue.client.values.value_format import PRIMITIVES
 
 KEPT_BYTES_MAX: Final = 4_096
+BARE_ARGUMENTS_MAX: Final = 16
+BARE_STRING_LENGTH_MAX: Final = 512
+_BARE_INTEGER_MAX: Final = 1 << 128
 END_ITEMS: Final = 16
 CACHED_CODE_OBJECTS_MAX: Final = 1_024
 TABLE_CELLS_READ_MAX: Final = 500_000_000
@@ -123,6 +126,23 @@ def parts_of(function: Any) -> list[Any]:
     if isinstance(function, MethodType):
         return [*parts_of(function.__func__), function.__self__]
     return [function]
+
+
+def is_bare(work: partial[Any]) -> bool:
+    """Return whether the work is a function that captures nothing, with a few positional numbers or short strings."""
+    function = work.func
+    if type(function) is not FunctionType or work.keywords or work.args[BARE_ARGUMENTS_MAX:]:
+        return False
+    if function.__closure__ or function.__defaults__ or function.__kwdefaults__:
+        return False
+    for value in work.args:
+        if (cls := type(value)) is int:
+            is_small = -_BARE_INTEGER_MAX <= value <= _BARE_INTEGER_MAX
+        else:
+            is_small = len(value) <= BARE_STRING_LENGTH_MAX if cls is str or cls is bytes else cls in PRIMITIVES
+        if not is_small:
+            return False
+    return True
 
 
 def captured_by(function: FunctionType) -> tuple[Any, ...]:

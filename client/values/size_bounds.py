@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import chain
+from operator import countOf
 from typing import Any, Final
 
 from msgpack import ExtType
@@ -25,6 +26,7 @@ _BULK_ITEMS_MIN: Final = 16
 _FLATTENED_ITEMS_MAX: Final = 1 << 18
 _FLOAT_BYTES: Final = 7  # Beyond its first byte. It is one less than in msgpack, because a result for HTTP counts as JSON.
 NUMBERS: Final = frozenset({type(None), bool, int, float})
+_SINGLE_BYTES: Final = frozenset({type(None), bool})
 _CONTAINERS: Final = frozenset({list, dict, tuple, ExtType})
 _STRINGS: Final = frozenset({str, bytes, bytearray, memoryview})
 
@@ -74,6 +76,17 @@ def pack_bounded(data: Any, bound_bytes: int = VALUE_BOUND_BYTES) -> bytes:
     return pack_exact(data)
 
 
+def pack_primitive(value: Any) -> bytes | None:
+    """Return the stored form of a number or a short string, which loads as an equal value. Otherwise return None."""
+    if (cls := type(value)) in NUMBERS or ((cls is str or cls is bytes) and len(value) < _SMALL_BYTES_MAX):
+        try:
+            packed: bytes = pack_small(value)
+            return packed
+        except (OverflowError, ValueError):  # Only the full codec can store huge integers and invalid text.
+            pass
+    return None
+
+
 def pack_item(data: Any) -> bytes:
     """Like `pack_bounded`, for an item of a durable collection."""
     return pack_bounded(data, STATE_BOUND_BYTES)
@@ -106,14 +119,25 @@ def _size_of(container: Any, bound_bytes: int, known: dict[int, int]) -> int:
 
 def _size_in_bulk(items: Sequence[Any], bound_bytes: int, known: dict[int, int]) -> int | None:
     """Return what the items take beyond one byte each, without a loop in Python, or None if they are too diverse for that."""
-    classes = {*map(type, items)}
+    first = type(items[0])
+    classes = {first} if countOf(map(type, items), first) == len(items) else {*map(type, items)}  # Counting is faster.
     if classes == {float}:
         return _FLOAT_BYTES * len(items)
     if classes == {int}:
         return max(0, sum(map(int.bit_length, items)) // 8 - len(items))
+    if classes <= _SINGLE_BYTES:
+        return 0
     if classes <= _STRINGS:
         return sum(map(len, items))
     if classes == {dict} and sum(map(len, items)) <= _FLATTENED_ITEMS_MAX:
-        keys, values = [*chain.from_iterable(items)], [*chain.from_iterable(map(dict.values, items))]
-        return _size_of(keys, bound_bytes, known) + _size_of(values, bound_bytes, known)
+        return _size_of_rows(items, bound_bytes, known)
     return None
+
+
+def _size_of_rows(rows: Sequence[dict[Any, Any]], bound_bytes: int, known: dict[int, int]) -> int:
+    """Return what the keys and the values take. Rows with equal keys are measured by columns, which tend to have one type."""
+    names, values = [*set().union(*rows)], [*chain.from_iterable(map(dict.values, rows))]
+    if len(names) * len(rows) != len(values) or {*map(type, names)} != {str}:
+        return _size_of([*chain.from_iterable(rows)], bound_bytes, known) + _size_of(values, bound_bytes, known)
+    columns = (values[at :: len(names)] for at in range(len(names)))
+    return len(rows) * _size_of(names, bound_bytes, known) + sum(_size_of(one, bound_bytes, known) for one in columns)

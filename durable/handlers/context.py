@@ -257,7 +257,7 @@ class Context:
         goes to `work` instead if `work` has a parameter of that name.
         """
         self._check_async("once")
-        retry = options.pop("retry") if _is_step_policy(options.get("retry"), work) else None
+        retry = options.pop("retry") if "retry" in options and _is_step_policy(options["retry"], work) else None
         return self._call.steps().run(check_name("step", name), work, arguments, options, retry)
 
     def emit(self, value: Any) -> None:

@@ -70,7 +70,7 @@ class Emitter:
     def emit(self, value: bytes, caller: FrameType) -> None:
         """Add an event that the code in the frame `caller` has emitted. Raises `MessageTooLarge` or `UsageError`."""
         attempt, run = self._host.begun_attempt, current_run.get() or self._run_without_context()
-        is_replay = attempt is not None and bool(attempt.order.recorded)
+        is_replay = attempt is not None and attempt.is_replaying
         if self._host.is_over or (run.is_abandoned if run is not None else attempt is not None and attempt.is_closed):
             return
         if self._taken + self._waiting >= CALL_EVENTS_MAX:
@@ -110,7 +110,7 @@ class Emitter:
     def end(self, *, has_returned: bool) -> None:
         """End the attempt."""
         attempt = self._ended = self._host.begun_attempt
-        is_replay = not has_returned and attempt is not None and bool(attempt.order.recorded)
+        is_replay = not has_returned and attempt is not None and attempt.is_replaying
         is_stopped = attempt is not None and attempt.journal.get(Kind.STOPPED, "") is not None
         requested = () if self._steps is None else self._steps.requested
         self._add(Ended(is_replay, None if is_stopped else requested))

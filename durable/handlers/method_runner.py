@@ -179,17 +179,16 @@ class ActorRunner:
         call = unpack_call(body)
         return call is not None and call.kind <= SEND and call.method in self.async_methods
 
-    def with_defaults(self, start: CallStart, body: bytes, loaded: Sequence[str]) -> CallStart:
-        """Add the constant defaults of the running call that has this body. `loaded` names its large arguments."""
-        call = unpack_call(body)
-        assert call is not None
+    def with_defaults(self, start: CallStart, call: CallMessage, loaded: Sequence[str]) -> CallStart:
+        """Add the constant defaults of the running call. `loaded` names its large arguments."""
         if loaded:
             call = call._replace(arguments=dict.fromkeys(loaded, b""))
         return with_defaults(start, self.interface.methods[call.method], call)
 
     def _begin(self, event: Event, context: Context) -> tuple[CallMessage, MethodInterface, dict[str, Any]] | None:
         """Decode the event. Return the call to run, or None if the event only changes schedules."""
-        running, call = context._call, unpack_call(event.body)
+        running = context._call
+        running.message = call = unpack_call(event.body)
         if call is None:
             running.is_answered = True
             if event.own and event.body.startswith(LETTER_START):  # rule 6

@@ -9,11 +9,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import inspect
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from enum import Enum, auto
 from functools import cache, partial, wraps
-from types import AsyncGeneratorType, FrameType
+from types import AsyncGeneratorType, FrameType, FunctionType, MethodType
 from typing import Any, Final
 from weakref import WeakSet, ref
 from zlib import crc32
@@ -178,6 +179,15 @@ def is_unwinding(branch: Branch) -> bool:
     if any(one.__qualname__ == "_cancel_and_wait" for one in coroutines):  # `wait_for` has timed out.
         return True
     return any(isinstance(held, BaseException) for held in gc.get_referents(*coroutines))
+
+
+def is_async_work(work: Callable[[], Any]) -> bool:
+    """Like `inspect.iscoroutinefunction`, but several times faster for a `partial` of an async function or method."""
+    function = work.func if type(work) is partial else work
+    function = function.__func__ if type(function) is MethodType else function
+    if type(function) is FunctionType and function.__code__.co_flags & inspect.CO_COROUTINE:
+        return True
+    return inspect.iscoroutinefunction(work)
 
 
 def module_of(task: asyncio.Task[Any]) -> str | None:

@@ -16,6 +16,10 @@
 9. Work begins only once a commit or a check has shown that no other worker has taken over. A fresh ack counts (``last_ack``).
 10. If this code cannot continue the journal, the attempt begins no new work, whatever the handler makes of that error.
 11. A closed attempt begins no work, and its steps end with it (``step_endings``).
+
+An attempt is *straight* while its journal began empty, and the handler's own task has only run new steps, one after the other,
+without a failure or a timer. There is then nothing to order, to match or to doubt, so the parts that do this are built on first
+use (`Attempt.build_parts`). That may happen at any time, even within a step, and changes no record.
 """
 
 from __future__ import annotations
@@ -25,6 +29,7 @@ import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from contextvars import Context
+from functools import cached_property
 from itertools import takewhile
 from typing import Any, Final, Protocol
 
@@ -37,10 +42,19 @@ from trilogue.durable.replay.caught import OpenFailure, OpenFailures
 from trilogue.durable.replay.failures import lineage_in, restore
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.inputs import Input, are_same
-from trilogue.durable.replay.journal import FAILURES, REQUESTED, CallTooLong, JournalEntry, Kind, RequestOrigin, Subject
+from trilogue.durable.replay.journal import (
+    FAILURES,
+    REQUESTED,
+    RETURNED,
+    CallTooLong,
+    JournalEntry,
+    Kind,
+    RequestOrigin,
+    Subject,
+)
 from trilogue.durable.replay.last_ack import LastAck
 from trilogue.durable.replay.matching.findings import Bars, MatchFindings
-from trilogue.durable.replay.matching.landmarks import Landmarks
+from trilogue.durable.replay.matching.landmarks import Landmarks, passed_new
 from trilogue.durable.replay.matching.matcher import Matcher
 from trilogue.durable.replay.matching.records import Record, Seeker
 from trilogue.durable.replay.matching.review import Occasion, Review
@@ -58,6 +72,9 @@ UNSAVED_S_MAX: Final = 1.0
 UNRECORDED_PAUSE_S_MAX: Final = 5.0
 TIMERS_MAX: Final = 100_000
 INLINE_TIMERS_MAX: Final = 256  # Applies while the journal must stay in the commit.
+_UNRECORDED_ON_ARRIVAL: Final = frozenset({*FAILURES, Kind.WOKEN, Kind.HANDED})
+_STOPPING: Final = CallPhase.STOPPING  # A global is faster to read than an enum's attribute.
+_new = tuple.__new__  # Much faster than a `NamedTuple`'s constructor, but it needs all fields.
 
 
 class Superseded(BaseException):
@@ -92,23 +109,37 @@ class AttemptHost(Protocol):
 class _OpenRequest:
     """Ends a request with its `with` block."""
 
-    __slots__ = ("_attempt", "inputs", "request", "was_inside")
+    __slots__ = ("_attempt", "_request")
 
-    def __init__(self, attempt: Attempt, request: BranchRequest, inputs: list[Input] | None) -> None:
-        self.request = request
-        self.inputs = inputs
-        self.was_inside = request.branch.is_inside
+    def __init__(self, attempt: Attempt, request: BranchRequest) -> None:
         self._attempt = attempt
+        self._request = request
 
     def __enter__(self) -> BranchRequest:
-        return self.request
+        return self._request
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
-        self._attempt._end_request(self, error)
+        self._attempt.end_request(self._request, error)
 
 
 class Attempt:
     """Follows the requests and the branches of one attempt, and records them."""
+
+    # These have defaults here, because most attempts never change them.
+    ending: StepEnding | None = None  # Set if steps were at work when the attempt closed.
+    before_work: Callable[[Branch], Awaitable[None]] | None = None  # Set once the handler has got its stop.
+    findings: MatchFindings | None = None  # Set once a request looks for its record by its arguments.
+    matchers: CallMatchers | None = None
+    obstacle: CannotContinue | None = None  # rule 10
+    _last_caught: tuple[BaseException, JournalEntry] | None = None  # rule 7
+    _new_work = ""  # What a warning names, once the attempt repeats a later request.
+    _saving: asyncio.TimerHandle | None = None
+    _saving_s = 0.0  # When that timer is due.
+    # `build_parts` sets these.
+    _by_subject: dict[Subject, list[OpenFailure]]
+    _timeouts: dict[Branch, tuple[BranchTimer, OpenFailure]]  # Each branch's last.
+    _slept: list[JournalEntry]  # The sleeps that have ended since the last request.
+    _replayed: dict[Subject, int]  # How many of each subject's recorded failures this attempt has got.
 
     def __init__(
         self, host: AttemptHost, recorder: Recorder, branches: Branches, *, bars: Bars | None = None, may_lag: bool = False
@@ -116,50 +147,95 @@ class Attempt:
         """`may_lag` says that an earlier attempt may have begun work that the journal lacks."""
         self.may_lag = may_lag
         self.working: dict[str, WorkingStep] = {}
-        self.ending: StepEnding | None = None  # Set if steps were at work when the attempt closed.
         self.threads: set[StepRun] = set()  # The cancelled steps whose threads or Ray work may still run.
-        self.before_work: Callable[[Branch], Awaitable[None]] | None = None  # Set once the handler has got its stop.
         self.machine = host.machine
         self.recorder = recorder
         self.journal = recorder.journal  # What this and earlier attempts have recorded.
         self.branches = branches
-        self.order = ReplayOrder(self.journal, branches, self._timer_fires)
-        self.landmarks = Landmarks(self.journal, self.order.line)
+        self.is_straight = True
         self.has_past = bool(self.journal.requests)
-        self.premises = Premises(self.journal, branches, self.order, self.landmarks, self.cannot_continue)
-        self.findings: MatchFindings | None = None  # Set once a request looks for its record by its arguments.
         self.reviews: list[Review] = []
-        self.obstacle: CannotContinue | None = None  # rule 10
         self.expected_steps: set[Subject | None] = set()  # They are new because a failed call was replaced, not the code.
-        self.stalls = Stalls(self.journal, branches, self.order, self.landmarks)
-        self.order.on_stall = self.stalls.look
         self.is_closed = False
         self.overflow = ""  # The text of rule 8's error.
         self.host = host
-        self.failures = OpenFailures(branches)
         self._bars = bars
-        self._by_subject: dict[Subject, list[OpenFailure]] = {}
-        self._timeouts: dict[Branch, tuple[BranchTimer, OpenFailure]] = {}  # Each branch's last.
-        self._slept: list[JournalEntry] = []  # The sleeps that have ended since the last request.
-        self._replayed: dict[Subject, int] = {}  # How many of each subject's recorded failures this attempt has got.
         self._open_requests = 0
-        self._active_s = branches.root.resumed_s  # When a request last ended.
-        self._last_caught: tuple[BaseException, JournalEntry] | None = None  # rule 7
+        self._straight_step: BranchRequest | None = None  # The open request, while the attempt is straight.
+        self._began_s = self._active_s = branches.root.resumed_s  # The latter is when a request last ended.
         self._mistake: UsageError | None = None
-        self._new_work = ""  # What a warning names, once the attempt repeats a later request.
         self._committed = 0  # A number of entries.
         self._checks = 0  # How often the commit has proved to be the newest.
         self._last_ack = LastAck()
         self._checking = SharedWork()
         self._committing = SharedWork()
-        self._saving: asyncio.TimerHandle | None = None
-        self._saving_s = 0.0  # When that timer is due.
         self._saves: set[asyncio.Task[None]] = set()
-        self.matchers: CallMatchers | None = None
+        if self.journal.entries or not branches.is_sequential:
+            self.build_parts(is_replay=True)
         if self.journal.calls or self.journal.left:
             self.matchers = CallMatchers(self.journal, self.landmarks, self.own_findings())
             self.reviews.append(self.matchers.awaited.review)
         branches.listener = self
+
+    # ------------------------------------------------------------------ the parts that a straight attempt lacks
+
+    def build_parts(self, *, is_replay: bool = False) -> Attempt:
+        """End the straight part of the attempt, if it has not ended. Unless `is_replay`, the journal has only that part."""
+        if not self.is_straight:
+            return self
+        journal, branches, step = self.journal, self.branches, self._straight_step
+        self._by_subject, self._timeouts, self._slept, self._replayed = {}, {}, [], {}
+        self.order = order = ReplayOrder(
+            journal, journal.in_order() if is_replay else (), branches, self._began_s, self._timer_fires
+        )
+        passed = () if is_replay else journal.requested.keys() - {step and step.subject}
+        self.landmarks = landmarks = Landmarks(journal, order.line, passed)
+        self.premises = Premises(
+            journal, journal.entries if is_replay else (), branches, order, landmarks, self.cannot_continue
+        )
+        self.stalls = Stalls(journal, branches, order, landmarks)
+        self.failures = OpenFailures(branches)
+        order.on_stall = self.stalls.look
+        if step is not None and step.entry is not None:
+            order.enqueue(step, step.entry)
+        self._straight_step = None
+        self.is_straight = False  # Another thread may ask `is_replaying` meanwhile.
+        if self.is_closed:  # A step has outlived the attempt, which must still be freed without a garbage collection.
+            order.close()
+            self.premises.release()
+        return self
+
+    @cached_property
+    def order(self) -> ReplayOrder:
+        """What gives the branches their outcomes. Like the next four, it is built on first use, in the event loop."""
+        return self.build_parts().order
+
+    @cached_property
+    def landmarks(self) -> Landmarks:
+        """How far the attempt has repeated the recorded requests."""
+        return self.build_parts().landmarks
+
+    @cached_property
+    def premises(self) -> Premises:
+        """Whether the recorded past fits the attempt."""
+        return self.build_parts().premises
+
+    @cached_property
+    def stalls(self) -> Stalls:
+        """What continues a replay whose next entry does not come."""
+        return self.build_parts().stalls
+
+    @cached_property
+    def failures(self) -> OpenFailures:
+        """The failures on which no request has acted."""
+        return self.build_parts().failures
+
+    @property
+    def is_replaying(self) -> bool:
+        """Whether recorded entries have yet to pass. Any thread may ask."""
+        return not self.is_straight and bool(self.order.recorded)
+
+    # ------------------------------------------------------------------ errors, and the end
 
     def check(self) -> None:
         """Raise `Superseded` if the attempt has ended. Raise its mistake again, because the handler may have caught it."""
@@ -177,6 +253,7 @@ class Attempt:
 
     def cannot_continue(self, text: str) -> UsageError:
         """Like `mistake`, for a journal that other code may be able to continue (rule 10)."""
+        self.build_parts()
         self._mistake = self.obstacle = self.obstacle or CannotContinue(text)
         return self._mistake
 
@@ -213,7 +290,7 @@ class Attempt:
         """
         request.is_retry |= request.subject in self.expected_steps
         self.premises.check(request)
-        is_new = request.subject is None or self.journal.get(REQUESTED, request.subject) is None
+        is_new = request.subject not in self.journal.requested
         later = self.landmarks.unrepeated_after(request.branch.passed) if is_new else None
         is_explained = request.is_retry or request.follows_stop or self.landmarks.is_order_lost
         if later is not None and not is_explained and not self.premises.is_waived(later):
@@ -272,8 +349,9 @@ class Attempt:
             if self.working and (loop := self.branches.loop) is not None and not loop.is_closed():
                 self.ending = StepEnding(self.working, loop)
             self.branches.listener = None
-            self.order.close()
-            self.stalls.close()
+            if not self.is_straight:
+                self.order.close()
+                self.stalls.close()
             if self._saving is not None:
                 self._saving.cancel()
 
@@ -283,9 +361,10 @@ class Attempt:
             self.ending.handler_ended()
         if (root := self.branches.root).last_error is not None:
             release_frames(root.last_error)
-        root.last_error = root.expired = None
-        self._last_caught = self._mistake = self.before_work = None
-        self.obstacle = self.findings = self.matchers = None
+        root.last_error = root.expired = self._mistake = None
+        if self.is_straight:
+            return
+        self._last_caught = self.before_work = self.obstacle = self.findings = self.matchers = None
         self.reviews.clear()
         self._by_subject.clear()
         self._timeouts.clear()
@@ -294,45 +373,73 @@ class Attempt:
 
     # ------------------------------------------------------------------ requests
 
-    def request(self, name: str | None = None, inputs: list[Input] | None = None) -> _OpenRequest:
-        """Follow a request of the running branch during a `with` block. A step has a `name` and `inputs`."""
+    def request(self) -> _OpenRequest:
+        """Follow a call or a wait of the running branch during a `with` block."""
         self.check()
-        branch = self.branches.current()
+        return _OpenRequest(self, self.begin_request())
+
+    def begin_request(
+        self, name: str | None = None, inputs: list[Input] | None = None, is_nested: bool = False
+    ) -> BranchRequest:
+        """Follow a request of the running branch until `end_request`. A step has a `name` and `inputs`. Call `check` first."""
+        branches = self.branches
+        branch = branches.current()
+        if self.is_straight:
+            is_new_step = name is not None and name not in self.journal.requested
+            if not is_new_step or is_nested or branch.task is None or self._open_requests:
+                self.build_parts()
+        if not self.is_straight:
+            self._record_earlier_events(branch, name, inputs)
+        request = BranchRequest(branch, branches.now_s(), inputs, is_nested, branch.is_inside, self.machine.phase is _STOPPING)
+        request.handles_error = branches.handles_error(branch)
+        branch.is_inside = True
+        self._open_requests += 1
+        if self.is_straight:
+            self._straight_step = request
+        else:
+            self.order.stir()
+        return request
+
+    def _record_earlier_events(self, branch: Branch, name: str | None, inputs: list[Input] | None) -> None:
+        """Record the failures on which a new request acts, and the sleeps that have ended."""
         if caught := self.failures.acted_on_by(branch):
             self._record_caught(caught, name, inputs, branch.draws)
         if branch.last_error is not None:
             release_frames(branch.last_error)
         while self._slept:
             self.recorder.add(self._slept.pop())
-        request = BranchRequest(branch, self.branches.now_s(), follows_stop=self.machine.phase is CallPhase.STOPPING)
-        request.handles_error = self.branches.handles_error(branch)
-        opened = _OpenRequest(self, request, inputs)
-        branch.is_inside = True
-        self._open_requests += 1
-        self.order.stir()
-        return opened
 
-    def _end_request(self, opened: _OpenRequest, error: BaseException | None) -> None:
-        request, branch = opened.request, opened.request.branch
+    def end_request(self, request: BranchRequest, error: BaseException | None) -> None:
+        """Note that the branch gets the request's result, or this error."""
+        branches, branch = self.branches, request.branch
         if error is not None:
+            self.build_parts()
             branch.last_error = None if self.is_closed else error
             is_cancelled = isinstance(error, asyncio.CancelledError) and branch.task is not None and branch.task.cancelling()
             if is_cancelled and not self.is_closed:
-                self._cancelled(request, opened.inputs)
+                self._cancelled(request)
         if (subject := request.subject) is not None and type(subject) is not int and not request.is_nested:
-            self.branches.clock += 1
-            branch.passed = self.landmarks.passing(branch.passed, subject, self.branches.clock)
-        branch.is_inside = opened.was_inside
-        branch.resumed_s = self._active_s = self.branches.now_s()
+            branches.clock += 1
+            if self.is_straight:
+                branch.passed = passed_new(subject, branches.clock)
+            else:
+                branch.passed = self.landmarks.passing(branch.passed, subject, branches.clock)
+        branch.is_inside = request.was_inside
+        branch.resumed_s = self._active_s = branches.now_s()
         self._open_requests -= 1
-        self.order.drop(request.entry)
-        self._record_timers()
+        self._straight_step = None
+        if not self.is_straight:
+            self.order.drop(request.entry)
+        if branches.new_timers:
+            self._record_timers()
 
     def identify(self, request: BranchRequest, subject: Subject) -> None:
         """Note the request's subject."""
         request.subject = subject
-        request.is_retry = self.journal.get(Kind.RETRIED, subject) is not None
         request.branch.requests(subject)
+        if self.is_straight:
+            return
+        request.is_retry = self.journal.get(Kind.RETRIED, subject) is not None
         if self.has_past:
             self.premises.repeated(request, subject)
         if subject in self.landmarks.positions:
@@ -341,7 +448,7 @@ class Attempt:
             request.branch.is_overtaken = False
             if self._new_work:
                 self._warn_of_new_work()
-        self.order.drop(self.journal.get(REQUESTED, subject))
+        self.order.drop(self.journal.requested.get(subject))
 
     async def replay_failure(self, request: BranchRequest, label: str) -> None:
         """Raise the next recorded failure of the request's subject, if there is one (rules 1 and 4)."""
@@ -383,7 +490,8 @@ class Attempt:
 
     async def defer(self, request: BranchRequest) -> None:
         """Wait until the request's work may begin."""
-        await self.order.defer(request)
+        if self.order.recorded or self.order.deferred:
+            await self.order.defer(request)
         if request.is_inserted and request.subject is not None:
             await self.yield_to_stop(request)
         if self.before_work is not None and not request.is_nested:
@@ -403,35 +511,42 @@ class Attempt:
         assert request.subject is not None
         if request.is_inserted:
             self.order.resume_timeouts(request.branch)
-        if self.journal.get(REQUESTED, request.subject) is None:
-            self.record_request(request, self.order.place_for(request))
+        if request.subject not in self.journal.requested:
+            self.record_request(request, self.journal.next_place() if self.is_straight else self.order.place_for(request))
         self.may_lag = self.may_lag and not self.branches.is_sequential
-        self._record_timers()
+        if self.branches.new_timers:
+            self._record_timers()
 
     def record_request(self, request: BranchRequest, place: int) -> None:
         """Add the request to the journal, unless it is recorded (rule 6)."""
         assert request.subject is not None
-        if self.journal.get(REQUESTED, request.subject) is None:
-            waited_ms = max(0, round(1000 * (request.began_s - request.branch.resumed_s)))
-            is_inserted = self.has_past and self.landmarks.unrepeated_after(request.branch.passed) is not None
+        if request.subject not in self.journal.requested:
+            branch = request.branch
+            waited_ms = round(1000 * (request.began_s - branch.resumed_s)) if request.began_s > branch.resumed_s else 0
+            is_inserted = self.has_past and self.landmarks.unrepeated_after(branch.passed) is not None
             if is_inserted:
                 self.landmarks.note_inserted(request.subject)
             may_undo = request.handles_error and request.wait is None
-            origin = RequestOrigin(request.branch.id, waited_ms, is_inserted, may_undo, request.branch.draws, request.arguments)
+            origin = _new(RequestOrigin, (branch.id, waited_ms, is_inserted, may_undo, branch.draws, request.arguments))
             has_paused = not request.is_nested and request.began_s - self._active_s >= UNRECORDED_PAUSE_S_MAX
             self.recorder.add(JournalEntry(REQUESTED, request.subject, place, origin), is_decisive=has_paused or may_undo)
 
     def arrive(self, request: BranchRequest, kind: Kind, value: Any) -> JournalEntry:
         """Give a new outcome its place, and record it unless it is a failure, a wait's or a start's."""
         assert request.subject is not None
-        entry = JournalEntry(kind, request.subject, self.order.place_for(request), value)
-        self._record_timers()
-        self.order.enqueue(request, entry)
-        return entry if kind in FAILURES or kind in (Kind.WOKEN, Kind.HANDED) else self.recorder.add(entry)
+        place = self.journal.next_place() if self.is_straight else self.order.place_for(request)
+        entry = JournalEntry(kind, request.subject, place, value)
+        if self.branches.new_timers:
+            self._record_timers()
+        if self.is_straight:
+            request.entry = entry
+        else:
+            self.order.enqueue(request, entry)
+        return entry if kind in _UNRECORDED_ON_ARRIVAL else self.recorder.add(entry)
 
     async def deliver(self, request: BranchRequest, entry: JournalEntry) -> None:
         """Wait until the branch may have this outcome."""
-        is_absorbing = entry in self.order.recorded and entry.kind in (Kind.RETURNED, Kind.FAILED)
+        is_absorbing = entry in self.order.recorded and entry.kind in (RETURNED, Kind.FAILED)
         absorbed = self.journal.get(Kind.ABSORBED, entry.subject) if is_absorbing else None
         for _ in range(0 if absorbed is None else absorbed.value):  # rule 5
             with contextlib.suppress(asyncio.CancelledError):
@@ -460,8 +575,8 @@ class Attempt:
             self.recorder.add(JournalEntry(Kind.REVOKED, entry.subject, 0, entry.place))
         return entry is not None and is_raised
 
-    def _cancelled(self, request: BranchRequest, inputs: list[Input] | None) -> None:
-        subject = request.subject
+    def _cancelled(self, request: BranchRequest) -> None:
+        subject, inputs = request.subject, request.inputs
         if subject is None or request.entry in self.journal.failures.get(subject, ()):
             return
         if self.order.recorded and not (request.is_inserted and request.entry is None):
@@ -531,7 +646,7 @@ class Attempt:
                 continue
             self._committing.begin()
             try:
-                count, begun_us, doubts = len(self.journal.entries), self.host.now_us(), machine.doubts
+                count, begun_us, doubts = self.recorder.count, self.host.now_us(), machine.doubts
                 await self.host.keep()
                 self._last_ack.stored(begun_us, doubts)
                 self._committed = count

@@ -185,6 +185,7 @@ class Branches:
         self.ticks = 0
         self.clock = 0  # Orders the sends and the requests (``landmarks``).
         self.loop = None if task is None else task.get_loop()
+        self.now_s: Callable[[], float] = float if self.loop is None else self.loop.time  # Without a loop, the time is 0.
         self._by_id = {b"": self.root}
 
     @property
@@ -192,13 +193,9 @@ class Branches:
         """Whether only the handler's own task runs, without a timer."""
         return len(self.by_task) == 1 and not self.root.timers
 
-    def now_s(self) -> float:
-        """Return the time of the event loop."""
-        return 0 if self.loop is None else self.loop.time()
-
     def current(self) -> Branch:
         """Return the running branch. A task that no branch has created becomes a child of the handler's."""
-        if self.root.task is None or (task := current_task()) is None:
+        if self.root.task is None or (task := current_task()) is None or task is self.root.task:
             return self.root
         return self.by_task.get(task) or self.spawn(self.root, task, "")
 

@@ -86,4 +86,4 @@ def stored_form(entries: Sequence[JournalEntry], *, is_logged: bool = False) -> 
         return {}, ()
     if is_logged:
         return LOGGED, [one.packed() for one in entries]
-    return InlineForm(CallJournal(entries)).steps([None] * len(entries)), ()
+    return InlineForm(CallJournal(entries)).steps(), ()

@@ -23,7 +23,7 @@ from trilogue.durable.replay.journal import RETURNED, CallJournal, CallRecord, J
 
 NOTES: Final = ""
 CALLS: Final = "\0awaited calls"
-_CALL_KINDS: Final = Kind.CALLED, Kind.RETURNED, Kind.RETRIED  # The entries that change a call's item in `CALLS`.
+_OUTCOME_KINDS: Final = {Kind.CALLED, Kind.RETURNED, Kind.RETRIED}  # They may change a step's result, or an item in `CALLS`.
 _pack_array_header = msgpack.Packer(buf_size=16).pack_array_header
 
 
@@ -48,32 +48,42 @@ class InlineForm:
     def __init__(self, journal: CallJournal) -> None:
         self._journal = journal
         self._results: dict[str, bytes] = {}
+        self._crc = 0  # Of those results.
         self._marks: dict[str, Any] = {}
-        self._entries: list[bytes] = []
+        self._entries = bytearray()  # The packed ones.
+        self._count = 0  # Of those entries.
         self._calls: list[bytes] = []
 
-    def steps(self, packed: Sequence[bytes | None]) -> dict[str, bytes]:
-        """Return the `steps` of the whole journal. `packed` has the stored form of each entry, where that is known."""
+    def steps(self) -> dict[str, bytes]:
+        """Return the `steps` of the whole journal."""
         journal = self._journal
-        for at in range(len(self._entries), len(packed)):
-            self._add(journal.entries[at], packed[at])
-        steps = self._results.copy()
+        for entry in journal.entries[self._count :]:
+            self._count += 1
+            if entry.kind == RETURNED:
+                self._entries += pack((RETURNED, entry.subject, entry.place, None))
+            else:
+                self._entries += entry.recorded_form or entry.packed()
+            if entry.kind in _OUTCOME_KINDS:
+                self._note_outcome(entry)
+        steps, crc = self._results.copy(), self._crc
         if journal.calls or journal.left:
             left = Counter((send.session, send.method) for send in journal.left).items() if journal.left else ()
             steps[CALLS] = _array_of([_array_of(self._calls), pack([(*kind, sends) for kind, sends in left])])
+            crc = crc32(steps[CALLS], crc)
         failures = _failures_of(journal) if journal.failures else {}
-        crc = crc32(b"".join(steps.values()))
-        steps[NOTES] = _array_of([pack(self._marks), pack(failures), pack(crc), _array_of(self._entries)])
+        before_entries = pack((self._marks, failures, crc, None))[:-1]  # None takes one byte.
+        steps[NOTES] = before_entries + _pack_array_header(self._count) + self._entries
         return steps
 
-    def _add(self, entry: JournalEntry, packed: bytes | None) -> None:
+    def _note_outcome(self, entry: JournalEntry) -> None:
         kind, subject = entry.kind, entry.subject
-        self._entries.append(pack((kind, subject, entry.place, None)) if kind == RETURNED else packed or entry.packed())
         if kind == RETURNED and isinstance(subject, str):
+            is_new = subject not in self._results
             self._results[subject], mark = entry.value
+            self._crc = crc32(self._results[subject], self._crc) if is_new else _crc_of(self._results)
             if mark is not None:
                 self._marks[subject] = mark
-        elif kind in _CALL_KINDS and isinstance(subject, int):
+        elif isinstance(subject, int):
             call, returned = self._journal.calls[subject], self._journal.get(RETURNED, subject)
             outcome = None if returned is None else returned.value
             fields = call.session, call.method, call.digest, outcome, not self._journal.is_void(subject)
@@ -99,7 +109,9 @@ def _crc_of(steps: Mapping[str, bytes]) -> int:
 
 def journal_of(steps: Mapping[str, bytes], logged: Sequence[bytes] = ()) -> CallJournal:
     """Return the journal that consists of the `logged` entries, or else the one in a commit's `steps`."""
-    if logged or not steps:
+    if not (logged or steps):
+        return CallJournal()
+    if logged:
         return CallJournal(map(entry_of, logged), sum(map(len, logged)))
     notes = _Notes(*unpack(steps[NOTES])[: len(_Notes._fields)]) if NOTES in steps else _Notes()
     records, left, *_ = unpack(steps[CALLS]) if CALLS in steps else ((), ())

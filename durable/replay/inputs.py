@@ -3,17 +3,19 @@
 A loop may rebind a captured variable, or change an argument in place. So the inputs' ``fingerprints`` are taken when a step is
 requested. The comparison ignores changes that a step makes to its own inputs, such as appending to a log.
 After many steps, only the length and the ends of a long container are read, so that a growing argument costs linear time.
+
+Nothing can change the inputs of *bare* work (`is_bare`), so they are read only if its name is used again.
 """
 
 from __future__ import annotations
 
 import sys
-from functools import partial
+from functools import cached_property, partial
 from types import CodeType
 from typing import Any, Final, NamedTuple
 
 from trilogue.client.values.argument_digests import ITEMS_MAX, ArgumentDigest
-from trilogue.client.values.fingerprints import KEPT_BYTES_MAX, Fingerprint, Fingerprints, parts_of
+from trilogue.client.values.fingerprints import KEPT_BYTES_MAX, Fingerprint, Fingerprints, is_bare, parts_of
 from trilogue.client.values.value_format import PRIMITIVES
 
 WHOLE_READINGS_STEPS_MAX: Final = 100
@@ -28,21 +30,26 @@ class _Observed(NamedTuple):
     version: object
 
 
-Input = _Observed | str | bytes | float | CodeType | None
-"""A step's argument or captured variable. A small value that cannot change stands for itself."""
+Input = _Observed | str | bytes | float | CodeType | partial[Any] | None
+"""A step's argument or captured variable. A small constant stands for itself, and bare work for all its inputs."""
 
 
 class Inputs:
     """The inputs of the steps of one attempt."""
 
     def __init__(self) -> None:
-        self._fingerprints = Fingerprints()
         self._latest: dict[int, _Observed] = {}  # By address. An equal object at the address of a freed one counts as that one.
         self._steps = 0
+
+    @cached_property
+    def _fingerprints(self) -> Fingerprints:
+        return Fingerprints()
 
     def observe(self, work: partial[Any]) -> list[Input]:
         """Return the inputs of a step that is requested now."""
         self._steps += 1
+        if is_bare(work):
+            return [work]
         return [
             value if type(value) in _IMMUTABLE and sys.getsizeof(value) <= KEPT_BYTES_MAX else self._observed(value)
             for value in parts_of(work)
@@ -70,6 +77,7 @@ class Inputs:
 
 def are_same(first: list[Input], second: list[Input]) -> bool:
     """Whether two steps have the same function and equal arguments."""
+    first, second = (parts_of(one[0]) if type(one[0]) is partial else one for one in (first, second))
     return len(first) == len(second) and all(
         one.version is other.version or one.fingerprint.matches(other.fingerprint)
         for one, other in zip(map(_as_observed, first), map(_as_observed, second), strict=True)

@@ -26,6 +26,7 @@ LARGE_RESULT_BYTES: Final = 1 << 20  # A larger result fits into no commit, and 
 REQUESTS_MAX: Final = 100_000
 ENTRIES_MAX: Final = 900_000
 ID_PART_BYTES: Final = 8  # A branch's id has this many bytes for itself, and for each ancestor.
+_ADVICE_ON_LENGTH: Final = "continue the work in another call"
 
 Subject = str | int | bytes
 
@@ -75,6 +76,7 @@ FAILURES: Final = (Kind.FAILED, Kind.TIMED_OUT, Kind.CANCELLED)
 # Every request reads these many times, and a global is several times faster to read than an enum's attribute.
 REQUESTED: Final = Kind.REQUESTED
 RETURNED: Final = Kind.RETURNED
+_SET: Final = Kind.SET
 _REPEATABLE: Final = frozenset({*FAILURES, Kind.CALLED, Kind.LEFT, Kind.REVOKED, Kind.MATCHED})  # Several for one subject.
 
 
@@ -147,11 +149,16 @@ class JournalEntry:
     subject: Subject
     place: int = 0
     value: Any = None
+    recorded_form: bytes | None = None  # The `Recorder` keeps the stored form of a small new entry here, until a log has it.
 
     def packed(self) -> bytes:
         """Return the stored form."""
+        return self.packed_if_small() or b"".join(self.result_parts())
+
+    def packed_if_small(self) -> bytes | None:
+        """Return the stored form, or None for a step's large result."""
         if type(self.value) is StepResult and len(self.value.packed) > LARGE_RESULT_BYTES:
-            return b"".join(self.result_parts())
+            return None
         packed: bytes = pack((self.kind, self.subject, self.place, self.value))
         return packed
 
@@ -177,6 +184,7 @@ class CallJournal:
         self.left: list[CallRecord] = []
         self.failures: dict[Subject, list[JournalEntry]] = {}
         self.matches: dict[Subject, list[Match]] = {}
+        self.requested: dict[Subject, JournalEntry] = {}  # The entries of the kind `REQUESTED`.
         self.requests = 0
         self.timers = 0
         self._last_place = 0
@@ -202,8 +210,11 @@ class CallJournal:
             self._last_place = entry.place
         if (kind := entry.kind) not in _REPEATABLE:
             self._single[kind, entry.subject] = entry
-            self.requests += kind == REQUESTED
-            self.timers += kind == Kind.SET
+            if kind == REQUESTED:
+                self.requested[entry.subject] = entry
+                self.requests += 1
+            elif kind == _SET:
+                self.timers += 1
         elif kind in FAILURES:
             self.failures.setdefault(entry.subject, []).append(entry)
         elif kind == Kind.REVOKED:
@@ -219,11 +230,12 @@ class CallJournal:
 
     def check_room(self, size_bytes: int, requests: int = 0) -> None:
         """Raise `CallTooLong` unless the journal can take this many more bytes and requests."""
-        advice = "continue the work in another call"
         if self.requests + requests > REQUESTS_MAX or (requests and len(self.entries) > ENTRIES_MAX):
-            raise CallTooLong(f"a call may have {REQUESTS_MAX:,} steps and awaited calls: {advice}")
+            raise CallTooLong(f"a call may have {REQUESTS_MAX:,} steps and awaited calls: {_ADVICE_ON_LENGTH}")
         if self.size_bytes + size_bytes > JOURNAL_BYTES_MAX:
-            raise CallTooLong(f"the steps and awaited calls of one call may take {JOURNAL_BYTES_MAX:,} bytes: {advice}")
+            raise CallTooLong(
+                f"the steps and awaited calls of one call may take {JOURNAL_BYTES_MAX:,} bytes: {_ADVICE_ON_LENGTH}"
+            )
 
     def origin_of(self, subject: Subject) -> RequestOrigin:
         """Return the origin of a request, or the handler's own branch if that is unknown."""

@@ -15,14 +15,15 @@ import asyncio
 import decimal
 from collections.abc import Awaitable, Callable, Container, Hashable, Mapping
 from contextvars import ContextVar
-from functools import cache, partial
+from functools import cache, cached_property, partial
 from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
 
 from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.client.commits.commits import unpack
-from trilogue.client.values.size_bounds import FarTooLarge
+from trilogue.client.values.argument_digests import digest_of_bare
+from trilogue.client.values.size_bounds import FarTooLarge, pack_primitive
 from trilogue.client.values.value_format import (
     MARKED_STARTS,
     SEALED,
@@ -63,6 +64,7 @@ UNSTORABLE: Final = SEALED + SEALED
 """The prefix of the record for a result that could not be stored. The reason follows it."""
 _REASON_CHARS_MAX: Final = 400
 _NOT_LOADED: Final = object()
+_new = tuple.__new__  # Much faster than a `NamedTuple`'s constructor, but it needs all fields.
 
 
 class _Use(SharedWork):
@@ -87,7 +89,10 @@ class Steps:
         self._call = call
         self._uses: dict[str, _Use] = {}
         self._inputs = Inputs()
-        self._memory = Memory(may_import=True)
+
+    @cached_property
+    def _memory(self) -> Memory:
+        return Memory(may_import=True)
 
     def run(
         self,
@@ -114,45 +119,62 @@ class Steps:
         return self._uses
 
     async def _run(self, name: str, work: partial[Any], retry: RetryPolicy | None, inputs: list[Input]) -> Any:
-        attempt, use = self.attempt, self._use_of(name, inputs)
-        try:
-            while use.is_running:
-                await use.join()
-        except BaseException:
-            use.requests -= 1
-            raise
+        attempt, use, request = self.attempt, self._use_of(name, inputs), None
+        if use.is_running:
+            await self._await_turn(use)
         use.begin()
         try:
-            with attempt.request(name, inputs) as request:
-                request.is_nested = in_step.get()
-                attempt.identify(request, name)
-                if not use.has_returned and name in attempt.journal.failures:
-                    await attempt.replay_failure(request, f"step {name!r}")
-                if (recorded := attempt.journal.get(RETURNED, name)) is None:
-                    entry, result = await self._work(request, name, work, retry)
-                else:
-                    entry, result = self._reused(name, recorded), _NOT_LOADED
-                    if not use.has_returned:
-                        attempt.premises.reused(request, recorded, work)
-                request.entry = entry
-                await attempt.commit()
+            request = attempt.begin_request(name, inputs, in_step.get())
+            attempt.identify(request, name)
+            if not use.has_returned and name in attempt.journal.failures:
+                await attempt.replay_failure(request, f"step {name!r}")
+            if attempt.is_straight or (recorded := attempt.journal.get(RETURNED, name)) is None:
+                entry, result = await self._work(request, name, work, retry)
+                is_new = True
+            else:
+                entry, result, is_new = self._reused(name, recorded), _NOT_LOADED, False
+                if not use.has_returned:
+                    attempt.premises.reused(request, recorded, work)
+            request.entry = entry
+            await attempt.commit()
+            if attempt.is_straight:
+                attempt.check()
+            else:
                 await attempt.deliver(request, entry)
-                if result is _NOT_LOADED:
-                    result = self._loaded(name, StepResult(*entry.value))
-                use.has_returned = True
+            if result is _NOT_LOADED:
+                result = self._loaded(name, StepResult(*entry.value))
+            use.has_returned = True
+            if not attempt.is_straight:
                 attempt.succeeded(name)
-                if recorded is None:
-                    attempt.step_returned()
-                return result
+            if is_new:
+                attempt.step_returned()
+        except BaseException as error:
+            if request is not None:
+                attempt.end_request(request, error)
+            raise
+        else:
+            attempt.end_request(request, None)
+            return result
         finally:
             use.requests -= 1
             use.end()
 
+    async def _await_turn(self, use: _Use) -> None:
+        """Wait until the other requests with this name have ended."""
+        try:
+            while use.is_running:
+                await use.join()
+            self.attempt.check()
+        except BaseException:
+            use.requests -= 1
+            raise
+
     def _use_of(self, name: str, inputs: list[Input]) -> _Use:
         """Count a request with this name (rule 2)."""
         self.attempt.check()
-        if (use := self._uses.get(name)) is None:
-            use = self._uses[name] = _Use()
+        if name not in self._uses:
+            self._uses[name] = _Use()
+        use = self._uses[name]
         if not (use.requests or use.has_returned):
             use.inputs = inputs
         elif not are_same(use.inputs, inputs):
@@ -171,18 +193,22 @@ class Steps:
     ) -> tuple[JournalEntry, Any]:
         """Run the step. Return the entry of its result, and that result as a replay would load it, or `_NOT_LOADED`."""
         attempt = self.attempt
-        await attempt.defer(request)
+        if not (is_first_run := attempt.is_straight):
+            await attempt.defer(request)
         if attempt.has_past and not request.is_nested:
             attempt.review(Occasion.WORK)
             attempt.admit(request, f"runs the new step {name!r}")
         elif attempt.has_past:
             attempt.premises.check(request)
         try:
-            attempt.recorder.check_room(0, requests=attempt.journal.get(REQUESTED, name) is None)
+            attempt.recorder.check_room(0, requests=name not in attempt.journal.requested)
         except MessageTooLarge as error:
             raise attempt.lacks_room(f"step {name!r} cannot run", error) from None
-        draws, digest = request.branch.draws, self._inputs.digest(work)
-        request.arguments = digest.before_run
+        draws, digest = (
+            request.branch.draws,
+            None if request.inputs and request.inputs[0] is work else self._inputs.digest(work),
+        )
+        request.arguments = arguments = digest_of_bare(work) if digest is None else digest.before_run
         attempt.begin(request)
         await attempt.prepare_work()
         if (task := request.branch.task) is not None and type(task.cancel) is not partial:  # It is not intercepted yet.
@@ -200,7 +226,9 @@ class Steps:
                 step.cancellations = 0  # It has absorbed none.
                 raise
             finally:
-                self._work_ended(name, work, step)
+                self._work_ended(name, step)
+                if digest is not None:
+                    self._inputs.accept_changes(work)
                 if step.cancellations and not request.is_nested and not attempt.is_closed:  # ``attempt``, rule 5
                     attempt.recorder.add(JournalEntry(Kind.ABSORBED, name, 0, step.cancellations))
         except Exception as error:
@@ -213,23 +241,23 @@ class Steps:
             raise
         if step.is_cancelled:  # rule 6
             raise Superseded
-        if (basis := (draws, digest.after_run())) != attempt.journal.basis_of(name):
+        basis = draws, arguments if digest is None else digest.after_run()
+        if basis != ((draws, arguments) if is_first_run else attempt.journal.basis_of(name)):
             attempt.recorder.add(JournalEntry(Kind.BASIS, name, 0, basis))
         stored, loaded = self._stored(name, result)
         return attempt.arrive(request, RETURNED, stored), loaded
 
-    def _work_ended(self, name: str, work: partial[Any], step: WorkingStep) -> None:
+    def _work_ended(self, name: str, step: WorkingStep) -> None:
         attempt = self.attempt
         del attempt.working[name]
         step.task = None
         if attempt.ending is not None and not attempt.working:
             attempt.ending.finish()
-        self._inputs.accept_changes(work)
 
     async def _run_once(self, name: str, function: Callable[[], Any], step: WorkingStep) -> Any:
         if step.is_closed or self.attempt.machine.is_over:
             raise Superseded
-        run = step.run = StepRun(name, current_run.get(), step)
+        run = step.run = StepRun(name, step.outer, step)
         current_run.set(run)
         in_step.set(True)
         decimal.setcontext(decimal.getcontext().copy())  # Programs change it in place.
@@ -253,13 +281,14 @@ class Steps:
 
     def _stored(self, name: str, result: Any) -> tuple[StepResult, Any]:
         """Return the result's stored form, and what that loads as. A large copy is not kept while the commit is written."""
-        codec, recorder = _results(), self.attempt.recorder
+        recorder = self.attempt.recorder
         try:
-            packed = codec.dump(result, self._memory)
+            plain = pack_primitive(result)
+            packed = plain or _results().dump(result, self._memory)
             if is_large := (size_bytes := len(packed)) > LARGE_RESULT_BYTES:
                 recorder.check_large_result(size_bytes)
             recorder.check_room(size_bytes)
-            loaded = codec.load(packed, self._memory)
+            loaded = result if plain else _results().load(packed, self._memory)
         except (BadValue, MessageTooLarge) as error:
             if isinstance(error, CallTooLong):
                 self.attempt.lacks_room(_unstorable(name), error)
@@ -271,7 +300,7 @@ class Steps:
             data, mark = split(packed)
             if mark is not None and _is_msgpack(result):
                 return StepResult(join(data, None), pack_mark(mark)), loaded
-        return StepResult(packed), loaded
+        return _new(StepResult, (packed, None)), loaded
 
     def _loaded(self, name: str, stored: StepResult) -> Any:
         if stored.packed.startswith(UNSTORABLE):

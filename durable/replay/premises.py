@@ -38,11 +38,13 @@ class Premises:
     def __init__(
         self,
         journal: CallJournal,
+        past: Iterable[JournalEntry],
         branches: Branches,
         order: ReplayOrder,
         landmarks: Landmarks,
         refuse: Callable[[str], Exception],
     ) -> None:
+        """`past` has the entries of the earlier attempts."""
         self._journal = journal
         self._landmarks = landmarks
         self._refuse = refuse
@@ -53,7 +55,7 @@ class Premises:
         changed, chosen = journal.get(Kind.CHANGED, ""), journal.get(Kind.CHOSEN, "")
         self._outdated = _entries_before(journal, changed)
         self._waived = _entries_before(journal, None if chosen in self._outdated else chosen)
-        self.unreached = Unreached(journal, branches, order, self._outdated, self._waived)
+        self.unreached = Unreached(journal, past, branches, order, self._outdated, self._waived)
         self._furthest: dict[bytes, int] = {}  # By recorded branch: the last place of a request that was made again.
         self._recurred: list[tuple[BaseException, JournalEntry]] = []
 

@@ -12,13 +12,13 @@ from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.client.commits.commits import pack
 from trilogue.client.values.value_format import VALUE_BYTES_MAX, over_limit_text
 from trilogue.durable.replay.inline_form import NOTES, InlineForm, journal_of
-from trilogue.durable.replay.journal import LARGE_RESULT_BYTES, RETURNED, JournalEntry, Kind, StepResult
+from trilogue.durable.replay.journal import RETURNED, JournalEntry, Kind
 
 INLINE_BYTES_MAX: Final = 32 << 10
 INLINE_ENTRIES_MAX: Final = 256
 FORMER_RESULT_BYTES_MAX: Final = 8 << 20
-_INDECISIVE: Final = Kind.REQUESTED, Kind.SET, Kind.STORED, Kind.RETRIED, Kind.MESSAGE, Kind.STARTED, Kind.RUN
-_REPEATED: Final = Kind.FAILED, Kind.CALLED  # The commit's form has these twice.
+_INDECISIVE: Final = frozenset({Kind.REQUESTED, Kind.SET, Kind.STORED, Kind.RETRIED, Kind.MESSAGE, Kind.STARTED, Kind.RUN})
+_REPEATED: Final = frozenset({Kind.FAILED, Kind.CALLED})  # The commit's form has these twice.
 LOGGED: Final = {NOTES: pack(({}, {}))}  # A commit's `steps` must not be empty while its event is unfinished.
 
 
@@ -40,20 +40,15 @@ class Recorder:
         self._room_bytes = room_bytes
         self._may_be_large = may_be_large
         self._steps = steps
-        self._reported = len(self.journal.entries)
+        self.count = self._reported = len(self.journal.entries)
         self._inline = InlineForm(self.journal)
-        # The stored forms of the entries that no log has. They are None if they are large, or from an earlier attempt.
-        self._packed: list[bytes | None] = [] if logged else [None] * self._reported
-        self._repeated_bytes = 0  # What the commit's form has twice.
+        self._logged = self.count if logged else 0  # The number of entries that a log has.
+        self._inline_bytes = self.journal.size_bytes  # It also counts what the commit's form has twice.
 
     @property
     def commit_bytes(self) -> int:
         """How much of a commit's room the journal needs."""
         return 0 if self.may_log else self._inline_bytes
-
-    @property
-    def _inline_bytes(self) -> int:
-        return self.journal.size_bytes + self._repeated_bytes
 
     def check_room(self, size_bytes: int, requests: int = 0) -> None:
         """Raise `MessageTooLarge` unless this many more bytes and requests can be stored."""
@@ -75,32 +70,35 @@ class Recorder:
 
     def add(self, entry: JournalEntry, *, is_decisive: bool = False) -> JournalEntry:
         """Record the entry, and return it. Most kinds are `decisive` anyway."""
-        is_large = type(entry.value) is StepResult and len(entry.value.packed) > LARGE_RESULT_BYTES
-        packed = None if is_large else entry.packed()
-        self._packed.append(packed)
+        packed = entry.recorded_form = entry.packed_if_small()
         size_bytes = sum(map(len, entry.result_parts())) if packed is None else len(packed)
         self.journal.add(entry, size_bytes)
+        self.count += 1
+        self._inline_bytes += size_bytes
         if entry.kind == RETURNED:
-            self._repeated_bytes += 2 * len(pack(entry.subject))
+            self._inline_bytes += 2 * len(pack(entry.subject))
         elif entry.kind in _REPEATED:
-            self._repeated_bytes += size_bytes
+            self._inline_bytes += size_bytes
         if is_decisive or entry.kind not in _INDECISIVE:
-            self.decisive = len(self.journal.entries)
+            self.decisive = self.count
         return entry
 
     def report(self) -> tuple[Mapping[str, bytes], Sequence[bytes]]:
         """Return the next commit's `steps`, and the entries that it appends to the log."""
-        entries = self.journal.entries
-        if self._reported == (count := len(entries)):
+        if self._reported == (count := self.count):
             return self._steps, ()
         self._reported = count
         if not self.is_logged:
             size_bytes = self._inline_bytes
             is_small = count <= INLINE_ENTRIES_MAX and size_bytes <= INLINE_BYTES_MAX and size_bytes <= self._room_bytes()
             if is_small or not self.may_log:
-                self._steps = self._inline.steps(self._packed)
+                self._steps = self._inline.steps()
                 return self._steps, ()
             self.is_logged = True
             self._steps = LOGGED
-        packed, self._packed = self._packed, []
-        return self._steps, [known or entry.packed() for entry, known in zip(entries[-len(packed) :], packed, strict=True)]
+        appended = []
+        for entry in self.journal.entries[self._logged :]:
+            appended.append(entry.recorded_form or entry.packed())
+            entry.recorded_form = None
+        self._logged = count
+        return self._steps, appended

@@ -13,13 +13,14 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextvars import Context
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 from trilogue.durable.replay.asyncio_internals import ended_joins
 from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
+from trilogue.durable.replay.inputs import Input
 from trilogue.durable.replay.journal import CallJournal, CallRecord, JournalEntry, Kind, Subject
 from trilogue.durable.replay.matching.waits import WaitName
 
@@ -37,6 +38,10 @@ class BranchRequest:
 
     branch: Branch
     began_s: float
+    inputs: list[Input] | None = None  # Of a step.
+    is_nested: bool = False  # True within a step. A replay that skips that step does not repeat it, so it has no place.
+    was_inside: bool = False  # `Branch.is_inside` before the request.
+    follows_stop: bool = False
     subject: Subject | None = None  # None while a call or a wait looks for its record.
     call: CallRecord | None = None
     wait: WaitName | None = None
@@ -44,10 +49,8 @@ class BranchRequest:
     is_retry: bool = False  # True if it has failed in an earlier attempt, without being caught.
     has_place: bool = False  # True if this call's branch has a record here, with other arguments.
     is_inserted: bool = False
-    follows_stop: bool = False
     handles_error: bool = False
     arguments: int | None = None  # The digest of a step's inputs, once its work begins.
-    is_nested: bool = False  # True within a step. A replay that skips that step does not repeat it, so it has no place.
 
 
 class Gate(NamedTuple):
@@ -61,13 +64,21 @@ class Gate(NamedTuple):
 class ReplayOrder:
     """The line of one attempt. `on_stall` is called when the branches are quiet, and the replay holds one of them back."""
 
-    def __init__(self, journal: CallJournal, branches: Branches, on_fire: Callable[[BranchTimer, JournalEntry], None]) -> None:
-        self.line = OrderedDict.fromkeys(journal.in_order())
+    def __init__(
+        self,
+        journal: CallJournal,
+        recorded: Iterable[JournalEntry],
+        branches: Branches,
+        began_s: float,
+        on_fire: Callable[[BranchTimer, JournalEntry], None],
+    ) -> None:
+        """`recorded` is what the attempt must repeat, in its order."""
+        self.line = OrderedDict.fromkeys(recorded)
         self.waiters: dict[JournalEntry, asyncio.Future[None] | BranchTimer | Gate] = {}
         self.deferred: dict[BranchRequest, asyncio.Future[None]] = {}
         self.timers: dict[BranchTimer, JournalEntry | None] = {}  # The held timers, and their entries in the line.
         self.recorded = set(self.line)  # The recorded entries that have not passed.
-        self.replayed_s = branches.root.resumed_s  # When the last of them passed.
+        self.replayed_s = began_s  # When the last of them passed.
         self.on_stall: Callable[[], None] = lambda: None
         self.has_waits = False  # If so, a suspension depends on `has_settled`.
         self._journal = journal

@@ -154,14 +154,21 @@ StepWrapper = Callable[[StepRun, Awaitable[Any]], Awaitable[Any]]
 class WithOwnVariables:
     """Awaits a coroutine with a copy of the context variables. Unlike a new task, it leaves cancellations as they are."""
 
-    __slots__ = ("close", "coroutine", "send", "throw")
+    __slots__ = ("_run", "coroutine", "send")
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any]) -> None:
-        run: Callable[..., Any] = copy_context().run
+        self._run: Callable[..., Any] = copy_context().run
         self.coroutine = coroutine
-        self.send = partial(run, coroutine.send)
-        self.throw = partial(run, coroutine.throw)
-        self.close = partial(run, coroutine.close)
+        self.send = partial(self._run, coroutine.send)
+
+    @property
+    def throw(self) -> Callable[..., Any]:
+        """What raises an exception in the coroutine. It adds no frame to the traceback."""
+        return partial(self._run, self.coroutine.throw)
+
+    def close(self) -> None:
+        """Close the coroutine."""
+        self._run(self.coroutine.close)
 
     def __await__(self) -> Generator[Any, Any, Any]:
         return self  # type: ignore[return-value]  # `await` needs only the methods of a generator.

@@ -11,7 +11,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Hashable
+from collections.abc import Container, Hashable, Iterable
 from itertools import takewhile
 from typing import NamedTuple
 
@@ -29,11 +29,12 @@ class Required(NamedTuple):
 
 
 class Unreached:
-    """What one attempt has yet to reach. The entries in `outdated` precede a change of the state."""
+    """What one attempt has yet to reach of the entries in `past`. The entries in `outdated` precede a change of the state."""
 
     def __init__(
         self,
         journal: CallJournal,
+        past: Iterable[JournalEntry],
         branches: Branches,
         order: ReplayOrder,
         outdated: Container[JournalEntry],
@@ -45,7 +46,7 @@ class Unreached:
         self._required: dict[Hashable, Required] = {}
         self._has_ended_in_handling = False
         outer: dict[bytes, Subject] = {}  # Each branch's last request that is not within a step.
-        for entry in (one for one in journal.entries if one.kind == REQUESTED):
+        for entry in (one for one in past if one.kind == REQUESTED):
             subject, origin = entry.subject, journal.origin_of(entry.subject)
             if entry.place:
                 outer[origin.branch] = subject

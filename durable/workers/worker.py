@@ -710,7 +710,7 @@ class _PartitionWorker:
             CancelCallEffect: lambda effect: self._calls.cancel(effect.handled),
             SignalCallEffect: lambda effect: self._calls.signalled(effect.handled),
             EndDelaysEffect: lambda effect: self._calls.end_delays(effect.handled),
-            WriteCommitEffect: self._commit_after_events,
+            WriteCommitEffect: self._write_commit,
             SendEffect: self._sends.post,
             WriteCheckpointEffect: self._write_checkpoint,  # That of a former partition goes to its ended log, and fails.
             WriteBookmarksEffect: spawning(self._write_bookmarks, "trilogue-bookmarks"),
@@ -747,13 +747,11 @@ class _PartitionWorker:
     def _queue_read(self, effect: _Read) -> None:
         self._reads[effect.handled.is_prompt].add(effect.handled.session, effect)
 
-    def _commit_after_events(self, effect: WriteCommitEffect) -> None:
-        if (writer := self._events.by_session.get(effect.handled.session)) is None:
-            self._write_commit(effect)
-        else:
-            writer.then(partial(self._write_commit, effect), is_claim=effect.commit.claim is not None)
-
-    def _write_commit(self, write: WriteCommitEffect) -> None:
+    def _write_commit(self, write: WriteCommitEffect, *, are_events_stored: bool = False) -> None:
+        if not are_events_stored and write.handled.session in self._events.by_session:
+            writer = self._events.by_session[write.handled.session]
+            writer.then(partial(self._write_commit, write, are_events_stored=True), is_claim=write.commit.claim is not None)
+            return
         access, session = self._access, write.handled.name
         if self._routes.layout is not access.layout and self.is_divided:
             access, names = self._partition_of(write.handled.session)

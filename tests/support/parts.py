@@ -18,7 +18,7 @@ def files(folder: str, names: str) -> tuple[str, ...]:
 PARTS = {
     GATE: (
         *files("simulation", "table"),
-        *files("model", "call_machine data_lifecycle random_suspensions task_machine"),
+        *files("model", "call_machine data_lifecycle random_suspensions straight_attempts task_machine"),
         *files("compat", "golden golden_division golden_forms golden_index golden_javascript stored_states store_migration"),
         *files("compat", "surface released_surfaces deprecated former_paths long_calls_with_latest_release"),
         *files("compat", "calls_left_by_release"),

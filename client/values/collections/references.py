@@ -7,7 +7,7 @@ collection's number. A collection within an item of another one is part of that 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, final
 
 import msgpack
 
@@ -30,6 +30,7 @@ _EXTENSION: Final = 99
 _MAGIC: Final = b"\xf3tcol"
 
 
+@final
 class SplitState:
     """A state that has collections. `changes` lead to its collections from those of `parent`, or from none."""
 

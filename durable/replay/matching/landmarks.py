@@ -41,7 +41,13 @@ class Passed(NamedTuple):
     inserted: Inserted
 
 
-AT_START: Final = Passed(0, "", 0, 0, Inserted.NOTHING)
+_NOTHING: Final = Inserted.NOTHING  # A global is faster to read than an enum's attribute.
+AT_START: Final = Passed(0, "", 0, 0, _NOTHING)
+
+
+def passed_new(subject: Subject, clock: int) -> Passed:
+    """Return what a branch has passed, once a landmark has ended that this attempt has appended to the journal."""
+    return _new(Passed, (clock, subject, BEYOND, BEYOND, _NOTHING))
 
 
 class SendOrigin(NamedTuple):
@@ -100,7 +106,8 @@ def _last_upto(positions: list[int], upto: int) -> int:
 class Landmarks:
     """The recorded requests, and how far one attempt has repeated them. `line` is the journal in its order."""
 
-    def __init__(self, journal: CallJournal, line: Iterable[JournalEntry]) -> None:
+    def __init__(self, journal: CallJournal, line: Iterable[JournalEntry], passed: Iterable[Subject] = ()) -> None:
+        """`passed` has the steps that the attempt has already appended and passed."""
         self.positions: dict[Subject, int] = {}
         self.repeated: dict[int, int] = {}  # By position: the value of `Branches.clock` when the request was first made again.
         self.clock = 0  # The last of those values.
@@ -110,7 +117,7 @@ class Landmarks:
         self._subjects: list[Subject] = []
         self._bounds = LandmarkList()
         self._waits: list[int] = []
-        self._passed: set[Subject] = set()
+        self._passed = {*passed}
         self._reached = 0  # The furthest landmark that any branch has passed.
         ends: dict[bytes, int] = {}
         for entry in line:
@@ -145,7 +152,7 @@ class Landmarks:
     def passing(self, before: Passed, subject: Subject, clock: int) -> Passed:
         """Return what a branch has passed, now that its step or wait has ended (rule 2)."""
         position = self.positions.get(subject) if self.positions else None
-        if subject in self._passed or (position is None and self._journal.get(REQUESTED, subject) is None):
+        if subject in self._passed or (position is None and subject not in self._journal.requested):
             return before
         self._passed.add(subject)
         if position is not None:
@@ -153,7 +160,7 @@ class Landmarks:
         if subject in self._inserted:
             inserted = max(before.inserted, Inserted.WAITS if isinstance(subject, bytes) else Inserted.STEPS)
             return Passed(clock, subject, before.firm, position or before.last, inserted)
-        return _new(Passed, (clock, subject, position or BEYOND, position or BEYOND, Inserted.NOTHING))
+        return passed_new(subject, clock) if position is None else _new(Passed, (clock, subject, position, position, _NOTHING))
 
     def unrepeated_after(self, passed: Passed) -> Subject | None:
         """Return a recorded request that lies further on, and has not been made again. A new request is then inserted."""

@@ -13,7 +13,7 @@ from trilogue.actors.protocol.format.setbacks import NO_SETBACKS, Setbacks
 from trilogue.actors.protocol.ids import is_imported_id, sender_of
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.calls import tracer
-from trilogue.client.calls.call_messages import OutgoingCall
+from trilogue.client.calls.call_messages import CallMessage, OutgoingCall
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.continuations import Continuation
 from trilogue.client.calls.early_results import Listening
@@ -68,6 +68,8 @@ class CallServices(CommitDraft):
         "is_async",
         "is_refused",
         "machine",
+        "message",
+        "now_us",
         "origin",
         "own_sender",
         "scope",
@@ -93,6 +95,8 @@ class CallServices(CommitDraft):
         self.chain: Sequence[str] = ()
         self.expressions: list[Expression] = []
         self.machine = effect.machine
+        self.message: CallMessage | None = None
+        self.now_us = host.now_us
         self.start = NO_START
         self.stored_steps = effect.commit.steps  # Those of the first event, until it has finished.
         self.scope: Scope | None = None
@@ -102,10 +106,6 @@ class CallServices(CommitDraft):
     def is_over(self) -> bool:
         """See `RunningCall`."""
         return self.machine.is_over
-
-    def now_us(self) -> int:
-        """See `RunningCall`."""
-        return self.host.now_us()
 
     def stamp_us(self) -> int:
         """See `RunningCall`. An event keeps the stamp of its first request, even if an earlier release has given it none."""
@@ -152,13 +152,12 @@ class CallServices(CommitDraft):
 
     def whole_start(self) -> CallStart:
         """See `RequestsHost`."""
-        start = self.start
-        if stamp_us := self.stamp_us():
-            start = start._replace(stamp_us=stamp_us)
-        if not (self._done_state or start.state):
-            start = start._replace(state=constant_new_state(self.handled.handler.state) or b"")
+        state, arguments, afresh_us, stamp_us = self.start
+        if not (self._done_state or state):
+            state = constant_new_state(self.handled.handler.state) or b""
+        start = CallStart(state, arguments, afresh_us, self.stamp_us() or stamp_us)
         loaded = () if self._values is None else self._values.argument_names
-        return start if self.runner is None else self.runner.with_defaults(start, self.event.body, loaded)
+        return start if self.runner is None or self.message is None else self.runner.with_defaults(start, self.message, loaded)
 
     def _own_scope(self) -> Scope:
         if self.scope is None:
@@ -194,7 +193,8 @@ class CallServices(CommitDraft):
 
     def steps(self) -> Steps:
         """See `RunningCall`."""
-        steps = self.own_requests().own_steps()
+        requests = self._requests or self.own_requests()
+        steps = requests.steps or requests.own_steps()
         if self._emitter is not None:
             self._emitter.follow(steps)
         return steps

@@ -20,23 +20,8 @@ from trilogue.durable.workers.calls.suspensions import Suspensions
 from trilogue.durable.workers.rules.effects import HandledSession
 
 
-class _Working(NamedTuple):
-    """The block of `CallWaits.working`. An async generator would cost several times as much."""
-
-    calls: CallWaits
-    one: SupervisedCall
-    step: StepRun
-
-    def __aenter__(self) -> Coroutine[Any, Any, None]:
-        return self.calls._begin_step(self.one, self.step)
-
-    def __aexit__(self, *_: object) -> Coroutine[Any, Any, None]:
-        self.one.machine.step_ended(self.step, self.calls._loop.time())
-        return self.calls._continue(self.one)
-
-
 class _Awaiting(NamedTuple):
-    """The block of `CallWaits.awaiting`."""
+    """The block of `CallWaits.awaiting`. An async generator would cost several times as much."""
 
     calls: CallWaits
     one: SupervisedCall
@@ -78,28 +63,31 @@ class CallWaits:
         finally:
             resume(one.machine.sleep_ended(task))
 
-    def working(self, handled: HandledSession, step: StepRun) -> AbstractAsyncContextManager[None]:
-        """Mark a block in which the session's call runs a step's function. Its beginning waits until the call may work."""
-        one = self._table.begun.get(handled)
-        return contextlib.nullcontext() if one is None else _Working(self, one, step)
+    def step_began(self, handled: HandledSession, step: StepRun) -> SupervisedCall | None:
+        """Note that the session's call is about to run a step's function. Return that call, which then needs `step_ended`."""
+        if handled not in self._table.begun:
+            return None
+        one = self._table.begun[handled]
+        one.machine.step_began(step, (step.step and step.step.task) or asyncio.current_task())
+        if one.machine.paused:
+            resume(one.machine.resume_timeouts())
+        return one
 
-    async def _begin_step(self, one: SupervisedCall, step: StepRun) -> None:
-        machine = one.machine
-        machine.step_began(step, asyncio.current_task())
-        if machine.paused:
-            resume(machine.resume_timeouts())
-        try:
-            if one.places.settled is not machine.stage:
-                await one.places.settle()
-            while self._host.holds.noticed and one.call.is_held:
-                with counted_by_timeouts(waits=1):
-                    async with self.queued(one.call.handled):
-                        await one.call.await_hold()
-            if self._hand_overs.is_leaving and step.outer is None:
-                await self._hand_overs.wait(one, is_step=True)
-        except BaseException:
-            await _Working(self, one, step).__aexit__()
-            raise
+    async def await_work(self, one: SupervisedCall, step: StepRun) -> None:
+        """Wait until the step's function may run."""
+        if one.places.settled is not one.machine.stage:
+            await one.places.settle()
+        while self._host.holds.noticed and one.call.is_held:
+            with counted_by_timeouts(waits=1):
+                async with self.queued(one.call.handled):
+                    await one.call.await_hold()
+        if self._hand_overs.is_leaving and step.outer is None:
+            await self._hand_overs.wait(one, is_step=True)
+
+    def step_ended(self, one: SupervisedCall, step: StepRun) -> Coroutine[Any, Any, None]:
+        """Undo `step_began`, and wait until the code that follows the step may run."""
+        one.machine.step_ended(step, self._loop.time())
+        return self._continue(one)
 
     def awaiting(self, handled: HandledSession, callee: str = "") -> AbstractAsyncContextManager[None]:
         """Mark a block in which the session's call waits for the actor `callee`, or for a signal, a time or a value."""
@@ -127,7 +115,7 @@ class CallWaits:
 
     async def _continue(self, one: SupervisedCall) -> None:
         """Wait until the code that follows a step or a wait may run."""
-        if one.call.machine.is_waiting:
+        if one.call.machine.waits is not None and one.call.machine.is_waiting:
             self._suspensions.look_soon(one)
         if one.machine.queue:
             self._lending.look_soon(one)

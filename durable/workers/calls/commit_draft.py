@@ -105,7 +105,8 @@ class CommitDraft:
             state_bytes = commit_bytes_of(state, limits, self._effect.may_be_large)
             if 2 * len(state if isinstance(state, bytes) else state.root) > limits.commit_bytes_max:
                 self._check_plain_fields(state)
-        size, sends = state_bytes + other_bytes, len(self._done_sends) + len(self.sends)
+        size = state_bytes + other_bytes
+        sends = len(self._done_sends) + len(self.sends) if self._done_sends or self.sends else 0
         is_full = 2 * size > limits.commit_bytes_max or 2 * sends > limits.commit_sends_max
         if is_full:
             self._check_room(size, state_bytes, sends)
@@ -161,8 +162,8 @@ class CommitDraft:
         values.logs_state = moved_bytes > 0
 
     def _room_bytes(self) -> int:
-        used_bytes = commit_bytes_of(self._done_state, self.limits, self._effect.may_be_large) + self.timers.commit_bytes
-        return self.limits.commit_bytes_max - used_bytes - self.sends_bytes
+        used_bytes = commit_bytes_of(self._done_state, self.limits, self._effect.may_be_large) + self.sends_bytes
+        return self.limits.commit_bytes_max - used_bytes - (self.timers.commit_bytes if self.timers.is_used else 0)
 
     def _recount_sends(self) -> None:
         sends = (*self._done_sends, *self.sends)

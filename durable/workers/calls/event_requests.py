@@ -133,12 +133,12 @@ class EventRequests:
         return NO_START if entry is None else CallStart(*entry.value[: len(CallStart._fields)])
 
     def _record_start(self) -> None:
-        host, recorded = self._host, self.recorded_start
+        host, recorded = self._host, self.recorded_start if self.attempt.journal.entries else NO_START
         if (start := host.whole_start()) != recorded:
+            arguments = start.arguments
+            arguments_bytes = sum(map(len, arguments.values())) + len(pack([*arguments])) if arguments else 1
             try:
-                self.attempt.recorder.check_room(
-                    len(start.state) + sum(map(len, start.arguments.values())) + len(pack([*start.arguments]))
-                )
+                self.attempt.recorder.check_room(len(start.state) + arguments_bytes)
             except MessageTooLarge:
                 if start.stamp_us != recorded.stamp_us:  # The key depends on it.
                     self.attempt.recorder.add(JournalEntry(Kind.STARTED, "", 0, recorded._replace(stamp_us=start.stamp_us)))

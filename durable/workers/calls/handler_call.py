@@ -114,10 +114,10 @@ class HandlerCall(CallServices):
         context = Context(self)
         codec = StateCodec(handler.state, self.host.warn, self._effect.splits)
         spans, span = tracer.spans, None
-        end_us = now_us() + 1000 * self.limits.call_ms
         may_discard = self.runner is not None and may_have_stale_events(self._effect)
         arithmetic = decimal.getcontext()
         last_seq = runs[-1].first_seq + len(runs[-1].bodies) - 1 if (runs := self._effect.runs) else 0  # 0 is a timer's.
+        end_us = now_us() + 1000 * self.limits.call_ms if last_seq > self.cursor + 1 else 0
         try:
             self.unreadable = UnreadablePart.STATE
             context.state = codec.load(self._done_state)
@@ -156,6 +156,8 @@ class HandlerCall(CallServices):
                 is_full = self._finish_event(state)
                 if span is not None:
                     span.close()
+                if event.seq == last_seq:
+                    continue
                 if is_full or has_recorded or self._emitter is not None or now_us() > end_us or have_changed(variables):
                     break
                 if self.scope is not None and self.scope.branches is not None and self.scope.branches.root.running:

@@ -14,6 +14,7 @@ from functools import partial
 from types import CoroutineType
 from typing import Any, Final, TypeVar
 
+from trilogue.durable.replay.asyncio_internals import is_async_work
 from trilogue.durable.replay.attempt_timeouts import counted_by_timeouts
 from trilogue.durable.replay.step_runs import StepRun, StepWrapper, current_run
 from trilogue.durable.workers.calls.call_tasks import RunningCalls
@@ -55,10 +56,17 @@ class StepWork:
         if (key := step.step.key) in self._unended.by_step:
             await self._await_earlier_run(handled.session, key, step)
         self._unended.by_step[key] = step
+        waits = self._calls.waits
         try:
-            async with self._calls.waits.working(handled, step):
+            one = waits.step_began(handled, step)
+            try:
+                if one is not None:
+                    await waits.await_work(one, step)
                 work = self._call_step(handled, step, function)
                 return await (work if self._wrap is None else self._wrap(step, work))
+            finally:
+                if one is not None:
+                    await waits.step_ended(one, step)
         finally:
             if step.leftovers:
                 step.join = partial(self._join, step.leftovers)
@@ -107,7 +115,7 @@ class StepWork:
     async def _call_step(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Any:
         ends_cancelled = False
         try:
-            if inspect.iscoroutinefunction(function):
+            if is_async_work(function):
                 step.has_begun = True
                 result = function()
             else:

@@ -433,7 +433,8 @@ class Dispatcher:
             elif handled.results:
                 self._take_result(handled, handled.results.pop(0))
             elif phase is RUNNING:
-                self._watch_call(handled)
+                if commit is None or commit.parked is not None or (handled.machine and handled.machine.must_check):
+                    self._watch_call(handled)
                 return
             elif (is_own := self.shares == ALL_SHARES or self.owns(handled.session)) and (commit is None or handled.is_stale):
                 self._block(handled, Phase.LOADING, LoadCommitEffect(handled, handled.is_stale))
@@ -888,8 +889,12 @@ class Dispatcher:
         if result is not None:
             if handled.phase is READY and not handled.delay_ms and self._commit_if_plain(handled, result):
                 return
-            handled.results.append(result)
-        self._advance(handled)
+            if handled.phase is RUNNING and not (handled.delay_ms or handled.unsent or handled.results):  # Nothing precedes it.
+                self._take_result(handled, result)
+            else:
+                handled.results.append(result)
+        if handled.phase is not COMMITTING:
+            self._advance(handled)
 
     def _commit_if_plain(self, handled: HandledSession, result: CallResult) -> bool:
         """Write the commit of a call that has only changed a small state and returned. Return False for any other call."""
@@ -965,7 +970,7 @@ class Dispatcher:
         deaths = deaths_of(handled, last) if result.is_claim else result.deaths
         progress_us = self.now_us if has_progressed(last, result) else last.claim.progress_us if last.claim else 0
         is_seized = handled.claims.expired == handled.number
-        claim = Claim(self._worker, self._token, handled.called_us, deaths, is_seized, progress_us, result.failing)
+        claim = _new(Claim, (self._worker, self._token, handled.called_us, deaths, is_seized, progress_us, result.failing))
         parked = last.parked if result.cursor == last.cursor else None
         commit = commit_after(last, result, state, handled.number + 1, parked, claim)
         if result.is_claim and result.awaited_positions:
@@ -1087,24 +1092,24 @@ class Dispatcher:
         """Repeat a write whose log was ended by a division."""
         self.effects.append(write)
 
-    def _settle(self, session: str, number: int, body: bytes, outcome: RunOutcome | None) -> bool:
+    def _settle(self, session: str, number: int, size_bytes: int, outcome: RunOutcome | None) -> bool:
         """Return whether a commit or a checkpoint is newly stored (rule 2). If so, trim its predecessors when that is due."""
         is_stored = outcome is not None and not outcome.code and not outcome.duplicate
         # Trim about once per `SUPERSEDED_BYTES_MAX` of commits. `n & -n` is the largest power of two that divides n.
-        is_large = (number & -number) * len(body) >= SUPERSEDED_BYTES_MAX
+        is_large = (number & -number) * size_bytes >= SUPERSEDED_BYTES_MAX
         if is_stored and (is_large or number % self._limits.commits_kept_max == 0):
             self.effects.append(TrimSessionEffect(session, number))
         return is_stored
 
     def checkpoint_written(self, write: WriteCheckpointEffect, outcome: RunOutcome | None) -> None:
         """Handle the outcome of writing a checkpoint, which is None if it is unknown."""
-        self.progress.checkpoint_written(write, self._settle(write.session, write.number, write.body, outcome))
+        self.progress.checkpoint_written(write, self._settle(write.session, write.number, len(write.body), outcome))
 
     def commit_written(self, write: WriteCommitEffect, outcome: RunOutcome | None) -> None:
         """Handle the outcome of writing a commit, which is None if it is unknown."""
         handled, number, body, commit, waiter = write
         handled.unblock(COMMITTING)
-        if self._settle(handled.name, number, body, outcome):
+        if self._settle(handled.name, number, size_bytes := len(body), outcome):
             if commit.state == CLEARED and handled.commit is not None and handled.commit.state not in (CLEARED, b""):
                 self.effects.append(TrimSessionEffect(handled.name, number))
             if handled.next_stored is not None and handled.commit is not None:
@@ -1115,9 +1120,9 @@ class Dispatcher:
             handled.commit = commit
             handled.timed_out = _NO_TIMEOUTS
             handled.unsent = commit.writes(self._names, handled.session)
-            handled.commit_bytes, handled.is_new = len(body), False
+            handled.commit_bytes, handled.is_new = size_bytes, False
             if waiter is not None:
-                self.effects.append(ResumeCallEffect(waiter, True))
+                self.effects.append(_new(ResumeCallEffect, (waiter, True)))
         else:
             self._supersede(handled, commit, waiter)
         self._advance(handled)

@@ -40,7 +40,10 @@ def has_progressed(last: HandlerCommit, result: CallResult) -> bool:
     """Return whether the result records a step's result, an awaited call or its outcome. A log also shows a wait's end."""
     if result.journal:
         return any(entry_of(one).kind in (Kind.RETURNED, Kind.CALLED, Kind.WOKEN) for one in result.journal)
-    return len(result.steps) > max(1, len(last.steps)) or result.steps.get(CALLS) != last.steps.get(CALLS)
+    steps, former = result.steps, last.steps
+    if len(steps) > (len(former) if former else 1):  # One of them holds the notes.
+        return True
+    return (CALLS in steps or CALLS in former) and steps.get(CALLS) != former.get(CALLS)
 
 
 def with_signals(commit: HandlerCommit, last: HandlerCommit, report: WaitReport | None) -> HandlerCommit:

@@ -43,6 +43,7 @@ VALUES = {
     "texts": lambda: [TEXT] * COPIES,
     "bytes by key": lambda: dict.fromkeys(range(COPIES), bytes(MIB)),
     "keys": lambda: [{TEXT: 1}] * COPIES,
+    "rows": lambda: [{"number": 1, "text": TEXT}] * COPIES,
     "tuple": lambda: (TEXT,) * COPIES,
     "bytearrays": lambda: [bytearray(MIB), date.min] * COPIES,
     "one string": lambda: bytes(COPIES * MIB),

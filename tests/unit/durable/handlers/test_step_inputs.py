@@ -120,3 +120,39 @@ def test_a_large_argument_is_neither_copied_nor_kept(kind):
         tracemalloc.stop()
     assert observed
     assert (kept_bytes < 50_000, peak_bytes < 1.6 * 8 * COUNT) == (True, True)
+
+
+def pay(*_):
+    pass
+
+
+def refund(*_):
+    raise NotImplementedError
+
+
+@pytest.mark.parametrize(
+    ("other", "is_same"),
+    [
+        (partial(pay, "ann", 5), True),
+        (partial(pay, "ann", 6), False),
+        (partial(pay, "ann"), False),
+        (partial(pay, "ann", [5]), False),
+        (partial(refund, "ann", 5), False),
+    ],
+)
+def test_bare_work_is_compared_like_any_other(other, is_same):
+    inputs = Inputs()
+    first, second = inputs.observe(partial(pay, "ann", 5)), inputs.observe(other)
+    assert (are_same(first, second), are_same(second, first)) == (is_same, is_same)
+
+
+@pytest.mark.parametrize("create", [bytes, lambda size: "x" * size])
+def test_a_large_constant_is_not_kept_as_part_of_bare_work(create):
+    tracemalloc.start()
+    try:
+        observed = Inputs().observe(partial(pay, create(COUNT)))
+        kept_bytes, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert observed
+    assert kept_bytes < COUNT / 10

@@ -157,9 +157,10 @@ class WithOwnVariables:
     __slots__ = ("_run", "coroutine", "send")
 
     def __init__(self, coroutine: Coroutine[Any, Any, Any]) -> None:
-        self._run: Callable[..., Any] = copy_context().run
+        run: Callable[..., Any] = copy_context().run
+        self._run = run
         self.coroutine = coroutine
-        self.send = partial(self._run, coroutine.send)
+        self.send = partial(run, coroutine.send)
 
     @property
     def throw(self) -> Callable[..., Any]:

@@ -631,6 +631,7 @@ class SyncClient:
                     queue = self._client._outbox.enqueue(session, body, sender, future, time_ns() // 1000, key)
                     if is_awaited and queue.flow is not None:
                         queue.flow.pacer.awaited = queue.flow.pacer.awaited or 1
+                        queue.mark_urgent()
                     if deadline_s is not None:
                         self._client._watch(queue, future, deadline_s, monotonic() - at)
                 except Exception as error:

@@ -87,7 +87,7 @@ class Deadlines:
         """Give up the queue's newest message at time `due`."""
         request = GiveUpRequest(queue, queue.next_n - 1 + queue.shift, waiter, f"had no answer within {deadline_s:g} s")
         heappush(self._due, (due, next(self._order), request))
-        queue.urgent_n = queue.next_n - 1
+        queue.mark_urgent()
         if len(self._due) > self._prune_at:
             self._due = [(at, order, one) for at, order, one in self._due if not one.has_outcome]
             heapify(self._due)

@@ -169,10 +169,12 @@ class Outbox:
         if key is not None:
             queue.keys[queue.next_n - 1 + queue.shift] = key
         # Submit the outbox's only message directly. Skipping `save`, `take` and a loop iteration cuts 5.5 µs to 3.2 µs.
-        if awaited and (flow := queue.flow) is not None:
-            if self.messages == 1 and not self.durable and flow.submit_now(queue):
-                return queue
-            flow.pacer.awaited += 1
+        if awaited:
+            if (flow := queue.flow) is not None:
+                if self.messages == 1 and not self.durable and flow.submit_now(queue):
+                    return queue
+                flow.pacer.awaited += 1
+            queue.urgent_n = queue.first_n + len(queue.bodies) - 1  # This is `mark_urgent`, inlined.
         if not queue.dirty:
             queue.dirty = True
             self.dirty.append(queue)
@@ -239,6 +241,7 @@ class Outbox:
             raise Overloaded(f"{text}; await client.drain(), then make the call again")
         queue = self.enqueue(session, body, sender, waiter, now_us, key)
         self.attach(queue, queue.next_n - 1, attachment)
+        queue.mark_urgent()
         return queue
 
     def attach(self, queue: SenderQueue, n: int, attachment: Attachment) -> None:
@@ -361,6 +364,8 @@ class Outbox:
             queue.saved_bytes = queue.size_bytes
             if (flow := queue.flow) is not None:
                 flow.pacer.has_grown = True
+                if queue.urgent_n > queue.submitted_n:
+                    flow.pacer.has_urgent = True
                 if not queue.queued and queue.saved > queue.sent:
                     queue.queued = True
                     flow.waiting.append(queue)
@@ -497,7 +502,9 @@ class Outbox:
         for queue in self.queues.values() if queues is None else queues:
             if queue.bodies:
                 flush.queues_left += 1
-                queue.urgent_n = queue.next_n - 1
+                queue.mark_urgent()
+                if queue.flow is not None:
+                    queue.flow.ready(queue)
                 queue.flushes = [*(queue.flushes or ()), (queue.next_n - 1 + queue.shift, flush)]
         if not flush.queues_left:
             flush.passed()

@@ -141,7 +141,11 @@ class PartitionFlow:
 
     def ready(self, queue: SenderQueue, *, first: bool = False) -> None:
         """Schedule the queue if it has messages to submit. `first` puts it at the front, for a resubmission."""
-        if not queue.queued and queue.saved > queue.sent:
+        if queue.saved <= queue.sent:
+            return
+        if queue.urgent_n > queue.submitted_n:
+            self.pacer.has_urgent = True
+        if not queue.queued:
             queue.queued = True
             if first:
                 self.waiting.appendleft(queue)
@@ -227,8 +231,6 @@ class PartitionFlow:
         """Return the number of partitions with waiting messages, or 1 if the pacer must not extend its delay for them."""
         outbox = self._outbox
         if outbox.messages < PIPELINE_MESSAGES_MIN or len(self.waiting) >= FLOOD_RUNS_MAX:
-            return 1
-        if any(queue.urgent_n > queue.submitted_n for queue in self.waiting):
             return 1
         messages = sum(queue.saved - queue.sent for queue in self.waiting)
         size = sum(queue.saved_bytes - queue.sent_bytes for queue in self.waiting)

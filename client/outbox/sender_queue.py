@@ -156,7 +156,7 @@ class SenderQueue:
         self.first_n = first_n  # The lowest unsettled number. It belongs to bodies[0].
         self.shift = 0
         self.submitted_n = first_n - 1
-        self.urgent_n = 0  # The last message that has a deadline, or that a `flush` waits for.
+        self.urgent_n = 0  # The last urgent message (rule 10 of ``submit_pacing``).
         self.retried_n = 0  # Messages up to this number may have been submitted more than once.
         self.bodies: list[Content] = []
         self.has_headers = False  # True once a message of this queue has had headers.
@@ -196,13 +196,17 @@ class SenderQueue:
         self.refusals = {n - before: error for n, error in self.refusals.items()}
         self.first_n = 1
         self.submitted_n = 0
-        self.urgent_n = 0
+        self.urgent_n -= before
         self.retried_n = 0
 
     @property
     def next_n(self) -> int:
         """The number that the next enqueued message gets."""
         return self.first_n + len(self.bodies)
+
+    def mark_urgent(self) -> None:
+        """Mark the newest message as urgent. The pacer learns of it once the queue is scheduled."""
+        self.urgent_n = self.first_n + len(self.bodies) - 1
 
     def submittable_upto(self) -> int:
         """Return the index below which messages may be submitted now. A run ends before a given-up number."""

@@ -5,8 +5,8 @@ For the client, the SessionActor and the stores, an extra submission costs far m
 1. An idle client submits at once.
 2. While a submission has no response, new messages accumulate.
 3. After the response, messages keep accumulating until an iteration of the event loop adds none. The ack wakes several callers,
-   and this lets their next messages share one submission. A program that posts without pause gets large submissions. Unless a
-   caller of `send` is waiting, a message for any partition counts, because a program's posts are spread over all of them.
+   and this lets their next messages share one submission. A program that posts without pause gets large submissions. Unless an
+   urgent message waits (rule 10), a message for any partition counts, because a program's posts are spread over all of them.
 4. The delay ends at most `post_linger_s` after the previous submission. If a caller of `send` is waiting, the limit is
    `send_linger_s` instead.
 5. Callers of durable actors are woken by their results, not by the ack. So after a submission with such calls, rules 2 and 3
@@ -23,7 +23,9 @@ For the client, the SessionActor and the stores, an extra submission costs far m
 9. A client with `PIPELINE_MESSAGES_MIN` messages in its outbox is *pipelining*. With one submission to each partition per
    `post_linger_s`, each further partition would make them all smaller. So the delay of a submission that is not full lasts
    `post_linger_s` for each partition with waiting messages, up to `PARTITIONS_COUNTED_MAX`. This extension does not apply
-   to a `send`, to a message with a deadline, or to one that a `flush` waits for.
+   while an urgent message waits.
+10. A message is *urgent* if it comes from `send`, calls an actor, or has a deadline, or if a `flush` waits for it. It stays so
+    until it is submitted, even if other submissions leave while it is being saved. So other partitions never delay it.
 """
 
 from __future__ import annotations
@@ -49,7 +51,8 @@ class Pacer:
     - `poll(pacer)` makes the client call `is_ready` after each loop iteration, and submit once that returns True.
 
     The outbox sets `has_grown` when it adds messages. It counts those that come from `send` in `awaited`. The flow sets
-    `sharing_partitions`, which returns how many partitions count for rule 9, or 1 if that rule does not apply.
+    `has_urgent` when an urgent message can be submitted. It also sets `sharing_partitions`, which returns how many partitions
+    count for rule 9, or 1 if that rule does not apply.
     """
 
     __slots__ = (
@@ -73,6 +76,7 @@ class Pacer:
         "_submitted_at",
         "awaited",
         "has_grown",
+        "has_urgent",
         "pace_s",
         "sharing_partitions",
     )
@@ -94,6 +98,7 @@ class Pacer:
         self._had_only_posts = False  # True if no caller of `send` waited for the last submission.
         self._is_idle_for_sends = False  # True while only the posts to other partitions keep the delay from ending (rule 3).
         self.has_grown = False
+        self.has_urgent = False
         self.awaited = 0
         self._round = 0  # A round is one submission with its results (rule 5).
         self._results_due = 0
@@ -114,7 +119,8 @@ class Pacer:
 
     def delays(self, now: float) -> bool:
         """Return whether waiting messages must be held back for now. If so, schedule another attempt to submit them."""
-        if self.awaited and (self._is_idle_for_sends or (self.awaited >= GROUP_CALLERS_MIN and not self.pace_s)):
+        is_urgent = self.awaited or self.has_urgent
+        if (is_urgent and self._is_idle_for_sends) or (self.awaited >= GROUP_CALLERS_MIN and not self.pace_s):
             return False
         due = self._submitted_at + (self._send_linger_s if self.awaited else self._post_linger_s)
         if self._results_until > now:
@@ -125,7 +131,7 @@ class Pacer:
             self._has_late_send |= now >= paced and not may_be_woken
             if self._independence >= INDEPENDENCE_MIN:
                 due = min(due, paced)
-        if now >= due > -inf and not self.awaited:
+        if now >= due > -inf and not is_urgent:
             due = self._extended(now)
         if now >= due:
             if due > -inf:
@@ -145,6 +151,7 @@ class Pacer:
     def submitted(self, now: float, runs: int, *, has_waiting: bool) -> None:
         """Record a submission of this many runs. The next delay begins once all runs that are due have been submitted."""
         self._runs_left -= runs
+        self.has_urgent &= has_waiting
         if self.pace_s:
             self._independence = min(max(self._independence + (2 if self._has_late_send else -1), 0), 2 * INDEPENDENCE_MIN)
             self._has_late_send = False
@@ -209,7 +216,7 @@ class Pacer:
 
     def is_ready(self, *, has_outbox_grown: bool = False) -> bool:
         """Return whether to submit now. Call this once per event loop iteration after a response."""
-        if self.has_grown or (has_outbox_grown and not self.awaited):
+        if self.has_grown or (has_outbox_grown and not self.awaited and not self.has_urgent):
             self.has_grown = False
             return False
         self.release()

@@ -3,15 +3,19 @@
 import asyncio
 import contextlib
 import itertools
+from functools import partial
 from statistics import median
 
 import pytest
 
 from fake_session_actor import in_loop, systems, until
+from outbox_harness import Caller, OutboxHarness, file_outbox
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client import Limits
+from trilogue.client.outbox.sender_queue import Attachment
+from trilogue.client.outbox.submit_pacing import Pacer
 
 LINGER_S = 0.002
 """An iteration of the virtual loop takes 10 µs, so a program that posts in each one makes 200 messages in this time."""
@@ -100,12 +104,31 @@ URGENT = {
 
 @pytest.mark.parametrize("kind", URGENT)
 @in_loop
-async def test_what_is_urgent_waits_no_longer_with_many_partitions(kind):
+async def test_what_is_urgent_does_not_wait_for_the_posts_to_other_partitions(kind):
     async with flooded(12) as client:
         clock = asyncio.get_running_loop().time
-        began = clock()
-        await URGENT[kind](client, rooms(12)[0])
-        assert clock() - began < 1.5 * LINGER_S
+        for _ in range(3):
+            began = clock()
+            await URGENT[kind](client, rooms(12)[0])
+            assert clock() - began < LINGER_S / 4
+
+
+@pytest.mark.parametrize("kind", ["post", "send", "large call"])
+def test_a_message_stays_urgent_if_a_submission_leaves_while_it_is_being_saved(kind):
+    outbox, _ = file_outbox()
+    outbox.new_pacer = partial(Pacer, LINGER_S / 2, LINGER_S)
+    outbox.prepare = lambda *_: True
+    harness = OutboxHarness(outbox)
+    harness.flow.pacer.sharing_partitions = lambda: 12
+    harness.post(b"earlier")
+    if kind == "large call":
+        outbox.enqueue_attached(Attachment("shop", [b"arguments"]), "red", b"later", "ann", Caller(), 1, None)
+    else:
+        outbox.enqueue("red", b"later", "ann", Caller(), 1, awaited=kind == "send")
+    outbox.committed(None)
+    assert [bodies for _, _, bodies in harness.submitted(0.0)] == [[b"earlier"]]
+    outbox.committed(None)
+    assert [bodies for _, _, bodies in harness.submitted(LINGER_S)] == ([] if kind == "post" else [[b"later"]])
 
 
 @in_loop

@@ -55,6 +55,25 @@ async def test_posted_messages_are_stored_once_and_in_order(system, counts, has_
 
 
 @each_growth
+@pytest.mark.parametrize("has_file", [False, True])
+@in_system
+async def test_each_message_of_a_bulk_post_gets_its_own_ack(system, counts, has_file):
+    async with with_file(system) if has_file else system.new_client() as client:
+        calls = []
+
+        async def post_many(number):
+            messages = [(session, b"%d" % (2 * number + k)) for k in range(2) for session in SESSIONS]
+            calls.append(client.post_many(messages, keys=[body.decode() for _, body in messages] if number % 3 else None))
+
+        [count] = await under_load(system, counts, post_many)
+        for number, acks in enumerate(await asyncio.gather(*calls)):
+            expected = [(session, 2 * number + k, False) for k in (1, 2) for session in SESSIONS]
+            assert [(ack.session, ack.seq, ack.duplicate) for ack in acks] == expected
+        for session in SESSIONS:
+            assert await system.bodies(session) == numbers(2 * count)
+
+
+@each_growth
 @in_system
 async def test_writes_batches_and_edits_take_effect_once(system, counts):
     client = system.client

@@ -248,8 +248,9 @@ class Client:
 
         The call enqueues all messages or none. It raises the errors of `post`, which name the position of a bad message, and
         `InvalidBatch` if not even an empty outbox could hold them all. After `Overloaded`, await `drain` and repeat the call.
-        An iterator is consumed by then, so pass a list if the outbox may be full. The event loop does nothing else during the
-        call, so prefer calls of about a thousand messages.
+        `drain` reserves nothing, so use a loop if other tasks or threads also post. An iterator is consumed by then, so pass a
+        list if the outbox may be full. The event loop does nothing else during the call, so prefer calls of about a thousand
+        messages.
         """
         self._owner.check_open()
         if deadline_s is not None:

@@ -63,8 +63,10 @@ def _copied_columns(messages: Iterable[tuple[str, bytes]], limits: Limits) -> tu
         try:
             session, body = message
         except (TypeError, ValueError):
-            raise at_position(position, TypeError(f"pass a pair (session, body), not {message!r:.60}")) from None
+            raise _no_pair(message, position) from None
         if type(body) is not bytes:
+            if isinstance(message, Mapping | str | bytes):  # Its two keys, characters or bytes were unpacked.
+                raise _no_pair(message, position)
             body = _checked(as_bytes, body, position)
         sessions.append(session)
         bodies.append(body)
@@ -73,6 +75,10 @@ def _copied_columns(messages: Iterable[tuple[str, bytes]], limits: Limits) -> tu
             _checked(lambda last: check_size(len(last), limits), body, position)
             check_capacity(position + 1, size, limits)
     return sessions, bodies
+
+
+def _no_pair(message: object, position: int) -> Exception:
+    return at_position(position, TypeError(f"pass a pair (session, body), not {message!r:.60}"))
 
 
 def _check_length(name: str, items: object, messages: int, refusal: type[UsageError]) -> None:

@@ -143,6 +143,8 @@ BAD_CALLS = [
     ([GOOD, ("red", "text")], {}, TypeError, r"messages\[1\]: a body must be bytes"),
     ([GOOD, GOOD, ("red",)], {}, TypeError, r"messages\[2\]: pass a pair"),
     (GOOD, {}, TypeError, r"messages\[0\]: pass a pair"),
+    ([GOOD, {"session": "red", "body": b"1"}], {}, TypeError, r"messages\[1\]: pass a pair"),
+    (("ab", b"1"), {}, TypeError, r"messages\[0\]: pass a pair"),
     ({"red": b"1"}, {}, TypeError, "not dict"),
     ([GOOD, ("", b"")], {}, InvalidSession, r"messages\[1\]"),
     ([GOOD, ([], b"")], {}, InvalidSession, r"messages\[1\]"),

@@ -59,7 +59,7 @@ from trilogue.client.outbox.bulk_posts import PositionWaiter, ack_run
 from trilogue.client.outbox.bulk_window import BulkWindow, cost_bytes
 from trilogue.client.outbox.heads import Heads
 from trilogue.client.outbox.sender_queue import GIVEN_UP_BEFORE, MESSAGE_OVERHEAD_BYTES, SenderQueue, SubmitOutcome, Waiter
-from trilogue.client.outbox.submit_pacing import FLOOD_RUNS_MAX, PIPELINE_MESSAGES_MIN, Pacer
+from trilogue.client.outbox.submit_pacing import EXTENDED_MESSAGES_MIN, FLOOD_RUNS_MAX, PIPELINE_MESSAGES_MIN, Pacer
 
 Submission = tuple[list[list[Any]], list[list[Any]]]
 """The runs for SUBMIT, and the numbers for GIVE_UP."""
@@ -234,7 +234,7 @@ class PartitionFlow:
             return 1
         messages = sum(queue.saved - queue.sent for queue in self.waiting)
         size = sum(queue.saved_bytes - queue.sent_bytes for queue in self.waiting)
-        if cost_bytes(messages, size) >= self._limits.submit_bytes_max:
+        if messages < EXTENDED_MESSAGES_MIN or cost_bytes(messages, size) >= self._limits.submit_bytes_max:
             return 1
         return sum(bool(flow.waiting) for flow in outbox.flows.values())
 

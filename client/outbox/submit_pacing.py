@@ -23,7 +23,7 @@ For the client, the SessionActor and the stores, an extra submission costs far m
 9. A client with `PIPELINE_MESSAGES_MIN` messages in its outbox is *pipelining*. With one submission to each partition per
    `post_linger_s`, each further partition would make them all smaller. So the delay of a submission that is not full lasts
    `post_linger_s` for each partition with waiting messages, up to `PARTITIONS_COUNTED_MAX`. This extension does not apply
-   while an urgent message waits.
+   while an urgent message waits, or to fewer than `EXTENDED_MESSAGES_MIN` messages, which are not part of the pipeline.
 10. A message is *urgent* if it comes from `send`, calls an actor, or has a deadline, or if a `flush` waits for it. It stays so
     until it is submitted, even if other submissions leave while it is being saved. So other partitions never delay it.
 """
@@ -38,6 +38,7 @@ RESULT_ROUND_TRIPS: Final = 4
 FLOOD_RUNS_MAX: Final = 1_500
 GROUP_CALLERS_MIN: Final = 96
 PIPELINE_MESSAGES_MIN: Final = 256
+EXTENDED_MESSAGES_MIN: Final = 4
 PARTITIONS_COUNTED_MAX: Final = 16
 INDEPENDENCE_MIN: Final = 8  # A submission with a late send adds two to the evidence, and any other subtracts one.
 

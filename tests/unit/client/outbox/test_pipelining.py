@@ -78,13 +78,15 @@ async def test_a_full_submission_does_not_wait_for_the_other_partitions():
 
 
 @contextlib.asynccontextmanager
-async def flooded(partitions):
+async def flooded(partitions, spared=()):
     """Yield a client that posts in every iteration, just after a large submission to the first partition."""
     async with systems({}, partitions, limits=QUICK) as (client, actors):
         acks_at_once(actors)
         names = rooms(partitions)
         await asyncio.gather(*(client.send(name, b"") for name in names))
-        flood = asyncio.ensure_future(post_steadily(client, names, 20_000))
+        flood = asyncio.ensure_future(
+            post_steadily(client, [one for one in names if partition_of(one, partitions) not in spared], 20_000)
+        )
         for _ in range(5_000):
             await asyncio.sleep(0)
             if sizes(actors[:1])[-1] > 100:
@@ -129,6 +131,16 @@ def test_a_message_stays_urgent_if_a_submission_leaves_while_it_is_being_saved(k
     assert [bodies for _, _, bodies in harness.submitted(0.0)] == [[b"earlier"]]
     outbox.committed(None)
     assert [bodies for _, _, bodies in harness.submitted(LINGER_S)] == ([] if kind == "post" else [[b"later"]])
+
+
+@in_loop
+async def test_the_delay_is_not_extended_for_a_partition_that_the_flood_spares():
+    async with flooded(12, spared=[11]) as client:
+        clock = asyncio.get_running_loop().time
+        for _ in range(3):
+            began = clock()
+            await client.post(rooms(12)[11], b"")
+            assert clock() - began < 1.5 * LINGER_S
 
 
 @in_loop

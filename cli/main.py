@@ -52,7 +52,7 @@ def main() -> None:
     prepare_streams()
     stop_once()
     try:
-        # Loading creates many lasting objects and little garbage. Collecting those, also at exit, would add a quarter to its time.
+        # Loading creates many lasting objects, and little garbage. Scanning them would add a quarter to its time.
         gc.disable()
         app = _app_for(sys.argv[1:])
         gc.freeze()

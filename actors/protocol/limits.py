@@ -360,7 +360,7 @@ class Limits:
     # Client submissions
     send_linger_ms: int = 25  # A busy client batches `send` messages for up to this long.
     # A busy client batches `post` messages for a time proportional to the sessions with waiting messages: this long for 1,500.
-    # If it posts to several partitions without a pause, it takes up to this long for each of them, and at most 16 times as long.
+    # If it posts to several partitions without a pause, it takes this long for each of them, up to 16.
     post_linger_ms: int = 100
 
     # Deprecated

@@ -297,7 +297,7 @@ class ProbedPartition(_PartitionWorker):
 
         The feed omits frames that have no work for the group, so this method reads the remaining frames from the log.
         """
-        wants = feed_filter(self._names.group, self._patterns)
+        wants = feed_filter(self._patterns)
         try:
             upto = await self._access.committed()
             while (above := max(self._checked, self._dispatcher.progress.seen_frame or 0)) < upto:

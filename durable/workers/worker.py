@@ -405,7 +405,7 @@ class _PartitionWorker:
         self.limits = limits = self._access.limits
         self._brief_limits = replace(limits, call_ms=min(limits.call_ms, SHARED_TURN_MS))
         group = worker.group
-        self._patterns = pack_patterns(group.patterns)
+        self._patterns = pack_patterns(group.name, group.patterns)
         self._dispatcher = self._dispatcher_class(
             names,
             group.patterns,

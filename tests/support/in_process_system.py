@@ -74,6 +74,14 @@ class System:
         self.session_actors = children
         self.known = LocatedSystem([await child.ready() for child in children], TOKEN, None)
 
+    async def take_over(self) -> None:
+        """Replace each SessionActor with a new one, as the Supervisor does after a crash."""
+        for former in self.session_actors:
+            former._log._attempt = None
+            await former._server.close()
+        self.session_actors = [await self._actors.start_writer(log) for log in self._actors.layouts.logs]
+        self.known = LocatedSystem([await one.ready() for one in self.session_actors], TOKEN, None)
+
     async def _announce(self, layouts: Layouts, *writers: session_actor.SessionActor) -> None:
         self._actors.layouts = layouts
         for writer in writers:

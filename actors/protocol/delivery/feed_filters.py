@@ -26,21 +26,25 @@ FeedFilter = Callable[[str], bool]
 """Returns whether a session concerns the worker."""
 
 
-def pack_patterns(patterns: Sequence[str]) -> bytes:
-    """Serialize a worker's patterns. Every FEED repeats them, so the SessionActor only compares these bytes."""
-    packed: bytes = msgpack.packb(sorted(patterns), unicode_errors="surrogatepass")
+def pack_patterns(group: str, patterns: Sequence[str]) -> bytes:
+    """Serialize the group and the patterns of a worker's handlers. They alone define its filter, whatever its slot is.
+
+    Every FEED repeats them, so the SessionActor only compares these bytes.
+    """
+    packed: bytes = msgpack.packb([group, *sorted(patterns)], unicode_errors="surrogatepass")
     return packed
 
 
 @lru_cache(FILTERS_CACHED_MAX)
-def feed_filter(group: str, packed_patterns: bytes) -> FeedFilter:
-    """Return the filter for the group's workers that have these patterns. Raises `ProtocolError` if they are malformed."""
+def feed_filter(packed_patterns: bytes) -> FeedFilter:
+    """Return the filter for the workers that have sent these bytes. Raises `ProtocolError` if they are malformed."""
     try:
-        patterns = msgpack.unpackb(packed_patterns, unicode_errors="surrogatepass")
+        names = msgpack.unpackb(packed_patterns, unicode_errors="surrogatepass")
     except (ValueError, msgpack.UnpackException):
-        patterns = None
-    if type(patterns) is not list or not {*map(type, patterns)} <= {str}:
+        names = None
+    if type(names) is not list or {*map(type, names)} != {str}:
         raise ProtocolError("the patterns of a FEED request have an unknown shape")
+    group, *patterns = names
     matches = compile_globs(patterns).matches
     alarms = alarms_prefix(group)
 

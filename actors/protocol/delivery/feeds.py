@@ -230,7 +230,7 @@ class Feeds:
         if one is not None and patterns == one.patterns:
             wants = one.wants
         else:
-            wants = None if patterns is None else feed_filter(slot.group, patterns)
+            wants = None if patterns is None else feed_filter(patterns)
         self._keep(committed)
         if one is None:
             one = self.groups.setdefault(slot.group, {})[source] = _Follower(source, slot, committed, patterns, wants)

@@ -258,7 +258,7 @@ class Shell:
             GroupSessionNames(group.name, number, len(self._world.partitions)),
         )
         name = worker.seat.worker
-        self._patterns = pack_patterns(group.patterns)
+        self._patterns = pack_patterns(group.name, group.patterns)
         self.dispatcher = Dispatcher(
             self._names,
             group.patterns,

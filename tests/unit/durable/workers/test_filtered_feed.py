@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 
@@ -16,6 +18,9 @@ from trilogue.cluster import App
 from trilogue.durable.bookkeeping.checkpoints import checkpoint_of
 from trilogue.durable.workers import worker as worker_module
 from trilogue.durable.workers.rules.dispatcher import Dispatcher
+
+ORDERS = [f"order/{k}" for k in range(8)]
+KEEP_BYTES = 64 * 1024
 
 
 def app_of(handled: list[tuple[str, int]], *patterns: str) -> App:
@@ -117,3 +122,71 @@ async def test_a_session_actor_that_is_too_old_gets_no_patterns_and_sends_everyt
             await system.client.send("chat/1", b"")
             await until(lambda: "chat/1" in fed)
     assert (lengths, len(handled)) == ({7}, 8)
+
+
+def app_with_timers(fired: list[str], delay_s: float = 1) -> App:
+    app = App("shop")
+
+    @app.on("order/*")
+    def remind(event, ctx) -> None:
+        if event.timer:
+            fired.append(event.session)
+        else:
+            ctx.later(delay_s, name="reminder")
+
+    return app
+
+
+async def send_to_each(system: System, prefix: str, body: bytes = b"") -> None:
+    for k in range(8):
+        await system.client.send(f"{prefix}/{k}", body)
+
+
+@in_system
+async def test_a_worker_gets_the_alarms_of_its_handlers_whichever_group_its_slot_names(system: System) -> None:
+    async with system.working(app_with_timers(fired := []), is_rival=True):
+        for count in (8, 16):  # The first alarms may be loaded from the store.
+            await send_to_each(system, "order")
+            await until(lambda count=count: len(fired) >= count)
+    assert sorted(fired) == sorted(ORDERS * 2)
+
+
+@in_system
+async def test_timers_and_messages_survive_a_takeover_behind_skipped_runs(system: System, fed) -> None:
+    async with system.working(app_with_timers(fired := [], delay_s=3)):
+        for count in (8, 16, 24):
+            await send_to_each(system, "order")
+            await send_to_each(system, "chat")
+            await system.take_over()
+            await send_to_each(system, "chat")
+            await until(lambda count=count: len(fired) >= count)
+    assert sorted(fired) == sorted(ORDERS * 3)
+    assert "order/0" in fed
+    assert [session for session in fed if session.startswith("chat/")] == []
+
+
+@pytest.mark.parametrize("then", ["nothing", "takeover", "restart"])
+@in_system
+async def test_retention_passes_an_idle_worker_beside_unwanted_messages_and_parks_nothing(system: System, then: str) -> None:
+    app = app_of(handled := [], "order/*")
+    async with system.working(app) as worker, contextlib.AsyncExitStack() as later:
+        await start_feeds(system, handled)
+        await asyncio.sleep(10)
+        if then == "restart":  # Its checkpoints stay behind the frames that retention deletes.
+            worker.cancel()
+        for actor in system.session_actors:
+            actor._change(replace(actor._config, keep_bytes=KEEP_BYTES))
+        ends = [await access.committed() for access, _ in await all_partitions(parts_of(system.client), "shop")]
+        while any([(await one.status())["floor"] <= end for one, end in zip(system.session_actors, ends, strict=True)]):
+            await send_to_each(system, "chat", bytes(KEEP_BYTES // 8))
+            await asyncio.sleep(1)
+        assert await system.bodies("order/0") == []
+        if then == "takeover":
+            await system.take_over()
+        elif then == "restart":
+            await later.enter_async_context(system.working(app))
+        await send_to_each(system, "order")
+        await until(lambda: len(handled) >= 16)
+        for access, names in await all_partitions(parts_of(system.client), "shop"):
+            assert await access.heads([names.parked]) == {names.parked: 0}
+    assert sorted(handled) == [(session, seq) for session in ORDERS for seq in (1, 2)]

@@ -28,7 +28,7 @@ def run(session: str, body: bytes = b"", seq: int = 1) -> list[Any]:
 def ask(
     feeds: Feeds, patterns: list[str] | None, above: int | None, committed: int, name: str = "g/a", now_ms: int = 0
 ) -> list[FeedResponse]:
-    packed = None if patterns is None else pack_patterns(patterns)
+    packed = None if patterns is None else pack_patterns(name[0], patterns)
     return feeds.ask(name, 1, WorkerSlot(name[0], name, 0, 1), above, committed, now_ms, 15, packed)
 
 
@@ -106,10 +106,10 @@ def test_a_pattern_reader_gets_the_runs_that_no_worker_wanted_from_a_store() -> 
 
 
 def test_a_restricted_token_cannot_ask_for_the_feed_of_sessions_that_it_may_read() -> None:
-    assert Rights("app", read=("a",)).refusal([MessageType.FEED, 1, 0, "g", "w", 0, 1, pack_patterns(["a"])])
+    assert Rights("app", read=("a",)).refusal([MessageType.FEED, 1, 0, "g", "w", 0, 1, pack_patterns("g", ["a"])])
 
 
-@pytest.mark.parametrize("packed", [b"", b"\xc1", msgpack.packb("a"), msgpack.packb([1]), msgpack.packb([["a"]])])
+@pytest.mark.parametrize("packed", [b"", b"\xc1", *map(msgpack.packb, ("a", [], [1], ["g", ["a"]]))])
 def test_malformed_patterns_are_refused_and_change_nothing(packed: bytes) -> None:
     feeds = Feeds(0, DEFAULT_LIMITS)
     with pytest.raises(ProtocolError, match="patterns"):

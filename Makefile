@@ -76,7 +76,7 @@ PYTEST = PYTHONHASHSEED=0 $(BIN)/pytest -p repeatable --junit-xml=build/junit/$(
 FAST = $(call PYTEST,$(1)) -n auto --dist worksteal --durations=25
 FAST_LEVELS := tests/tidy tests/unit tests/model tests/simulation tests/fuzz
 # Two real systems run at a time, so that one works while the other starts or waits. Tests that share a system share a process.
-# tests/conftest.py puts the slowest first.
+# The files with the marker `starts_first` go first.
 REAL = $(call PYTEST,$(1)) -n 2 --dist loadgroup --no-loadscope-reorder --durations=25
 ALONE = $(call PYTEST,$(1)) --durations=10
 REAL_LEVELS := tests/compat tests/integration tests/e2e
@@ -92,7 +92,9 @@ shortfaults: $(SERVERS)  ## inject one fault of each kind into real processes
 	$(call REAL,faults) -m "($(MARKED)) and not alone" tests/fault
 	$(call ALONE,faults-alone) -m "($(MARKED)) and alone" tests/fault
 
-QUICK = $(call PYTEST,$(1)) -m quick --durations=5 $$($(BIN)/python tests/support/selection.py $(2))
+# Each test says by its markers where it runs. places.py finds the files with a marker, so that no others are imported.
+IS_QUICK := (quick and not long)
+QUICK = $(call PYTEST,$(1)) -m "$(IS_QUICK)" --durations=5 $$($(BIN)/python tests/support/places.py quick $(2))
 
 quicktests: $(READY)
 	$(call QUICK,quick-fast,$(FAST_LEVELS))
@@ -109,21 +111,21 @@ gate-setup: $(SERVERS)
 	$(MAKE) --no-print-directory --jobs=2 --output-sync docs jscheck
 
 gate-fast: $(SERVERS)
-	$(call FAST,gate-fast) --part gate -m "not quick" $(FAST_LEVELS)
+	$(call FAST,gate-fast) --part gate -m "not $(IS_QUICK)" $(FAST_LEVELS)
 
 gate-replay: $(READY)
 	tests/support/check_versions.sh replay
 
 gate-real: $(SERVERS)
-	$(call REAL,gate-real) --part gate -m "not quick and not alone" $(REAL_LEVELS) tests/fault
+	$(call REAL,gate-real) --part gate -m "not $(IS_QUICK) and not alone" $(REAL_LEVELS) tests/fault
 
 gate-machines: $(SERVERS)
-	$(call ALONE,gate-machines) --part gate -m "not quick and alone" tests/fault
+	$(call ALONE,gate-machines) --part gate -m "not $(IS_QUICK) and alone" tests/fault
 
 ci:              ## run the gate, as CI does
 	.ci/run
 
-# tests/support/parts.py has the tests of each part, except of the two that make up `versions`.
+# The marker `part` assigns tests to the first four. The last two make up `versions`, and select by the marker `environments`.
 ALL_PARTS := core programs web clusters pythons dependencies
 PARTS := $(ALL_PARTS)
 UNKNOWN_PARTS = $(if $(PARTS),$(filter-out $(ALL_PARTS),$(PARTS)),none)

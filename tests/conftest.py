@@ -6,6 +6,7 @@ not import Ray either, because that takes a second.
 
 from __future__ import annotations
 
+import functools
 import gc
 import signal
 import sys
@@ -16,12 +17,10 @@ from typing import Any, NoReturn
 import pytest
 from hypothesis import HealthCheck, settings
 
-from fixed_list import is_fixed
 from guarantees import GUARANTEES
-from parts import PARTS, may_have_tests, part_of
+from places import ENVIRONMENTS, PARTS, part_of_level, places_of
 from ray_home import quiet_home
 from redis_server import new_server, redis_binary  # noqa: F401  (fixtures for all test levels)
-from selection import is_selected
 from sizes import CI_EXAMPLES, FULL_EXAMPLES
 
 # Machines are shared, so a slow example is not a failure. Runs are derandomised and use no database, so results are the same in
@@ -36,29 +35,23 @@ settings.load_profile("trilogue")
 TESTS = Path(__file__).parent
 WITHOUT_RAY = [TESTS / level for level in ("unit", "model", "simulation")]
 WHERE = "Ray is not allowed on this test level: move the test to tests/integration (see tests/README.md)"
-
-SLOWEST_GROUPS = [
-    "compat/test_golden", "e2e/test_tutorial", "fault/test_kills", "e2e/test_cli", "e2e/test_readme", "e2e/test_guarded_system",
-    "fault/test_gateway_under_kills", "e2e/test_page", "e2e/test_console", "e2e/test_gateway", "fault/test_batch_job",
-    "integration/test_folding", "compat/test_golden_division", "integration/test_backups", "integration/test_agents",
-    "fault/test_one_copy_under_kills", "fault/test_long_campaigns", "ray",
-]  # fmt: skip
-"""With `--dist loadgroup`, these start first, so that no process is left with a slow group at the end.
-
-The shared Ray is late in the list because it keeps running, and using CPU time, until its process ends.
-"""
+SHARED_RAY = "ray"
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--guarantee", action="append", choices=GUARANTEES, help="run only the tests of this guarantee; may be repeated"
     )
-    parser.addoption("--part", choices=[*PARTS], help="run only the tests of the gate, or of this part of the release check")
+    parser.addoption("--part", choices=PARTS, help="run only the tests of the gate, or of this part of the release check")
+    parser.addoption("--environment", choices=ENVIRONMENTS, help="run only the tests of this run of check_versions.sh")
+
+
+places_in_text = functools.cache(places_of)
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    part = config.getoption("part")
-    if part and collection_path.match("test_*.py") and not may_have_tests(part, str(collection_path.relative_to(TESTS))):
+    place = config.getoption("part") or config.getoption("environment")
+    if place and collection_path.match("test_*.py") and place not in places_in_text(collection_path):
         return True
     return None
 
@@ -81,7 +74,7 @@ def pytest_collection() -> Generator[None, object, object]:
 
 def group_of(item: pytest.Item) -> str:
     """Each file's tests run in one process, and so do all tests that share the Ray instance of `integration`."""
-    return "ray" if "users_ray" in getattr(item, "fixturenames", ()) else f"{item.path.parent.name}/{item.path.stem}"
+    return SHARED_RAY if "users_ray" in getattr(item, "fixturenames", ()) else f"{item.path.parent.name}/{item.path.stem}"
 
 
 def starts_several_nodes(item: pytest.Item) -> bool:
@@ -90,36 +83,74 @@ def starts_several_nodes(item: pytest.Item) -> bool:
     return any(hasattr(getattr(item, "module", None), name) for name in kinds)
 
 
-def guarantees_of(item: pytest.Item) -> set[str]:
-    return {name for mark in item.iter_markers("guarantee") for name in mark.args}
+def start_rank(item: pytest.Item) -> int:
+    """Start the slow files first, so that no process is left with one at the end.
+
+    The shared Ray comes after them because it keeps running, and using CPU time, until its process ends.
+    """
+    if group_of(item) == SHARED_RAY:
+        return 1
+    return 0 if item.get_closest_marker("starts_first") else 2
+
+
+def arguments_of(item: pytest.Item, marker: str) -> set[str]:
+    return {name for mark in item.iter_markers(marker) for name in mark.args}
+
+
+def part_of(item: pytest.Item) -> str:
+    mark = item.get_closest_marker("part")
+    return mark.args[0] if mark else part_of_level(item.path)
+
+
+def add_implied_markers(item: pytest.Item) -> None:
+    """Apply each `case` that names whole parameters of the item's id, and derive `fixed`, `alone` and the group."""
+    parameters = f"-{item.callspec.id}-" if hasattr(item, "callspec") else ""
+    for case in [*item.iter_markers("case")]:
+        if any(f"-{name}-" in parameters for name in case.args):
+            marks = case.kwargs["marks"]
+            for mark in marks if isinstance(marks, list) else [marks]:
+                item.add_marker(mark)
+    if item.get_closest_marker("fault"):
+        item.add_marker(pytest.mark.fixed)
+    if starts_several_nodes(item):
+        item.add_marker(pytest.mark.alone)
+    item.add_marker(pytest.mark.xdist_group(group_of(item)))
+
+
+def check_places(item: pytest.Item) -> None:
+    """Refuse a marker that no run would act on, because the test would silently drop out of CI."""
+    parts, environments = {part_of(item)}, arguments_of(item, "environments")
+    for names, known in ((parts, PARTS), (environments, ENVIRONMENTS)):
+        if unknown := names.difference(known):
+            raise pytest.UsageError(f"{item.nodeid}: {min(unknown)!r} is unknown: choose from {', '.join(known)}")
+    quick = {"quick"} if item.get_closest_marker("quick") else set()
+    if hidden := (parts | environments | quick) - places_in_text(item.path):
+        raise pytest.UsageError(f"{item.nodeid}: write the marker for {min(hidden)!r} out in this file, or no run finds it")
 
 
 def is_wanted(item: pytest.Item) -> bool:
-    """Apply `--guarantee` and `--part`."""
-    guarantees, part = item.config.getoption("guarantee"), item.config.getoption("part")
-    if guarantees and guarantees_of(item).isdisjoint(guarantees):
+    """Apply `--guarantee`, `--environment` and `--part`."""
+    guarantees, environment, part = map(item.config.getoption, ("guarantee", "environment", "part"))
+    if guarantees and arguments_of(item, "guarantee").isdisjoint(guarantees):
         return False
-    return not part or (part_of(item.nodeid) == part and (is_fixed(item.nodeid) or not item.get_closest_marker("long")))
+    if environment and environment not in arguments_of(item, "environments"):
+        return False
+    is_left_to_exploration = item.get_closest_marker("long") and not item.get_closest_marker("fixed")
+    return not part or (part_of(item) == part and not is_left_to_exploration)
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None, None, None]:
-    """Mark the `quick`, `fixed` and `alone` tests, apply the options, and group and order the tests for `--dist loadgroup`."""
+    """Complete and check the markers, apply the options, and order the tests for `--dist loadgroup`."""
+    for item in items:
+        add_implied_markers(item)
+        check_places(item)
     if unwanted := {item for item in items if not is_wanted(item)}:
         config.hook.pytest_deselected(items=[*unwanted])
         items[:] = [item for item in items if item not in unwanted]
-    for item in items:
-        item.add_marker(pytest.mark.xdist_group(group_of(item)))
-        if is_selected(item.nodeid) and not item.get_closest_marker("long"):
-            item.add_marker(pytest.mark.quick)
-        if is_fixed(item.nodeid):
-            item.add_marker(pytest.mark.fixed)
-        if starts_several_nodes(item):
-            item.add_marker(pytest.mark.alone)
     yield
     if config.getoption("loadgroup", False):  # xdist sets this in its workers.
-        ranks = {group: rank for rank, group in enumerate(SLOWEST_GROUPS)}
-        items.sort(key=lambda item: ranks.get(group_of(item), len(ranks)))
+        items.sort(key=start_rank)
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -1,4 +1,4 @@
-"""`make explore`: run the long tests outside the fixed list, and new seeds of every simulation and property, for a time.
+"""`make explore`: run the long tests that are not `fixed`, and new seeds of every simulation and property, for a time.
 
 A run can be interrupted, and the next one continues it. The record and the output of failures are in `.exploration/`.
 The exit code is 1 while the record has a failure, 2 if exploration could not start, and 128 plus the signal if it was stopped.

@@ -16,7 +16,7 @@ from trilogue.bench.cli import app as bench
 from trilogue.cli.main import app
 from trilogue.client import DEFAULT_LIMITS, Ack, HistoryTrimmed, Limits, Message
 
-pytestmark = pytest.mark.filterwarnings("error::FutureWarning")
+pytestmark = [pytest.mark.part("gate"), pytest.mark.filterwarnings("error::FutureWarning")]
 DEPRECATED_LIMITS = {"redis_page_bytes": 2 * 1024 * 1024, "register_backoff_ms": 10, "register_backoff_longest_ms": 300}
 FIRST_README_COMMANDS = """
 up --data ./data

@@ -7,6 +7,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.part("gate")
+
 ROOT = Path(__file__).resolve().parents[2]
 IMPORTED = {
     "trilogue.cluster.gateway.signing_keys": "trilogue.gateway.signing_keys",

@@ -27,6 +27,7 @@ import golden_orders
 import golden_reports
 import golden_travels
 import golden_values
+import releases
 from golden_actors import Account, Alarm, Checkout, Overdrawn, Printer, Till, alarms, retired
 from golden_app import Basket, Invoice
 from golden_library import Card, Desk, Errand, Guestbook, Index, Shelf, Tally, Vault, books
@@ -62,6 +63,12 @@ from trilogue.cluster.backups.restore import restore_backup
 from trilogue.cluster.backups.writing import open_place, write_backup
 from trilogue.cluster.locate import locate
 from trilogue.cluster.terminal import run
+
+pytestmark = [
+    pytest.mark.part("gate"),
+    pytest.mark.case(*releases.MIDDLE, marks=pytest.mark.part("programs")),
+    pytest.mark.starts_first,
+]
 
 WITH_BACKUP = golden.releases_with("backup")
 ON_RAY = (golden.releases_with()[0], golden.releases_with()[-1])
@@ -161,6 +168,7 @@ def test_backup_is_restored_completely(release):
 # ------------------------------------------------------------------ messages
 
 
+@pytest.mark.part("gate")
 @stored()
 def test_every_message_is_read_as_it_was_sent(opened):
     assert_histories_are_whole(opened)

@@ -10,10 +10,17 @@ import pyarrow.dataset
 import pytest
 
 import golden
+import releases
 from golden_library import Guestbook, Shelf, Tally, app, books
 from golden_system import started
 from local_system.system import COMMAND_TIMEOUT_S
 from local_system.waiting import eventually
+
+pytestmark = [
+    pytest.mark.part("gate"),
+    pytest.mark.case(*releases.MIDDLE, marks=pytest.mark.part("programs")),
+    pytest.mark.starts_first,
+]
 
 RELEASES = golden.releases_with("division")
 PARTITIONS = 2 * golden.PARTITIONS

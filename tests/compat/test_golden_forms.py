@@ -33,6 +33,8 @@ from trilogue.durable.bookkeeping.kept_outcomes import KeptOutcome
 from trilogue.durable.replay.inline_form import journal_of
 from trilogue.durable.replay.journal import Kind, entry_of
 
+pytestmark = [pytest.mark.part("gate"), pytest.mark.quick]
+
 RUN, KEYED_RUN, FOLD = 1, 6, 17
 HOUR_US = 3_600_000_000
 WRITTEN_AT_US = golden.WRITTEN_AT_S * 1_000_000

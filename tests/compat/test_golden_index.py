@@ -8,6 +8,8 @@ import pytest
 import golden
 from trilogue.actors.index.disk_index import DiskIndex
 
+pytestmark = pytest.mark.part("gate")
+
 
 @pytest.mark.parametrize("release", golden.releases_with("bundles"))
 def test_an_index_of_format_10_opens_with_its_bundled_sessions(release, tmp_path):

@@ -16,6 +16,8 @@ import releases
 from node_tests import DEADLINE_S, NODE
 from redis_server import missing
 
+pytestmark = pytest.mark.part("gate")
+
 RELEASES = sorted({path.parent.name for path in golden_javascript.FILES})
 TSC = Path(sys.prefix) / "javascript_checks/node_modules/.bin/tsc"
 USES_RELEASED_TYPES = """

@@ -6,6 +6,8 @@ import releases
 from evaluating import EVALUATE_LINES, IMPORT_INTERNALS, program, until
 from local_system.bare import NEW, TOKEN, BareSystem
 
+pytestmark = [pytest.mark.part("gate"), pytest.mark.case(*releases.MIDDLE, marks=pytest.mark.part("programs"))]
+
 PROGRAM = f"""
 import asyncio, json, sys, uuid
 from dataclasses import dataclass, field

@@ -5,6 +5,8 @@ import pytest
 import releases
 from public_surface import breaks, snapshot
 
+pytestmark = pytest.mark.part("gate")
+
 WITHOUT_SNAPSHOT = (releases.FIRST, releases.PREVIOUS)
 
 

@@ -29,6 +29,8 @@ from trilogue.client import HistoryTrimmed, SyncClient
 from trilogue.cluster.on_ray.migration import migrate_data
 from trilogue.cluster.verify.stopped_system import verify_down
 
+pytestmark = pytest.mark.part("gate")
+
 ARCHIVE = Path(__file__).with_name("eventful_stores") / "data.tar.xz"
 NO_BARS = SimpleNamespace(advance=lambda *_: None)
 FILE_STORES = ("store-1", "store-3", "store-5")

@@ -14,6 +14,8 @@ import pytest
 import releases
 import stored_states
 
+pytestmark = pytest.mark.part("gate")
+
 FILES = sorted((Path(__file__).parent / "stored_states").glob("*.json"))
 
 

@@ -7,6 +7,8 @@ import pytest
 import public_surface
 from public_surface import UPDATE, breaks, check_json, current, snapshot
 
+pytestmark = [pytest.mark.part("gate"), pytest.mark.quick]
+
 
 @pytest.fixture(scope="module")
 def found():

@@ -16,6 +16,8 @@ from manual import block_with
 from trilogue import SyncClient
 from web_certificates import trusting, write_certificate
 
+pytestmark = pytest.mark.part("web")
+
 NAMES_AT_RISK = ["{}/https://example.org/1", "{}/a/../b", "{}/./c", "{}/d/", "/{}/e"]
 OTHER_NAMES = ["{}/f g?#%2F;\\+", "{}/küche"]
 CONNECT = """async ({ url, token }) => {

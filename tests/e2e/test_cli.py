@@ -27,6 +27,8 @@ from trilogue.cluster.on_ray.head import alive
 from trilogue.cluster.status import gather
 from trilogue.cluster.verify.running_system import verify
 
+pytestmark = pytest.mark.starts_first
+
 DEADLINE_S = 900.0
 
 

@@ -24,6 +24,8 @@ from sizes import sizes
 from trilogue.client import CallFailed, SyncClient
 from trilogue.durable.workers.worker_thread import WorkerThread
 
+pytestmark = [pytest.mark.part("web"), pytest.mark.starts_first]
+
 DEADLINE_S = 180
 MARKUP = "<img src=x onerror=alert(1)><b id=planted>&amp;"
 BIG = 2**63 + 1

@@ -109,6 +109,7 @@ def check_down_finds_everything(user: CutOff, *options: str) -> None:
     assert not (user.data / "run.json").exists()
 
 
+@pytest.mark.fault("`trilogue up` is killed during startup")
 def test_down_needs_no_options_to_stop_the_ray_processes_of_a_killed_up_command(user: CutOff) -> None:
     """`up` is killed while it is starting Ray."""
     starting = user.start()

@@ -23,6 +23,8 @@ from local_system.scripts import DEADLINE_S, Running, Scripts
 from local_system.system import directory_on_disk
 from local_system.waiting import eventually
 
+pytestmark = pytest.mark.part("gate")
+
 DOCS = EXAMPLES.parent / "docs"
 COMMANDS = re.findall(r"`python (examples/\S+)`", (EXAMPLES / "README.md").read_text())
 GATED_WORDS = """
@@ -130,6 +132,7 @@ def test_an_order_outlasts_a_kill_and_ctrl_c_and_reserves_once(checkout):
     assert answered(b"n\n").endswith(f"reserved a kettle\n{question}warehouse: released the kettle\norder 2 is refused\n")
 
 
+@pytest.mark.part("programs")
 def test_the_batch_job_sends_each_sample_once(checkout):
     topics = str([(topic, 500) for topic in ("cats", "rain", "tea", "trains")])
     for requests in (2_000, 0):
@@ -178,6 +181,7 @@ def test_the_messenger_keeps_its_accounts_and_rooms_between_runs(checkout, http)
     press_ctrl_c(program)
 
 
+@pytest.mark.part("programs")
 def test_on_ray_the_parameter_server_counts_each_batch_once_despite_a_kill(checkout):
     def losses_in(output: str) -> dict[int, float]:
         return {int(number): float(loss) for number, loss in re.findall(r"^round (\d+): loss (\S+)", output, re.MULTILINE)}
@@ -218,6 +222,7 @@ def agent_page(checkout, tmp_path) -> Iterator[Page]:
     program.finish()
 
 
+@pytest.mark.part("programs")
 @pytest.mark.long
 def test_on_ray_the_agent_streams_asks_for_approval_and_stops_in_a_browser(agent_page, tmp_path):
     page = agent_page

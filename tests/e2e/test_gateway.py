@@ -28,6 +28,8 @@ from trilogue.cluster.gateway import Gateway, server
 from trilogue.cluster.locate import locate
 from web_certificates import trusting, write_certificate
 
+pytestmark = [pytest.mark.part("web"), pytest.mark.starts_first]
+
 JSON = {"content-type": "application/json"}
 
 

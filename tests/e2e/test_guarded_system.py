@@ -26,6 +26,8 @@ from trilogue.cli import main as cli
 from trilogue.client import Client, NotAuthorized, Rights, SyncClient, new_token
 from trilogue.cluster import locate
 
+pytestmark = [pytest.mark.part("gate"), pytest.mark.starts_first]
+
 APP = "from trilogue.cluster import App\napp = App('g')\napp.on('room-*')(lambda event, ctx: None)\n"
 WATCHING = ["status", "nodes", "top", "logs", "metrics"]
 OPERATING = [

@@ -27,6 +27,8 @@ from trilogue import Client, SyncClient
 from trilogue.client.client import parts_of
 from trilogue.client.commits.partition_io import all_partitions
 
+pytestmark = pytest.mark.part("web")
+
 ROOT = Path(__file__).parents[2]
 SYSTEM = """
 import dataclasses, sys

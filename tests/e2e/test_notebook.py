@@ -94,6 +94,7 @@ def test_a_start_after_an_autoreload_runs_the_new_code(cell, tmp_path, app):
     assert cell("print(app.state(client, 'Chat/29'))") == "Chat(new=0)"
 
 
+@pytest.mark.fixed
 @pytest.mark.long
 def test_ray_workers_and_a_thread_replace_each_other(cell):
     cell(program("first", "small") + "thread = app.start()")

@@ -23,6 +23,8 @@ from local_system.proxy import BadHttpNetwork
 from local_system.waiting import eventually
 from trilogue.client import SyncClient
 
+pytestmark = [pytest.mark.part("web"), pytest.mark.starts_first]
+
 DEADLINE_S = 180
 ALL_IN_INDEXED_DB = """async () => {
   const result = request => new Promise(resolve => request.onsuccess = () => resolve(request.result)), all = []
@@ -196,6 +198,7 @@ def test_messages_pending_when_the_browser_exits_are_sent_after_its_next_start(
     assert (room.texts(), device.errors) == (["one", "two"], [])
 
 
+@pytest.mark.part("gate")
 def test_messages_written_offline_are_sent_later_and_shown_in_seq_order(device: Device, room: Room) -> None:
     page = device.signed_in()
     device.go_offline()
@@ -223,6 +226,7 @@ def test_page_reloads_offline_with_all_its_messages(device: Device, room: Room) 
     assert room.texts() == ["one", "two", "three"]
 
 
+@pytest.mark.part("gate")
 def test_a_message_whose_ack_is_lost_is_sent_again_and_stored_once(device: Device, room: Room) -> None:
     page, network = device.signed_in(), device.network
     network.swallow_acks = True

@@ -18,6 +18,8 @@ from local_system.nginx import nginx
 from sizes import sizes
 from trilogue.client import SyncClient
 
+pytestmark = pytest.mark.part("web")
+
 DEADLINE_S = 180
 TABS = 8
 """More than the six connections that a browser opens to one host with HTTP/1.1."""

@@ -16,6 +16,8 @@ from local_system.ports import unused_port
 from manual import block_with
 from ray_home import quiet_home
 
+pytestmark = [pytest.mark.part("gate"), pytest.mark.environments("lowest", "lowest-extras", "newest"), pytest.mark.starts_first]
+
 ROOT = Path(__file__).parents[2]
 DEADLINE_S = 900.0
 BLOCKS = re.findall(r"^```(sh|python)\n(.*?)^```", (ROOT / "README.md").read_text(), re.MULTILINE | re.DOTALL)
@@ -100,6 +102,7 @@ def user(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Newcomer]:
         user.run("sh", "-c", down)
 
 
+@pytest.mark.environments("pythons-manual")
 class TestWhileTheSystemIsUp:
     def test_the_quick_start_gives_the_documented_output(self, user: Newcomer) -> None:
         output = {line.split()[1]: user.run("sh", "-c", line) for line in QUICK_START[1:-1]}
@@ -131,6 +134,7 @@ def test_the_test_of_the_bank_example_passes_without_a_system(newcomer: Newcomer
     assert "1 passed" in newcomer.run(sys.executable, "-m", "pytest", "test_bank.py")
 
 
+@pytest.mark.fixed
 @pytest.mark.long
 def test_the_http_example_stores_a_message_and_follows_it(newcomer: Newcomer) -> None:
     block = next(text for language, text in BLOCKS if language == "sh" and "--http 4437" in text)

@@ -19,6 +19,8 @@ from local_system.waiting import eventually
 
 from .test_readme import DEADLINE_S, ROOT, Newcomer, new_user
 
+pytestmark = [pytest.mark.part("gate"), pytest.mark.starts_first]
+
 BLOCK = re.compile(r'^```(\w+)(?: title="(.*?)")?\n(.*?)^```', re.MULTILINE | re.DOTALL)
 EXAMPLE_PID = "12345"
 ADDITION = "Add to "
@@ -117,6 +119,7 @@ def edit(path: Path, diff: str) -> None:
     path.write_text(path.read_text().replace(old, new))
 
 
+@pytest.mark.fixed
 @pytest.mark.timeout(3600)
 @pytest.mark.long
 def test_each_step_of_the_tutorial_gives_the_output_that_it_shows(tmp_path_factory: pytest.TempPathFactory) -> None:

@@ -15,6 +15,8 @@ from local_system.ports import unused_port
 from local_system.scripts import DEADLINE_S, Scripts
 from local_system.waiting import eventually
 
+pytestmark = pytest.mark.part("web")
+
 PAGE = "docs/guides/messages/launching.md"  # An error message cites this page and heading.
 GUIDE = (Path(__file__).parents[2] / PAGE).read_text()
 HEADING = "In a web server"

@@ -9,7 +9,7 @@ from local_system.node_cluster import HEAD, NODES, OUTSIDE, NodeCluster
 from local_system.system import COMMAND_TIMEOUT_S
 from local_system.waiting import eventually
 
-pytestmark = [pytest.mark.long, pytest.mark.guarantee("G1", "G2", "G3", "G5", "G11")]
+pytestmark = [pytest.mark.part("clusters"), pytest.mark.long, pytest.mark.guarantee("G1", "G2", "G3", "G5", "G11")]
 
 OFF_S, CUT_S, SLOW_S = 300, 120, 600
 MEASURE_LINK = """
@@ -32,6 +32,7 @@ def cluster():
         assert cluster.user.check()["wrong"] == []
 
 
+@pytest.mark.fault("A machine loses power, even Ray's head", "A machine is disconnected, even Ray's head")
 def test_the_system_serves_without_the_head_and_is_whole_after_a_loss_of_power_and_a_cut(cluster):
     machines, others = cluster.machines, cluster.raylets(2, 3)
     machines.off(HEAD)

@@ -10,7 +10,7 @@ from local_system.autoscaled import IDLE_S, AutoscaledMachines
 from local_system.waiting import eventually
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.part("clusters"), pytest.mark.long]
 
 GROWTH_S = (DEFAULT_LIMITS.machine_joined_ms + 3 * DEFAULT_LIMITS.machines_look_ms) / 1000
 PROGRAM = """
@@ -77,6 +77,7 @@ def kept_nodes(machines):
     return {one["where"]: one["found"] for one in json.loads(output)["findings"] if one["topic"] == "autoscaler"}
 
 
+@pytest.mark.fixed
 def test_a_node_that_is_added_for_a_task_while_an_app_runs_is_released_afterwards(machines):
     rest = """
         @ray.remote(resources={"rare": 1})
@@ -112,6 +113,7 @@ def test_a_node_that_is_added_for_a_task_while_an_app_runs_is_released_afterward
     assert report_of(program) == "3"
 
 
+@pytest.mark.fixed
 def test_a_worker_gets_the_added_node_that_it_needs_and_doctor_names_that_node(machines):
     rest = """
         with app.start(workers=1, resources={"rare": 1}):

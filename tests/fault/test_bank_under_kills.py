@@ -14,9 +14,13 @@ from local_system.system import LocalSystem
 from seeds import seed
 from trilogue.cluster.locate import locate
 
-pytestmark = pytest.mark.guarantee("G12", "G13", "G14")
+pytestmark = [pytest.mark.part("programs"), pytest.mark.guarantee("G12", "G13", "G14")]
 
 
+@pytest.mark.case(
+    "awaited credits",
+    marks=[pytest.mark.part("gate"), pytest.mark.fault("A caller, or any process that serves its call, is killed")],
+)
 @pytest.mark.parametrize("awaits", [False, True], ids=["one-way credits", "awaited credits"])
 def test_a_small_bank_survives_a_kill_of_each_kind_of_process(tmp_path: Path, awaits: bool) -> None:
     with (

@@ -5,6 +5,8 @@ import pytest
 from batch_job import CONCURRENCY, FAULTS, run_job
 from local_system.system import LocalSystem
 
+pytestmark = [pytest.mark.part("programs"), pytest.mark.starts_first]
+
 
 @pytest.mark.parametrize(("documents", "rate"), [(1_000, 50), pytest.param(20_000, 500, marks=pytest.mark.long)])
 def test_the_job_survives_kills(tmp_path, documents, rate):

@@ -6,9 +6,13 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
+import pytest
+
 from installations import ROOT
 from local_system.empty_machines import EmptyMachines
 from ray_home import quiet_home
+
+pytestmark = pytest.mark.part("clusters")
 
 WHERE = {"# On each machine": (1, 2, 3), "# On the first machine": (1,), "# On the other machines": (2, 3)}
 TRILOGUE = "sudo -u trilogue /opt/trilogue/bin/trilogue"

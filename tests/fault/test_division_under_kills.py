@@ -20,7 +20,7 @@ from seeds import seed
 from sizes import full_size
 from trilogue.bench.harness.redis_process import find_server
 
-pytestmark = pytest.mark.guarantee("G2", "G3", "G4", "G5", "G12")
+pytestmark = [pytest.mark.part("clusters"), pytest.mark.guarantee("G2", "G3", "G4", "G5", "G12")]
 
 
 def grow_under_kills(prefix: list, place: LocalSystem | Machines, kills: int, counts: tuple[int, ...], kill: Callable) -> None:
@@ -59,6 +59,7 @@ def survive_locally(system: LocalSystem, kills: int, counts: tuple[int, ...]) ->
     eventually(lambda: not system.lacks(), COMMAND_TIMEOUT_S, system.lacks)
 
 
+@pytest.mark.case("short", marks=pytest.mark.fault("Any process is killed while partitions are added"))
 @pytest.mark.parametrize(("kills", "counts"), [(5, (2,)), full_size(20, (2, 8))], ids=["short", "full"])
 def test_a_bank_grows_from_one_partition_under_kills(kills: int, counts: tuple[int, ...]) -> None:
     with LocalSystem(1) as system:

@@ -109,6 +109,7 @@ def started(system: BareSystem) -> BareSystem:
     return system
 
 
+@pytest.mark.fault("A client's network is intermittent")
 @pytest.mark.guarantee("G4", "G5")
 def test_a_flapping_link_causes_no_loss_duplicates_or_reordering(system: BareSystem, tmp_path: Path) -> None:
     with started(system):

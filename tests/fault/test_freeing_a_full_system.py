@@ -85,6 +85,7 @@ def bodies_in(client: SyncClient, session: str, after: int = 0) -> list[bytes]:
     return bodies
 
 
+@pytest.mark.case("three disks, trim", marks=pytest.mark.fault("All stores are full"))
 @pytest.mark.guarantee("G1", "G5")
 @pytest.mark.parametrize(
     ("layout", "way"),

@@ -28,6 +28,8 @@ from seeds import seed
 from sizes import full_size
 from trilogue.client import SyncClient
 
+pytestmark = [pytest.mark.part("web"), pytest.mark.starts_first]
+
 SOURCES, INSTALLED = Path(__file__).parents[1] / "support/durable_streams", Path(sys.prefix, "durable_streams")
 
 
@@ -97,6 +99,8 @@ class Suite(Workload):
         assert self.failures() == {}
 
 
+@pytest.mark.part("gate")
+@pytest.mark.fixed
 @pytest.mark.long
 def test_conformance_tests_pass_unless_they_are_listed_as_refused(system: LocalSystem, gateway: LocalGateway) -> None:
     with Suite(system, gateway, seed(), {*LISTED}) as suite:
@@ -210,6 +214,7 @@ class UnreadCounts(ThreadWorkload):
         assert self._client.unread(self._member) == self._unread()
 
 
+@pytest.mark.case("300-4", marks=pytest.mark.fault("A gateway is killed"))
 @pytest.mark.parametrize(("sessions", "kills"), [(300, 4), full_size(10_000, 4)])
 @pytest.mark.guarantee("G2", "G5")
 def test_unread_counts_are_exact_while_writers_stores_and_the_gateway_are_killed(

@@ -29,6 +29,8 @@ from trilogue.client import Client, SyncClient
 from trilogue.cluster import App
 from trilogue.durable.management import group_status, operator_commands
 
+pytestmark = pytest.mark.part("gate")
+
 PARTITIONS = 2
 SEATS = ((0, 2), (1, 2), (0, 0))  # The last worker competes for all partitions.
 BURST = 60
@@ -107,6 +109,7 @@ class Handlers(Workload):
             return await find_anomalies(self._system, client, self._names)
 
 
+@pytest.mark.case("100-10-2-1", marks=pytest.mark.fault("A handler worker is killed or hangs"))
 @pytest.mark.long
 @pytest.mark.parametrize(("sessions", "kills", "stops", "actors"), [(100, 10, 2, 1), full_size(3_000, 40, 8, 4)])
 @pytest.mark.guarantee("G5")

@@ -12,6 +12,8 @@ from local_system.scripts import DEADLINE_S, Scripts
 from local_system.system import directory_on_disk
 from seeds import seed
 
+pytestmark = pytest.mark.part("programs")
+
 APP = """
     import asyncio, itertools, json, os, sys
     from dataclasses import dataclass, field

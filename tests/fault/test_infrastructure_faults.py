@@ -87,6 +87,7 @@ def use_store_2_again(system: BareSystem) -> None:
     until_backfilled(system, "store-2", "store-3", SPARE_STORE)
 
 
+@pytest.mark.fault("A store's disk is full")
 @pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G11")
 def test_a_store_whose_disk_was_full_is_used_again_once_space_is_freed(tmp_path: Path) -> None:
     large = [bytes([k]) * MIB for k in range(10)]
@@ -110,6 +111,7 @@ def test_a_store_whose_disk_was_full_is_used_again_once_space_is_freed(tmp_path:
             assert [one.body for one in load.client.history("large")] == large
 
 
+@pytest.mark.case("redis-server", marks=pytest.mark.fault("A store's Redis server is killed or hangs"))
 @pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G11")
 def test_a_store_whose_redis_server_crashed_is_used_again_once_redis_is_back(new_server: NewServer, tmp_path: Path) -> None:
     server = new_server(**DURABLE)
@@ -127,6 +129,7 @@ def test_a_store_whose_redis_server_crashed_is_used_again_once_redis_is_back(new
             assert system.until("store-2", state="open")["store"] == identity, "the server must have kept the store's data"
 
 
+@pytest.mark.part("gate")
 @pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5")
 @pytest.mark.parametrize("release", [releases.PREVIOUS, *releases.since(releases.V0_5)])
 def test_actors_of_the_previous_release_are_upgraded_one_by_one_under_load(release: str, tmp_path: Path) -> None:

@@ -18,6 +18,8 @@ from local_system.compound_faults import pause_owner
 from local_system.damage import Change, Rewriting, bodies_of, with_bodies, without
 from local_system.redis_system import RedisSystem
 
+pytestmark = [pytest.mark.part("gate"), pytest.mark.starts_first]
+
 
 @pytest.fixture
 def running(campaign: Campaign) -> Campaign:
@@ -33,12 +35,16 @@ def stopped(campaign: Campaign) -> Campaign:
     return campaign
 
 
+@pytest.mark.case("files-session", marks=[pytest.mark.quick, pytest.mark.fault("A SessionActor is killed")])
+@pytest.mark.case("files-store", marks=pytest.mark.fault("A store is killed"))
+@pytest.mark.case("files-supervisor", marks=pytest.mark.fault("The Supervisor is killed"))
 @pytest.mark.parametrize("kind", ["session", "store", "supervisor"])
 @pytest.mark.guarantee("G2", "G3", "G4", "G5", "G6", "G7", "G11")
 def test_killing_an_actor_under_load_causes_no_loss_duplicates_or_reordering(running: Campaign, kind: str) -> None:
     run_campaign(running, [kind])
 
 
+@pytest.mark.case("files", marks=pytest.mark.fault("A SessionActor is paused"))
 @pytest.mark.guarantee("G2", "G3", "G5", "G9", "G11")
 def test_a_paused_writer_is_replaced_and_acks_nothing_when_resumed(running: Campaign) -> None:
     running.until_acked(50)
@@ -46,11 +52,13 @@ def test_a_paused_writer_is_replaced_and_acks_nothing_when_resumed(running: Camp
     running.stop_and_check()
 
 
+@pytest.mark.case("files", marks=pytest.mark.fault("A store's directory is deleted"))
 @pytest.mark.guarantee("G1", "G2", "G11")
 def test_a_store_is_replaced_and_recreated_after_its_directory_is_deleted(running: Campaign) -> None:
     run_campaign(running, ["directory"])
 
 
+@pytest.mark.case("files", marks=pytest.mark.fault("All processes are killed, including Ray"))
 @pytest.mark.guarantee("G2", "G3", "G4", "G5", "G10", "G11")
 def test_killing_all_processes_under_load_causes_no_loss_duplicates_or_reordering(running: Campaign) -> None:
     running.until_acked(100)
@@ -58,6 +66,7 @@ def test_killing_all_processes_under_load_causes_no_loss_duplicates_or_reorderin
     running.stop_and_check()
 
 
+@pytest.mark.case("files", marks=pytest.mark.fault("A sender is killed"))
 @pytest.mark.guarantee("G4", "G5", "G10")
 def test_killing_a_sender_loses_no_message_in_its_outbox(running: Campaign) -> None:
     run_campaign(running, ["alice", "gateway"])

@@ -19,6 +19,8 @@ from local_system.bare import NEW, PATIENCE_S
 from seeds import seed
 from sizes import full_size
 
+pytestmark = pytest.mark.part("gate")
+
 PARTITIONS = 2
 ROLES = ("worker", "writer", "worker", "store", "worker")
 CALLS_AT_ONCE = 16

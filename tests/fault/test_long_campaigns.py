@@ -18,7 +18,7 @@ from local_system.compound_faults import Rival, diverge, kill_newborn, pause_pro
 from local_system.proxy import BadNetwork
 from local_system.waiting import eventually
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.long, pytest.mark.starts_first]
 
 CUTS = 10
 SERIES = (*("session", "store", "supervisor") * 3, "directory", "directory", "alice", "gateway", "memory")
@@ -64,6 +64,7 @@ def test_the_up_command_recovers_the_system_after_a_ray_process_is_killed(campai
     campaign.kill_part_of_ray(process)
 
 
+@pytest.mark.case("files", marks=pytest.mark.fault("A store is paused"))
 @pytest.mark.guarantee("G1", "G2", "G5", "G11")
 @files_only
 def test_a_paused_store_is_replaced_and_becomes_a_spare(campaign: Campaign) -> None:
@@ -87,6 +88,7 @@ def test_a_paused_client_misses_no_message(campaign: Campaign) -> None:
     pause_program(campaign, "memory", others_ack=1500)
 
 
+@pytest.mark.case("files", marks=pytest.mark.fault("A SessionActor cannot reach a store"))
 @pytest.mark.guarantee("G2", "G3", "G5", "G9", "G11")
 @files_only
 def test_a_live_writer_is_deposed_only_when_it_is_cut_off_from_all_stores(campaign: Campaign) -> None:

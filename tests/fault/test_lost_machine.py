@@ -6,7 +6,10 @@ from local_system.bare import PATIENCE_S
 from local_system.machines import Machines, Sender, until_apart
 from local_system.waiting import eventually
 
+pytestmark = pytest.mark.part("gate")
 
+
+@pytest.mark.fault("A machine loses power, even Ray's head")
 @pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G11")
 def test_no_message_is_lost_when_a_machine_loses_power() -> None:
     """Acks must also resume.

@@ -11,7 +11,7 @@ from local_system.nodes import SystemOnNodes
 from local_system.system import LocalSystem
 from local_system.waiting import eventually
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.part("clusters"), pytest.mark.long]
 
 PARTITIONS, NODES = 2, 4
 BACK_S = 600.0  # Ray takes 14 s to detect the failure, and then restarts the actors elsewhere.
@@ -25,6 +25,7 @@ def campaign(new_campaign: Callable[[LocalSystem, int], Campaign]) -> Iterator[C
         yield campaign
 
 
+@pytest.mark.fault("A Ray node is lost")
 @pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G11")
 def test_the_store_and_the_session_actor_of_a_lost_node_are_replaced(campaign: Campaign) -> None:
     system = campaign.system

@@ -17,7 +17,7 @@ from redis_server import missing
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.bench.harness.redis_process import find_server
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.part("clusters"), pytest.mark.long]
 
 COUNT = 3
 CUT_S = 30.0
@@ -37,6 +37,7 @@ def machines() -> Iterator[Machines]:
         yield machines
 
 
+@pytest.mark.case("the first", marks=pytest.mark.fault("A machine is drained"))
 @pytest.mark.guarantee("G1", "G2", "G3", "G5")
 @pytest.mark.parametrize("order", [(1,), (2, 3)], ids=["the first", "the others"])
 def test_any_machine_can_be_drained_under_load_even_if_it_runs_a_supervisor(machines: Machines, order) -> None:

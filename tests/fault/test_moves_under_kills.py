@@ -100,6 +100,7 @@ class Moves(ThreadWorkload):
         assert command("verify", "--address", ",".join(self._system.addresses), environment=self._system.environment)["ok"]
 
 
+@pytest.mark.fault("Any process is killed while a replica moves")
 @pytest.mark.long
 @pytest.mark.guarantee("G2", "G3", "G5", "G11")
 def test_nothing_is_lost_when_the_writer_the_source_or_the_target_of_a_move_is_killed(tmp_path: Path) -> None:

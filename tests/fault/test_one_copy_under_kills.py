@@ -28,7 +28,7 @@ from sizes import full_size
 from trilogue.client import SyncClient
 from trilogue.cluster.locate import locate
 
-pytestmark = pytest.mark.guarantee("G1", "G2", "G3", "G5", "G11")
+pytestmark = [pytest.mark.guarantee("G1", "G2", "G3", "G5", "G11"), pytest.mark.starts_first]
 
 ROLES = ("writer", "first store", "command", "supervisor", "new store")
 SESSIONS = [f"room-{k}" for k in range(6)]
@@ -154,6 +154,7 @@ class Growing(ThreadWorkload):
         return sorted((one["name"], one["pid"]) for one in victims[role])
 
 
+@pytest.mark.case("short", marks=pytest.mark.fault("Any process is killed while one copy grows to three"))
 @pytest.mark.parametrize(
     ("kills", "partitions", "options"),
     [(5, 1, ("--stores", "1", "--spare-sessions", "0")), full_size(10, 3, ())],

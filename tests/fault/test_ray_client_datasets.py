@@ -6,6 +6,8 @@ import pytest
 
 from local_system.machines import Machines
 
+pytestmark = pytest.mark.part("clusters")
+
 PROGRAM = """
 import sys
 import ray
@@ -35,6 +37,7 @@ for work in (
 """
 
 
+@pytest.mark.fixed
 @pytest.mark.long
 def test_datasets_work_in_tasks_and_are_refused_with_advice_in_the_program() -> None:
     with Machines(1) as machines:

@@ -14,6 +14,8 @@ from local_system.system import LocalSystem
 from local_system.waiting import eventually
 from trilogue import CallFailed, SyncClient
 
+pytestmark = pytest.mark.part("programs")
+
 DEADLINE_S = 120
 ORDERS_PER_FATE = 8
 """Enough for each worker and each partition to serve some of them."""

@@ -17,6 +17,8 @@ from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
 from trilogue import SyncClient
 
+pytestmark = pytest.mark.part("programs")
+
 ORDERS = 500
 DEADLINE_S = 120
 RESUME = "handlers", "retry", "shop", "--status", "failed", "--error-type", "KeyError", "--yes"
@@ -134,6 +136,7 @@ def fail_and_resume(shop: Shop, module: types.ModuleType, client: SyncClient) ->
     assert not shop.failed()
 
 
+@pytest.mark.fixed
 @pytest.mark.long
 def test_one_command_finishes_all_failed_orders_and_none_pays_twice(monkeypatch) -> None:
     with LocalSystem(2) as system:

@@ -13,6 +13,8 @@ from local_system.system import UP_TIMEOUT_S
 from local_system.waiting import eventually
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
+pytestmark = pytest.mark.part("clusters")
+
 WAITING = "waiting for 10.99.0.2, which is still installing the runtime_env"
 PROGRAM = """
 import json, sys, ray, trilogue

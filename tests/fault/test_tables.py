@@ -42,6 +42,7 @@ def test_table_is_complete_when_its_store_is_killed_during_the_read(tmp_path: Pa
     in_system(tmp_path, talk)
 
 
+@pytest.mark.fault("A store is paused")
 @pytest.mark.guarantee("G11")
 def test_table_does_not_wait_for_a_store_that_is_paused(tmp_path: Path) -> None:
     async def talk(_: Client, system: BareSystem) -> None:

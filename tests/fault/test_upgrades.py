@@ -20,7 +20,7 @@ from local_system.system import COMMAND_TIMEOUT_S
 from local_system.waiting import eventually
 from trilogue.actors.net.handshake import VERSION
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.part("clusters"), pytest.mark.long]
 
 END_ACTORS = """import os; os.system("pkill -9 -f '^ray::(StoreActor|SessionActor|Supervisor)'")"""
 DRAINED, NOT_DRAINED = "StoreActor|SessionActor|Supervisor", "Worker|Gateway"
@@ -177,6 +177,7 @@ def until_workers_and_gateway_run_installed_code(machines: Machines) -> set[str]
     return {code for _, _, code in running}
 
 
+@pytest.mark.case(*releases.since(releases.V0_4), marks=pytest.mark.fixed)
 @pytest.mark.guarantee("G1", "G2", "G3", "G5")
 @pytest.mark.parametrize("release", releases.since(releases.V0_4))
 def test_a_system_with_ray_workers_and_a_gateway_is_upgraded_machine_by_machine(release: str, tmp_path: Path) -> None:

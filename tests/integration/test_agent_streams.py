@@ -11,6 +11,8 @@ from trilogue import App, Context
 from trilogue.client.agents.openai import run_agent
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.part("programs")
+
 DEADLINE_S = 120
 CHAT, RESPONSES = APIS = ["OpenAIChatCompletionsModel", "OpenAIResponsesModel"]
 app = App("streams")

@@ -28,6 +28,8 @@ from trilogue.actors.protocol.retention_policy import RetentionPolicy
 from trilogue.client import Client, ConflictingRetry, SyncClient, Unavailable, UsageError
 from trilogue.client.agents.openai import TrilogueSession
 
+pytestmark = [pytest.mark.part("programs"), pytest.mark.environments("lowest-extras", "newest"), pytest.mark.starts_first]
+
 LARGE = "x" * 1_300_000
 DURABILITIES = pytest.mark.parametrize("durability", ["sync", "async", "exit"])
 

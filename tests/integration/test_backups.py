@@ -19,6 +19,8 @@ from trilogue.cluster.backups.places import Directory
 from trilogue.cluster.locate import locate
 from trilogue.cluster.terminal import run
 
+pytestmark = pytest.mark.starts_first
+
 DEADLINE_S = 120
 trilogue, back_up = in_process.trilogue, in_process.back_up
 

@@ -13,6 +13,8 @@ from trilogue.cli import main as cli
 from trilogue.cluster import App
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.part("gate")
+
 
 @pytest.mark.guarantee("G19")
 def test_a_handler_gets_each_message_of_a_batch() -> None:

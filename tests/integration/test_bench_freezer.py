@@ -9,6 +9,8 @@ import pytest
 from local_system.waiting import eventually
 from trilogue.bench.harness.freezer import Freezer
 
+pytestmark = pytest.mark.part("programs")
+
 FREEZE_AND_WAIT = """
 import sys
 from trilogue.bench.harness.freezer import Freezer

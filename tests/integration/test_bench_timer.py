@@ -1,8 +1,11 @@
 """The timer of the open-loop generator, on the kernel's real clock."""
 
+import pytest
 import uvloop
 
 from trilogue.bench.load.open_loop import KernelTimer
+
+pytestmark = pytest.mark.part("programs")
 
 
 def test_kernel_timer_never_wakes_early_and_accepts_a_past_deadline():

@@ -14,6 +14,8 @@ from local_system.waiting import eventually
 from trilogue.actors.protocol.delivery.shares import share_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
+pytestmark = pytest.mark.part("programs")
+
 WORKER = """
 import os, pathlib, sys, time
 from dataclasses import dataclass

@@ -8,6 +8,8 @@ from ray.exceptions import RayError, RayTaskError
 from trilogue.client import CallFailed
 from trilogue.client.calls.outcomes import describe_error, error_of_failure
 
+pytestmark = pytest.mark.part("programs")
+
 
 @pytest.mark.parametrize("original", [ValueError("no money"), Exception("no money")], ids=repr)
 def test_a_call_error_keeps_its_details_when_a_ray_task_raises_it(original: Exception) -> None:

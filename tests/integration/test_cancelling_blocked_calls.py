@@ -3,8 +3,12 @@
 import threading
 from dataclasses import dataclass
 
+import pytest
+
 from trilogue.client import SyncClient
 from trilogue.cluster import App, launch
+
+pytestmark = pytest.mark.part("programs")
 
 app = App("kilns")
 began, may_end = threading.Event(), threading.Event()

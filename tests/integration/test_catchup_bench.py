@@ -3,12 +3,16 @@
 import asyncio
 from multiprocessing import Pipe
 
+import pytest
+
 from trilogue import launch
 from trilogue.bench import limits
 from trilogue.bench.load import driver
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import at_random
 from trilogue.bench.scenarios.loads import fanout
+
+pytestmark = pytest.mark.part("programs")
 
 FILLED = 2000
 

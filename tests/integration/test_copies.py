@@ -33,6 +33,7 @@ def frames_of(system: BareSystem, store: str, last: int) -> list[tuple[int, int]
     return found
 
 
+@pytest.mark.fault("No spare store is left")
 @pytest.mark.guarantee("G1", "G2", "G3")
 def test_acks_report_two_copies_until_the_lost_store_returns(
     tmp_path: Path,
@@ -62,6 +63,7 @@ def test_acks_report_two_copies_until_the_lost_store_returns(
         assert frames_of(system, "store-2", committed) == whole
 
 
+@pytest.mark.fault("No spare store is left")
 @pytest.mark.guarantee("G1", "G8")
 def test_writes_wait_for_a_lost_store_if_all_copies_are_required(tmp_path: Path) -> None:
     """There is no spare to replace the store."""

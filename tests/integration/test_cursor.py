@@ -13,6 +13,8 @@ import pytest
 
 from trilogue.client import Client
 
+pytestmark = pytest.mark.part("programs")
+
 MESSAGES = 400
 KILL_AFTER = (30, 75, 160)
 READER = """

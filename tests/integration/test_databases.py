@@ -14,7 +14,7 @@ from local_system.ports import unused_port
 from local_system.scripts import Scripts
 from manual import block_with
 
-pytestmark = pytest.mark.long
+pytestmark = [pytest.mark.part("programs"), pytest.mark.long]
 
 BEFORE = """
 import os
@@ -71,6 +71,7 @@ def postgres():
             control("stop")
 
 
+@pytest.mark.case("django", "sqlalchemy", marks=pytest.mark.fixed)
 @pytest.mark.parametrize("library", ["django", "sqlalchemy"])
 def test_sixteen_callers_need_few_connections_and_outlast_a_restart(postgres, library, tmp_path):
     port, control = postgres

@@ -26,6 +26,8 @@ from trilogue.client import CallFailed, ConflictingRetry, UsageError
 from trilogue.client.agents.openai import TrilogueSession, run_agent, with_context
 from trilogue.testing import TestSystem, at_every_crash_point
 
+pytestmark = pytest.mark.part("programs")
+
 DEADLINE_S = 120
 app = App("agents")
 bodies: list[Callable[[Context], Any]] = []

@@ -18,6 +18,8 @@ from trilogue.cli import main as cli
 from trilogue.client.commits.failures import resuming
 from trilogue.durable.management import failure_counts
 
+pytestmark = pytest.mark.part("programs")
+
 TEXT = "[/x]\x1b[2J\u202e\nforged"
 app = App("shop")
 bugs = set()

@@ -13,6 +13,8 @@ from local_system.bare import TOKEN, BareSystem, serving
 from trilogue.cli import main as cli
 from trilogue.client import SyncClient
 
+pytestmark = pytest.mark.part("gate")
+
 PATIENCE_S = 600
 
 

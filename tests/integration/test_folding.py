@@ -35,6 +35,8 @@ from trilogue.client import DurableList, HistoryTrimmed, SyncClient
 from trilogue.cluster import App, Cluster, import_messages, launch
 from trilogue.cluster.in_process import deployment
 
+pytestmark = pytest.mark.starts_first
+
 ROUNDS = 40
 HANDLER = """
 import json, sys
@@ -95,6 +97,7 @@ def test_replicas_that_were_all_backfilled_from_folded_logs_answer_retries(folde
     folded.verify()
 
 
+@pytest.mark.case("one store twice", marks=pytest.mark.fault("A store's data is corrupted, in a file or on Redis"))
 @pytest.mark.guarantee("G5")
 @pytest.mark.parametrize(
     "turns", [pytest.param((0, 1, 2), marks=pytest.mark.long), (0, 0)], ids=["each store", "one store twice"]

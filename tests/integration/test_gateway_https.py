@@ -21,6 +21,8 @@ from trilogue.cluster.gateway import server
 from trilogue.gateway.https import Certificate
 from web_certificates import trusting, write_certificate
 
+pytestmark = pytest.mark.part("web")
+
 PATIENCE_S = 60
 
 

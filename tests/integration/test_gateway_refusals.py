@@ -18,6 +18,8 @@ from trilogue.cluster.gateway import server
 from trilogue.gateway.https import Certificate
 from web_certificates import trusting, write_certificate
 
+pytestmark = pytest.mark.part("web")
+
 PATIENCE_S = 120
 BODY = b"x" * 8_000_000
 SIZE = b"content-length: %d\r\n\r\n" % len(BODY)

@@ -15,6 +15,8 @@ from trilogue.client import LaunchError
 from trilogue.client.sync import with_client
 from trilogue.durable.management import group_status
 
+pytestmark = [pytest.mark.part("programs"), pytest.mark.environments("lowest")]
+
 DEADLINE_S = 600.0
 
 

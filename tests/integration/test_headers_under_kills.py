@@ -10,6 +10,8 @@ import pytest
 from local_system.bare import TOKEN, serving
 from trilogue.cli import main as cli
 
+pytestmark = pytest.mark.part("gate")
+
 PATIENCE_S = 600
 
 

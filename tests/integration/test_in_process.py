@@ -17,6 +17,8 @@ from trilogue.actors.session.inheritance import Inheritance
 from trilogue.client import DirectoryInUse, InvalidSettings, SettingsDiffer, SyncClient
 from trilogue.cluster import App, launch
 
+pytestmark = [pytest.mark.part("programs"), pytest.mark.environments("lowest")]
+
 PROGRAM = """
     import sys
     from dataclasses import dataclass

@@ -17,6 +17,8 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.client import Ack, ConflictingKey
 from trilogue.cluster.verify.log_checker import Findings, PartitionChecker
 
+pytestmark = pytest.mark.part("gate")
+
 FEW = Limits(session_keys_hot_max=256, keys_hot_max=256, index_recent_bytes_max=64 * 1024, index_resting_bytes_max=64 * 1024)
 REQUESTS = [(f"order-{k % 3}", f"request-{k}", b"pay %d" % k) for k in range(900)]
 PATIENCE_S = 600

@@ -10,6 +10,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import partial
 
+import pytest
+
 from local_system.bare import NEW, PATIENCE_S, BareSystem, serving
 from local_system.ports import unused_port
 from members import begun, keyed_gateway, member
@@ -17,6 +19,8 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.client import Client
 from trilogue.cluster import App, Context, launch
 from trilogue.testing import at_every_crash_point
+
+pytestmark = pytest.mark.part("web")
 
 app = App("rooms")
 

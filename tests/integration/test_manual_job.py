@@ -13,6 +13,8 @@ from example_programs import source_with
 from local_system.waiting import eventually
 from trilogue import launch
 
+pytestmark = pytest.mark.part("programs")
+
 PATIENCE_S = 120
 ROWS = 60
 SMALL = {

@@ -14,6 +14,8 @@ from trilogue.cli import main as cli
 from trilogue.client import CallFailed, SyncClient
 from trilogue.cluster import App, Context, launch
 
+pytestmark = pytest.mark.part("programs")
+
 DEADLINE_S = 180
 ODD_NAME = "approval \x1b[2J\u202e"
 app = App("shop")

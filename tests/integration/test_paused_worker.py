@@ -11,6 +11,8 @@ import pytest
 from local_system.waiting import eventually
 from trilogue import App, SyncClient, launch
 
+pytestmark = pytest.mark.part("gate")
+
 WORKER = """
 import signal, sys, threading
 from dataclasses import dataclass

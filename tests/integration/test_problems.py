@@ -45,6 +45,8 @@ from trilogue.durable.bookkeeping import failure_eviction
 from trilogue.durable.management import failure_expiry, observations
 from trilogue.durable.workers.worker_thread import WorkerThread
 
+pytestmark = pytest.mark.part("programs")
+
 STEPS = 1_000
 OF_THIS_MACHINE = {"fsync", "disk_almost_full", "few_open_files", "low_priority", "saturated"}
 ALERT_OF = {"step_failing": "TrilogueSessionsParked"}

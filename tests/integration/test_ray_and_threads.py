@@ -13,6 +13,8 @@ import pytest
 from local_system.waiting import eventually
 from trilogue.cluster.on_ray.head import OWN_RAY_ENVIRONMENT, alive
 
+pytestmark = pytest.mark.part("programs")
+
 DEADLINE_S = 180
 LAUNCHED = """
 from concurrent.futures import ThreadPoolExecutor

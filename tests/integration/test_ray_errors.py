@@ -4,6 +4,8 @@ import pytest
 
 from trilogue.cluster.terminal import one_line
 
+pytestmark = pytest.mark.part("programs")
+
 
 @pytest.mark.parametrize("where", ["task", "constructor"])
 def test_a_remote_error_is_reduced_to_its_machine_and_its_cause(users_ray, where):

@@ -13,6 +13,8 @@ from trilogue.cluster.health.guard_reports import gcs_client
 from trilogue.cluster.on_ray import ray_start
 from trilogue.cluster.ray_internals import warn_of_missing
 
+pytestmark = pytest.mark.part("gate")
+
 AUTHENTICATION = "ray._private.authentication.authentication_utils"
 
 
@@ -38,6 +40,7 @@ def start_node():
         pass
 
 
+@pytest.mark.environments("lowest")
 def test_the_installed_ray_has_the_names_that_need_no_connection(caplog, monkeypatch):
     monkeypatch.setattr(machines, "call_ray", lambda _: {})
     start_node()

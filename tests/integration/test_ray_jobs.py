@@ -14,6 +14,8 @@ from local_system.waiting import eventually
 from trilogue.client import LaunchError, SyncClient
 from trilogue.cluster import App, launch
 
+pytestmark = [pytest.mark.part("programs"), pytest.mark.environments("lowest")]
+
 JOB = """
     import functools, os, sys, threading, typing
     from dataclasses import dataclass

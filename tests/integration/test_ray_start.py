@@ -8,6 +8,8 @@ import pytest
 
 from local_system.system import COMMAND_TIMEOUT_S
 
+pytestmark = pytest.mark.part("programs")
+
 HELD_AGENTS = """
 import os, sys, time
 if any(word.endswith(("dashboard/agent.py", "runtime_env/agent/main.py")) for word in sys.orig_argv[:3]):

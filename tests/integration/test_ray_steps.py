@@ -19,6 +19,8 @@ from trilogue import App, CallFailed, Context, RetryPolicy, SyncClient, launch, 
 from trilogue.cluster import actor_subtasks, ray_steps
 from trilogue.durable.workers.calls import handler_call
 
+pytestmark = [pytest.mark.part("programs"), pytest.mark.environments("lowest")]
+
 DEADLINE_S = 120
 app = App("ray-steps")
 given = {}

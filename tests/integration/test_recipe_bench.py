@@ -20,6 +20,8 @@ from trilogue.bench.load.workload import at_random
 from trilogue.bench.scenarios.loads.redis_recipe import RecipeAck, StreamEntry, acks_of, connected, recipe_messages_of, rows_in
 from trilogue.cli.main import run
 
+pytestmark = pytest.mark.part("programs")
+
 KILLS = 8
 EXACT = KILLS // 2
 AFTER_INCR = KILLS // 4

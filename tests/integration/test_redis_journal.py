@@ -195,6 +195,9 @@ def test_a_non_durable_server_is_refused_with_a_specific_message(
     assert client_of(server).dbsize() == 0, "nothing was changed there"
 
 
+@pytest.mark.case(
+    "redis-server-appendfsync-everysec-always", marks=pytest.mark.fault("A Redis server's durability is weakened")
+)
 @pytest.mark.parametrize(
     ("name", "wrong", "right"), [("appendfsync", "everysec", "always"), ("no-appendfsync-on-rewrite", "yes", "no")]
 )
@@ -337,6 +340,7 @@ def test_a_store_gets_a_new_identity_after_its_server_is_flushed(store: RedisSto
     assert now.incarnation == 1
 
 
+@pytest.mark.case("redis-server", marks=pytest.mark.fault("A Redis server is emptied, restored from a backup, or full"))
 @pytest.mark.guarantee("G2")
 def test_a_store_gets_a_higher_incarnation_after_its_server_is_restored_from_a_backup(
     store: RedisStore, tmp_path: Path
@@ -546,6 +550,7 @@ def test_a_journal_fails_when_its_server_is_killed_and_reopens_later_with_all_it
     assert store.open() == store.book
 
 
+@pytest.mark.case("redis-server", marks=pytest.mark.fault("A store's Redis server is killed or hangs"))
 def test_an_unresponsive_server_breaks_the_journal(store: RedisStore) -> None:
     store.limits = IMPATIENT
     store.open()

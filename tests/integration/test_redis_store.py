@@ -44,6 +44,7 @@ def server(new_server: NewServer) -> RedisServer:
     return new_server(**DURABLE)
 
 
+@pytest.mark.case("redis-server", marks=pytest.mark.fault("A Redis server is emptied, restored from a backup, or full"))
 @pytest.mark.guarantee("G1", "G2", "G11")
 def test_acked_messages_survive_when_the_server_is_killed_or_flushed(server: RedisServer, tmp_path: Path) -> None:
     """After the flush, the store is backfilled.
@@ -75,6 +76,7 @@ def test_acked_messages_survive_when_the_server_is_killed_or_flushed(server: Red
         assert client.dbsize() > 0
 
 
+@pytest.mark.case("redis-server", marks=pytest.mark.fault("A store's data is corrupted, in a file or on Redis"))
 @pytest.mark.guarantee("G2", "G11")
 def test_a_store_with_damaged_data_on_the_server_opens_and_is_backfilled(server: RedisServer, tmp_path: Path) -> None:
     with BareSystem(tmp_path, stores=3, urls={"store-3": f"redis://{server.address}/0"}) as system:
@@ -104,6 +106,7 @@ def test_a_store_reports_a_misconfigured_server_until_it_is_fixed(new_server: Ne
         eventually(lambda: state(system) == "open", WAIT_S, lambda: f"it is open: {state(system)}")
 
 
+@pytest.mark.case("redis-server", marks=pytest.mark.fault("A Redis server is emptied, restored from a backup, or full"))
 def test_a_full_redis_server_is_freed_by_a_deletion(new_server: NewServer, tmp_path: Path) -> None:
     server = new_server(**DURABLE)
     with BareSystem(tmp_path, stores=3, urls={"store-3": server.url}) as system:

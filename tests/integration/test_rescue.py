@@ -104,6 +104,7 @@ def record_of(system: BareSystem) -> Any:
     return run(found())
 
 
+@pytest.mark.fault("Most voters are permanently lost")
 @pytest.mark.guarantee("G2", "G9", "G11")
 def test_losing_two_of_three_voters_loses_no_message_and_the_partition_reopens(
     tmp_path: Path,

@@ -19,6 +19,8 @@ from trilogue.cluster.verify.running_system import verify
 
 from .conftest import COPIES, PARTITIONS, back, eventually, pid_of, run, well
 
+pytestmark = pytest.mark.part("programs")
+
 
 class NoBars:
     """A progress display that shows nothing."""

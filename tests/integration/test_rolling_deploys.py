@@ -13,6 +13,8 @@ from trilogue import App, Context, SyncClient
 from trilogue.client.sync import with_client
 from trilogue.durable.management import group_status
 
+pytestmark = pytest.mark.part("programs")
+
 DEADLINE_S = 600.0
 STOCKS = 12
 CALLERS = 8

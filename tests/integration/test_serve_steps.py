@@ -12,6 +12,8 @@ import ray
 from local_system.waiting import eventually
 from trilogue import App, CallFailed, Context, SyncClient, launch
 
+pytestmark = pytest.mark.part("programs")
+
 serve = pytest.importorskip("ray.serve", reason="the extra `serve` of Ray is missing", exc_type=ImportError)
 DEADLINE_S = 120
 app = App("serve-steps")

@@ -7,6 +7,8 @@ import pytest
 
 from hinted_programs import PROGRAMS
 
+pytestmark = [pytest.mark.part("programs"), pytest.mark.environments("pythons")]
+
 PACK = """
 import sys
 from trilogue.cluster.on_ray.shipping import pack

@@ -18,6 +18,8 @@ from trilogue.cluster import App, Context, Event
 from trilogue.cluster.health.problems import paused_retention
 from trilogue.durable.management import operator_commands
 
+pytestmark = pytest.mark.part("programs")
+
 LOOKS_OFTEN = Limits(retention_look_ms=50, member_grace_ms=500)
 KEEPS_NOTHING = NEW._replace(keep_bytes=1, copies=1, min_copies=1)
 COMMITS, RESULTS = "$trilogue/commits/shop/cart~0", "$trilogue/results/shop/cart~0"

@@ -7,9 +7,13 @@ import subprocess
 import sys
 import threading
 
+import pytest
+
 from local_system.waiting import eventually
 from trilogue.cluster import App
 from trilogue.testing import TestSystem
+
+pytestmark = pytest.mark.part("programs")
 
 DEADLINE_S = 60
 

@@ -16,6 +16,8 @@ from trilogue.cluster import App, RetryPolicy, launch
 from trilogue.cluster.health import groups
 from trilogue.durable.management import group_status, observations
 
+pytestmark = pytest.mark.part("programs")
+
 
 @pytest.fixture
 def trilogue(tmp_path, monkeypatch, capsys):

@@ -8,10 +8,13 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 import httpx
+import pytest
 
 from local_system.bare import PATIENCE_S, BareSystem, serving
 from local_system.gateway import LocalGateway, token_of
 from sync_events import SyncView
+
+pytestmark = pytest.mark.part("web")
 
 
 @contextlib.asynccontextmanager

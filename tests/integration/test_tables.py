@@ -21,6 +21,8 @@ from trilogue.cluster.locate import LocatedSystem
 
 from .conftest import run
 
+pytestmark = pytest.mark.part("programs")
+
 NAMES = [f"read-{k}" for k in range(9)]
 
 

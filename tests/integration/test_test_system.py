@@ -10,6 +10,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.part("programs")
+
 PAGE = (Path(__file__).parents[2] / "docs/guides/actors/testing.md").read_text()
 TESTS = {
     name: "\n\n".join(re.findall(r"```python\n(.*?)```", part, re.DOTALL))

@@ -13,6 +13,8 @@ from trilogue.cli import main as cli
 from trilogue.client import SyncClient
 from trilogue.cluster import App, Context, TerminalError, launch
 
+pytestmark = pytest.mark.part("programs")
+
 TEXT = "<b>\x1b[2J\u202e"
 app = App("shop")
 

@@ -28,6 +28,8 @@ from trilogue.cluster.status import gather
 
 from .conftest import eventually, read, run, send
 
+pytestmark = pytest.mark.part("gate")
+
 CLIENT = """
 import json, sys
 from trilogue.client import SyncClient

@@ -18,6 +18,8 @@ from trilogue.cluster import read_sessions, write_sessions
 
 from .conftest import eventually
 
+pytestmark = pytest.mark.part("programs")
+
 ROWS = 1500
 """Per session. The senders alternate, so each row needs a round trip, which leaves time to kill the task."""
 

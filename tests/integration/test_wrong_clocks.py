@@ -46,6 +46,7 @@ def newest(system: BareSystem) -> Message:
     return asyncio.run(read())
 
 
+@pytest.mark.fault("Clocks are wrong")
 @pytest.mark.guarantee("G5")
 def test_clocks_briefly_a_year_ahead_have_no_effect_even_during_a_takeover(
     system: BareSystem,

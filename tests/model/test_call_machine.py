@@ -17,6 +17,8 @@ from trilogue.durable.call_machine import CALL_TRANSITIONS, CallInput, CallMachi
 from trilogue.durable.workers.rules import long_calls
 from trilogue.durable.workers.rules.effects import CallResult
 
+pytestmark = pytest.mark.part("gate")
+
 DEPTH = 10
 JOBS = [CallSignal(1, "job", bytes([number]), bytes([number])) for number in range(2)]
 STOP = stop_of(1)

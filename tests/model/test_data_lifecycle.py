@@ -20,6 +20,8 @@ from trilogue.actors.protocol.errors import WrongCluster
 from trilogue.client import HistoryTrimmed, ImportConflict, InvalidRange
 from trilogue.cluster import import_messages
 
+pytestmark = pytest.mark.part("gate")
+
 ROOMS = ("room-1", "room-2")
 SENT_TO = (*ROOMS, EXPIRING, "order")
 ACCOUNTS = ("ann", "bob")

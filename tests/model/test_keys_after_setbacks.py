@@ -308,6 +308,7 @@ def test_a_stamp_survives_the_resumption_of_a_scheduled_call_and_a_rebuild(tmp_p
         assert key.startswith("bank/Diary/bob/1.")
 
 
+@pytest.mark.part("gate")
 def test_a_restore_with_a_clock_that_is_behind_the_backup_still_separates_the_keys(tmp_path, monkeypatch):
     with running(tmp_path / "data", monkeypatch) as client:
         client.actor(Account, "ann").pay.send("queued")

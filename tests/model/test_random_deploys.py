@@ -18,6 +18,8 @@ from sizes import full_size
 from trilogue.client import CallFailed
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.part("programs")
+
 CRASHES = ("before_commit", "after_commit", "before_step", "after_step", "before_send", "after_send")
 UNCERTAIN = "counts as made, because it stands in the place of"
 
@@ -150,6 +152,7 @@ def _close(system):
             raise
 
 
+@pytest.mark.case("range(0, 10)", marks=pytest.mark.part("gate"))
 @pytest.mark.guarantee("G12")
 @pytest.mark.parametrize("seeds", [range(10), range(10, 50), full_size(range(50, 500))], ids=str)
 def test_random_edits_neither_repeat_nor_skip_nor_end_a_call(seeds):

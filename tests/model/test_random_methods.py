@@ -29,7 +29,11 @@ SMALL_SEEDS = (5, 6)
 CI_SEEDS = range(28)
 
 # A failed `gather` leaves its other branches running.
-pytestmark = pytest.mark.filterwarnings("ignore:the task .* outlives the handler")
+pytestmark = [
+    pytest.mark.part("programs"),
+    pytest.mark.filterwarnings("ignore:the task .* outlives the handler"),
+    pytest.mark.environments("pythons"),
+]
 
 
 def drive(system, world, stop_in_minute):

@@ -88,6 +88,7 @@ def judge(seed: int, folder) -> None:
         old.test.close()
 
 
+@pytest.mark.part("gate")
 @pytest.mark.parametrize("seed", range(3))
 def test_users_see_what_they_saw_before_a_move(seed, tmp_path) -> None:
     judge(seed, tmp_path)
@@ -98,6 +99,7 @@ def test_users_see_what_they_saw_before_many_other_moves(seed, tmp_path) -> None
     judge(seed, tmp_path)
 
 
+@pytest.mark.part("gate")
 def test_each_exception_of_the_manual_is_real(tmp_path) -> None:
     old, new = System(tmp_path, 2), System(tmp_path, 1)
     with old.test, new.test:

@@ -23,6 +23,8 @@ from trilogue.client.commits.signals import CallSignal, stop_of
 from trilogue.cluster import App, Context
 from trilogue.durable.replay.attempt import Attempt
 
+pytestmark = pytest.mark.part("gate")
+
 CI_SEEDS = range(22)
 AT_START, ON_FIRST_USE = 1, 0
 

@@ -15,6 +15,8 @@ from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.durable.call_machine import CallMachine
 from trilogue.durable.task_machine import NEEDS, TASK_TRANSITIONS, PlaceNeed, QueueWait, TaskInput, TaskMachine, TaskStage
 
+pytestmark = pytest.mark.part("gate")
+
 PLAIN_INPUTS = [TaskInput[name] for name in ("PERMIT_GRANTED", "START", "LOAD_BEGAN", "LOAD_ENDED", "HOLD_BEGAN", "HOLD_ENDED")]
 
 

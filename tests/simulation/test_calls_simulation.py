@@ -8,6 +8,8 @@ from called.seeded_run import FAULTS, play
 from handled.bugs import first_anomaly
 from soak import play_seeds
 
+pytestmark = pytest.mark.part("programs")
+
 MUST_OCCUR = ["ack: duplicate", "ack: repeated key", "calls skipped", "lookup: results", "lookup: trimmed"]
 
 

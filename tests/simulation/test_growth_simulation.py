@@ -9,6 +9,8 @@ from real_shells.growth import FAULTS
 from real_shells.growth_bugs import GROWTH_BUGS, first_anomaly_with_growth_bug
 from soak import failures_of, play_until_covered
 
+pytestmark = pytest.mark.part("programs")
+
 SEEDS, SEEDS_MAX = 10, 200
 EXPECTED_COVERAGE = [
     *(f"fault: {fault}" for fault in FAULTS), "failed calls", "read-only calls", "scheduled calls",

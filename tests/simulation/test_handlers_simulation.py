@@ -10,6 +10,8 @@ from handled.seeded_run import FAULTS, play
 from handled.shared_run import play_shared
 from soak import play_seeds
 
+pytestmark = pytest.mark.part("programs")
+
 EFFECTS = [
 "ReadMessagesEffect", "DelayEffect", "TrimSessionEffect", "ResumeCallEffect", "CheckCommitEffect", "CancelCallEffect",
 ]  # fmt: skip

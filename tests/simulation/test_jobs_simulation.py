@@ -56,6 +56,7 @@ def test_a_lent_permit_blocks_no_limit_and_exceeds_no_cap(pool: ProcessPoolExecu
     assert failures_of("jobs", pool.submit(play_seeds, "jobs", seed, 1).result()) == []
 
 
+@pytest.mark.case("concurrency: a working step lends its permit", marks=pytest.mark.fixed)
 @pytest.mark.long
 @pytest.mark.parametrize("name", BUGS)
 def test_each_bug_planted_in_jobs_is_detected(name: str) -> None:

@@ -13,6 +13,8 @@ from soak import failures_of, play_until_covered
 
 from trilogue.durable.workers.rules import dispatcher, long_calls
 
+pytestmark = pytest.mark.part("programs")
+
 SEEDS, SEEDS_MAX = 2, 60
 EXPECTED_COVERAGE = ("approved", "timed out", "stopped", "children stopped", "signals stored", "signals too late")
 BUGS = {

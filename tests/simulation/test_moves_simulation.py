@@ -12,6 +12,7 @@ SEEDS, SEEDS_MAX = 4, 100
 EXPECTED_COVERAGE = ["a move is completed", "a move is abandoned", "a store is released", "a released store joins again"]
 
 
+@pytest.mark.fault("Any process is killed while a replica moves")
 @pytest.mark.guarantee("G1", "G2", "G3", "G11")
 def test_moves_lose_nothing_and_end_with_even_stores_and_freed_space(pool: ProcessPoolExecutor) -> None:
     played = play_until_covered(pool, "moves", EXPECTED_COVERAGE, SEEDS, SEEDS_MAX)

@@ -43,6 +43,7 @@ def test_real_workers_handle_each_event_once_under_faults(pool: ProcessPoolExecu
     assert min(one.covered["events handled"] for one in outcomes) >= 80
 
 
+@pytest.mark.part("gate")
 @pytest.mark.guarantee("G12", "G13", "G14")
 def test_real_calls_keep_their_guarantees_under_faults(pool: ProcessPoolExecutor) -> None:
     """Each call has one result, which later read-only calls see.
@@ -61,6 +62,7 @@ def test_simulation_finds_stale_reads_if_read_only_calls_do_not_check_for_a_newe
     assert [anomaly.partition(":")[0] for anomaly in found] == ["stale"] * len(STRANDED)
 
 
+@pytest.mark.part("gate")
 @pytest.mark.guarantee("G3", "G5", "G7", "G8")
 def test_real_gateways_behave_like_the_reference_model_under_faults(pool: ProcessPoolExecutor) -> None:
     outcomes = [*pool.map(partial(play, kind=GatewaySystemRun), range(2))]

@@ -40,6 +40,7 @@ SCENARIOS: dict[str, tuple[int, str]] = {
 # ---------------------------------------------------------------------- seeded runs
 
 
+@pytest.mark.part("gate")
 @pytest.mark.timeout(5_400)
 @pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5", "G6", "G7", "G9", "G10", "G11")
 def test_no_seeded_run_violates_a_guarantee(pool: ProcessPoolExecutor) -> None:

@@ -12,6 +12,8 @@ from soak import play_seeds
 
 from exploration.regressions import read_regressions
 
+pytestmark = pytest.mark.part("gate")
+
 HERE = Path(__file__).parent
 SCRIPTED_RUNS = {"real_shells.sync_counts:CountingRun"}
 FIXED_SEEDS = {"methods": 5}

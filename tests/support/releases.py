@@ -30,6 +30,8 @@ V0_7 = "04bdfd5"
 """The ancestor of version 0.7.0 (e8dfdb2) that wrote its golden files. It has the same source and the same surface."""
 UPGRADABLE = (PREVIOUS, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7)
 """The releases that can run beside the current code, the oldest first."""
+MIDDLE = (*UPGRADABLE[2:-2], V0_4_GOLDEN, V0_5_WITHOUT_BUNDLES)
+"""All but the three oldest and the two newest releases. The gate omits most of their cases, to keep its length."""
 PROGRAMS = {
     FIRST: ("golden_scenario", "make_eventful_stores"),
     PREVIOUS: ("golden_scenario", "golden_app", "make_agent_threads", "local_system.bare_actor", "local_system.steady_sender"),

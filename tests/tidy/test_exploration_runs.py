@@ -15,6 +15,8 @@ from pathlib import Path
 import psutil
 import pytest
 
+pytestmark = pytest.mark.part("programs")
+
 EXPLORE = Path(__file__).parents[1] / "explore.py"
 PATIENCE_S = 300
 
@@ -155,7 +157,7 @@ def test_each_failure_is_reported_with_its_command_and_its_fixed_case(suite):
         "test_short_campaign": "passed",
     }
     assert "the listing of the tests" in done.stdout
-    assert 'FIXED |= {"test_mixed.py::test_fails"}' in done.stdout
+    assert "fixed case: mark the test with @pytest.mark.fixed" in done.stdout
 
     rows = [line.split()[:2] for line in (suite / "tests/simulation/regressions.txt").read_text().splitlines()]
     assert sorted(name for name, _ in rows) == ["dying", "losing"]

@@ -3,22 +3,43 @@
 from __future__ import annotations
 
 import importlib
+import json
 import re
+import shutil
 import subprocess
 import sys
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
-import selection
-from fixed_list import FAULTS, FIRST_STEPS, FIXED
-from parts import GATE, PARTS, part_of
+from places import GATE, part_of_file, part_of_level
 
 TESTS = Path(__file__).parents[1]
-ENTRIES = [entry for entries in PARTS.values() for entry in entries]
 OF_THE_ROW_ABOVE = "the same"
 SIMULATION_FILE = "simulation/test_table.py"
 SIMULATION_TEST = f"{SIMULATION_FILE}::test_each_simulation_of_the_table_passes_a_fixed_seed"
+FIRST_STEPS = (
+    "e2e/test_tutorial.py::test_each_step_of_the_tutorial_gives_the_output_that_it_shows",
+    "e2e/test_readme.py::test_the_http_example_stores_a_message_and_follows_it",
+    "fault/test_gateway_under_kills.py::test_conformance_tests_pass_unless_they_are_listed_as_refused",
+)
+
+
+class Collected(NamedTuple):
+    id: str
+    markers: dict[str, list]
+    """The arguments of the test's markers, by name and the closest first."""
+    named_cases: list[str]
+    """The arguments of the `case` markers on the test's function."""
+
+    @property
+    def part(self) -> str:
+        return self.markers.get("part", [part_of_level(TESTS / self.id.partition("::")[0])])[0]
+
+    @property
+    def runs_in_ci(self) -> bool:
+        return self.markers.keys().isdisjoint({"skip", "xfail"}) and ("long" not in self.markers or "fixed" in self.markers)
 
 
 @pytest.fixture(scope="module")
@@ -34,24 +55,38 @@ def table() -> dict[str, list[str]]:
     return paths_by_fault
 
 
-def collected(files, *options) -> set[str]:
-    """Return the ids of the tests that would run. Only a collection shows the ids of parametrised tests."""
-    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", *options]
-    paths = [TESTS / file for file in sorted(files)]
-    done = subprocess.run([*command, *paths], cwd=TESTS.parent, capture_output=True, text=True, timeout=600)
+def collection(root: Path, *arguments) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", *arguments]
+    return subprocess.run(command, cwd=root, capture_output=True, text=True, timeout=600)
+
+
+def ids_in(done: subprocess.CompletedProcess[str]) -> list[str]:
     assert done.returncode == 0, done.stdout + done.stderr
-    return {line.removeprefix("tests/") for line in done.stdout.splitlines() if "::" in line}
+    return [line.removeprefix("tests/") for line in done.stdout.splitlines() if "::" in line]
 
 
 @pytest.fixture(scope="module")
-def scheduled() -> set[str]:
-    """The tests of the gate and of the release check, in the files of which a list names single tests."""
-    files = {SIMULATION_FILE, *(entry.partition("::")[0] for entry in (*FIXED, *ENTRIES) if "::" in entry)}
-    return collected(files, "-m", "(not long or fixed) and not skip and not xfail")
+def texts() -> dict[Path, str]:
+    return {file: file.read_text() for file in sorted(TESTS.rglob("test_*.py"))}
 
 
-def test_the_fixed_list_has_a_test_for_each_row_of_the_fault_table(table):
-    assert {fault for fault, entries in FAULTS.items() if entries} == {*table}
+@pytest.fixture(scope="module")
+def tests(texts, tmp_path_factory) -> list[Collected]:
+    """The tests of the files that mark single tests or cases. Only a collection shows the cases of a parametrised test."""
+    marks_single_tests = re.compile(r"^ *@pytest\.mark\.(case|part|quick)\b|\.mark\.(fault|fixed)\b", re.MULTILINE)
+    files = {TESTS / SIMULATION_FILE, *(file for file, text in texts.items() if marks_single_tests.search(text))}
+    listing = tmp_path_factory.mktemp("markers") / "listing.json"
+    ids_in(collection(TESTS.parent, "-p", "marker_listing", f"--list-markers={listing}", *sorted(files)))
+    return [Collected(**test) for test in json.loads(listing.read_text())]
+
+
+@pytest.fixture(scope="module")
+def faults(tests) -> list[tuple[str, Collected]]:
+    return [(fault, test) for test in tests for fault in test.markers.get("fault", ())]
+
+
+def test_the_markers_name_each_row_of_the_fault_table_and_no_other_fault(table, faults):
+    assert {fault for fault, _ in faults} == {*table}
 
 
 def test_the_fault_table_names_only_existing_tests(table):
@@ -59,38 +94,83 @@ def test_the_fault_table_names_only_existing_tests(table):
     assert [path for path in paths if not (TESTS / path).is_dir() and not (TESTS / f"{path}.py").is_file()] == []
 
 
-def test_each_row_of_the_fault_table_names_the_files_of_its_entries(table):
-    def is_named(fault, entry):
-        return any(entry.startswith((f"{path}/", f"{path}.py::")) for path in table.get(fault, ()))
+def test_each_row_of_the_fault_table_names_the_files_of_its_tests(table, faults):
+    def is_named(fault, test):
+        return any(test.id.startswith((f"{path}/", f"{path}.py::")) for path in table.get(fault, ()))
 
-    assert [(fault, entry) for fault, entries in FAULTS.items() for entry in entries if not is_named(fault, entry)] == []
-
-
-def test_each_entry_of_the_fixed_list_is_a_test_that_ci_runs(scheduled):
-    assert FIXED - scheduled == set()
+    assert [(fault, test.id) for fault, test in faults if not is_named(fault, test)] == []
 
 
-def test_ci_runs_each_simulation(scheduled, monkeypatch):
+def test_ci_runs_each_test_that_injects_a_fault_or_is_fixed(tests):
+    assert [test.id for test in tests if test.markers.keys() & {"fault", "fixed"} and not test.runs_in_ci] == []
+
+
+def test_each_case_that_a_test_marks_exists(tests):
+    cases = [(*test.id.removesuffix("]").partition("[")[::2], test.named_cases) for test in tests]
+    named = {(function, name) for function, _, names in cases for name in names}
+    found = {(function, name) for function, case, names in cases for name in names if f"-{name}-" in f"-{case}-"}
+    assert named - found == set()
+
+
+def test_the_gate_has_each_simulation_and_the_first_steps_of_a_user(tests, monkeypatch):
     monkeypatch.syspath_prepend(TESTS / "simulation")
-    tests = {f"{SIMULATION_TEST}[{name}]" for name in importlib.import_module("simulations").SIMULATIONS}
-    assert (tests - scheduled, {*map(part_of, tests)}) == (set(), {GATE})
+    simulations = {f"{SIMULATION_TEST}[{name}]" for name in importlib.import_module("simulations").SIMULATIONS}
+    assert {*simulations, *FIRST_STEPS} - {test.id for test in tests if test.runs_in_ci and test.part == GATE} == set()
 
 
-def test_each_entry_of_the_parts_stands_once_and_matches_a_test(scheduled):
-    known = [*scheduled, *(str(path.relative_to(TESTS)) for path in TESTS.rglob("test_*.py"))]
-    assert [entry for entry in ENTRIES if ENTRIES.count(entry) > 1 or not any(one.startswith(entry) for one in known)] == []
-
-
-def test_the_gate_has_the_first_steps_of_a_user_the_unit_tests_and_the_golden_files():
-    files = [
-        str(path.relative_to(TESTS)) for glob in ("unit/**/test_*.py", "compat/test_golden.py") for path in TESTS.glob(glob)
-    ]
-    assert {*map(part_of, (*FIRST_STEPS, *selection.ENTRIES, *files))} == {GATE}
+def test_the_gate_has_the_quick_tests_the_unit_tests_and_the_golden_files(texts, tests):
+    quick = [file for file, text in texts.items() if re.search(r"(?<!@)pytest\.mark\.quick", text.partition("\n@")[0])]
+    files = [*quick, *TESTS.glob("unit/**/test_*.py"), TESTS / "compat/test_golden.py"]
+    assert [file for file in files if part_of_file(file, texts[file]) != GATE] == []
+    assert [test.id for test in tests if "quick" in test.markers and test.part != GATE] == []
 
 
 def test_the_part_option_divides_the_short_tests_of_a_folder():
-    selected = [test for part in (GATE, "core", "programs") for test in collected(["model"], "--part", part)]
-    assert sorted(selected) == sorted(collected(["model"], "-m", "not long"))
+    def ids(*options):
+        return ids_in(collection(TESTS.parent, *options, "tests/model"))
+
+    assert sorted(test for part in (GATE, "core", "programs") for test in ids("--part", part)) == sorted(ids("-m", "not long"))
+
+
+@pytest.fixture
+def collect_text(tmp_path):
+    """Collect one file of unit tests under this project's configuration. `m` stands for `pytest.mark`."""
+    for name in ("pyproject.toml", "tests/conftest.py", "tests/support/places.py"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        shutil.copy(TESTS.parent / name, tmp_path / name)
+
+    def collect(text, *options):
+        (tmp_path / "tests/unit").mkdir()
+        (tmp_path / "tests/unit/test_it.py").write_text("import pytest\n" + re.sub(r"\bm\.", "pytest.mark.", text))
+        return collection(tmp_path, "-o", f"pythonpath=tests/support {TESTS / 'support'}", *options)
+
+    return collect
+
+
+def test_a_function_overrides_a_case_which_overrides_the_file(collect_text):
+    text = """
+pytestmark = [m.part("core"), m.case("1", marks=m.part("web"))]
+@m.parametrize("a", [1, 11])
+def test_by_case(a): ...
+@m.part("core")
+@m.parametrize("a", [1])
+def test_by_function(a): ...
+"""
+    assert ids_in(collect_text(text, "--part", "web")) == ["unit/test_it.py::test_by_case[1]"]
+
+
+@pytest.mark.parametrize(
+    ("marker", "error"),
+    [
+        ('m.part("cor")', "'cor' is unknown"),
+        ('m.environments("oldest")', "'oldest' is unknown"),
+        ('m.part("WEB".lower())', "write the marker for 'web' out"),
+    ],
+)
+def test_a_marker_that_no_run_would_find_fails_the_default_part(collect_text, marker, error):
+    done = collect_text(f"pytestmark = {marker}\ndef test_it(): ...", "--part", GATE)
+    assert done.returncode == pytest.ExitCode.USAGE_ERROR
+    assert error in done.stderr
 
 
 @pytest.mark.parametrize(("options", "outcomes"), [("-e", ["passed", "FAILED"]), ("+e", ["passed", "FAILED", "passed"])])

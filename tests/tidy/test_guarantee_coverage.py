@@ -16,8 +16,7 @@ from typing import NamedTuple
 import pytest
 
 from guarantees import GUARANTEES
-from parts import GATE, part_of
-from selection import ENTRIES
+from places import GATE, part_of_level
 
 ROOT = Path(__file__).parents[2]
 TESTS = ROOT / "tests"
@@ -28,6 +27,8 @@ class MarkedTest(NamedTuple):
     name: str
     guarantees: list[str]
     runs_in_ci: bool
+    part: str | None = None
+    has_quick_case: bool = False
 
 
 def marked_tests(scope: ast.Module | ast.ClassDef, inherited: tuple[ast.expr, ...] = ()) -> Iterator[MarkedTest]:
@@ -44,7 +45,10 @@ def marked_tests(scope: ast.Module | ast.ClassDef, inherited: tuple[ast.expr, ..
                 for mark in (*inherited, *node.decorator_list)
             ]
             guarantees = [ast.literal_eval(argument) for name, args in marks if name == "guarantee" for argument in args]
-            yield MarkedTest(node.name, guarantees, NOT_IN_CI.isdisjoint(name for name, _ in marks))
+            parts = [ast.literal_eval(args[0]) for name, args in marks if name == "part"]
+            is_quick = any("mark.quick" in ast.unparse(mark) for mark in (*inherited, *node.decorator_list))
+            runs_in_ci = NOT_IN_CI.isdisjoint(name for name, _ in marks)
+            yield MarkedTest(node.name, guarantees, runs_in_ci, parts[-1] if parts else None, is_quick)
 
 
 @pytest.fixture(scope="module")
@@ -65,15 +69,16 @@ def test_markers_name_only_documented_guarantees(marked: list[tuple[Path, Marked
 
 def test_ci_tests_each_guarantee_on_at_least_two_test_levels(marked: list[tuple[Path, MarkedTest]]) -> None:
     in_ci = [
-        (path.parts[0], test.guarantees) for path, test in marked if test.runs_in_ci and part_of(f"{path}::{test.name}") == GATE
+        (path.parts[0], test.guarantees)
+        for path, test in marked
+        if test.runs_in_ci and (test.part or part_of_level(TESTS / path)) == GATE
     ]
     levels = {name: {level for level, names in in_ci if name in names} for name in GUARANTEES}
     assert {name: found for name, found in levels.items() if len(found) < 2} == {}
 
 
 def test_make_test_checks_each_guarantee(marked: list[tuple[Path, MarkedTest]]) -> None:
-    without_parameters = tuple(entry.partition("[")[0] for entry in ENTRIES)
-    selected = [test for path, test in marked if test.runs_in_ci and f"{path}::{test.name}".startswith(without_parameters)]
+    selected = [test for _, test in marked if test.runs_in_ci and test.has_quick_case]
     assert {name for test in selected for name in test.guarantees} == {*GUARANTEES}
 
 
@@ -90,7 +95,7 @@ def test_make_test_checks_each_guarantee(marked: list[tuple[Path, MarkedTest]]) 
 )
 def test_long_and_skipped_tests_do_not_count_as_covering_a_guarantee(before: str, runs_in_ci: bool) -> None:
     module = ast.parse(f"{before}\n@pytest.mark.guarantee('G1', 'G5')\ndef test_it(): ...")
-    assert [*marked_tests(module)] == [("test_it", ["G1", "G5"], runs_in_ci)]
+    assert [*marked_tests(module)] == [MarkedTest("test_it", ["G1", "G5"], runs_in_ci)]
 
 
 def test_the_guarantee_option_selects_the_tests_with_that_marker(marked: list[tuple[Path, MarkedTest]]) -> None:

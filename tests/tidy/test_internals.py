@@ -14,6 +14,8 @@ import pytest
 
 from internals import Internal, defined_names, uses_of_internals
 
+pytestmark = pytest.mark.quick
+
 ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = ("root", "actors", "client", "durable", "cluster", "gateway", "cli", "testing", "bench")
 FRAMES, CODE, BYTECODE, GC, PRIVATE, PATHS = Internal

@@ -14,6 +14,8 @@ from pathlib import Path
 import grimp
 import pytest
 
+pytestmark = pytest.mark.quick
+
 ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = ("actors", "client", "durable", "cluster", "gateway", "cli", "testing", "bench")
 MODULES = sorted(path for folder in ("root", *FOLDERS) for path in (ROOT / folder).rglob("*.py"))

@@ -1,4 +1,4 @@
-"""The selection of `make test` names existing tests, and the other targets together run every level and every part."""
+"""The markers name known places, and the targets together run every level, every part and every environment."""
 
 from __future__ import annotations
 
@@ -10,19 +10,24 @@ from pathlib import Path
 import pytest
 import yaml
 
-from fixed_list import FIXED
-from parts import GATE, PARTS, part_of
-from selection import ENTRIES
+from places import ENVIRONMENTS, GATE, PART_OF_LEVEL, PARTS, places_of
 
 TESTS = Path(__file__).parents[1]
+IS_QUICK = "(quick and not long)"
 
 
-@pytest.mark.parametrize("entry", ENTRIES)
-def test_each_entry_of_the_selection_names_an_existing_test(entry):
-    path, _, name = entry.partition("::")
-    files = (TESTS / path).rglob("test_*.py") if path.endswith("/") else [TESTS / path]
-    definition = rf"^(async def|def|class) {name.partition('[')[0] or 'test_'}"
-    assert any(re.search(definition, file.read_text(), re.MULTILINE) for file in files)
+@pytest.mark.quick
+def test_the_markers_name_each_part_and_environment_and_no_others():
+    files = [*TESTS.rglob("test_*.py")]
+    assert {file.relative_to(TESTS).parts[0] for file in files} == {*PART_OF_LEVEL}
+    assert {place for file in files for place in places_of(file)} == {*PARTS, *ENVIRONMENTS, "quick"}
+
+
+def test_the_script_for_versions_runs_the_tests_of_each_environment():
+    script = (TESTS / "support/check_versions.sh").read_text()
+    named = re.findall(r"^ +run(?:_fast)?_tests \S+ ([a-z-]+)", script, re.MULTILINE)
+    by_own_name = re.findall(r"^ +([a-z-]+)\) check_(?:dependencies|tables)", script, re.MULTILINE)
+    assert sorted(named + by_own_name) == sorted(ENVIRONMENTS)
 
 
 def files_that_start_nodes():
@@ -35,10 +40,10 @@ def test_the_stages_of_the_gate_together_run_every_level():
     first, *others = re.findall(r"^stage make ([\w-]+)$", (TESTS.parent / ".ci" / "run").read_text(), re.MULTILINE)
     assert first == "test"
     quick, rest = commands_of(first), commands_of(*others)
-    assert {*re.findall(r"tests/\w+(?![\w/.])", "".join(line for line in quick if "-m quick" in line))} == levels
+    assert {*re.findall(r"tests/\w+(?![\w/.])", "".join(line for line in quick if f'-m "{IS_QUICK}"' in line))} == levels
 
     def levels_of(condition):
-        marked = f'--part gate -m "not quick{condition}" tests'
+        marked = f'--part gate -m "not {IS_QUICK}{condition}" tests'
         return {*re.findall(r"tests/\w+", "".join(line for line in rest if marked in line))}
 
     assert levels_of("") | levels_of(" and not alone") == levels
@@ -49,9 +54,9 @@ def test_the_stages_of_the_gate_together_run_every_level():
 def test_the_release_check_runs_each_part_whole_and_all_environments_of_versions():
     commands = "".join(commands_of("release-check"))
     options = {part: before for before, part in re.findall(r"pytest (.*) --part (\w+) tests$", commands, re.MULTILINE)}
-    assert options.keys() == PARTS.keys() - {GATE}
-    files = files_that_start_nodes()
-    with_nodes = {part_of(test) for test in FIXED if Path(test.partition("::")[0]) in files} - {GATE}
+    assert options.keys() == {*PARTS} - {GATE}
+    fixed = [TESTS / file for file in files_that_start_nodes() if re.search(r"mark\.(fixed|fault)", (TESTS / file).read_text())]
+    with_nodes = {part for file in fixed for part in places_of(file) if part in options}
     assert [part for part in with_nodes if " -n " in options[part]] == []
     environments = re.search(r"set -- (.*)", (TESTS / "support/check_versions.sh").read_text())[1].split()
     assert sorted(" ".join(re.findall(r"check_versions.sh (.*)", commands)).split()) == sorted(environments)

@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.part("programs")
+
 ROOT = Path(__file__).resolve().parents[2]
 MISTAKES = """
 from dataclasses import dataclass, field

@@ -5,11 +5,15 @@ from __future__ import annotations
 from contextlib import closing
 from pathlib import Path
 
+import pytest
+
 from local_system.bare import serving
 from local_system.gateway import LocalGateway
 from local_system.scripts import DEADLINE_S, Scripts
 from local_system.waiting import eventually
 from node_tests import run_node_tests
+
+pytestmark = pytest.mark.part("web")
 
 APP = """
 import asyncio

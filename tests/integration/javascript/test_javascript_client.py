@@ -18,6 +18,8 @@ from local_system.gateway import SECRET, LocalGateway, token_of
 from node_tests import NODE, run_node_tests
 from seeds import seed
 
+pytestmark = pytest.mark.part("web")
+
 HERE = Path(__file__).parent
 SEND_AND_READ = """async ([url, token, text]) => {
   const { connect } = await import(`${url}/trilogue.js`)

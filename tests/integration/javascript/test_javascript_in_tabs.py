@@ -16,6 +16,8 @@ from local_system.gateway import LocalGateway
 from manual import block_with
 from redis_server import missing
 
+pytestmark = pytest.mark.part("web")
+
 PACKAGES = Path(sys.prefix) / "javascript_checks/node_modules"
 # Each needs only the earlier ones. StrictMode has an effect only in development builds.
 REACT = {

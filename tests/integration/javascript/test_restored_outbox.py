@@ -8,9 +8,13 @@ import sys
 from pathlib import Path
 from types import SimpleNamespace
 
+import pytest
+
 from local_system.gateway import LocalGateway, token_of
 from node_tests import run_node_tests
 from trilogue import SyncClient, launch
+
+pytestmark = pytest.mark.part("web")
 
 
 def test_only_lost_messages_return_to_the_outbox(tmp_path: Path) -> None:

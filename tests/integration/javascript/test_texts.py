@@ -25,6 +25,8 @@ from node_tests import run_node_tests
 from seeds import seed
 from sync_events import SyncView
 
+pytestmark = pytest.mark.part("web")
+
 APP = """
 from trilogue import App
 

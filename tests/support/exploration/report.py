@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shlex
 from collections.abc import Callable, Iterator
 
@@ -78,8 +77,9 @@ def _pytest_command(test_id: str, test: LongTest) -> str:
 def _fixed_case(test_id: str, test: LongTest) -> list[str]:
     if test.is_property:
         return ["  fixed case: add the falsifying example in the output to the test, as @example(...)"]
-    entry = json.dumps(test_id.removeprefix("tests/"))
+    case = test_id.partition("[")[2].removesuffix("]")
+    marker = f"case({case!r}, marks=pytest.mark.fixed)" if case else "fixed"
     return [
-        f"  fixed case: add this line below FIXED in tests/support/fixed_list.py: FIXED |= {{{entry}}}",
-        f"    If the output names a seed, add with_seed({test.failure.seed}, ...) to the test's cases, and list that case.",
+        f"  fixed case: mark the test with @pytest.mark.{marker}",
+        f"    If the output names a seed, add with_seed({test.failure.seed}, ...) to the test's cases, and mark that case.",
     ]

@@ -22,6 +22,8 @@ from trilogue.cluster.metrics.definitions import samples_of
 from trilogue.cluster.status import gather
 from trilogue.durable.workers.group.group_start import retention_warnings
 
+pytestmark = pytest.mark.quick
+
 LOOK_S = 0.02
 
 

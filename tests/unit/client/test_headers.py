@@ -26,7 +26,7 @@ from trilogue.client import DEFAULT_LIMITS, Client, InvalidHeaders, MessageTooLa
 from trilogue.cluster.export.comparison import compare
 from trilogue.cluster.export.exporting import ExportSelection, export
 
-pytestmark = pytest.mark.guarantee("G20")
+pytestmark = [pytest.mark.guarantee("G20"), pytest.mark.quick]
 
 SENT = [{"a": "1"}, {}, {"ü\n": "", "b": "'\"\r\n\x00é"}, {}, {}, {"a": "2"}]
 

@@ -21,6 +21,8 @@ from trilogue.cluster.config.settings import settings_of, split_listen
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.terminal import shell_command_line
 
+pytestmark = pytest.mark.environments("lowest", "lowest-extras", "newest")
+
 DAY = 86_400
 
 

@@ -43,6 +43,8 @@ from trilogue.cluster.gateway import Gateway, streams
 from trilogue.gateway.authentication import Members
 from trilogue.gateway.responses import BadRequest, Request
 
+pytestmark = pytest.mark.environments("lowest-extras", "newest")
+
 SSE = "stream/s?offset=-1&live=sse"
 
 

@@ -16,6 +16,8 @@ from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.environments("replay", "pythons")
+
 app = App("memory")
 made = []
 

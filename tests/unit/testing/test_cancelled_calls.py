@@ -11,6 +11,8 @@ from trilogue.client import MessageTooLarge
 from trilogue.durable.replay import journal
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.environments("replay", "pythons")
+
 app = App("party")
 seen = []
 

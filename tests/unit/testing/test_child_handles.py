@@ -107,6 +107,7 @@ def system():
         yield system
 
 
+@pytest.mark.part("programs")
 @at_every_crash_point(orders=1)
 def test_three_children_are_started_signalled_stopped_and_awaited_once(system):
     three_children.effects.clear()
@@ -221,6 +222,7 @@ def test_a_parent_and_a_child_that_wait_for_each_other_time_out(system, is_own):
         handle.result()
 
 
+@pytest.mark.part("programs")
 @at_every_crash_point
 def test_a_stop_reaches_the_calls_that_the_parent_has_started_and_no_others(system):
     async def scenario(ctx):

@@ -112,6 +112,7 @@ def tiny_pages_and_chunks(monkeypatch):
             monkeypatch.setattr(module, name, size)
 
 
+@pytest.mark.part("programs")
 @settings(max_examples=examples(1500), **SETTINGS)
 @given(st.lists(st.tuples(st.lists(events, max_size=3), st.booleans(), st.booleans()), max_size=12))
 def test_a_state_that_is_loaded_from_its_change_log_equals_the_plain_one(commits):
@@ -143,6 +144,7 @@ def test_a_state_that_is_loaded_from_its_change_log_equals_the_plain_one(commits
     assert contents(StateCodec(Holder).load(former.state)) == contents(expected)
 
 
+@pytest.mark.part("programs")
 @settings(max_examples=examples(40), **SETTINGS)
 @given(st.lists(events, min_size=3, max_size=6))
 def test_an_actor_equals_the_plain_one_after_failed_calls_and_a_crash_at_any_point(calls):

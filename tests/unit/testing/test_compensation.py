@@ -28,7 +28,10 @@ ran = []
 failures = []
 threads = []
 has_begun, may_continue, may_start = threading.Event(), threading.Event(), threading.Event()
-pytestmark = pytest.mark.filterwarnings("ignore:.*(has blocked its worker|outlives the handler)")
+pytestmark = [
+    pytest.mark.filterwarnings("ignore:.*(has blocked its worker|outlives the handler)"),
+    pytest.mark.environments("replay", "pythons"),
+]
 
 
 @app.resource

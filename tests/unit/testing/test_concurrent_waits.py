@@ -11,6 +11,8 @@ from trilogue.client import CallFailed
 from trilogue.cluster import App, Context
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.environments("replay", "pythons")
+
 app = App("concurrent-waits")
 delays_s: dict[str, float] = {}
 has_begun, may_continue = threading.Event(), threading.Event()

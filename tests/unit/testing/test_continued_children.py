@@ -329,6 +329,7 @@ def test_a_child_whose_journal_has_expired_parks_its_parent_until_that_may_go_on
     assert second.result() == 5
 
 
+@pytest.mark.part("programs")
 @at_every_crash_point
 def test_a_parent_and_its_child_finish_once_through_every_crash(system):
     async def scenario(ctx):

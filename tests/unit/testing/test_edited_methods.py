@@ -5,7 +5,11 @@ from contextlib import nullcontext
 
 import pytest
 
-pytestmark = [pytest.mark.guarantee("G12"), pytest.mark.filterwarnings("ignore:.* (had already passed|counts as)")]
+pytestmark = [
+    pytest.mark.guarantee("G12"),
+    pytest.mark.filterwarnings("ignore:.* (had already passed|counts as)"),
+    pytest.mark.environments("pythons"),
+]
 
 ORDER = """
 @app.actor

@@ -33,6 +33,8 @@ from trilogue.client.calls.outcomes import describe_error
 from trilogue.durable.replay.failures import describe
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.environments("pythons")
+
 BATCH = 25
 SECRET = "s3cr3t"
 CREDENTIALS = {"Authorization": f"Bearer {SECRET}", "Cookie": f"id={SECRET}", "X-Api-Key": SECRET}
@@ -128,6 +130,7 @@ def instance_of(cls):
     return cls.__new__(cls)
 
 
+@pytest.mark.part("programs")
 def test_each_exception_of_the_standard_library_survives():
     subprocess.run([sys.executable, __file__], check=True)  # Importing every module would affect the other tests.
 

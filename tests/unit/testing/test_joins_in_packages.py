@@ -9,6 +9,8 @@ import pytest
 from trilogue import App, Context
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.environments("replay", "pythons")
+
 SOURCE = """
 import asyncio
 

@@ -20,6 +20,8 @@ from trilogue.client.calls.interface import interface_of
 from trilogue.client.values.typed_value import TypedValue
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.environments("pythons")
+
 T = TypeVar("T")
 
 

@@ -11,6 +11,8 @@ from trilogue import App, Context
 from trilogue.client import UsageError
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.environments("replay", "pythons")
+
 
 def from_callback(work):
     return asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, asyncio.get_running_loop()))

@@ -14,7 +14,7 @@ from trilogue.testing import HandlerFailed, TestSystem
 
 app = App("attempts")
 versions = []
-pytestmark = pytest.mark.filterwarnings("ignore:.* (had already passed|counts as made)")
+pytestmark = [pytest.mark.filterwarnings("ignore:.* (had already passed|counts as made)"), pytest.mark.environments("pythons")]
 
 
 @app.actor

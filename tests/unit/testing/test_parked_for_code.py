@@ -4,6 +4,8 @@ import pytest
 
 from trilogue.client import CallFailed, InvalidArguments
 
+pytestmark = pytest.mark.environments("pythons")
+
 ORDER = """
 @dataclass
 class PriceQuote:

@@ -8,6 +8,8 @@ import pytest
 from trilogue import App, Context
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.environments("replay", "pythons")
+
 app = App("job")
 quota, pace = app.limit("quota", rate=1, per=86_400), app.limit("pace", rate=1, per=3_600)
 served: list[str] = []

@@ -11,6 +11,8 @@ import pytest
 from trilogue import App, Context, RetryPolicy
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.environments("pythons")
+
 app = App("threads")
 tenant = ContextVar("tenant", default="nobody")
 threads = set()

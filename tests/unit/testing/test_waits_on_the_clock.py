@@ -158,6 +158,7 @@ def test_a_blocking_call_to_a_sleeping_method_gets_a_hint_and_continues(system):
     assert sleeper.delegate.result(1) == 1
 
 
+@pytest.mark.part("programs")
 @at_every_crash_point(orders=1)
 def test_sleeps_and_signals_survive_every_crash(system):
     handle = system.client.actor(Sleeper, "1").trip.start()
@@ -168,6 +169,7 @@ def test_sleeps_and_signals_survive_every_crash(system):
     assert handle.result() == [7, 1, None]
 
 
+@pytest.mark.part("programs")
 @at_every_crash_point(orders=1)
 def test_a_stop_survives_every_crash(system):
     undone.clear()

@@ -16,6 +16,8 @@ from trilogue.actors.index.search import find_times, list_sessions
 from trilogue.actors.protocol.format.records import GONE, RUN, SKIP, TRIM
 from trilogue.actors.protocol.name_filter import NameFilter
 
+pytestmark = pytest.mark.quick
+
 NAMES = st.text("ab*[]\0ü\U0010ffff", min_size=1, max_size=3) | st.sampled_from(["$trilogue/a", "~read/a", "$", "~read0"])
 PATTERNS = st.text("ab*?[]!", min_size=1, max_size=5) | NAMES.map(glob.escape) | NAMES.map(lambda name: glob.escape(name) + "*")
 FILTERS = st.tuples(st.just("*") | PATTERNS, st.just("") | NAMES, st.none() | st.lists(PATTERNS, max_size=4).map(tuple))

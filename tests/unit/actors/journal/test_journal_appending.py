@@ -205,6 +205,7 @@ def test_other_threads_can_read_during_segment_rollover(make_store: Callable[...
     assert store.opened.status()["files"] > 20
 
 
+@pytest.mark.case("5-files", marks=pytest.mark.fault("An fdatasync fails"))
 @ON_FILES
 @pytest.mark.parametrize("number", [errno.EIO, errno.EROFS])
 @pytest.mark.guarantee("G1")

@@ -51,6 +51,7 @@ def test_check_frame_detects_a_corrupted_frame(joined: Store) -> None:
             joined.opened.check_frame(position, key)
 
 
+@pytest.mark.case("memory", marks=pytest.mark.fault("Power fails during a write"))
 @pytest.mark.parametrize("kind", ["memory"], indirect=True)
 @pytest.mark.guarantee("G2")
 def test_a_write_torn_by_a_machine_crash_loses_no_acknowledged_data(make_store: Callable[..., Store]) -> None:

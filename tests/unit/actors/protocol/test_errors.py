@@ -14,6 +14,8 @@ from trilogue.actors.protocol import errors, invariants
 from trilogue.actors.protocol.errors import GivenUp, HistoryTrimmed, NumberTooHigh, TrilogueError, Unsent
 from trilogue.actors.protocol.format.wire_messages import Code
 
+pytestmark = pytest.mark.quick
+
 CLASSES = [kind for _, kind in inspect.getmembers(errors, inspect.isclass) if issubclass(kind, TrilogueError)]
 
 

@@ -17,6 +17,8 @@ from trilogue.actors.protocol.name_filter import NameFilter
 from trilogue.actors.protocol.pattern_relations import covers, may_overlap
 from trilogue.actors.protocol.rights import Rights
 
+pytestmark = pytest.mark.quick
+
 WORST = {
     "wide ranges": (["[a-\uffee]" * 1600], "b" * 1600),
     "few wide ranges": (["[a-\uffee]" * 50], "b" * 50),

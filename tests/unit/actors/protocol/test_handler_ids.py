@@ -4,6 +4,8 @@ import pytest
 
 from trilogue.client import Rights
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize(
     ("outbox_id", "is_refused"), [(f"{7:032x}", True), ("0" * 32, False), ("5f" * 16, False), ("e90c" + "0" * 28, False)]

@@ -20,6 +20,8 @@ from trilogue.actors.protocol.ids import (
     slot_of,
 )
 
+pytestmark = pytest.mark.quick
+
 SLOT_VECTORS = {
     "a": 2112,
     "0": 2948,

@@ -13,6 +13,8 @@ from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, SENDER_BYTES_MAX,
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, MIB, Limits
 
+pytestmark = pytest.mark.quick
+
 
 @pytest.mark.parametrize("name", [field.name for field in dataclasses.fields(Limits)])
 @pytest.mark.parametrize("value", [0, -1])

@@ -25,6 +25,8 @@ from trilogue.actors.protocol.format.records import (
 )
 from trilogue.actors.protocol.messages import Message
 
+pytestmark = pytest.mark.quick
+
 SENDER_ID = "alice/" + "0" * 32
 COUNT = st.integers(1, 2**63)
 TEXT = st.text(st.characters(exclude_categories=["Cs"]), max_size=20)

@@ -6,9 +6,13 @@ from fnmatch import fnmatchcase
 from itertools import product
 from random import Random
 
+import pytest
+
 from trilogue.actors.protocol.format.records import ExpiryRule
 from trilogue.actors.protocol.format.watermarks import NO_WATERMARKS
 from trilogue.actors.protocol.pattern_relations import covers, may_overlap
+
+pytestmark = pytest.mark.quick
 
 NAMES = ["".join(letters) for size in range(5) for letters in product("ab]", repeat=size)]
 TOKENS = "a", "b", "*", "*", "?", "[ab]", "[!a]", "[]a]", "[", "]"

@@ -58,6 +58,8 @@ from trilogue.actors.protocol.register.votes import (
     vote_from_prepare,
 )
 
+pytestmark = pytest.mark.quick
+
 A, B, C, D = "abcd"
 FIRST = VoterSet(1, {A: "id a", B: "id b", C: "id c"})
 SECOND = VoterSet(2, {A: "id a", B: "id b", D: "id d"})

@@ -14,6 +14,8 @@ from trilogue.actors.runtime import process
 from trilogue.actors.store import write_queue
 from trilogue.actors.store.write_queue import WriteQueue
 
+pytestmark = pytest.mark.quick
+
 
 class Rig:
     """A queue, with the journal that it writes and the connection on which it responds. Only syncs advance the clock."""

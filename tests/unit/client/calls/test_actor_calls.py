@@ -29,6 +29,8 @@ from trilogue.client.client import parts_of
 from trilogue.cluster import App, Context, DeadLetter, RetryPolicy, TerminalError, read_only, retried
 from trilogue.durable.management import operator_commands
 
+pytestmark = pytest.mark.quick
+
 app = App("bank")
 attempts: list[str] = []
 

@@ -20,6 +20,8 @@ from trilogue.client.values.exceptions import lineage_of
 from trilogue.cluster import App, TerminalError
 from trilogue.durable.replay.failures import describe, restore
 
+pytestmark = pytest.mark.environments("pythons")
+
 
 @App("errors").actor
 @dataclass

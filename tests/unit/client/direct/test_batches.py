@@ -37,6 +37,8 @@ from trilogue.client import (
 from trilogue.client.client import parts_of
 from trilogue.client.direct import mutation_requests
 
+pytestmark = pytest.mark.quick
+
 ABC = [b"a", b"b", b"c"]
 IMPATIENT = Limits(request_timeout_ms=1_000)
 

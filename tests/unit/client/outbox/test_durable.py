@@ -21,6 +21,8 @@ from trilogue.client.outbox.deadlines import Deadlines
 from trilogue.client.outbox.durable import FileOutbox, GivenUpNumbers, OutboxCommit, OutboxContents
 from trilogue.client.outbox.sender_queue import SenderQueue
 
+pytestmark = pytest.mark.quick
+
 
 def test_a_conflict_is_reported_for_a_message_restored_from_the_outbox_file(caplog: pytest.LogCaptureFixture) -> None:
     stored = OutboxContents("a" * 32, [], [(1, [["red", "ann", "a" * 32, 1, [1, 1], [b"old", b"older"]]])])
@@ -146,6 +148,7 @@ def test_a_disk_failure_fails_unsaved_messages_and_still_sends_saved_ones() -> N
 FULL = OutboxDiskFull("the disk is full")
 
 
+@pytest.mark.fault("An outbox's disk is full")
 @pytest.mark.guarantee("G10")
 def test_messages_wait_on_a_full_disk_and_are_sent_when_there_is_space() -> None:
     outbox, commits = file_outbox()
@@ -167,6 +170,7 @@ def test_messages_wait_on_a_full_disk_and_are_sent_when_there_is_space() -> None
     assert troubles == ["the disk is full", ""]
 
 
+@pytest.mark.fault("An outbox's disk is full")
 @pytest.mark.guarantee("G8")
 def test_a_persistently_full_disk_makes_the_outbox_refuse_unsaved_messages() -> None:
     outbox, commits = file_outbox()

@@ -16,6 +16,8 @@ from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Ack
 
+pytestmark = pytest.mark.quick
+
 
 def test_an_ack_has_the_seq_sender_id_copies_and_epoch() -> None:
     bench = OutboxHarness()

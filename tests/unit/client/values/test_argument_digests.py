@@ -15,6 +15,8 @@ from pydantic import BaseModel
 
 from trilogue.client.values.argument_digests import NO_DIGEST, ArgumentDigest, has_digest
 
+pytestmark = pytest.mark.environments("pythons")
+
 
 def digest_of_arguments(work):
     return ArgumentDigest(work).after_run()

@@ -18,6 +18,8 @@ from trilogue.client.values.typed_value import TypedValue
 from trilogue.durable.catalogue.readable import readable
 from trilogue.durable.states import StateCodec, has_changed
 
+pytestmark = pytest.mark.environments("pythons")
+
 T = TypeVar("T")
 NOON = datetime(2020, 1, 1, 12, tzinfo=UTC)
 

@@ -13,6 +13,8 @@ from trilogue.client.values.collections.references import data_of
 from trilogue.durable import states
 from trilogue.durable.states import StateCodec, has_changed
 
+pytestmark = pytest.mark.environments("pythons")
+
 both_forms = pytest.mark.parametrize("splits", [True, False], ids=["apart", "in place"])
 
 

@@ -17,6 +17,8 @@ import pytest
 from trilogue import DurableDict, DurableList
 from trilogue.durable.states import StateCodec
 
+pytestmark = pytest.mark.environments("pythons")
+
 # Each sample is built again from the classes `L` and `D`.
 LISTS = {
     "numbers": "L([3, 1, 2])",

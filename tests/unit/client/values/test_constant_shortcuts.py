@@ -12,6 +12,8 @@ from trilogue.client.values.codec import ValueCodec
 from trilogue.client.values.fingerprints import is_bare
 from trilogue.client.values.size_bounds import pack_primitive
 
+pytestmark = pytest.mark.environments("pythons")
+
 CONSTANTS = st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.floats() | st.text(max_size=50) | st.binary()
 
 

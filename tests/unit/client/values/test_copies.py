@@ -12,6 +12,8 @@ from trilogue.client.values.hints import ANY
 from trilogue.client.values.typed_value import TypedValue
 from trilogue.client.values.value_format import BadValue, Memory, join
 
+pytestmark = pytest.mark.environments("pythons")
+
 SIZE_BYTES = 4 << 20
 WEIGHTS = np.arange(SIZE_BYTES // 8)
 

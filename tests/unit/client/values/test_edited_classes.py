@@ -27,6 +27,8 @@ from trilogue.durable.catalogue.readable import readable
 from trilogue.durable.states import StateCodec
 from value_routes import holder_of, method_of
 
+pytestmark = pytest.mark.environments("pythons")
+
 HEADER = """
 import enum
 from dataclasses import dataclass, field

@@ -18,6 +18,8 @@ from trilogue.client.values.names import without_names
 from trilogue.client.values.parameters import Parameter
 from trilogue.client.values.typed_value import TypedValue
 
+pytestmark = pytest.mark.environments("pythons")
+
 RESULT = TypedValue(Any, "result")
 LOAD = """
 import msgpack, sys

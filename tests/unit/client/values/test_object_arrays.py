@@ -24,6 +24,8 @@ from trilogue.durable.catalogue.readable import readable
 from trilogue.durable.management import equality as rebuilds
 from value_routes import ROUTES, TYPED_ROUTES, as_argument, from_http, in_state, method_of
 
+pytestmark = pytest.mark.environments("pythons", "lowest-tables")
+
 dump, load = ValueCodec().dump, ValueCodec().load
 NESTED = pa.table(
     {

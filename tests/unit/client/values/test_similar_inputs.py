@@ -8,6 +8,8 @@ import pytest
 
 from trilogue.client.values.fingerprints import Fingerprints
 
+pytestmark = pytest.mark.environments("pythons")
+
 CONTAINERS = {
     "list": lambda one: [one] * 5_000,
     "set": lambda one: {one, *range(1, 5_000)},

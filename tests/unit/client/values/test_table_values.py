@@ -30,6 +30,8 @@ from trilogue.durable.management import equality as rebuilds
 from trilogue.durable.management.timeline.values import value_of
 from value_routes import ROUTES, as_argument, from_http, in_state, method_of
 
+pytestmark = pytest.mark.environments("pythons", "lowest-tables")
+
 ROWS = [{"n": (1 << 60) + 1, "ok": True, "text": "a"}, {"n": None, "ok": False, "text": None}]
 ARROW = pa.Table.from_pylist(ROWS)
 PANDAS = pd.DataFrame(ROWS).assign(n=pd.array([row["n"] for row in ROWS], "Int64"))

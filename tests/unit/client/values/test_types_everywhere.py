@@ -25,6 +25,8 @@ from trilogue.durable.catalogue.readable import readable
 from trilogue.durable.states import StateCodec, has_changed
 from value_routes import ROUTES, TYPED_ROUTES, as_argument, from_http, holder_of, in_state, method_of
 
+pytestmark = pytest.mark.environments("pythons")
+
 Vector = Annotated[np.ndarray, pydantic.BeforeValidator(np.asarray), pydantic.PlainSerializer(lambda array: array.tolist())]
 ARRAYS = [
     np.arange(6, dtype=np.float32).reshape(2, 3),

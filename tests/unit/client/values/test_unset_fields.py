@@ -11,6 +11,8 @@ from trilogue.client.values.codec import ValueCodec
 from trilogue.durable.states import StateCodec
 from value_routes import ROUTES, TYPED_ROUTES, in_state
 
+pytestmark = pytest.mark.environments("pythons")
+
 
 class Address(pydantic.BaseModel, frozen=True):
     city: str | None = None

@@ -29,6 +29,8 @@ from trilogue.client import UsageError
 from trilogue.client.values.codec import ValueCodec
 from trilogue.durable.states import StateCodec, check_state_class
 
+pytestmark = pytest.mark.environments("pythons")
+
 T = TypeVar("T")
 OSLO = ZoneInfo("Europe/Oslo")
 Color = enum.Enum("Color", {"RED": "red", "PAIR": (1, 2)})

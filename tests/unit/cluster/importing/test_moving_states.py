@@ -167,6 +167,7 @@ def bodies(system: TestSystem, session: str) -> list[bytes]:
     return [message.body for message in system.client.history(session)]
 
 
+@pytest.mark.part("programs")
 def test_states_move_in_rounds_and_nothing_runs_again(old, new, tmp_path) -> None:
     names = ["ann", "b" * 200]
     for round_ in range(3):
@@ -210,6 +211,7 @@ def states_in(place: Path) -> bytes:
     return b"".join(zlib.decompress(target.read(path)) for path in sorted(target.files()) if "/_states" in path)
 
 
+@pytest.mark.part("programs")
 def test_schedules_and_collections_continue(old, new, tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(state_files, "FILE_BYTES", 100_000)
     old.client.actor(Till, "many").plan(300)
@@ -227,6 +229,7 @@ def test_schedules_and_collections_continue(old, new, tmp_path, monkeypatch) -> 
     assert (total_of(new, "many"), total_of(new, "daily"), runs["add"]) == (300, 14, 302)
 
 
+@pytest.mark.part("programs")
 def test_unfinished_calls_continue_with_their_steps_signals_events_and_children(old, new, tmp_path) -> None:
     long = old.client.actor(Order, "long").place.start(20)
     parent = old.client.actor(Order, "parent").relay.start("child")
@@ -308,6 +311,7 @@ def test_the_sends_of_a_last_commit_are_stored_once(old, new, tmp_path, monkeypa
     assert (total_of(new, "bob"), len(bodies(new, "receipts"))) == (107, 3)
 
 
+@pytest.mark.part("programs")
 def test_failed_and_parked_calls_can_be_resumed(old, new, tmp_path) -> None:
     old.allow_failures()
     new.allow_failures()
@@ -333,6 +337,7 @@ def test_failed_and_parked_calls_can_be_resumed(old, new, tmp_path) -> None:
     assert (runs["charge"], len({*keys} - {""}), bodies(new, "answers")) == (2, 2, [b"1: hi"])
 
 
+@pytest.mark.part("programs")
 @pytest.mark.parametrize("is_own_call", [False, True])
 def test_a_forgotten_state_leaves_the_export_and_the_new_system(old, new, tmp_path, is_own_call) -> None:
     secret = b"the combination is 1234"
@@ -442,6 +447,7 @@ def test_a_state_that_is_older_than_its_imported_calls_is_paused(old, new, tmp_p
     assert (total_of(new, "ann"), runs["add"]) == (1, 2)
 
 
+@pytest.mark.part("programs")
 def test_only_selected_states_move_and_a_parent_without_its_child_is_paused(old, new, tmp_path) -> None:
     old.client.actor(Order, "parent").relay.start("child")
     for name in ("ann", "bob"):

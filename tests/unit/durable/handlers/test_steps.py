@@ -20,6 +20,8 @@ from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.recorder import Recorder
 
+pytestmark = pytest.mark.environments("pythons")
+
 Level = enum.IntEnum("Level", "LOW HIGH")
 
 

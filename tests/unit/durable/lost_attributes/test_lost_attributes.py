@@ -15,6 +15,8 @@ import pytest
 from trilogue.cluster import App
 from trilogue.durable.states import StateCodec
 
+pytestmark = pytest.mark.environments("pythons")
+
 SHARED_CLIENT = object()
 
 

@@ -11,6 +11,8 @@ from in_process_system import in_system
 from trilogue import App
 from trilogue.durable.replay import assumptions, loop_hooks
 
+pytestmark = pytest.mark.environments("replay", "pythons")
+
 LOOPS = {"asyncio": asyncio.SelectorEventLoop, "uvloop": Loop}
 
 

@@ -216,6 +216,7 @@ async def test_parked_sessions_are_listed_once_and_can_be_retried(system, counts
     assert await operator_commands.groups(client) == []
 
 
+@pytest.mark.case("twice", marks=pytest.mark.part("programs"))
 @each_growth
 @in_system
 async def test_states_are_listed_rebuilt_and_forgotten(system, counts):

@@ -23,6 +23,8 @@ from trilogue.durable.workers.rules.dispatcher import Dispatcher
 from trilogue.durable.workers.rules.effects import CallResult, CancelCallEffect, ResumeCallEffect
 from trilogue.durable.workers.rules.phases import TRANSITIONS, Phase
 
+pytestmark = pytest.mark.quick
+
 SESSION = "Tally/a"
 STATE = pack({"count": 1})
 STORED = RunOutcome(Code.OK, 1, False)

@@ -12,6 +12,8 @@ from trilogue.client import Limits
 from trilogue.durable.management import group_status
 from trilogue.durable.workers.rules.scheduling import scheduler
 
+pytestmark = pytest.mark.environments("pythons")
+
 FEW_SLOTS = Limits(calls_at_once_max=4)
 
 

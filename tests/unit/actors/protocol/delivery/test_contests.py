@@ -1,7 +1,11 @@
 """Which workers a contest waits for."""
 
+import pytest
+
 from trilogue.actors.protocol.delivery.contests import Begun, Contests
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+
+pytestmark = pytest.mark.quick
 
 
 def contests_with(*workers, is_takeover=False):

@@ -25,6 +25,8 @@ from trilogue.actors.protocol.delivery.fan_out import (
 from trilogue.actors.protocol.format.records import RUN, Run, messages_of, part_of
 from trilogue.actors.protocol.invariants import InvariantBroken
 
+pytestmark = pytest.mark.quick
+
 SENDER_ID = "a/" + "0" * 32
 
 

@@ -18,6 +18,8 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB
 from trilogue.actors.protocol.rights import Rights
 
+pytestmark = pytest.mark.quick
+
 WAIT_MS, CHECKPOINT_MS = DEFAULT_LIMITS.feed_wait_ms, DEFAULT_LIMITS.checkpoint_ms
 
 

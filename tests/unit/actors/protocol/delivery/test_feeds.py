@@ -5,9 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 import msgpack
+import pytest
 
 from trilogue.actors.protocol.delivery.feeds import FeedOwnership, FeedResponse, Feeds, WorkerSlot
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB, Limits
+
+pytestmark = pytest.mark.quick
 
 SEATS = {name: WorkerSlot("g", name, place, 3) for place, name in enumerate("abc")}
 

@@ -14,7 +14,7 @@ from trilogue.actors.protocol.delivery.pattern_index import HITS_KEPT_MAX, IDLE_
 from trilogue.actors.protocol.delivery.pattern_pages import LogPosition
 from trilogue.actors.protocol.globs import are_cheap, matcher
 
-pytestmark = pytest.mark.guarantee("G17")
+pytestmark = [pytest.mark.guarantee("G17"), pytest.mark.quick]
 TOKENS = st.sampled_from(["a", "b", "a", "b", "*", "*", "?", "[ab]", "[!a]", "[a]", "[*]", "[[]", "[]]", "[", "]", "[!]"])
 FILTER = st.lists(st.lists(TOKENS, min_size=1, max_size=4).map("".join), min_size=1, max_size=3).map(tuple)
 NAMES = st.lists(st.text("aaabb*[]", min_size=1, max_size=4), min_size=20, max_size=20)

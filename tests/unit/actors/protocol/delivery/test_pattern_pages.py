@@ -17,6 +17,8 @@ from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.records import GONE, RUN, Run, TrimmedRun, part_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
+pytestmark = pytest.mark.quick
+
 SESSIONS = "chat-a", "chat-b", "other", "$trilogue/alarms/x", "$trilogue/commits/x", "~read/ann"
 
 

@@ -6,6 +6,8 @@ from trilogue.actors.protocol.delivery.permits import Declaration, PermitTable, 
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
+pytestmark = pytest.mark.quick
+
 
 def new_table(is_takeover=False):
     """Return a table and a function that sends it declarations. A connection's first letter names its worker."""

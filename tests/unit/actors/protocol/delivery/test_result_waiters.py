@@ -9,6 +9,8 @@ from hypothesis import strategies as st
 
 from trilogue.actors.protocol.delivery.result_waiters import ResultWaiters
 
+pytestmark = pytest.mark.quick
+
 
 def commit(cursor: int, results: dict[int, bytes], *more: object) -> list[list]:
     body = msgpack.packb([cursor, *[None] * 10, results, *more])

@@ -15,6 +15,8 @@ from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.durable.bookkeeping.checkpoints import Checkpoint, checkpoint_of
 
+pytestmark = pytest.mark.quick
+
 SILENT_MS = DEFAULT_LIMITS.feed_silent_ms
 SESSIONS = [f"Chat/{number}" for number in range(60)]
 

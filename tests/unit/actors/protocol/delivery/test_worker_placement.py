@@ -13,6 +13,8 @@ from trilogue.actors.protocol.delivery.feeds import REGROUP_MS, Feeds, WorkerSlo
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, divide
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
+pytestmark = pytest.mark.quick
+
 
 def placed(workers, partitions, host="host", stalled=()):
     """Return each worker's shares in each partition."""

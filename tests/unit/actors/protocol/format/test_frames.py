@@ -19,6 +19,8 @@ from trilogue.actors.protocol.format.frames import (
     payload_of,
 )
 
+pytestmark = pytest.mark.quick
+
 U32, U64 = st.integers(0, 2**32 - 1), st.integers(0, 2**64 - 1)
 ROOMY_BYTES = 1 << 20
 

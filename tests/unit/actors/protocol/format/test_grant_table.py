@@ -10,6 +10,8 @@ from trilogue.actors.protocol.format import grants
 from trilogue.actors.protocol.format.grants import GrantTable, change_bodies, grants_session
 from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation
 
+pytestmark = pytest.mark.quick
+
 
 def read(log: list[bytes], trimmed: int) -> GrantTable:
     table = GrantTable(trimmed)

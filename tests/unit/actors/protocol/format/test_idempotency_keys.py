@@ -28,6 +28,8 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
     check_runs,
 )
 
+pytestmark = pytest.mark.quick
+
 ANN, BOB = "ann/" + "0" * 32, "bob/" + "1" * 32
 HONOURED_US = 1000 * DEFAULT_LIMITS.key_honoured_ms
 FEW = replace(

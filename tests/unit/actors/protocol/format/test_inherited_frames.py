@@ -15,6 +15,8 @@ from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.layout import Layout, Layouts
 from trilogue.client.commits.commits import GroupSessionNames
 
+pytestmark = pytest.mark.quick
+
 LONG = "long " * 50
 
 

@@ -16,6 +16,8 @@ from trilogue.actors.protocol.replication.disk_space import (
     window_bytes,
 )
 
+pytestmark = pytest.mark.quick
+
 MIB = 1 << 20
 GIB = 1 << 30
 FULL = SpaceReport("the disk is full", MIB, 100 * GIB, 0)

@@ -23,6 +23,8 @@ from trilogue.actors.protocol.replication.ensemble import (
 from trilogue.actors.protocol.replication.partition_record import Range, Replica
 from writer_harness import A, B, C, D, E, damaged, emptied
 
+pytestmark = pytest.mark.quick
+
 ORDER = tuple(member.name for member in (A, B, C, D, E))
 STRICT = ReplicationOptions(copies=3, min_copies=3, order=ORDER)
 REDUCED = ReplicationOptions(copies=3, min_copies=2, order=ORDER)

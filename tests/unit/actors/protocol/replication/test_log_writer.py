@@ -41,6 +41,8 @@ from trilogue.actors.protocol.replication.writer_events import (
 )
 from writer_harness import LIMITS, LOG_ID, PARTITION, A, B, C, D, E, answer, chain, damaged, emptied, head
 
+pytestmark = pytest.mark.quick
+
 EPOCH, VERSION = 4, 5
 ABC = (A, B, C)
 HISTORY = chain(*[1] * 10)

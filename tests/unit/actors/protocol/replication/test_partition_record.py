@@ -21,6 +21,8 @@ from trilogue.actors.protocol.replication.partition_record import (
     recorded_intervals,
 )
 
+pytestmark = pytest.mark.quick
+
 A, B, C, D = (Replica(f"store-{k}", f"uuid-{k}", 1) for k in range(4))
 ABC, ABD = (A, B, C), (A, B, D)
 GOOD = PartitionRecord(3, "w", "h:1", (Range(1, ABC), Range(5, ABD), Range(9, ABC)))

@@ -38,6 +38,8 @@ from trilogue.actors.protocol.replication.writer_events import (
 )
 from writer_harness import LIMITS, LOG_ID, PARTITION, A, B, C, D, InMemoryStore, chain, head
 
+pytestmark = pytest.mark.quick
+
 ORDER = (A.name, B.name, C.name, D.name)
 
 

@@ -4,6 +4,8 @@ import pytest
 
 from trilogue.actors.protocol.replication.sender_limit import SenderLimit
 
+pytestmark = pytest.mark.quick
+
 KIB, MIB = 1024, 1024 * 1024
 TICKS_PER_S = 100
 

@@ -8,6 +8,8 @@ import pytest
 
 from trilogue.actors.protocol.replication.slow_disks import DiskHistory, SlowDisks
 
+pytestmark = pytest.mark.quick
+
 
 class Disks:
     """The stores a to d, whose writes take 1 ms unless a test says otherwise."""

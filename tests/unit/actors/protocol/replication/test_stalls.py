@@ -7,6 +7,8 @@ import pytest
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.replication.stalls import StallDetector
 
+pytestmark = pytest.mark.quick
+
 TICK_MS = 50
 
 

@@ -38,6 +38,8 @@ from trilogue.actors.protocol.replication.writer_events import (
 )
 from writer_harness import LIMITS, LOG_ID, PARTITION, A, B, C, D, answer, chain, damaged, emptied, head
 
+pytestmark = pytest.mark.quick
+
 ABC = (A, B, C)
 SILENT_MS, WAIT_MS = LIMITS.writer_silent_ms, LIMITS.fence_wait_ms
 VERSION = 9

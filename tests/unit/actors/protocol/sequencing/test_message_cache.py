@@ -23,6 +23,8 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
     StoredSessionState,
 )
 
+pytestmark = pytest.mark.quick
+
 SENDER = "alice/" + "0" * 32
 PLAIN, REPLACED, ERASED = 1, 11, 12
 NO_LIMIT = 1 << 30

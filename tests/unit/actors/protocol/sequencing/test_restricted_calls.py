@@ -1,11 +1,14 @@
 """A SessionActor must recognize every message that a worker would run as a call."""
 
 import msgpack
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from trilogue.actors.protocol.sequencing.restricted_calls import is_call
 from trilogue.client.calls.call_messages import unpack_call
+
+pytestmark = pytest.mark.quick
 
 ARRAYS = [b"\x95", b"\xdc\x00\x05", b"\xdd\x00\x00\x00\x05"]
 INTEGERS = [b"", *(bytes([first + k]) + bytes(2**k - 1) for first in (0xCC, 0xD0) for k in range(4))]

@@ -38,6 +38,8 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
     check_runs,
 )
 
+pytestmark = pytest.mark.quick
+
 ALICE, BOB = "alice/" + "0" * 32, "bob/" + "1" * 32
 SMALL = Limits(
     body_bytes_max=8,

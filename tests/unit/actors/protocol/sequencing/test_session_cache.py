@@ -26,6 +26,8 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
     SubmittedEvent,
 )
 
+pytestmark = pytest.mark.quick
+
 ALICE, BOB, CAROL = (f"{name}/{k:032d}" for k, name in enumerate(("alice", "bob", "carol")))
 NEW = StoredSessionState(0, {}, True)
 FEW = Limits(sessions_hot_max=2, senders_hot_max=8, session_senders_hot_max=2, loads_at_once_max=1, subscribe_sessions_max=2)

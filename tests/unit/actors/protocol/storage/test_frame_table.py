@@ -8,6 +8,8 @@ import pytest
 
 from trilogue.actors.protocol.storage.frame_table import FrameTable, TwoEndedArray
 
+pytestmark = pytest.mark.quick
+
 
 def some_frames(rng, values):
     table, plain = FrameTable(TwoEndedArray(array("Q")), TwoEndedArray(array("Q"))), []

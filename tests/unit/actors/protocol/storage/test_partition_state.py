@@ -18,6 +18,8 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.storage.partition_state import Fence, PartitionState, TwoEndedArray
 from trilogue.actors.store.contents import StoreContents
 
+pytestmark = pytest.mark.quick
+
 
 def header(index: int, epoch: int = 1, before: Header | int = 0, committed_upto: int = 0, body: bytes = b"") -> Header:
     prev_crc = before if isinstance(before, int) else before.header_crc

@@ -26,6 +26,8 @@ from trilogue.actors.protocol.storage.store_state import (
     WriteJoin,
 )
 
+pytestmark = pytest.mark.quick
+
 LOG_ID, PARTITION = 7, 3
 
 

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import itertools
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from trilogue.actors.protocol.limits import RECONNECT_MS
 from trilogue.actors.protocol.timing.backoff import ReconnectPacer, attempts_max, reconnect_after_s, retry_after_s
+
+pytestmark = pytest.mark.quick
 
 
 def test_retry_delays_are_1_and_3_seconds_and_then_stay_at_5_seconds() -> None:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.timing.failure_detector import AwakeTime, FailureDetector
+
+pytestmark = pytest.mark.quick
 
 SILENT_MS, SIGN_EVERY_MS = 700, 200
 

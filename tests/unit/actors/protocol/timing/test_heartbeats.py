@@ -2,7 +2,11 @@
 
 from collections import Counter
 
+import pytest
+
 from trilogue.actors.protocol.timing.heartbeats import HeartbeatTargets
+
+pytestmark = pytest.mark.quick
 
 STORES = "abcdefghijkl"
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -16,6 +17,8 @@ from trilogue.actors.protocol.timing.log_clock import (
     expiry_cutoff_us,
     median_reading,
 )
+
+pytestmark = pytest.mark.quick
 
 S = 1_000_000
 MINUTE, HOUR, DAY, YEAR = 60 * S, 3600 * S, 24 * 3600 * S, 365 * 24 * 3600 * S

@@ -6,6 +6,8 @@ import pytest
 
 from trilogue.actors.protocol.timing.slow_syncs import FramePacer, SyncGauge
 
+pytestmark = pytest.mark.quick
+
 
 def verdicts(durations_ms, size_bytes=500):
     gauge = SyncGauge()

@@ -260,12 +260,14 @@ async def test_headers_arrive_from_the_feed_and_from_a_store(system: System) -> 
 
 @in_system
 async def test_a_slow_reader_holds_few_pages_and_misses_nothing(system: System) -> None:
+    """Only the messages that the reader holds when all are replaced still arrive with their first body."""
     async with system.new_client(Limits(credit_bytes_max=64 * 1024)) as reader, reader.follow("chat-*") as messages:
         for _ in range(30):
             await asyncio.gather(*(system.client.post(name, bytes(20_000)) for name in CHATS))
-        held = sum(len(entry) for _, page, _ in messages._pages for *_, entry in page.entries)
-        assert 0 < held <= 4
-        assert seqs_of(await take(messages, 180)) == {name: [*range(1, 31)] for name in CHATS}
+        await asyncio.gather(*(system.client.replace(name, seq, b"new") for name in CHATS for seq in range(1, 31)))
+        got = await take(messages, 180)
+    assert 0 < sum(one.body != b"new" for one in got) <= 4
+    assert seqs_of(got) == {name: [*range(1, 31)] for name in CHATS}
 
 
 @in_system

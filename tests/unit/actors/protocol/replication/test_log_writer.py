@@ -935,8 +935,13 @@ def test_new_epoch_writes_a_first_frame_even_if_no_client_writes(driver: Driver)
     assert head(sent.frames[0]).epoch == EPOCH
 
 
-def test_idle_writer_announces_nothing_while_a_frame_is_in_flight() -> None:
-    assert Driver(tail=TAIL).log.handle(IdleEvent()) == []
+def test_idle_writer_announces_nothing_while_a_frame_is_in_flight(driver: Driver) -> None:
+    first, second = driver.propose(), driver.propose()
+    driver.everybody_stored(first)
+    assert driver.told(IdleEvent()) == [], "frame 11 is committed and not announced, but frame 12 is in flight"
+    driver.everybody_stored(second)
+    (sent,) = driver.told(IdleEvent())
+    assert head(sent.frames[0]).committed_upto == 12
 
 
 def test_only_replicas_with_the_whole_log_may_be_queried_for_sessions() -> None:

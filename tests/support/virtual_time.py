@@ -42,7 +42,7 @@ TESTS = str(Path(__file__).parents[1])
 TURN_S = 1e-5
 BEGIN_S = 1_000_000.0
 NO_SLEEP = "a unit test never sleeps: wait for a condition in an event loop, whose clock is virtual (see tests/README.md)"
-NO_REAL_LOOP = 'its timers would never fire on the virtual clock: add @pytest.mark.parametrize("clock", [None]) to the test'
+NO_REAL_LOOP = "its timers would never fire on the virtual clock: add @pytest.mark.real_clock to the test"
 
 # Threads record what they wait for. Reading their stacks instead (`sys._current_frames`) can crash Python 3.11, when another
 # thread has released the GIL while it leaves a function.

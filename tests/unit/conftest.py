@@ -1,4 +1,8 @@
-"""Unit tests never wait in real time: every event loop has a virtual clock, and `time.sleep` fails."""
+"""Unit tests never wait in real time: every event loop has a virtual clock, and `time.sleep` fails.
+
+A `TestSystem` brings its own clock, and its threads wait for each other in real time. So its tests have the marker
+`real_clock`. Its fixtures import their modules late, because most runs do not need them.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +14,25 @@ from virtual_time import Clock, virtual_time
 
 
 @pytest.fixture(autouse=True)
-def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[Clock]:
+def clock(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Clock | None]:
     """The clock of this test's event loops."""
+    if request.node.get_closest_marker("real_clock"):
+        yield None
+        return
     with virtual_time(monkeypatch) as clock:
         yield clock
+
+
+@pytest.fixture
+def system():
+    from trilogue.testing import TestSystem
+
+    with TestSystem(partitions=2) as system:
+        yield system
+
+
+@pytest.fixture
+def shop(system, monkeypatch):
+    from deployed import Shop
+
+    return Shop(system, monkeypatch)

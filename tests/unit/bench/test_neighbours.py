@@ -12,10 +12,7 @@ from trilogue.bench.scenarios.loads.neighbours import Footprint, HeavyReport, He
 from trilogue.bench.scenarios.neighbours import Beside
 from trilogue.testing import TestSystem
 
-
-@pytest.fixture
-def clock():
-    """A `TestSystem` brings its own clock."""
+pytestmark = pytest.mark.real_clock
 
 
 @pytest.fixture

@@ -172,7 +172,7 @@ async def test_an_event_stream_resumes_with_last_event_id(system: System, tmp_pa
         assert texts_of(await resumed.leave()) == ["missed"]
 
 
-@pytest.mark.parametrize("clock", [None])  # A TestSystem brings its own clock.
+@pytest.mark.real_clock
 def test_tail_command_treats_its_argument_as_a_pattern_unless_a_session_has_that_name(monkeypatch: pytest.MonkeyPatch) -> None:
     def tail(*arguments: str) -> list[dict[str, Any]]:
         result = CliRunner().invoke(commands.app, ["tail", "--json", *arguments], catch_exceptions=False)

@@ -10,6 +10,8 @@ import pytest
 from trilogue.cluster import ray_steps
 from trilogue.durable.replay.step_runs import StepRun, WithOwnVariables
 
+pytestmark = pytest.mark.real_clock  # The thread that follows cancelled work sleeps in real time.
+
 
 class Reference:
     pass
@@ -53,11 +55,6 @@ def install_ray(
     for name in "_hooked_ray", "_warn_once":  # Each process does these only once.
         monkeypatch.setattr(ray_steps, name, functools.cache(getattr(ray_steps, name).__wrapped__))
     return ray
-
-
-@pytest.fixture
-def clock():
-    """The thread that follows cancelled work sleeps in real time."""
 
 
 def cancelled_by_a_step(ray):

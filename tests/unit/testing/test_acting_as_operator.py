@@ -8,6 +8,8 @@ import pytest
 from trilogue import App, Context, RetryPolicy
 from trilogue.client import InvalidSession, UsageError
 
+pytestmark = pytest.mark.real_clock
+
 app = App("shop")
 bugs: set[str] = set()
 effects: list[tuple[str, str]] = []

@@ -12,6 +12,8 @@ from trilogue.client import CallFailed
 from trilogue.cluster import App, Context, RetryPolicy, read_only, retried
 from trilogue.testing import at_every_crash_point
 
+pytestmark = pytest.mark.real_clock
+
 app = App("bank")
 
 

@@ -18,6 +18,8 @@ from trilogue.client.sync import with_client
 from trilogue.cluster import App, Context, RetryPolicy, TerminalError, read_only, retried
 from trilogue.testing import TestSystem, at_every_crash_point
 
+pytestmark = pytest.mark.real_clock
+
 app, elsewhere = App("shop"), App("elsewhere")
 QUICK = RetryPolicy(attempts=3, first_delay_s=0.01)
 gate = {}

@@ -14,6 +14,8 @@ from trilogue.client import CallEvent, CallFailed, InvalidRange, UsageError
 from trilogue.cluster import App, Context, RetryPolicy, read_only, retried
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.real_clock
+
 app = App("shows")
 runs = itertools.count(1)
 gate = threading.Event()

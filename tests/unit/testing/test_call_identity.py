@@ -16,7 +16,7 @@ broken: set[str] = set()
 effects: list[str] = []
 scenarios = []
 DAY_S = 86_400
-pytestmark = pytest.mark.filterwarnings("ignore:.*cannot be continued")
+pytestmark = [pytest.mark.filterwarnings("ignore:.*cannot be continued"), pytest.mark.real_clock]
 
 
 @pytest.fixture(autouse=True)

@@ -12,6 +12,8 @@ from trilogue import App, CallFailed, Context, InvalidArguments, NoResult, Retry
 from trilogue.client import InvalidRange
 from trilogue.testing import TestSystem, at_every_crash_point
 
+pytestmark = pytest.mark.real_clock
+
 app = App("families")
 ran: list[str] = []
 

@@ -8,6 +8,8 @@ import pytest
 
 from trilogue import App, Context, TerminalError
 
+pytestmark = pytest.mark.real_clock
+
 app = App("family")
 broken: set[str] = set()
 effects: list[str] = []

@@ -17,6 +17,8 @@ from trilogue.cluster import App, Context, read_only
 from trilogue.durable.states import StateCodec
 from trilogue.testing import TestSystem, at_every_crash_point
 
+pytestmark = pytest.mark.real_clock
+
 
 @dataclass(order=True)
 class Item:

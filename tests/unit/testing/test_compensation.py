@@ -31,6 +31,7 @@ has_begun, may_continue, may_start = threading.Event(), threading.Event(), threa
 pytestmark = [
     pytest.mark.filterwarnings("ignore:.*(has blocked its worker|outlives the handler)"),
     pytest.mark.environments("replay", "pythons"),
+    pytest.mark.real_clock,
 ]
 
 

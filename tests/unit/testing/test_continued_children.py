@@ -10,6 +10,8 @@ import pytest
 from trilogue import App, Context, RetryPolicy, TerminalError, retried
 from trilogue.testing import at_every_crash_point
 
+pytestmark = pytest.mark.real_clock
+
 app = App("parents")
 bank = App("bank")
 broken: set[str] = set()

@@ -24,6 +24,8 @@ from trilogue.client import ConflictingKey
 from trilogue.cluster import DeadLetter, TerminalError
 from trilogue.testing import TestSystem, at_every_crash_point
 
+pytestmark = pytest.mark.real_clock
+
 GUIDES = ("classes", "calling", "errors", "steps", "children", "schedules", "changing-code")
 """The guides whose examples form one module."""
 TEXT = "".join((ROOT / f"docs/guides/actors/{name}.md").read_text() for name in GUIDES)

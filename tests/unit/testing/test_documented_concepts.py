@@ -6,6 +6,8 @@ import pytest
 
 from manual import block_with
 
+pytestmark = pytest.mark.real_clock
+
 
 @pytest.fixture
 def run(tmp_path, capsys):

@@ -12,6 +12,8 @@ from trilogue.client import UsageError
 from trilogue.client.values.codec import ValueCodec
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.real_clock
+
 
 class Ridge:
     """Has the interface of scikit-learn's class, which is no dependency of the tests."""

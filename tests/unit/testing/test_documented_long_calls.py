@@ -15,6 +15,8 @@ import pytest
 from trilogue.client import CallFailed
 from trilogue.testing import TestSystem, at_every_crash_point
 
+pytestmark = pytest.mark.real_clock
+
 GUIDES = Path(__file__).parents[3] / "docs/guides/actors"
 
 

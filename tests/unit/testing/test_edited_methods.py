@@ -9,6 +9,7 @@ pytestmark = [
     pytest.mark.guarantee("G12"),
     pytest.mark.filterwarnings("ignore:.* (had already passed|counts as)"),
     pytest.mark.environments("pythons"),
+    pytest.mark.real_clock,
 ]
 
 ORDER = """

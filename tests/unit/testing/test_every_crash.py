@@ -10,6 +10,8 @@ from trilogue.client import UsageError
 from trilogue.cluster import App
 from trilogue.testing import at_every_crash_point
 
+pytestmark = pytest.mark.real_clock
+
 app = App("shop")
 
 

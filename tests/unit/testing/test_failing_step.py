@@ -9,6 +9,8 @@ import pytest
 from trilogue import App, Context, RetryPolicy
 from trilogue.testing import NotSettled, TestSystem, at_every_crash_point
 
+pytestmark = pytest.mark.real_clock
+
 HOURLY = RetryPolicy(attempts=None, first_delay_s=3_600, jitter=0)
 
 

@@ -3,8 +3,12 @@
 import contextlib
 from dataclasses import dataclass
 
+import pytest
+
 from trilogue import App
 from trilogue.durable.workers.group import failure_log
+
+pytestmark = pytest.mark.real_clock
 
 app = App("logged")
 

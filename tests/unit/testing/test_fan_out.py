@@ -9,6 +9,8 @@ from trilogue import App, CallFailed, Context
 from trilogue.durable.workers.rules.group_version import GroupVersion
 from trilogue.testing import TestSystem, at_every_crash_point
 
+pytestmark = pytest.mark.real_clock
+
 app = App("job")
 
 

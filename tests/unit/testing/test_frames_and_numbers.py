@@ -17,6 +17,8 @@ from trilogue.client import InvalidArguments, InvalidRange, UsageError
 from trilogue.durable.replay.inputs import Inputs, are_same
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.real_clock
+
 T = TypeVar("T")
 ROWS = 20_000
 app = App("frames")

@@ -12,6 +12,8 @@ from trilogue.client import Message
 from trilogue.cluster import App, Context, Event
 from trilogue.testing import TestSystem, at_every_crash_point
 
+pytestmark = pytest.mark.real_clock
+
 SENT = [{"a": "1"}, {}, {"ü\n": "", "b": "'\"\r\n\x00é"}, {}, {}, {"a": "2"}]
 
 

@@ -16,6 +16,8 @@ import pytest
 from trilogue import App, CallFailed, Context
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.real_clock
+
 app = App("table")
 rung = []
 WAYS = {}

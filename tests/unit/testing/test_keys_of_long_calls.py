@@ -7,6 +7,8 @@ import pytest
 from trilogue.client import ConflictingKey
 from trilogue.cluster import App, Context, TerminalError
 
+pytestmark = pytest.mark.real_clock
+
 app = App("kilns")
 audit = App("audit")
 audit.on("Kiln/*")(lambda event, ctx: None)

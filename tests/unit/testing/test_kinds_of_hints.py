@@ -20,7 +20,7 @@ from trilogue.client.calls.interface import interface_of
 from trilogue.client.values.typed_value import TypedValue
 from trilogue.testing import TestSystem
 
-pytestmark = pytest.mark.environments("pythons")
+pytestmark = [pytest.mark.environments("pythons"), pytest.mark.real_clock]
 
 T = TypeVar("T")
 

@@ -11,7 +11,7 @@ from trilogue import App, Context
 from trilogue.client import UsageError
 from trilogue.testing import TestSystem
 
-pytestmark = pytest.mark.environments("replay", "pythons")
+pytestmark = [pytest.mark.environments("replay", "pythons"), pytest.mark.real_clock]
 
 
 def from_callback(work):

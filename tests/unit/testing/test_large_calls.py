@@ -16,6 +16,8 @@ from trilogue.durable.workers.rules import dispatcher
 from trilogue.durable.workers.rules.group_version import GroupVersion
 from trilogue.testing import TestSystem, at_every_crash_point
 
+pytestmark = pytest.mark.real_clock
+
 LARGE = 1_100_000
 app = App("large-calls")
 repaired = []

@@ -10,6 +10,8 @@ from trilogue import App, CallFailed, Context
 from trilogue.durable.workers.rules import group_version
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.real_clock
+
 SIZE = 2_500_000
 app = App("large")
 seen = []

@@ -10,6 +10,8 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from trilogue.client import disable_tracing, enable_tracing
 from trilogue.cluster import App, read_only
 
+pytestmark = pytest.mark.real_clock
+
 app = App("mirrors")
 DATA = bytes(range(256)) * 9_000
 

@@ -7,6 +7,8 @@ import pytest
 
 from trilogue.cluster import App, Context
 
+pytestmark = pytest.mark.real_clock
+
 app = App("auctions")
 HOUR = timedelta(hours=1)
 

@@ -14,7 +14,11 @@ from trilogue.testing import HandlerFailed, TestSystem
 
 app = App("attempts")
 versions = []
-pytestmark = [pytest.mark.filterwarnings("ignore:.* (had already passed|counts as made)"), pytest.mark.environments("pythons")]
+pytestmark = [
+    pytest.mark.filterwarnings("ignore:.* (had already passed|counts as made)"),
+    pytest.mark.environments("pythons"),
+    pytest.mark.real_clock,
+]
 
 
 @app.actor

@@ -11,6 +11,8 @@ from trilogue import App, Context
 from trilogue.client import UsageError
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.real_clock
+
 
 def test_threads_share_a_limit_whose_rate_does_not_delay_a_test():
     app = App("job")

@@ -10,6 +10,8 @@ from trilogue.client.commits.failures import kept
 from trilogue.client.commits.failures.notes import ActorFailures
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.real_clock
+
 FAILURES = 30
 app = App("till")
 

@@ -12,6 +12,8 @@ import pytest
 from trilogue.client import CallFailed, NoResult, UsageError
 from trilogue.cluster import App, Context, RetryPolicy, TerminalError, read_only
 
+pytestmark = pytest.mark.real_clock
+
 app = App("seats")
 failures = []
 USES = {

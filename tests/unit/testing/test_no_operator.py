@@ -10,6 +10,8 @@ from trilogue.client import Client, HistoryTrimmed, SyncClient, UsageError
 from trilogue.cluster import App, Context, DeadLetter, RetryPolicy, retried
 from trilogue.testing import at_every_crash_point
 
+pytestmark = pytest.mark.real_clock
+
 app, old, new = App("site"), App("deployed"), App("deployed")
 HASTY = RetryPolicy(attempts=1, dead_letter="failed")
 

@@ -4,7 +4,7 @@ import pytest
 
 from trilogue.client import CallFailed, InvalidArguments
 
-pytestmark = pytest.mark.environments("pythons")
+pytestmark = [pytest.mark.environments("pythons"), pytest.mark.real_clock]
 
 ORDER = """
 @dataclass

@@ -11,6 +11,8 @@ from trilogue.cluster import import_messages
 from trilogue.durable.management.operator_commands import order as give_order
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.real_clock
+
 app = App("chains")
 
 

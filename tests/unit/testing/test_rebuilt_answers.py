@@ -21,6 +21,8 @@ from trilogue.cluster import App, Context, TerminalError, read_only
 from trilogue.durable.management import sent_replies
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.real_clock
+
 SESSION = "Concert/1"
 
 

@@ -8,6 +8,8 @@ from trilogue.client.commits.commits import pack, unpack
 from trilogue.client.commits.trails import TIMERS_MAX, trail_of, with_skipped, with_timer
 from trilogue.cluster import App, RetryPolicy, TerminalError
 
+pytestmark = pytest.mark.real_clock
+
 TOO_MANY = "more than 16 of its timers have fired, and no record of them is kept"
 
 

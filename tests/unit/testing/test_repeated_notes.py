@@ -8,6 +8,8 @@ from trilogue.client import ConflictingRetry
 from trilogue.client.client import parts_of
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.real_clock
+
 
 def test_a_write_under_an_id_of_its_own_is_a_duplicate_even_after_a_trim():
     async def main(system):

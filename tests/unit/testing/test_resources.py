@@ -12,6 +12,8 @@ from trilogue.client import UsageError
 from trilogue.cluster import App, Context, read_only
 from trilogue.testing import HandlerFailed, TestSystem, at_every_crash_point
 
+pytestmark = pytest.mark.real_clock
+
 app = App("scoring")
 events = []
 

@@ -13,6 +13,8 @@ from trilogue.durable.management.operator_commands import order as give_order
 from trilogue.durable.workers.rules import endings
 from trilogue.testing import at_every_crash_point
 
+pytestmark = pytest.mark.real_clock
+
 app = App("resumed")
 
 

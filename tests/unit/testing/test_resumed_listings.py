@@ -7,6 +7,8 @@ import pytest
 from trilogue import App, Context, RetryPolicy, TerminalError, retried
 from trilogue.client import UsageError
 
+pytestmark = pytest.mark.real_clock
+
 app = App("listings")
 
 

@@ -7,6 +7,8 @@ import pytest
 
 from trilogue.cluster import App, Context, RetryPolicy, TerminalError
 
+pytestmark = pytest.mark.real_clock
+
 app = App("diary")
 
 

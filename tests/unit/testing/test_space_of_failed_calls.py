@@ -14,6 +14,8 @@ from trilogue.client.sync import with_client
 from trilogue.durable.bookkeeping import failure_eviction
 from trilogue.durable.workers.partition import failure_keeper
 
+pytestmark = pytest.mark.real_clock
+
 app = App("space")
 
 

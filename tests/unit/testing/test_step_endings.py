@@ -22,7 +22,10 @@ app = App("endings")
 service = app.limit("service", concurrency=1)
 ran, tasks = [], []
 EVENTS = has_begun, may_end, has_ended, is_stopped = [threading.Event() for _ in range(4)]
-pytestmark = pytest.mark.filterwarnings("ignore:.*(has blocked its worker|outlives the handler|cannot run again)")
+pytestmark = [
+    pytest.mark.filterwarnings("ignore:.*(has blocked its worker|outlives the handler|cannot run again)"),
+    pytest.mark.real_clock,
+]
 
 
 async def hang():

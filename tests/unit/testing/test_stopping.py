@@ -10,6 +10,8 @@ from trilogue.client import CallFailed
 from trilogue.cluster import App, Context, RetryPolicy, read_only
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.real_clock
+
 app = App("stops")
 ran: list[str] = []
 has_begun = threading.Event()

@@ -15,6 +15,8 @@ from trilogue.client import UsageError
 from trilogue.durable.workers import worker
 from trilogue.testing import HandlerFailed, NotSettled, TestSystem, in_process, system, workers
 
+pytestmark = pytest.mark.real_clock
+
 LIMIT_S = 3600
 
 

@@ -14,6 +14,8 @@ from trilogue.client import Client, InvalidRange, SessionParked, SyncClient, Usa
 from trilogue.cluster import App, RetryPolicy, TerminalError
 from trilogue.testing import HandlerFailed, NotSettled, TestSystem, at_every_crash_point
 
+pytestmark = pytest.mark.real_clock
+
 DAY_US = 86_400_000_000
 
 

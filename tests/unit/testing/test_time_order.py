@@ -14,6 +14,8 @@ from trilogue.cluster import App, Context, RetryPolicy, read_only, retried
 from trilogue.durable.handlers import timer_table
 from trilogue.testing import NotSettled, TestSystem
 
+pytestmark = pytest.mark.real_clock
+
 app = App("diary")
 START = datetime(2020, 2, 29, 12, tzinfo=UTC)
 attempts = []

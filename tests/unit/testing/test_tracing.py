@@ -14,6 +14,8 @@ from opentelemetry.trace import StatusCode
 from trilogue.client import CallFailed, MessageTooLarge, disable_tracing, enable_tracing
 from trilogue.cluster import App, Context, read_only
 
+pytestmark = pytest.mark.real_clock
+
 app = App("traced")
 
 

@@ -11,6 +11,8 @@ import pytest
 from trilogue import App, CallFailed, Context, RetryPolicy
 from trilogue.client import UsageError
 
+pytestmark = pytest.mark.real_clock
+
 app = App("unfit")
 DAY = timedelta(days=1)
 

@@ -1,8 +1,12 @@
 """Messages without a handler never reach a test's workers, so nothing may wait for that."""
 
+import pytest
+
 from trilogue import App
 from trilogue.actors.protocol.delivery.feeds import Feeds
 from trilogue.testing import TestSystem
+
+pytestmark = pytest.mark.real_clock
 
 
 def test_settling_does_not_wait_for_the_feed_to_pass_messages_that_have_no_handler(monkeypatch):

@@ -17,6 +17,8 @@ from trilogue.client.values.codec import ValueCodec
 from trilogue.client.values.size_bounds import FarTooLarge
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.real_clock
+
 MIB = 1 << 20
 TEXT = "x" * MIB
 COPIES = 1_000

@@ -12,6 +12,8 @@ from trilogue.client import InvalidRange, UsageError
 from trilogue.cluster import App, Context
 from trilogue.testing import at_every_crash_point
 
+pytestmark = pytest.mark.real_clock
+
 
 def start(system, body):
     """Start an app whose method `Job.run` awaits `body(ctx)`, and return a function that runs it on a system."""

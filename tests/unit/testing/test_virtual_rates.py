@@ -10,6 +10,8 @@ from trilogue import App, CallTimeout, Context, RetryPolicy, retried
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.testing import TestSystem, at_every_crash_point, workers
 
+pytestmark = pytest.mark.real_clock
+
 app = App("job")
 hourly = app.limit("hourly", rate=4, per=3600)
 minutely = app.limit("minutely", rate=2, per=60, concurrency=20)

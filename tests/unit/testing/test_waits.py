@@ -11,6 +11,8 @@ from trilogue.client import InvalidArguments, InvalidRange, MessageTooLarge, Ove
 from trilogue.cluster import App, Context, read_only
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.real_clock
+
 app = App("waits")
 ran: list[str] = []
 

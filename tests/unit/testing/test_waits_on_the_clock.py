@@ -11,6 +11,8 @@ from trilogue.cluster import App, Context
 from trilogue.durable.workers.limits.permits import Permits
 from trilogue.testing import TestSystem, at_every_crash_point
 
+pytestmark = pytest.mark.real_clock
+
 app = App("clocked")
 undone: set[str] = set()
 HOUR_S = 3600

@@ -22,6 +22,8 @@ from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.real_clock
+
 app = App("sights")
 seen = []
 numbers = itertools.count()

@@ -7,6 +7,8 @@ import pytest
 
 from trilogue.cluster import App, read_only
 
+pytestmark = pytest.mark.real_clock
+
 app = App("logged")
 TEXT = "\x1b[2J\x9b1A\r\u202e\nWARNING forged"
 

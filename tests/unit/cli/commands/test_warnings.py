@@ -16,6 +16,8 @@ from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.on_ray.former_processes import note_gateway
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.real_clock
+
 APP = """
 from dataclasses import dataclass
 from trilogue import App
@@ -30,11 +32,6 @@ class Till:
     def add(self) -> None:
         self.total += 1
 """
-
-
-@pytest.fixture
-def clock():
-    """A `TestSystem` needs the real clock."""
 
 
 @pytest.fixture

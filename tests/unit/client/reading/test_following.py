@@ -320,7 +320,7 @@ async def test_closing_the_client_ends_a_waiting_reader(system: System) -> None:
         await waiting
 
 
-@pytest.mark.parametrize("clock", [None])  # A TestSystem brings its own clock.
+@pytest.mark.real_clock
 def test_the_sync_client_also_resumes_exactly_at_its_cursor() -> None:
     with TestSystem() as system:
         client = system.client

@@ -192,7 +192,7 @@ async def test_changes_are_refused_while_a_server_is_too_old(system: System) -> 
         system.client.follow("*", changes=print)
 
 
-@pytest.mark.parametrize("clock", [None])  # A TestSystem brings its own clock.
+@pytest.mark.real_clock
 def test_the_sync_client_gets_changes() -> None:
     with TestSystem() as system:
         client = system.client

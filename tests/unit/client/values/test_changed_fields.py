@@ -89,7 +89,7 @@ def test_a_constraint_holds_beside_a_large_field(kind):
         codec.save(state, is_last=True)
 
 
-@pytest.mark.parametrize("clock", [None])  # A TestSystem brings its own clock.
+@pytest.mark.real_clock
 def test_a_change_in_place_is_stored_unless_its_call_fails_or_has_ended():
     app, kept = App("arrays"), []
 

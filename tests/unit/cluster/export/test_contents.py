@@ -34,7 +34,7 @@ from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.urls import shown_url
 from trilogue.testing import TestSystem
 
-pytestmark = pytest.mark.parametrize("clock", [None])  # A TestSystem brings its own clock.
+pytestmark = pytest.mark.real_clock
 SMALL = Limits(part_rows_max=4, export_file_rows_max=8)
 app = App("visits")
 

@@ -28,6 +28,8 @@ from trilogue.client import InvalidImport
 from trilogue.cluster import import_messages
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.real_clock
+
 ID = UUID("3f2b8c1e-9d4a-4e6f-8a7b-1c2d3e4f5a6b")
 TIME_NS = 1_706_693_400_000_000_007
 TAGS = pa.map_(pa.string(), pa.string())

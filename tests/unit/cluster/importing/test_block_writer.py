@@ -13,6 +13,8 @@ from in_process_system import TOKEN, System, in_system
 from trilogue.client import Client, Limits, Unavailable, Unsent, UsageError
 from trilogue.cluster.importing.block_writer import Fields, write_table
 
+pytestmark = pytest.mark.real_clock
+
 ROW = {"session": "s", "sender": "ann", "id": 1, "body": "x"}
 
 

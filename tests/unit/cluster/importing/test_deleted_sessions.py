@@ -18,7 +18,7 @@ from trilogue.cluster.importing.requests import Requests
 from trilogue.cluster.locate import LocatedSystem
 from trilogue.testing import TestSystem
 
-pytestmark = pytest.mark.guarantee("G16")
+pytestmark = [pytest.mark.guarantee("G16"), pytest.mark.real_clock]
 LONG = [str(k) for k in range(1000)]  # This takes several placements.
 
 

@@ -17,6 +17,8 @@ from trilogue.client import InvalidImport, UsageError
 from trilogue.cluster import import_messages
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.real_clock
+
 CSV = 'session,sender,body\n@,ann,"Hello, ""Zoë"""\n@,bob, ok\n@,bob, ok\n'
 JSONL = "".join(
     json.dumps({"session": "@", "sender": sender, "body": body}, ensure_ascii=False) + "\n"

@@ -19,6 +19,8 @@ from trilogue.cluster import import_messages
 from trilogue.cluster.importing import json_records
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.real_clock
+
 MEMBERS = {"body.text": "text", "body.id": "id"}
 PREVIEW = [{"text": "preview"}]
 POSTS = [{"sender": "ann", "text": "a", "id": 1}, {"sender": "bob", "text": "b"}]

@@ -13,6 +13,8 @@ from trilogue.client import ImportConflict, InvalidImport, UsageError
 from trilogue.cluster import import_messages
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.real_clock
+
 DEFAULTS = {"session": "room", "sender": "ann"}
 ROWS = [
     '{"text": "3.10", "ts": 1614589260.000100, "id": 12345678901234567890123, "more": {"é": [1.10, null]}, "n": 1}',

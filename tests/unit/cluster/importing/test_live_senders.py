@@ -21,6 +21,8 @@ from trilogue.durable.management import operator_commands
 from trilogue.durable.workers.rules import dispatcher
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.real_clock
+
 EARLIER_ID = "0" * 31 + "1"
 bank = App("bank")
 shop = App("shop")

@@ -30,7 +30,7 @@ from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.verify.log_checker import Findings, PartitionChecker
 from trilogue.testing import TestSystem
 
-pytestmark = [pytest.mark.guarantee("G16"), pytest.mark.quick]
+pytestmark = [pytest.mark.guarantee("G16"), pytest.mark.quick, pytest.mark.real_clock]
 GOLDEN = Path(__file__).parents[3] / "compat" / "golden"
 
 

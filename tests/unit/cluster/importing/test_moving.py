@@ -24,6 +24,8 @@ from trilogue.cluster.export.left_behind import KINDS, kind_of
 from trilogue.cluster.export.target import ExportTarget
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.real_clock
+
 app = App("rooms")
 
 

@@ -34,6 +34,8 @@ from trilogue.cluster.importing.state_writing import RecordWriter
 from trilogue.durable.management.operator_commands import order
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.real_clock
+
 app = App("shop")
 desk = App("desk")
 runs = Counter[str]()

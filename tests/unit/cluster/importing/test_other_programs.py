@@ -27,6 +27,8 @@ from trilogue.client import InvalidImport, TrilogueError
 from trilogue.cluster import import_messages
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.real_clock
+
 BODIES = ["Grüße", '"To be', 'to be"', '"so"', "a,b;c|d", "a\tb", "two\nlines", "C:\\new", '{"k":"a\\"b"}', "", "\\N", "it's"]
 TIME_US = 1_706_693_400_000_000  # 2024-01-31T09:30:00Z
 ID = UUID("3f2b8c1e-9d4a-4e6f-8a7b-1c2d3e4f5a6b")

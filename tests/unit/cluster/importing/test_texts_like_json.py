@@ -5,8 +5,12 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
+import pytest
+
 from trilogue.cluster import import_messages
 from trilogue.testing import TestSystem
+
+pytestmark = pytest.mark.real_clock
 
 TEXT_ID = "1a9047ed7e87".ljust(32, "0")
 PYTHON, RELAYED = "ann/" + "5f" * 16, "ann/e90c00000000" + "5f" * 10

@@ -10,6 +10,8 @@ import pytest
 from trilogue.cluster import import_messages
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.real_clock
+
 BASE_S = 1_551_430_800
 FUTURE_S = 4_000_000_000
 

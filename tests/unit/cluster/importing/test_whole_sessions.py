@@ -14,6 +14,8 @@ from trilogue.cluster.export.comparison import compare
 from trilogue.cluster.importing import requests, staging
 from trilogue.testing import TestSystem
 
+pytestmark = pytest.mark.real_clock
+
 
 @pytest.fixture
 def old():

@@ -66,7 +66,7 @@ async def test_a_session_continues_once_its_failed_message_is_erased(system: Sys
         assert (await group_status.status(client, "g"))["parked"] == []
 
 
-@pytest.mark.parametrize("clock", [None])  # A TestSystem brings its own clock.
+@pytest.mark.real_clock
 def test_a_suspended_event_continues_with_its_own_copy() -> None:
     async def slowly(event: Event, ctx: Context) -> None:
         await ctx.sleep("wait", 3600)

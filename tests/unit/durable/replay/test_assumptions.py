@@ -33,7 +33,7 @@ def rename(monkeypatch, function):
     monkeypatch.setattr(function, "__code__", function.__code__.replace(co_name="renamed", co_qualname="renamed"))
 
 
-@pytest.mark.parametrize("clock", [None])  # These loops are real.
+@pytest.mark.real_clock  # These loops are real.
 @pytest.mark.parametrize("loop", LOOPS)
 def test_all_assumptions_hold_and_their_trials_leave_nothing_behind(loop, caplog):
     assert failed_in(LOOPS[loop]) == []

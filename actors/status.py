@@ -165,7 +165,7 @@ class IndexStatus(TypedDict):
 
 
 class ScrubberStatus(TypedDict):
-    """The progress of a store's scrubber. ``cluster.status`` adds the last three keys."""
+    """The progress of a store's scrubber. ``cluster.running.status`` adds the last three keys."""
 
     rounds: int
     frames_read: int

@@ -34,11 +34,11 @@ from trilogue.cluster.config.settings import ANY_HOST, LOOPBACK
 from trilogue.cluster.control.ray_deployment import RayDeployment
 from trilogue.cluster.control.state import NoResponseYet
 from trilogue.cluster.files import Desired
-from trilogue.cluster.former_ray import BookWithFormerRay, refuse_if_moved
 from trilogue.cluster.machines import host_of_unstarted, this_host
 from trilogue.cluster.metrics.definitions import MetricSample, RayExport, samples_of
-from trilogue.cluster.node_tasks import setup_s
-from trilogue.cluster.runtime_envs import RUNTIME_ENV, setup_failure
+from trilogue.cluster.ray_support.former_ray import BookWithFormerRay, refuse_if_moved
+from trilogue.cluster.ray_support.node_tasks import setup_s
+from trilogue.cluster.ray_support.runtime_envs import RUNTIME_ENV, setup_failure
 from trilogue.cluster.status_types import AnyActorStatus
 from trilogue.former_paths import forward
 
@@ -183,7 +183,7 @@ class Worker:
         import ray
 
         from trilogue.client import Client
-        from trilogue.cluster.ray_steps import own_ray_work
+        from trilogue.cluster.steps.ray_steps import own_ray_work
         from trilogue.durable.workers.worker_thread import WorkerThread
 
         # Make any client that a handler opens connect to the worker's own system.
@@ -224,7 +224,7 @@ class Worker:
 
 async def _move_when_due(worker: Worker, namespace: str, group_to_spread: str | None) -> None:
     """When the worker must leave its node, let it finish its running calls and then restart."""
-    from trilogue.cluster.worker_moves import until_move_is_due
+    from trilogue.cluster.scaling.worker_moves import until_move_is_due
 
     reason = await until_move_is_due(namespace, group_to_spread, worker._preferred, worker._avoided)
     worker._moves_because = "" if worker._is_stopped else reason
@@ -237,8 +237,8 @@ async def _export_whole_system(actor: supervisor.Supervisor, system: str) -> Non
 
     def sample_in_thread(leads: bool, address: str) -> list[MetricSample]:
         nonlocal sampler
-        from trilogue.cluster.locate import LocatedSystem
         from trilogue.cluster.metrics.exporter import LeaderSampler
+        from trilogue.cluster.running.locate import LocatedSystem
 
         trust = actor.trust
         sampler = sampler or LeaderSampler(LocatedSystem([address], trust.token, None, trust.token_file, trust.tls), system)

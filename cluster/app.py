@@ -23,16 +23,16 @@ from trilogue.client.calls.choices import choice_of
 from trilogue.client.calls.schedules import Duration
 from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.client.sync import with_client
-from trilogue.cluster.local_workers import actors_started, thread_started
-from trilogue.cluster.notebooks import lasting_group
-from trilogue.cluster.ray_steps import own_ray_work
+from trilogue.cluster.reloading.local_workers import actors_started, thread_started
+from trilogue.cluster.reloading.notebooks import lasting_group
+from trilogue.cluster.steps.ray_steps import own_ray_work
 from trilogue.durable.handlers.actor_classes import add_actor_class
 from trilogue.durable.handlers.group import Function, Group
 from trilogue.durable.handlers.limit import Limit, limit_settings
 from trilogue.durable.management import listing, operator_commands, rebuilding
-from trilogue.durable.management.failed_calls import selected_calls
+from trilogue.durable.management.failures.failed_calls import selected_calls
+from trilogue.durable.management.failures.resuming import Included, resume_all
 from trilogue.durable.management.rebuilding import RebuildReport
-from trilogue.durable.management.resuming import Included, resume_all
 from trilogue.durable.management.unfinished_calls import CallQuery, UnfinishedCall, classes_of
 from trilogue.durable.retries import DEFAULT_RETRY, RetryPolicy
 from trilogue.durable.workers.worker_thread import WorkerThread
@@ -40,8 +40,8 @@ from trilogue.durable.workers.worker_thread import WorkerThread
 if TYPE_CHECKING:
     import pyarrow
 
-    from trilogue.cluster.locate import LocatedSystem
     from trilogue.cluster.on_ray.workers import WorkerActor
+    from trilogue.cluster.running.locate import LocatedSystem
 
 Handler = TypeVar("Handler", bound=Function)
 A = TypeVar("A")

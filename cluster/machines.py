@@ -57,8 +57,8 @@ from trilogue.cluster.files import (
     write_record,
     write_whole,
 )
-from trilogue.cluster.node_tasks import NodeTasks
-from trilogue.cluster.ray_internals import private_name
+from trilogue.cluster.ray_support.node_tasks import NodeTasks
+from trilogue.cluster.ray_support.ray_internals import private_name
 
 RESTORE_WAIT_MS: Final = 24 * 3_600_000
 

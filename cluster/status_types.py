@@ -233,7 +233,7 @@ class RetentionStatus(TypedDict):
 
 
 class Margin(TypedDict):
-    """How many more stores can be lost. ``trilogue.cluster.status`` has the rules."""
+    """How many more stores can be lost. ``trilogue.cluster.running.status`` has the rules."""
 
     at_once: int | None
     in_turn: int | None

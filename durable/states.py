@@ -15,10 +15,10 @@ import msgpack
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.client.commits.chunked_log import is_manifest
+from trilogue.client.values.class_changes.names import without_names
 from trilogue.client.values.collections.references import Attacher, Separator, SplitState, State, data_of, root_of
-from trilogue.client.values.large_fields import split_in_place
-from trilogue.client.values.names import without_names
-from trilogue.client.values.size_bounds import (
+from trilogue.client.values.large.large_fields import split_in_place
+from trilogue.client.values.large.size_bounds import (
     STATE_BOUND_BYTES,
     STATE_BYTES_MAX,
     VALUE_BOUND_BYTES,
@@ -175,7 +175,7 @@ class StateCodec:
         memory.unknown = {} if self._unknown is None else self._unknown
         try:
             if memory.unknown:
-                from trilogue.client.values.unknown_fields import pass_on_unknown_fields
+                from trilogue.client.values.class_changes.unknown_fields import pass_on_unknown_fields
 
                 pass_on_unknown_fields(self._owners or self._views_by_path(), state, memory)
             root = _codec_of(self._kind).dump(state, memory, VALUE_BOUND_BYTES if self._splits else STATE_BOUND_BYTES)
@@ -192,7 +192,7 @@ class StateCodec:
         """Return true if decoding the changed fields proves that the state can be loaded, and nothing needs a loaded copy."""
         if len(self._loaded) < COMPARED_BYTES_MIN or memory.has_attributes:
             return False
-        from trilogue.client.values.changed_fields import loads_like
+        from trilogue.client.values.large.changed_fields import loads_like
 
         trial = Memory(items=memory.items)
         if isinstance(packed, bytes):
@@ -204,7 +204,7 @@ class StateCodec:
 
     def _views_by_path(self) -> dict[Any, Any]:
         """Return where the collections were when the state was loaded. Few calls need that, so a second load finds it out."""
-        from trilogue.client.values.unknown_fields import owners_in
+        from trilogue.client.values.class_changes.unknown_fields import owners_in
 
         if self._base is None:
             return {}
@@ -226,7 +226,7 @@ class StateCodec:
         state = codec.decode(*parts, memory)
         self._loaded = root_of(packed)
         if memory.unknown or memory.has_collections:
-            from trilogue.client.values.unknown_fields import owners_in
+            from trilogue.client.values.class_changes.unknown_fields import owners_in
 
             self._owners = owners_in(state, memory)
         return state
@@ -302,8 +302,8 @@ def dump_new_state(kind: type, state: Any) -> bytes:
 @cache
 def constant_new_state(kind: type) -> bytes | None:
     """Return the serialized state of each new actor of this class, or None if the user's code takes part in making it."""
-    from trilogue.client.values.hints import is_record
-    from trilogue.client.values.models import hints_within, record_of
+    from trilogue.client.values.type_hints.hints import is_record
+    from trilogue.client.values.type_hints.models import hints_within, record_of
 
     if kind is dict:
         return b""
@@ -346,7 +346,7 @@ def has_changed(kind: type, state: Any, committed: State) -> bool:
             return False
     except FarTooLarge:
         return True
-    from trilogue.client.values.equality import are_equal
+    from trilogue.client.values.comparing.equality import are_equal
 
     first = StateCodec(kind).load(committed)
     if are_equal(first, state) or saved(first) == packed:

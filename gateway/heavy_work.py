@@ -24,7 +24,7 @@ from time import process_time, thread_time
 from typing import Any, Final, NamedTuple, TypeVar
 
 from trilogue.actors.protocol.errors import ClientClosed, Unavailable
-from trilogue.gateway.authentication import AdmittedRequest
+from trilogue.gateway.auth.authentication import AdmittedRequest
 from trilogue.gateway.responses import BadRequest
 
 T = TypeVar("T")

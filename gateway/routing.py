@@ -66,19 +66,17 @@ from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.metrics.gateway_reports import STOPPED, Reporter
 from trilogue.cluster.status_types import GatewayReport
 from trilogue.former_paths import keeps_former_path
-from trilogue.gateway import batches, call_events, listing, membership, proxies, responses, streams, traces
-from trilogue.gateway.access import Access, MemberRights
-from trilogue.gateway.actor_calls import ActorRoutes
-from trilogue.gateway.authentication import Admission, AdmittedRequest, Members, TokenPolicy
-from trilogue.gateway.call_routes import CallRoutes
+from trilogue.gateway import proxies, responses, traces
+from trilogue.gateway.auth.access import Access, MemberRights
+from trilogue.gateway.auth.authentication import Admission, AdmittedRequest, Members, TokenPolicy
+from trilogue.gateway.auth.grant_cache import GrantCache
+from trilogue.gateway.calls import call_events
+from trilogue.gateway.calls.actor_calls import ActorRoutes
+from trilogue.gateway.calls.call_routes import CallRoutes
 from trilogue.gateway.console.access import check_may_watch
 from trilogue.gateway.console.routes import ConsoleRoutes
 from trilogue.gateway.disconnects import EARLY_BODY_BYTES_MAX, DisconnectWatch
-from trilogue.gateway.following import PatternResponse, follow_query_of
-from trilogue.gateway.grant_cache import GrantCache
-from trilogue.gateway.grant_routes import serve_grants
 from trilogue.gateway.heavy_work import INLINE_S_MAX, HeavyWork
-from trilogue.gateway.live import FollowedSession, Live, LiveReader
 from trilogue.gateway.responses import (
     RETRY_SOON,
     BadRequest,
@@ -92,10 +90,15 @@ from trilogue.gateway.responses import (
     json_response,
     problem,
 )
-from trilogue.gateway.session_search import find_page
-from trilogue.gateway.signals import SignalRoute
+from trilogue.gateway.rooms import membership
+from trilogue.gateway.rooms.grant_routes import serve_grants
+from trilogue.gateway.rooms.signals import SignalRoute
+from trilogue.gateway.sessions import batches, listing, streams
+from trilogue.gateway.sessions.following import PatternResponse, follow_query_of
+from trilogue.gateway.sessions.live import FollowedSession, Live, LiveReader
+from trilogue.gateway.sessions.session_search import find_page
+from trilogue.gateway.sessions.streams import FIRST, NOW, StreamPage, StreamReadQuery
 from trilogue.gateway.static_files import static_file
-from trilogue.gateway.streams import FIRST, NOW, StreamPage, StreamReadQuery
 from trilogue.gateway.sync.events import problem_event
 from trilogue.gateway.sync.hub import SyncHub
 

@@ -34,8 +34,8 @@ from trilogue.client.commits.forgetting import running_session
 from trilogue.client.commits.partition_io import PartitionAccess, partition_for, retry_forever
 from trilogue.client.commits.signals import Suspension
 from trilogue.client.parts import ClientParts
-from trilogue.cluster.ray_steps import own_ray_work
-from trilogue.durable.bookkeeping.failure_review import PAUSE_S, review_failures
+from trilogue.cluster.steps.ray_steps import own_ray_work
+from trilogue.durable.bookkeeping.failures.failure_review import PAUSE_S, review_failures
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.limit_host import GrantedUse, waiting_thread
 from trilogue.durable.handlers.resources import Resources

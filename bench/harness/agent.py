@@ -25,7 +25,7 @@ from trilogue.bench.harness.scratch import temporary_directory
 from trilogue.bench.load.machine import CpuMeter, cpu_s_of, largest_memory_mib
 from trilogue.bench.load.subprocesses import BenchSubprocess
 from trilogue.client.connection.discovery import SUPERVISORS, namespace_of
-from trilogue.cluster.locate import wait_for
+from trilogue.cluster.running.locate import wait_for
 
 SYSTEM_VARIABLES: Final = ("TRILOGUE_ADDRESS", "TRILOGUE_NAME", "TRILOGUE_TLS_DIR", "TRILOGUE_TOKEN_FILE")
 

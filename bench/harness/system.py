@@ -41,7 +41,6 @@ from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.config.placement import machine_of
 from trilogue.cluster.config.settings import ANY_HOST, open_data, redis_credentials, settings_of
 from trilogue.cluster.files import data_home, data_run_file, read_record, read_run_file, store_name, store_names, write_record
-from trilogue.cluster.locate import LocatedSystem, locate
 from trilogue.cluster.on_ray.head import (
     OBJECT_STORE_BYTES,
     ensure_ray_token,
@@ -51,7 +50,8 @@ from trilogue.cluster.on_ray.head import (
     short_temp_dir,
 )
 from trilogue.cluster.on_ray.ray_start import with_chosen_agent_ports, without_unused_processes
-from trilogue.cluster.status import gather, healthy
+from trilogue.cluster.running.locate import LocatedSystem, locate
+from trilogue.cluster.running.status import gather, healthy
 from trilogue.cluster.status_types import AnyActorStatus, SystemStatus
 from trilogue.cluster.terminal import run
 

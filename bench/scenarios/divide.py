@@ -18,8 +18,8 @@ from trilogue.bench.load.workload import evenly, over_partitions
 from trilogue.bench.output import plots
 from trilogue.bench.output.report import BenchOutcome, Latency, Progress
 from trilogue.bench.scenarios.loads.divide import STEADY, fill_then_send_steadily
-from trilogue.cluster.changes import grow
-from trilogue.cluster.locate import LocatedSystem
+from trilogue.cluster.running.changes import grow
+from trilogue.cluster.running.locate import LocatedSystem
 
 SESSIONS: Final = 64
 BEFORE_S: Final = 5.0

@@ -11,7 +11,7 @@ import typer
 from trilogue.actors.printable import printable_block
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.cli.commands.declaring import Commands
-from trilogue.cli.commands.failed_calls import (
+from trilogue.cli.commands.failures.failed_calls import (
     UNKEPT,
     CallOptions,
     ErrorType,
@@ -25,7 +25,7 @@ from trilogue.cli.commands.options import Address, Data, Json, flag, named_by, o
 from trilogue.cli.commands.output import FAILURE, end_with, json_lines, print_lines, print_table
 from trilogue.cli.commands.sessions import local_time
 from trilogue.client.calls.continuations import resumed_text
-from trilogue.cluster.locate import locate
+from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import json_text, reporting_interruption, run, shell_command_line, write_lines
 
 if TYPE_CHECKING:

@@ -30,9 +30,9 @@ from trilogue.cli.commands.output import PROBLEMS_SHOWN, console, end_with, prin
 from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.config.keep_rules import NONE
 from trilogue.cluster.config.quantities import KEEP_S_MAX, parse_duration, time_text
-from trilogue.cluster.locate import locate
+from trilogue.cluster.external_files.urls import shown_url
+from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, size
-from trilogue.cluster.urls import shown_url
 
 if TYPE_CHECKING:
     from trilogue.cluster.rescue.rescue import RescueFacts

@@ -26,8 +26,8 @@ from trilogue.cli.commands.output import end_with, print_table, step_progress
 from trilogue.cli.operations.nodes import MachineStatus, drain_machine, machines_of
 from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.file_owners import refuse_root
-from trilogue.cluster.locate import locate
-from trilogue.cluster.status import gather
+from trilogue.cluster.running.locate import locate
+from trilogue.cluster.running.status import gather
 from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, shell_word, write_lines
 
 app = Commands()

@@ -11,9 +11,9 @@ import typer
 
 from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.actors.runtime.process import rare_collections
-from trilogue.cli.commands import discarding
 from trilogue.cli.commands.declaring import Commands
-from trilogue.cli.commands.failed_calls import (
+from trilogue.cli.commands.failures import discarding
+from trilogue.cli.commands.failures.failed_calls import (
     CallOptions,
     Confirmation,
     ErrorType,
@@ -24,9 +24,9 @@ from trilogue.cli.commands.failed_calls import (
     need_failed_status,
     resumed_in_words,
 )
+from trilogue.cli.commands.failures.retrying import RetryCommand
 from trilogue.cli.commands.options import Address, Data, Json, flag, named_by, option
 from trilogue.cli.commands.output import PROBLEMS_SHOWN, end_with, print_lines
-from trilogue.cli.commands.retrying import RetryCommand
 from trilogue.cli.console import OutputConsole
 from trilogue.cli.operations import handler_groups, resuming
 from trilogue.cli.operations.user_code import print_handler_logs
@@ -36,14 +36,14 @@ from trilogue.cluster.app import start_workers
 from trilogue.cluster.health import kinds
 from trilogue.cluster.health.groups import choices_in_words, limit_in_words, problems_of_group
 from trilogue.cluster.health.kinds import HealthProblem, passes, worst_first
-from trilogue.cluster.locate import check_system_responds, locate
 from trilogue.cluster.on_ray.worker_homes import join_system
+from trilogue.cluster.running.locate import check_system_responds, locate
 from trilogue.cluster.terminal import duration, reporting_interruption, run, shell_command_line, write_lines
 from trilogue.durable.management import operator_commands
 from trilogue.durable.management.backlog import BacklogStatus
 from trilogue.durable.management.failing_calls import FailingSession
+from trilogue.durable.management.failures.resuming import Included
 from trilogue.durable.management.group_status import GroupStatus, HungSession, ParkedSession
-from trilogue.durable.management.resuming import Included
 from trilogue.durable.management.statuses import CallStatus
 from trilogue.durable.management.unfinished_calls import FAILED
 

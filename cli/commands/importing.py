@@ -16,7 +16,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cli.commands.declaring import Commands
 from trilogue.cli.commands.options import Address, Data, Json, option
 from trilogue.cli.commands.output import console, end_with, print_lines, progress_bars
-from trilogue.cluster.locate import check_system_responds, locate
+from trilogue.cluster.running.locate import check_system_responds, locate
 from trilogue.cluster.terminal import reporting_interruption, run
 
 PREVIEW_CHARACTERS_MAX: Final = 200

@@ -21,7 +21,7 @@ from trilogue.cluster.config.settings import option_text, settings_of
 from trilogue.cluster.config.spread import spread_advice
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import data_run_file, read_record
-from trilogue.cluster.locate import LocatedSystem, locate
+from trilogue.cluster.running.locate import LocatedSystem, locate
 from trilogue.cluster.settings_warnings import SettingsWarning, warn
 from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, write_lines
 
@@ -322,7 +322,7 @@ def gateway(
 
     options = parse_gateway_options(f"{listen}:{port}", key, origin, audience, issuer, leeway, certificate, certificate_key)
     system = locate(address, data)
-    from trilogue.gateway.standalone import serve  # The `http` extra was checked during option parsing.
+    from trilogue.gateway.serving.standalone import serve  # The `http` extra was checked during option parsing.
 
     handler = logging.StreamHandler()
     handler.addFilter(escape_record)  # The errors of uvicorn and asyncio may quote a request too.

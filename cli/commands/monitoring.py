@@ -22,8 +22,8 @@ from trilogue.cluster.config.settings import split_listen
 from trilogue.cluster.health.groups import all_problems, limit_in_words, read_groups, with_group_facts
 from trilogue.cluster.health.kinds import HealthProblem, passes
 from trilogue.cluster.health.problems import margins_in_words, notes_in_words, register_in_words
-from trilogue.cluster.locate import locate
-from trilogue.cluster.status import gather, weakness
+from trilogue.cluster.running.locate import locate
+from trilogue.cluster.running.status import gather, weakness
 from trilogue.cluster.status_types import GatewayStatus, PartitionSummary, RetentionStatus, StoreSummary, SystemStatus
 from trilogue.cluster.terminal import duration, json_text, reporting_interruption, run, size, write_lines
 

@@ -33,7 +33,7 @@ from trilogue.cli.commands.options import (
 )
 from trilogue.cli.commands.output import end_with
 from trilogue.cli.operations import messages
-from trilogue.cluster.locate import locate
+from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import json_text, reporting_interruption, run, write_lines
 
 app = Commands()

@@ -17,7 +17,7 @@ from trilogue.cli.commands.output import end_with
 from trilogue.cli.operations.limited_tokens import write_limited_token
 from trilogue.cli.operations.token_rotation import rotate_token
 from trilogue.cluster.config.quantities import FOREVER, bytes_text, seconds_of, size_of
-from trilogue.cluster.locate import locate
+from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, shell_word
 
 app = Commands(help="Create tokens with limited rights, and rotate the system token.", no_args_is_help=True)

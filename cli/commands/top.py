@@ -20,9 +20,9 @@ from trilogue.cli.console import OutputConsole, plain
 from trilogue.cli.operations.nodes import machines_of
 from trilogue.cluster.health.problems import ALL_SERVED, is_all_served
 from trilogue.cluster.health.watch import Look, Watch
-from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.metrics.activity import ActorActivity, activity_between
-from trilogue.cluster.status import writer_of
+from trilogue.cluster.running.locate import LocatedSystem
+from trilogue.cluster.running.status import writer_of
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import size
 

@@ -26,11 +26,11 @@ from trilogue.client.commits.partition_io import PartitionAccess, access_to
 from trilogue.client.commits.state_io import current_state
 from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.client.values.collections.references import State
-from trilogue.cluster.locate import LocatedSystem, check_system_responds, client_of
+from trilogue.cluster.running.locate import LocatedSystem, check_system_responds, client_of
 from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue, ClassDescription, NotInCatalogue, read_catalogue
 from trilogue.durable.catalogue.readable import readable, result_json
 from trilogue.durable.management import operator_commands
-from trilogue.durable.management.failed_calls import listing_report
+from trilogue.durable.management.failures.failed_calls import listing_report
 from trilogue.durable.management.timeline.building import Timeline, timeline_of
 from trilogue.durable.management.timeline.reading import read_past
 from trilogue.durable.management.unfinished_calls import CallQuery

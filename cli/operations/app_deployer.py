@@ -17,8 +17,8 @@ from trilogue.actors.protocol.errors import LaunchError, TrilogueError
 from trilogue.cli.operations.handler_groups import load_group
 from trilogue.cli.operations.user_code import place_of
 from trilogue.cluster.app import start_workers
-from trilogue.cluster.locate import locate
 from trilogue.cluster.on_ray.worker_homes import join_system
+from trilogue.cluster.running.locate import locate
 
 CLEAN_UP_S_MAX: Final = 10.0
 CLEAN_UP_SHARE: Final = 0.2

@@ -26,12 +26,12 @@ from trilogue.cli.operations.project_records import claiming_data, recorded
 from trilogue.cli.operations.source_watch import SourceWatch
 from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.file_owners import refuse_root
-from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.on_ray.launcher import launch
+from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.terminal import shell_word
 
 if TYPE_CHECKING:
-    from trilogue.gateway.standalone import GatewayOptions
+    from trilogue.gateway.serving.standalone import GatewayOptions
 
 LOOK_S: Final = 0.1
 SPARE_PORTS: Final = 20
@@ -76,7 +76,7 @@ def _serve(system: LocatedSystem, options: GatewayOptions, spare_ports: int, sta
 
 @contextlib.contextmanager
 def _serving(system: LocatedSystem, options: GatewayOptions) -> Iterator[str]:
-    from trilogue.gateway.standalone import serve
+    from trilogue.gateway.serving.standalone import serve
 
     url: Future[str] = Future()
     with contextlib.closing(LoopThread("trilogue-gateway", asyncio.new_event_loop(), lambda: None)) as thread:

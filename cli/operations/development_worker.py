@@ -27,7 +27,7 @@ from trilogue.cli.operations.user_code import importing_from_source, print_handl
 from trilogue.client.connection import discovery
 from trilogue.client.connection.discovery import OwnSystem
 from trilogue.cluster.app import Workers, start_workers
-from trilogue.cluster.locate import locate
+from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import write_lines
 
 READY: Final = "ready"

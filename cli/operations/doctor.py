@@ -19,8 +19,8 @@ from trilogue.cluster.config.descriptions import one_copy_in_words
 from trilogue.cluster.config.ports import PORT_TRIES, PORTS, is_free
 from trilogue.cluster.files import read_record
 from trilogue.cluster.health.doctor import Finding, examine_system, of_disk, of_machines
-from trilogue.cluster.locate import data_unless_running, locate
 from trilogue.cluster.on_ray.head import HEAD_PORTS
+from trilogue.cluster.running.locate import data_unless_running, locate
 
 
 async def examine(address: str | None, data: Path | None) -> list[Finding]:

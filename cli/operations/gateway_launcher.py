@@ -14,11 +14,11 @@ from trilogue.client.connection.ray_calls import call_ray
 from trilogue.client.extras import install_advice
 from trilogue.cluster.config.settings import LOOPBACK, split_listen
 from trilogue.cluster.files import GATEWAYS, ClusterRecord, RunFile, read_record
-from trilogue.cluster.locate import wait_for
+from trilogue.cluster.running.locate import wait_for
 
 # The gateway's module needs the `http` extra. At run time it is imported only after a check that the extra is installed.
 if TYPE_CHECKING:
-    from trilogue.gateway.standalone import GatewayOptions
+    from trilogue.gateway.serving.standalone import GatewayOptions
 
 UP_FLAGS: Final = {
     "keys": "--http-key",
@@ -49,11 +49,11 @@ def parse_gateway_options(
     """Validate and return a gateway's options. `listen` is PORT or HOST:PORT. Raises `UsageError`."""
     if not is_installed():
         raise UsageError(f"the gateway needs more packages: {install_advice('http')}")
-    from trilogue.gateway.authentication import TokenPolicy
-    from trilogue.gateway.https import Certificate
-    from trilogue.gateway.server import check_host
-    from trilogue.gateway.signing_keys import read_key
-    from trilogue.gateway.standalone import GatewayOptions
+    from trilogue.gateway.auth.authentication import TokenPolicy
+    from trilogue.gateway.auth.signing_keys import read_key
+    from trilogue.gateway.serving.https import Certificate
+    from trilogue.gateway.serving.server import check_host
+    from trilogue.gateway.serving.standalone import GatewayOptions
 
     host, port = split_listen(listen if ":" in listen else f"{LOOPBACK[0]}:{listen}", "the gateway's address")
     check_host(host, bool([*map(read_key, keys or ())]))
@@ -113,8 +113,8 @@ def replace_gateway_actor(run: RunFile, options: GatewayOptions | None) -> str:
     If `options` is None, only stop the old gateway. Raises `LaunchError`.
     """
     from trilogue.cluster.machines import living_nodes
-    from trilogue.cluster.node_tasks import wait_until_installed
     from trilogue.cluster.on_ray.head import head_environment, join
+    from trilogue.cluster.ray_support.node_tasks import wait_until_installed
 
     if not run.ray.address:
         raise LaunchError("--http needs Ray, and this system runs inside a program: start `trilogue gateway` instead")
@@ -140,7 +140,7 @@ def create_gateway_actor(record: ClusterRecord, data: str, machine: str, options
     import ray
 
     from trilogue.cluster.control.ray_deployment import ACTOR_OPTIONS
-    from trilogue.gateway.ray_actor import Gateway
+    from trilogue.gateway.serving.ray_actor import Gateway
 
     # Ray may run the actor with an earlier release, which lacks the certificate's fields.
     arguments = record.label, data, *(options if options.certificate else options[: options._fields.index("certificate")])
@@ -163,7 +163,7 @@ def url_of(actor: Any) -> str:
 
 
 def _free_port(options: GatewayOptions) -> int:
-    from trilogue.gateway.server import bind
+    from trilogue.gateway.serving.server import bind
 
     try:
         with bind(options.host, options.port) as listener:

@@ -19,13 +19,13 @@ from trilogue.client.connection.discovery import own_namespace
 from trilogue.cluster.app import App
 from trilogue.cluster.health.kinds import HealthProblem
 from trilogue.cluster.health.problems import system_problems
-from trilogue.cluster.locate import LocatedSystem, client_of, stop_workers
 from trilogue.cluster.on_ray.worker_homes import join_system
-from trilogue.cluster.status import gather
+from trilogue.cluster.running.locate import LocatedSystem, client_of, stop_workers
+from trilogue.cluster.running.status import gather
 from trilogue.cluster.terminal import run, write_lines
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.management import group_status, listing, operator_commands, rebuilding
-from trilogue.durable.management.failure_counts import status_with_failures
+from trilogue.durable.management.failures.failure_counts import status_with_failures
 from trilogue.durable.management.rebuilding import RebuildReport
 from trilogue.durable.workers.rules.imports import IMPORTED
 

@@ -8,7 +8,7 @@ from trilogue.actors.net.tokens import Trust, new_token, read_token
 from trilogue.actors.protocol.errors import NotAuthorized, UsageError
 from trilogue.actors.protocol.rights import Rights
 from trilogue.cluster.files import write_whole
-from trilogue.cluster.locate import data_unless_running, locate
+from trilogue.cluster.running.locate import data_unless_running, locate
 from trilogue.cluster.terminal import run
 
 

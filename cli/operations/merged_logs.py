@@ -12,8 +12,8 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, LOG_EVENTS_MAX
 from trilogue.actors.runtime.event_log import Event, read_logs
 from trilogue.cli.operations.nodes import machines_of
-from trilogue.cluster.locate import ask, data_unless_running, locate
-from trilogue.cluster.status import StatusPoller
+from trilogue.cluster.running.locate import ask, data_unless_running, locate
+from trilogue.cluster.running.status import StatusPoller
 
 
 async def recent_events(

@@ -37,8 +37,8 @@ from trilogue.client.paths import absolute_data_path
 from trilogue.client.reading.pattern_search import cursor_before, newest_matches
 from trilogue.client.reading.pattern_source import check_patterns
 from trilogue.cluster.file_owners import refuse_root
-from trilogue.cluster.locate import LocatedSystem, check_system_responds, client_of
-from trilogue.cluster.status import gather
+from trilogue.cluster.running.locate import LocatedSystem, check_system_responds, client_of
+from trilogue.cluster.running.status import gather
 from trilogue.cluster.terminal import shell_command_line
 
 LAST_DEFAULT: Final = 10

@@ -11,10 +11,10 @@ from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import Unavailable, counted
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.cluster.changes import notice_deadline, request_supervisor
 from trilogue.cluster.config.placement import machine_name, machine_of
-from trilogue.cluster.locate import LocatedSystem
-from trilogue.cluster.status import gather, leading, record_in, session_actors_in
+from trilogue.cluster.running.changes import notice_deadline, request_supervisor
+from trilogue.cluster.running.locate import LocatedSystem
+from trilogue.cluster.running.status import gather, leading, record_in, session_actors_in
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Progress
 

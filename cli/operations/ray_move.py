@@ -21,14 +21,14 @@ from trilogue.client.extras import install_advice
 from trilogue.cluster.config.hosts import is_same_address
 from trilogue.cluster.config.settings import Settings
 from trilogue.cluster.files import make_directory, write_whole
-from trilogue.cluster.locate import LocatedSystem, ask, wait_for
 from trilogue.cluster.machines import adopt, living_nodes, on_all
 from trilogue.cluster.on_ray import former_processes
 from trilogue.cluster.on_ray.head import AUTO, join
 from trilogue.cluster.on_ray.moving import RayMove, leave_former_ray, responding_system
 from trilogue.cluster.on_ray.startup import start_lock
+from trilogue.cluster.running.locate import LocatedSystem, ask, wait_for
+from trilogue.cluster.running.status import gather_running, session_actors_in
 from trilogue.cluster.settings_warnings import SettingsWarning, warn
-from trilogue.cluster.status import gather_running, session_actors_in
 from trilogue.cluster.terminal import Progress, run
 
 
@@ -74,7 +74,7 @@ def _fetch_apps(path: Path) -> None:
 def _move_gateway(move: RayMove, host: str, gateway: former_processes.ActorProcess, timeout_s: float) -> None:
     import ray
 
-    from trilogue.gateway.standalone import GatewayOptions
+    from trilogue.gateway.serving.standalone import GatewayOptions
 
     options = made_of(GatewayOptions, gateway.options or {})
     actor = create_gateway_actor(move.record, move.run_file.data, host, options)

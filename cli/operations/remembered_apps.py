@@ -20,12 +20,12 @@ from trilogue.cli.operations.app_deployer import deploy_in_child
 from trilogue.cli.operations.handler_groups import check_module
 from trilogue.cluster import terminal
 from trilogue.cluster.files import RunFile, find_run_file, read_record, write_whole
-from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.machines import living_nodes, on_each, others
 from trilogue.cluster.on_ray.startup import is_responding
 from trilogue.cluster.on_ray.worker_homes import join_system
+from trilogue.cluster.running.locate import LocatedSystem
+from trilogue.cluster.running.status import gather_running
 from trilogue.cluster.settings_warnings import SettingsWarning, warn
-from trilogue.cluster.status import gather_running
 from trilogue.cluster.terminal import Progress, shell_command_line
 
 FILE: Final = "apps.json"

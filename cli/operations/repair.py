@@ -21,11 +21,11 @@ from trilogue.actors.status import StoreStatus
 from trilogue.cli.operations.verifying import verify_directory
 from trilogue.cluster.config.settings import settings_of
 from trilogue.cluster.files import read_record, write_record
-from trilogue.cluster.locate import LocatedSystem, data_unless_running, locate
 from trilogue.cluster.on_ray.launcher import start_isolated
 from trilogue.cluster.on_ray.migration import migrate_data
 from trilogue.cluster.on_ray.startup import start_lock
-from trilogue.cluster.status import gather, stores_in, writer_of
+from trilogue.cluster.running.locate import LocatedSystem, data_unless_running, locate
+from trilogue.cluster.running.status import gather, stores_in, writer_of
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Bars, run, shell_command_line
 from trilogue.cluster.verify.accept_loss import replace_lost_frames

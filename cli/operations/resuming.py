@@ -21,13 +21,14 @@ from trilogue.client.commits.failures.kept import failures_of
 from trilogue.client.commits.failures.notes import ActorFailures
 from trilogue.client.commits.failures.resuming import parked_run
 from trilogue.client.commits.partition_io import with_partition_for
-from trilogue.cluster.locate import LocatedSystem, client_of
-from trilogue.durable.management import discarding, group_status, operator_commands
-from trilogue.durable.management.failed_calls import OpenFailedCall, fair_share, open_failures
-from trilogue.durable.management.failure_counts import classes_of_group
+from trilogue.cluster.running.locate import LocatedSystem, client_of
+from trilogue.durable.management import group_status, operator_commands
+from trilogue.durable.management.failures import discarding
+from trilogue.durable.management.failures.failed_calls import OpenFailedCall, fair_share, open_failures
+from trilogue.durable.management.failures.failure_counts import classes_of_group
+from trilogue.durable.management.failures.parents import Parents
+from trilogue.durable.management.failures.resuming import Included, LeftOut, Omission, resume_listed
 from trilogue.durable.management.group_status import ParkedSession
-from trilogue.durable.management.parents import Parents
-from trilogue.durable.management.resuming import Included, LeftOut, Omission, resume_listed
 from trilogue.durable.management.statuses import CallStatus
 from trilogue.durable.management.unfinished_calls import CallQuery
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.cluster.changes import request_supervisor
-from trilogue.cluster.locate import LocatedSystem, check_system_responds
-from trilogue.cluster.status import gather_running, record_in
+from trilogue.cluster.running.changes import request_supervisor
+from trilogue.cluster.running.locate import LocatedSystem, check_system_responds
+from trilogue.cluster.running.status import gather_running, record_in
 from trilogue.cluster.status_types import SystemStatus
 
 

@@ -19,7 +19,6 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.retention_policy import GRACE_SINCE, RULES_SINCE
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.cli.operations.project_records import yield_to_up
-from trilogue.cluster.changes import add_copies, grow, request_supervisor
 from trilogue.cluster.config.descriptions import grace_in_words
 from trilogue.cluster.config.hosts import is_same_address
 from trilogue.cluster.config.keep_rules import options_text
@@ -39,9 +38,6 @@ from trilogue.cluster.files import (
     store_name,
     writable_user_run_file,
 )
-from trilogue.cluster.former_ray import move_advice
-from trilogue.cluster.local_nodes import forget_witnesses, head_of, node_data
-from trilogue.cluster.locate import LocatedSystem, local_run_file, locate, run_file_behind, wait_for
 from trilogue.cluster.machines import adopt, living_nodes, note, on_each
 from trilogue.cluster.on_ray.head import (
     AUTO,
@@ -68,8 +64,12 @@ from trilogue.cluster.on_ray.startup import (
     start_lock,
     start_system,
 )
+from trilogue.cluster.ray_support.former_ray import move_advice
+from trilogue.cluster.running.changes import add_copies, grow, request_supervisor
+from trilogue.cluster.running.local_nodes import forget_witnesses, head_of, node_data
+from trilogue.cluster.running.locate import LocatedSystem, local_run_file, locate, run_file_behind, wait_for
+from trilogue.cluster.running.status import gather_running, is_change_complete, leading, record_in
 from trilogue.cluster.settings_warnings import SettingsWarning, warn
-from trilogue.cluster.status import gather_running, is_change_complete, leading, record_in
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Progress, run, shell_command_line
 

@@ -8,7 +8,7 @@ from typing import Any
 from trilogue.cluster.backups.checking import verify_backup
 from trilogue.cluster.backups.places import Directory, is_backup
 from trilogue.cluster.files import read_record
-from trilogue.cluster.locate import data_unless_running, locate
+from trilogue.cluster.running.locate import data_unless_running, locate
 from trilogue.cluster.terminal import Bars, run
 from trilogue.cluster.verify.running_system import verify
 from trilogue.cluster.verify.stopped_system import verify_down

@@ -22,7 +22,7 @@ import msgpack
 from trilogue.actors.protocol import errors
 from trilogue.actors.protocol.errors import CallFailed, InvalidArguments, TrilogueError, UsageError
 from trilogue.actors.protocol.format.handler_sessions import CANCELLED_TYPE
-from trilogue.client.values.classes import name_of
+from trilogue.client.values.class_changes.classes import name_of
 from trilogue.client.values.exceptions import (
     SUBCLASSES_CACHED_MAX,
     any_codec,

@@ -6,7 +6,7 @@ from collections import abc
 from datetime import datetime
 from typing import Final
 
-from trilogue.client.values.arrays import is_array, is_numpy
+from trilogue.client.values.libraries.arrays import is_array, is_numpy
 from trilogue.client.values.tables.kinds import FRAME_KINDS, kind_of
 
 _MODEL: Final = "keep a model as bytes, from `pickle.dumps(model)`, and restore it with `pickle.loads`"

@@ -15,9 +15,9 @@ import msgpack
 
 from trilogue.client.values.decoder import Decoder
 from trilogue.client.values.encoder import Encoder
-from trilogue.client.values.hints import Hint
-from trilogue.client.values.placeholders import filled_in
-from trilogue.client.values.size_bounds import NUMBERS, VALUE_BOUND_BYTES, FarTooLarge, checked_size
+from trilogue.client.values.large.placeholders import filled_in
+from trilogue.client.values.large.size_bounds import NUMBERS, VALUE_BOUND_BYTES, FarTooLarge, checked_size
+from trilogue.client.values.type_hints.hints import Hint
 from trilogue.client.values.value_format import BadValue, Mark, Memory, join, pack_exact, split
 
 

@@ -18,9 +18,11 @@ from typing import Annotated, Any, Literal, TypeVar, get_args, get_origin
 import pydantic
 from pydantic_core import core_schema
 
-from trilogue.client.values.annotations import Variables, is_alias, specialized, variables_of
-from trilogue.client.values.arrays import as_array, is_array, is_numpy
-from trilogue.client.values.hints import (
+from trilogue.client.values.libraries.arrays import as_array, is_array, is_numpy
+from trilogue.client.values.libraries.pandas_scalars import is_pandas_scalar, scalar_from_text
+from trilogue.client.values.tables.kinds import annotated_table
+from trilogue.client.values.type_hints.annotations import Variables, is_alias, specialized, variables_of
+from trilogue.client.values.type_hints.hints import (
     ALIAS_DEPTH_MAX,
     CLASSES_CACHED_MAX,
     VALIDATORS,
@@ -34,8 +36,6 @@ from trilogue.client.values.hints import (
     members_of,
     metadata_in,
 )
-from trilogue.client.values.pandas_scalars import is_pandas_scalar, scalar_from_text
-from trilogue.client.values.tables.kinds import annotated_table
 from trilogue.client.values.value_format import UNEXPECTED_FIELD, Mismatch
 
 

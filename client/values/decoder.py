@@ -18,18 +18,23 @@ from typing import Any, Final
 
 import pydantic
 
-from trilogue.client.values.arrays import (
-    is_array,
-    is_numpy,
-    is_numpy_scalar,
-    is_of_objects,
-    load_array,
-    load_numpy,
-    load_objects,
+from trilogue.client.values.class_changes.classes import class_named, imported_class, set_attributes
+from trilogue.client.values.class_changes.held_names import check_converted, check_held
+from trilogue.client.values.class_changes.members import member_of
+from trilogue.client.values.class_changes.migrations import ClassMigration, Fields, copy_of_data, supplied
+from trilogue.client.values.class_changes.names import (
+    FIELDS,
+    HELD_KEY,
+    MEMBER,
+    bare_mark,
+    is_named_tuple,
+    is_root_model,
+    spellings_in,
 )
-from trilogue.client.values.cells import load_cells
-from trilogue.client.values.classes import class_named, imported_class, set_attributes
+from trilogue.client.values.class_changes.stand_ins import ROW_MODULES, class_for, shape_of
+from trilogue.client.values.class_changes.upgrades import former_upgrades, unseen_upgrades
 from trilogue.client.values.collections.references import DURABLE, DURABLE_CLASSES
+from trilogue.client.values.comparing.equality import are_equal
 from trilogue.client.values.conversion import as_numpy, converted, validated
 from trilogue.client.values.encoder import (
     BASES,
@@ -42,9 +47,22 @@ from trilogue.client.values.encoder import (
     item_hints,
     record_for,
 )
-from trilogue.client.values.equality import are_equal
-from trilogue.client.values.held_names import check_converted, check_held
-from trilogue.client.values.hints import (
+from trilogue.client.values.libraries.arrays import (
+    is_array,
+    is_numpy,
+    is_numpy_scalar,
+    is_of_objects,
+    load_array,
+    load_numpy,
+    load_objects,
+)
+from trilogue.client.values.libraries.cells import load_cells
+from trilogue.client.values.libraries.library_values import as_declared
+from trilogue.client.values.libraries.pandas_scalars import load_scalar
+from trilogue.client.values.overlay import with_overlay
+from trilogue.client.values.plain_data import migrated_plain
+from trilogue.client.values.scalars import SCALARS
+from trilogue.client.values.type_hints.hints import (
     ANY,
     COLLECTIONS,
     UNDECLARED,
@@ -55,17 +73,7 @@ from trilogue.client.values.hints import (
     is_record,
     members_of,
 )
-from trilogue.client.values.library_values import as_declared
-from trilogue.client.values.members import member_of
-from trilogue.client.values.migrations import ClassMigration, Fields, copy_of_data, supplied
-from trilogue.client.values.models import RecordSchema, hints_within, record_of
-from trilogue.client.values.names import FIELDS, HELD_KEY, MEMBER, bare_mark, is_named_tuple, is_root_model, spellings_in
-from trilogue.client.values.overlay import with_overlay
-from trilogue.client.values.pandas_scalars import load_scalar
-from trilogue.client.values.plain_data import migrated_plain
-from trilogue.client.values.scalars import SCALARS
-from trilogue.client.values.stand_ins import ROW_MODULES, class_for, shape_of
-from trilogue.client.values.upgrades import former_upgrades, unseen_upgrades
+from trilogue.client.values.type_hints.models import RecordSchema, hints_within, record_of
 from trilogue.client.values.value_format import (
     ARRAY,
     DECLARED,

@@ -15,7 +15,23 @@ import msgpack
 import pydantic
 
 from trilogue.client.values.advice import advice_for, mismatch_text
-from trilogue.client.values.arrays import (
+from trilogue.client.values.class_changes.classes import attributes_of, name_of, warn_if_transient
+from trilogue.client.values.class_changes.held_names import declares_names, held_marks
+from trilogue.client.values.class_changes.names import (
+    FIELDS,
+    bare_mark,
+    is_named_tuple,
+    may_have_names,
+    names_of,
+    needs_stand_in,
+)
+from trilogue.client.values.class_changes.stand_ins import stand_in_detail
+from trilogue.client.values.collections.references import DURABLE, DURABLE_CLASSES
+from trilogue.client.values.comparing.equality import are_equal
+from trilogue.client.values.conversion import as_numpy, converted, validated
+from trilogue.client.values.large.placeholders import Placeholders, placeholder_for
+from trilogue.client.values.large.size_bounds import STATE_BOUND_BYTES, FarTooLarge, checked_size, pack_bounded
+from trilogue.client.values.libraries.arrays import (
     are_equal_arrays,
     dump_array,
     dump_objects,
@@ -24,13 +40,13 @@ from trilogue.client.values.arrays import (
     is_numpy,
     is_numpy_scalar,
 )
-from trilogue.client.values.cells import dump_cells
-from trilogue.client.values.classes import attributes_of, name_of, warn_if_transient
-from trilogue.client.values.collections.references import DURABLE, DURABLE_CLASSES
-from trilogue.client.values.conversion import as_numpy, converted, validated
-from trilogue.client.values.equality import are_equal
-from trilogue.client.values.held_names import declares_names, held_marks
-from trilogue.client.values.hints import (
+from trilogue.client.values.libraries.cells import dump_cells
+from trilogue.client.values.libraries.library_values import as_declared, plain_form, plain_table
+from trilogue.client.values.libraries.pandas_scalars import is_pandas_scalar, scalar_detail, scalar_json
+from trilogue.client.values.overlay import overlay_of
+from trilogue.client.values.scalars import SCALARS
+from trilogue.client.values.tables.kinds import LIBRARY_PREFIXES, annotated_table, kind_of
+from trilogue.client.values.type_hints.hints import (
     ANY,
     CLASSES_CACHED_MAX,
     COLLECTIONS,
@@ -43,16 +59,7 @@ from trilogue.client.values.hints import (
     is_record,
     members_of,
 )
-from trilogue.client.values.library_values import as_declared, plain_form, plain_table
-from trilogue.client.values.models import RecordSchema, hints_within, record_of
-from trilogue.client.values.names import FIELDS, bare_mark, is_named_tuple, may_have_names, names_of, needs_stand_in
-from trilogue.client.values.overlay import overlay_of
-from trilogue.client.values.pandas_scalars import is_pandas_scalar, scalar_detail, scalar_json
-from trilogue.client.values.placeholders import Placeholders, placeholder_for
-from trilogue.client.values.scalars import SCALARS
-from trilogue.client.values.size_bounds import STATE_BOUND_BYTES, FarTooLarge, checked_size, pack_bounded
-from trilogue.client.values.stand_ins import stand_in_detail
-from trilogue.client.values.tables.kinds import LIBRARY_PREFIXES, annotated_table, kind_of
+from trilogue.client.values.type_hints.models import RecordSchema, hints_within, record_of
 from trilogue.client.values.value_format import (
     ARRAY,
     DECLARED,

@@ -8,8 +8,8 @@ from functools import cache, lru_cache
 from types import BuiltinFunctionType
 from typing import TYPE_CHECKING, Any, Final, cast
 
-from trilogue.client.values.classes import attributes_of, class_named, name_of, set_attributes
-from trilogue.client.values.http_objects import (
+from trilogue.client.values.class_changes.classes import attributes_of, class_named, name_of, set_attributes
+from trilogue.client.values.libraries.http_objects import (
     add_empty_body,
     describe_http,
     rebuild_http,

@@ -7,13 +7,13 @@ from enum import Enum
 from functools import cached_property, lru_cache
 from typing import Any, Final
 
+from trilogue.client.values.class_changes.unknown_fields import owners_in
 from trilogue.client.values.codec import ValueCodec
-from trilogue.client.values.hints import ANY, CLASSES_CACHED_MAX, Hint, Option, is_record, members_of
-from trilogue.client.values.models import hints_within, record_of
+from trilogue.client.values.large.size_bounds import STATE_BOUND_BYTES, pack_bounded, pack_item
 from trilogue.client.values.scalars import SCALARS
 from trilogue.client.values.shortcuts import Shortcut, shortcut_for
-from trilogue.client.values.size_bounds import STATE_BOUND_BYTES, pack_bounded, pack_item
-from trilogue.client.values.unknown_fields import owners_in
+from trilogue.client.values.type_hints.hints import ANY, CLASSES_CACHED_MAX, Hint, Option, is_record, members_of
+from trilogue.client.values.type_hints.models import hints_within, record_of
 from trilogue.client.values.value_format import PRIMITIVES, Memory, join, pack_exact, split
 
 

@@ -10,10 +10,10 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Any
 
-from trilogue.client.values.arrays import are_equal_arrays, dtype_of, dtype_text, is_array, is_storable
-from trilogue.client.values.classes import set_attributes
-from trilogue.client.values.hints import is_record
-from trilogue.client.values.models import record_of
+from trilogue.client.values.class_changes.classes import set_attributes
+from trilogue.client.values.libraries.arrays import are_equal_arrays, dtype_of, dtype_text, is_array, is_storable
+from trilogue.client.values.type_hints.hints import is_record
+from trilogue.client.values.type_hints.models import record_of
 from trilogue.client.values.value_format import PRIMITIVES
 
 

@@ -7,10 +7,12 @@ from functools import lru_cache
 from itertools import repeat
 from typing import Any, Final
 
-from trilogue.client.values.arrays import is_array, is_numpy
+from trilogue.client.values.class_changes.migrations import copy_of_data, fields_from
+from trilogue.client.values.comparing.equality import are_equal
 from trilogue.client.values.encoder import item_hints, record_for
-from trilogue.client.values.equality import are_equal
-from trilogue.client.values.hints import (
+from trilogue.client.values.libraries.arrays import is_array, is_numpy
+from trilogue.client.values.tables.kinds import kind_of
+from trilogue.client.values.type_hints.hints import (
     ANY,
     CLASSES_CACHED_MAX,
     Hint,
@@ -20,9 +22,7 @@ from trilogue.client.values.hints import (
     is_record,
     members_of,
 )
-from trilogue.client.values.migrations import copy_of_data, fields_from
-from trilogue.client.values.models import RecordSchema, hints_within
-from trilogue.client.values.tables.kinds import kind_of
+from trilogue.client.values.type_hints.models import RecordSchema, hints_within
 from trilogue.client.values.value_format import PRIMITIVES
 
 BASE_TYPES: Final = {int: "integer", float: "number", str: "string", bytes: "string", bytearray: "string"}

@@ -10,13 +10,13 @@ from collections.abc import Callable, Collection, Container, Iterable
 from enum import Enum
 from typing import Any, Final, NamedTuple
 
-from trilogue.client.values.classes import attributes_of
+from trilogue.client.values.class_changes.classes import attributes_of
+from trilogue.client.values.class_changes.names import names_of
 from trilogue.client.values.collections.references import DURABLE_CLASSES, Declared
-from trilogue.client.values.hints import Hint, Option, is_record
-from trilogue.client.values.models import RecordSchema, record_of
-from trilogue.client.values.names import names_of
+from trilogue.client.values.large.size_bounds import VALUE_BOUND_BYTES, checked_size
 from trilogue.client.values.scalars import SCALARS
-from trilogue.client.values.size_bounds import VALUE_BOUND_BYTES, checked_size
+from trilogue.client.values.type_hints.hints import Hint, Option, is_record
+from trilogue.client.values.type_hints.models import RecordSchema, record_of
 from trilogue.client.values.value_format import PRIMITIVES, Mark
 
 Convert = Callable[[Any], Any]

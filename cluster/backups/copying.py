@@ -25,7 +25,7 @@ from trilogue.cluster.backups.destination import Destination
 from trilogue.cluster.backups.log_source import LogDivided, LogSource
 from trilogue.cluster.backups.manifest import BackupManifest, ChainEnd, LogCopy, Piece
 from trilogue.cluster.backups.planning import PIECE_BYTES_MAX, merges, piece_bytes, touched
-from trilogue.cluster.locate import LocatedSystem
+from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.terminal import Bars
 
 ROUNDS_MAX: Final = 32

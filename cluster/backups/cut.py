@@ -20,8 +20,8 @@ from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.replication.cuts import HOLD_MS_MAX, HoldEnd, overrun_logs, unconfirmed_logs
 from trilogue.cluster.files import ClusterRecord
-from trilogue.cluster.locate import LocatedSystem, check_system_responds, connection_to
-from trilogue.cluster.status import StatusPoller, layout_in, record_in
+from trilogue.cluster.running.locate import LocatedSystem, check_system_responds, connection_to
+from trilogue.cluster.running.status import StatusPoller, layout_in, record_in
 from trilogue.cluster.status_types import SystemStatus
 
 CUT_WAIT_S: Final = 60.0

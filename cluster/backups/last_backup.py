@@ -12,9 +12,9 @@ from typing import Final
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
 from trilogue.cluster.backups.cut import Cut
-from trilogue.cluster.changes import request_supervisor
-from trilogue.cluster.locate import LocatedSystem
-from trilogue.cluster.status import leading
+from trilogue.cluster.running.changes import request_supervisor
+from trilogue.cluster.running.locate import LocatedSystem
+from trilogue.cluster.running.status import leading
 
 NOTE_WAIT_S: Final = 30.0
 _NOT_NOTED: Final = "the backup is complete, but `trilogue status` will not show it"

@@ -21,8 +21,8 @@ from trilogue.actors.protocol.layout import partition_number
 from trilogue.cluster.backups.cut import CUT_WAIT_S, Cut
 from trilogue.cluster.backups.manifest import ChainEnd, LogCopy
 from trilogue.cluster.backups.pieces import follow
-from trilogue.cluster.locate import LocatedSystem, ask, connection_to
-from trilogue.cluster.status import StatusPoller, layout_in
+from trilogue.cluster.running.locate import LocatedSystem, ask, connection_to
+from trilogue.cluster.running.status import StatusPoller, layout_in
 
 ERASE_WAIT_S: Final = 60.0
 FULL_ERASE_WAIT_S: Final = 5.0

@@ -26,10 +26,10 @@ from trilogue.cluster.backups.log_source import LogDivided
 from trilogue.cluster.backups.manifest import APPS, RECORD, TOKEN, BackupManifest, KeptState, LogCopy, Piece, time_of
 from trilogue.cluster.backups.places import BackupPlace, Directory, read_file
 from trilogue.cluster.backups.succession import HOLD_S, Succession, home_of, succession_of
-from trilogue.cluster.destinations import check_destination, local_path
+from trilogue.cluster.external_files.destinations import check_destination, local_path
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import MEMORY_DEFAULT, ClusterRecord, record_text
-from trilogue.cluster.locate import LocatedSystem, connection_to
+from trilogue.cluster.running.locate import LocatedSystem, connection_to
 from trilogue.cluster.terminal import Bars, duration, size
 
 

@@ -19,17 +19,17 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.process import end_process
 from trilogue.client.connection.ray_calls import call_ray
 from trilogue.cluster import files, machines
-from trilogue.cluster.autoscaling import scaling_of
 from trilogue.cluster.config import lasting_nodes, placement
 from trilogue.cluster.config.placement import RayNode, fitting
 from trilogue.cluster.config.ports import choose_ports
 from trilogue.cluster.control.actor_configs import session_config, store_config
 from trilogue.cluster.directory_owners import other_system_in, unless_taken
 from trilogue.cluster.files import STANDBY, SUPERVISOR, ClusterRecord, Desired, Places, session_names, store_names
-from trilogue.cluster.former_ray import HAS_MOVED
 from trilogue.cluster.machines import System, living_nodes, on_each
-from trilogue.cluster.node_tasks import NodeTasks, setup_s
-from trilogue.cluster.runtime_envs import RUNTIME_ENV
+from trilogue.cluster.ray_support.former_ray import HAS_MOVED
+from trilogue.cluster.ray_support.node_tasks import NodeTasks, setup_s
+from trilogue.cluster.ray_support.runtime_envs import RUNTIME_ENV
+from trilogue.cluster.scaling.autoscaling import scaling_of
 
 logger = logging.getLogger("trilogue.cluster.control.supervisor")
 

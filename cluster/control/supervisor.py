@@ -31,9 +31,9 @@ from trilogue.cluster.control.run_files import RunFileUpdater
 from trilogue.cluster.control.state import Deployment, SupervisorState
 from trilogue.cluster.control.watcher import ActorWatcher
 from trilogue.cluster.files import SUPERVISOR, Desired, fields_of
-from trilogue.cluster.former_ray import former_addresses
 from trilogue.cluster.metrics.gateway_reports import GatewayList
-from trilogue.cluster.ray_auth import ray_has_token
+from trilogue.cluster.ray_support.former_ray import former_addresses
+from trilogue.cluster.ray_support.ray_auth import ray_has_token
 from trilogue.cluster.status_types import BackupStatus, SupervisorStatus
 
 logger = logging.getLogger(__name__)

@@ -17,7 +17,7 @@ from trilogue.cluster.control.coordinator import Coordinator
 from trilogue.cluster.control.leadership import Leadership
 from trilogue.cluster.control.run_files import RunFileUpdater
 from trilogue.cluster.control.state import NoResponseYet, SupervisorState, WatchedActor
-from trilogue.cluster.runtime_envs import RUNTIME_ENV
+from trilogue.cluster.ray_support.runtime_envs import RUNTIME_ENV
 from trilogue.cluster.terminal import one_line
 
 logger = logging.getLogger(__name__)

@@ -56,7 +56,7 @@ from trilogue.cluster.export.manifest import (
 from trilogue.cluster.export.sessions import read_session_page
 from trilogue.cluster.export.state_files import read_part
 from trilogue.cluster.export.target import ExportTarget
-from trilogue.cluster.locate import LocatedSystem, client_of
+from trilogue.cluster.running.locate import LocatedSystem, client_of
 from trilogue.cluster.terminal import Bars, one_line
 from trilogue.cluster.verify.log_checker import Findings
 

@@ -22,7 +22,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.cluster.config.lasting_nodes import ID_LABEL, avoiding_options
 from trilogue.cluster.export.read_tasks import PLAIN, AnyPart, read
 from trilogue.cluster.machines import living_nodes
-from trilogue.cluster.ray_internals import private_name
+from trilogue.cluster.ray_support.ray_internals import private_name
 
 CPUS_EACH: Final = 0.5
 """The CPUs reserved per read task. A task spends about half its time waiting for a store."""

@@ -60,7 +60,6 @@ from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.client.client import parts_of
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange, each
-from trilogue.cluster.destinations import check_destination
 from trilogue.cluster.export.editing import Bodies, delete_rows, edit_file
 from trilogue.cluster.export.file_writer import FileWriter
 from trilogue.cluster.export.formats import migrate, read_manifest, read_ranges, write_ranges
@@ -86,10 +85,11 @@ from trilogue.cluster.export.selection import ExportSelection, Selector
 from trilogue.cluster.export.states import StateExport
 from trilogue.cluster.export.survey import Surveyed, take_survey
 from trilogue.cluster.export.target import MARKER, ExportTarget
+from trilogue.cluster.external_files.destinations import check_destination
+from trilogue.cluster.external_files.file_trees import UNFINISHED
 from trilogue.cluster.file_owners import refuse_root
-from trilogue.cluster.file_trees import UNFINISHED
 from trilogue.cluster.files import read_record
-from trilogue.cluster.locate import LocatedSystem, client_of
+from trilogue.cluster.running.locate import LocatedSystem, client_of
 from trilogue.cluster.terminal import Progress
 
 TAKEOVER_WAIT_S: Final = 2.0

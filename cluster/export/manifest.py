@@ -36,7 +36,7 @@ from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.ids import HIDDEN, partition_of
 from trilogue.actors.protocol.layout import Layout
-from trilogue.cluster.file_trees import UNFINISHED
+from trilogue.cluster.external_files.file_trees import UNFINISHED
 
 FORMAT: Final = 3
 GRANTS_FORMAT: Final = 4

@@ -20,7 +20,7 @@ from trilogue.actors.protocol.errors import DirectoryInUse
 from trilogue.actors.runtime.locks import lock_directory
 from trilogue.cluster.export.columns import FILE_SCHEMA
 from trilogue.cluster.export.manifest import is_ours, is_read
-from trilogue.cluster.file_trees import FileTree
+from trilogue.cluster.external_files.file_trees import FileTree
 
 NOTE: Final = b"trilogue"
 """The Parquet metadata key that holds the manifest or the seq ranges. The value is base64, since some readers require text."""

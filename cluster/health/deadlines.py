@@ -10,7 +10,7 @@ from trilogue.cluster.config.descriptions import grace_in_words
 from trilogue.cluster.config.placement import machine_of
 from trilogue.cluster.health import kinds
 from trilogue.cluster.health.kinds import BACKUP_AGE_HOURS_MAX, FREE_SHARE_MIN, HealthProblem
-from trilogue.cluster.status import record_in, stores_in
+from trilogue.cluster.running.status import record_in, stores_in
 from trilogue.cluster.status_types import AnyActorStatus, SystemStatus
 from trilogue.cluster.terminal import duration, size
 

@@ -34,8 +34,8 @@ from trilogue.cluster.health.groups import all_problems, read_groups
 from trilogue.cluster.health.kept_nodes import kept_nodes_in_words
 from trilogue.cluster.health.kinds import FREE_SHARE_MIN, KINDS, HealthProblem, ProblemKind, passes
 from trilogue.cluster.health.problems import ALL_SERVED, is_all_served, low_priority, notes_in_words, system_problems
-from trilogue.cluster.locate import LocatedSystem, ask, connection_to
-from trilogue.cluster.status import gather, leading
+from trilogue.cluster.running.locate import LocatedSystem, ask, connection_to
+from trilogue.cluster.running.status import gather, leading
 from trilogue.cluster.status_types import AnyActorStatus, RunFacts, SystemStatus
 from trilogue.cluster.terminal import size
 

@@ -10,18 +10,18 @@ from typing import Final, NamedTuple
 from trilogue.actors.protocol.delivery.named_limits import LimitStatus
 from trilogue.actors.protocol.errors import TrilogueError, counted
 from trilogue.client import Client
-from trilogue.cluster.failing_steps import persistently_failing
 from trilogue.cluster.health import kinds
 from trilogue.cluster.health.deadlines import utc_minute
+from trilogue.cluster.health.failing_steps import persistently_failing
 from trilogue.cluster.health.kinds import BACKLOG_AGE_MINUTES_MAX, HealthProblem, worst_first
 from trilogue.cluster.health.problems import system_problems
-from trilogue.cluster.locate import LocatedSystem
-from trilogue.cluster.status import session_actors_in
+from trilogue.cluster.running.locate import LocatedSystem
+from trilogue.cluster.running.status import session_actors_in
 from trilogue.cluster.status_types import StuckKind, StuckSessions, SystemStatus, UnservedGroup
 from trilogue.cluster.terminal import duration, shell_command_line, size
 from trilogue.durable.management import group_status, operator_commands
 from trilogue.durable.management.failing_calls import FailingSession
-from trilogue.durable.management.failure_counts import failure_counts
+from trilogue.durable.management.failures.failure_counts import failure_counts
 from trilogue.durable.management.group_status import FailedCounts, GroupStatus, HungSession, ParkedSession
 from trilogue.durable.management.statuses import CallStatus
 

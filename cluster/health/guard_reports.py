@@ -8,7 +8,7 @@ import os
 from typing import Any, Final
 
 from trilogue.cluster.config.ray_settings import NODE_MARK
-from trilogue.cluster.ray_internals import private_name
+from trilogue.cluster.ray_support.ray_internals import private_name
 
 GUARD_KEY: Final = b"trilogue/head-guard"
 ANSWER_S_MAX: Final = 2

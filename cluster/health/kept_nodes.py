@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from trilogue.cluster.config.lasting_nodes import CHOOSE_NODES, crowding_in_words
 from trilogue.cluster.config.placement import machine_of
-from trilogue.cluster.status import leading, record_in, session_actors_in
+from trilogue.cluster.running.status import leading, record_in, session_actors_in
 from trilogue.cluster.status_types import SystemStatus
 
 

@@ -11,13 +11,13 @@ from trilogue.actors.protocol.errors import counted
 from trilogue.actors.protocol.format.wire_messages import CONTINUATIONS_SINCE
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.actors.protocol.retention_policy import RULES_SINCE
-from trilogue.cluster.changes import balance_in_words, copies_in_words, division_in_words, partitions_command
 from trilogue.cluster.config.placement import machine_of
 from trilogue.cluster.health import kinds
 from trilogue.cluster.health.deadlines import deadline_problems
 from trilogue.cluster.health.kinds import CLOCK_ERROR_S_MAX, RETENTION_BEHIND_S_MAX, HealthProblem
-from trilogue.cluster.locate import restart_command
-from trilogue.cluster.status import backfilling_replicas, former_actors, leading, session_actors_in, stores_in
+from trilogue.cluster.running.changes import balance_in_words, copies_in_words, division_in_words, partitions_command
+from trilogue.cluster.running.locate import restart_command
+from trilogue.cluster.running.status import backfilling_replicas, former_actors, leading, session_actors_in, stores_in
 from trilogue.cluster.status_types import (
     STILL_STARTING,
     AnyActorStatus,

@@ -19,8 +19,8 @@ from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.cluster.health.doctor import set_up_problems
 from trilogue.cluster.health.groups import Groups, all_problems, problems_of_group, read_groups
 from trilogue.cluster.health.kinds import HealthProblem, worst_first
-from trilogue.cluster.locate import LocatedSystem
-from trilogue.cluster.status import StatusPoller
+from trilogue.cluster.running.locate import LocatedSystem
+from trilogue.cluster.running.status import StatusPoller
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.durable.management.group_status import GroupStatus
 

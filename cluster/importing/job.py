@@ -20,6 +20,7 @@ from trilogue.actors.protocol.format.headers import unpack_headers
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.client.client import Client, parts_of
 from trilogue.cluster.export.manifest import ExportManifest
+from trilogue.cluster.external_files.urls import shown_url, without_secrets
 from trilogue.cluster.importing.columns import ORDER, Columns
 from trilogue.cluster.importing.descriptions import Descriptions
 from trilogue.cluster.importing.findings import InputFindings, Unreadable
@@ -34,10 +35,9 @@ from trilogue.cluster.importing.sources import InputSource
 from trilogue.cluster.importing.staging import StagedMessage, Staging
 from trilogue.cluster.importing.states import StateImport
 from trilogue.cluster.importing.times import TimeReader
-from trilogue.cluster.locate import LocatedSystem
-from trilogue.cluster.setbacks import note_setback
+from trilogue.cluster.running.locate import LocatedSystem
+from trilogue.cluster.running.setbacks import note_setback
 from trilogue.cluster.terminal import run
-from trilogue.cluster.urls import shown_url, without_secrets
 
 PREVIEW_ROWS: Final = 10
 UNSEEN_COLUMN_ROWS: Final = 1_000

@@ -21,6 +21,8 @@ from trilogue.actors.text_files import detect_encoding
 from trilogue.cluster.export.formats import read_manifest, read_ranges
 from trilogue.cluster.export.manifest import ExportManifest, deletions_in, is_read
 from trilogue.cluster.export.target import ExportTarget
+from trilogue.cluster.external_files.object_stores import file_system_at
+from trilogue.cluster.external_files.urls import has_unescaped_secret
 from trilogue.cluster.importing.arrow_records import PARQUET, arrow_records, typed_format
 from trilogue.cluster.importing.columns import Columns
 from trilogue.cluster.importing.compression import decompressed
@@ -32,8 +34,6 @@ from trilogue.cluster.importing.json_records import START, json_records
 from trilogue.cluster.importing.reading import FileRecords, Reading
 from trilogue.cluster.importing.text_lines import lines_of, pieces_of
 from trilogue.cluster.importing.wrappers import InputForms
-from trilogue.cluster.object_stores import file_system_at
-from trilogue.cluster.urls import has_unescaped_secret
 
 _UNSUPPORTED: Final = {
     b"PK\x03\x04": "a ZIP archive or a spreadsheet: unpack it, or save it as CSV",

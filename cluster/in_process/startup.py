@@ -23,7 +23,7 @@ from trilogue.cluster.in_process.actor_thread import ActorThread
 from trilogue.cluster.in_process.deployment import ThreadDeployment, hosts_of
 from trilogue.cluster.in_process.logs import embedded_logs
 from trilogue.cluster.machines import stores_in
-from trilogue.cluster.setbacks import noting_copy, witness
+from trilogue.cluster.running.setbacks import noting_copy, witness
 from trilogue.cluster.status_types import SupervisorStatus
 
 LOOK_S: Final = 0.005

@@ -16,7 +16,6 @@ from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.health.kinds import SILENT, Label
 from trilogue.cluster.health.watch import SET_UP_EVERY_S, Look, Watch
-from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.metrics.definitions import (
     PARKED_COUNTED_MAX,
     PREFIX,
@@ -26,6 +25,7 @@ from trilogue.cluster.metrics.definitions import (
     samples_of_group,
     samples_of_problems,
 )
+from trilogue.cluster.running.locate import LocatedSystem
 
 _NO_SUBJECT: Final = dict.fromkeys(filter(None, get_args(Label)), "")
 

@@ -25,17 +25,17 @@ from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 from trilogue.actors.protocol.errors import LaunchError, UsageError, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.connection.discovery import SUPERVISORS
-from trilogue.cluster.autoscaling import scaling_of
 from trilogue.cluster.config.lasting_nodes import avoidances, matches_any, preferences
 from trilogue.cluster.files import ClusterRecord
-from trilogue.cluster.locate import wait_for
 from trilogue.cluster.machines import draining_nodes, free_resources, living_nodes
-from trilogue.cluster.node_tasks import QUIET_S, setup_s, wait_until_installed
 from trilogue.cluster.on_ray.room import Resources, count_fitting, in_words, wanted_by, with_released
 from trilogue.cluster.on_ray.shipping import pack
 from trilogue.cluster.on_ray.startup import call_actor
 from trilogue.cluster.on_ray.worker_homes import WorkerHome
 from trilogue.cluster.on_ray.workers import Blueprint, WorkerActor, WorkerOrigin, actors_of, start_error, stop_all
+from trilogue.cluster.ray_support.node_tasks import QUIET_S, setup_s, wait_until_installed
+from trilogue.cluster.running.locate import wait_for
+from trilogue.cluster.scaling.autoscaling import scaling_of
 from trilogue.durable.handlers.group import Group
 
 logger = logging.getLogger("trilogue.cluster.on_ray.workers")  # Programs configure this logger by name.

@@ -38,11 +38,11 @@ from trilogue.cluster.config.hosts import is_own_name, network_address
 from trilogue.cluster.config.ports import free_port
 from trilogue.cluster.config.ray_settings import ACTORS_ENVIRONMENT
 from trilogue.cluster.files import PROGRAM, RayRun, make_directory, write_whole
-from trilogue.cluster.locate import wait_for
 from trilogue.cluster.on_ray.ray_start import with_chosen_agent_ports, with_own_switches, without_unused_processes
 from trilogue.cluster.on_ray.start_failures import VERSION_MISMATCH, mismatch_in_words
-from trilogue.cluster.ray_auth import check_ray_version, check_token, enable_token, read_settings_again
-from trilogue.cluster.ray_steps import let_ray_outlive_threads
+from trilogue.cluster.ray_support.ray_auth import check_ray_version, check_token, enable_token, read_settings_again
+from trilogue.cluster.running.locate import wait_for
+from trilogue.cluster.steps.ray_steps import let_ray_outlive_threads
 from trilogue.cluster.terminal import one_line
 
 HEAD_PORTS: Final = range(6400, 8200)

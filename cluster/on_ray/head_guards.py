@@ -22,8 +22,8 @@ from trilogue.cluster.config.placement import machine_of
 from trilogue.cluster.config.ports import is_own_host
 from trilogue.cluster.config.ray_settings import WITNESSES_MIN
 from trilogue.cluster.files import find_run_file, write_whole
-from trilogue.cluster.locate import LocatedSystem
-from trilogue.cluster.status import gather
+from trilogue.cluster.running.locate import LocatedSystem
+from trilogue.cluster.running.status import gather
 from trilogue.cluster.terminal import run, shell_command_line
 
 WITNESSES_MAX: Final = 32

@@ -34,7 +34,6 @@ from trilogue.client.connection.discovery import (
     remember,
 )
 from trilogue.cluster import files
-from trilogue.cluster.changes import add_copies, grow
 from trilogue.cluster.config.descriptions import grace_in_words
 from trilogue.cluster.config.hosts import is_same_address
 from trilogue.cluster.config.keep_rules import Keep
@@ -51,9 +50,7 @@ from trilogue.cluster.config.settings import (
 )
 from trilogue.cluster.config.spread import spread_advice
 from trilogue.cluster.files import LAUNCHER, PROGRAM, Desired, RayRun, RunFile
-from trilogue.cluster.locate import LocatedSystem, wait_for
 from trilogue.cluster.machines import adopt, living_nodes, survey
-from trilogue.cluster.node_tasks import setup_s
 from trilogue.cluster.on_ray.head import AUTO, boot_mark, is_connected, join, keep_logs, start_private
 from trilogue.cluster.on_ray.startup import (
     call_actor,
@@ -64,8 +61,11 @@ from trilogue.cluster.on_ray.startup import (
     start_lock,
     start_system,
 )
+from trilogue.cluster.ray_support.node_tasks import setup_s
+from trilogue.cluster.running.changes import add_copies, grow
+from trilogue.cluster.running.locate import LocatedSystem, wait_for
+from trilogue.cluster.running.status import gather, record_in
 from trilogue.cluster.settings_warnings import SettingsWarning, warn
-from trilogue.cluster.status import gather, record_in
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import run, shell_command_line
 

@@ -23,14 +23,14 @@ from trilogue.cluster import files, machines
 from trilogue.cluster.config.placement import RayNode, fitting, machine_of
 from trilogue.cluster.config.settings import ANY_HOST, Settings, settings_of
 from trilogue.cluster.files import SUPERVISOR, ClusterRecord, Desired, RayRun, RunFile
-from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.machines import System, living_nodes, on_all, on_each
-from trilogue.cluster.node_tasks import wait_until_installed
 from trilogue.cluster.on_ray import former_processes
 from trilogue.cluster.on_ray.former_processes import ActorProcess
 from trilogue.cluster.on_ray.launcher import find_desired
 from trilogue.cluster.on_ray.startup import credentials_for_running, is_responding
-from trilogue.cluster.status import StatusPoller, gather_running, leading, session_actors_in, stores_in
+from trilogue.cluster.ray_support.node_tasks import wait_until_installed
+from trilogue.cluster.running.locate import LocatedSystem
+from trilogue.cluster.running.status import StatusPoller, gather_running, leading, session_actors_in, stores_in
 from trilogue.cluster.status_types import AnyActorStatus, SystemStatus
 from trilogue.cluster.terminal import Progress, run
 

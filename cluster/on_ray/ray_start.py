@@ -23,8 +23,8 @@ from collections.abc import Iterator
 from importlib import import_module
 from typing import Any, Final
 
-from trilogue.cluster.ray_auth import installed_ray
-from trilogue.cluster.ray_internals import private_name, warn_of_missing
+from trilogue.cluster.ray_support.ray_auth import installed_ray
+from trilogue.cluster.ray_support.ray_internals import private_name, warn_of_missing
 
 UNUSED_STARTS: Final = ("start_api_server", "start_monitor", "start_log_monitor", "start_ray_client_server")
 SWITCHED_OFF: Final = {

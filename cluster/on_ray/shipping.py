@@ -19,8 +19,15 @@ from ray import cloudpickle
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.limits import MIB
-from trilogue.client.values.annotations import UNRESOLVED, annotations_of, is_alias, substituted, written_bases, written_hints
-from trilogue.client.values.carried_hints import CarriedHints
+from trilogue.client.values.type_hints.annotations import (
+    UNRESOLVED,
+    annotations_of,
+    is_alias,
+    substituted,
+    written_bases,
+    written_hints,
+)
+from trilogue.client.values.type_hints.carried_hints import CarriedHints
 from trilogue.durable.handlers.group import Group
 
 SHIPPED_BYTES_MAX: Final = 90 * MIB  # Ray refuses a class of over 95 MiB.

@@ -35,7 +35,6 @@ from trilogue.actors.runtime.locks import DirectoryLock
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.actors.status import StoreStatus
 from trilogue.cluster import files
-from trilogue.cluster.autoscaling import marked_for_start, scaling_of, warn_of_autoscaler
 from trilogue.cluster.backups import first_start
 from trilogue.cluster.backups.manifest import FOLDER
 from trilogue.cluster.backups.restoring import restore_in_place
@@ -49,7 +48,6 @@ from trilogue.cluster.control.register_keeper import SILENT
 from trilogue.cluster.directory_owners import owners_in
 from trilogue.cluster.file_owners import RECORD_MARKER, refuse_root
 from trilogue.cluster.files import STANDBY, SUPERVISOR, ClusterRecord, Desired, RayRun, RunFile, store_names
-from trilogue.cluster.locate import LocatedSystem, first_responding_address, stop_workers, wait_for
 from trilogue.cluster.machines import (
     System,
     check_tls,
@@ -63,9 +61,11 @@ from trilogue.cluster.machines import (
     placing_restored_store,
     sharing,
 )
-from trilogue.cluster.node_tasks import wait_until_installed
 from trilogue.cluster.on_ray.head import AUTO, alive, boot_mark, end_head, keep_logs, members, name_of, wait_for_actors
-from trilogue.cluster.setbacks import noting_copy, witness
+from trilogue.cluster.ray_support.node_tasks import wait_until_installed
+from trilogue.cluster.running.locate import LocatedSystem, first_responding_address, stop_workers, wait_for
+from trilogue.cluster.running.setbacks import noting_copy, witness
+from trilogue.cluster.scaling.autoscaling import marked_for_start, scaling_of, warn_of_autoscaler
 from trilogue.cluster.settings_warnings import SettingsWarning, warn
 from trilogue.cluster.status_types import STILL_STARTING, RegisterStatus, SupervisorStatus
 from trilogue.cluster.terminal import Progress, one_line, run, shell_command_line, write_lines

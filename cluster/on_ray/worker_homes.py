@@ -20,9 +20,9 @@ from trilogue.client.connection import discovery
 from trilogue.client.connection.discovery import SUPERVISORS, DiscoveredSystem, OwnSystem, namespace_of, own_namespace, remember
 from trilogue.cluster import files
 from trilogue.cluster.config.settings import LOOPBACK
-from trilogue.cluster.locate import LocatedSystem, ask, check_system_responds, first_responding_address, locate
 from trilogue.cluster.machines import living_nodes, this_host
 from trilogue.cluster.on_ray.head import head_environment, is_connected, join, start_private_until_exit
+from trilogue.cluster.running.locate import LocatedSystem, ask, check_system_responds, first_responding_address, locate
 from trilogue.cluster.terminal import run
 
 logger = logging.getLogger("trilogue.cluster.on_ray.workers")  # Programs configure this logger by name.

@@ -31,7 +31,7 @@ from trilogue.cluster.files import GATEWAYS, WORKERS
 from trilogue.cluster.machines import host_of_unstarted, node_of_unstarted
 from trilogue.cluster.on_ray.holds import Hold
 from trilogue.cluster.on_ray.room import wanted_by
-from trilogue.cluster.runtime_envs import setup_failure
+from trilogue.cluster.ray_support.runtime_envs import setup_failure
 
 logger = logging.getLogger(__name__)
 

@@ -44,10 +44,10 @@ from trilogue.actors.protocol.replication.partition_record import (
 )
 from trilogue.actors.replication.register_client import RegisterClient
 from trilogue.actors.status import StoreStatus
-from trilogue.cluster.locate import LocatedSystem, connection_to
 from trilogue.cluster.rescue.rescue_plan import Recovery, SurvivingLog, least_ensemble, recover
-from trilogue.cluster.setbacks import note_setback
-from trilogue.cluster.status import gather, leading
+from trilogue.cluster.running.locate import LocatedSystem, connection_to
+from trilogue.cluster.running.setbacks import note_setback
+from trilogue.cluster.running.status import gather, leading
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Progress
 

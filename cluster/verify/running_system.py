@@ -22,8 +22,8 @@ from trilogue.actors.protocol.layout import generation_of, partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.status import StoreStatus
 from trilogue.cluster.files import read_record
-from trilogue.cluster.locate import LocatedSystem, connection_to
-from trilogue.cluster.status import gather, layout_in, stores_in
+from trilogue.cluster.running.locate import LocatedSystem, connection_to
+from trilogue.cluster.running.status import gather, layout_in, stores_in
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Bars
 from trilogue.cluster.verify.log_checker import Findings, PartitionChecker

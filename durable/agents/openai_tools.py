@@ -22,8 +22,8 @@ from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.calls.outcomes import failure_behind
 from trilogue.durable.agents.runs import Mistake, RunPart, current_part, result_of, takes_context
 from trilogue.durable.replay.attempt import Superseded
-from trilogue.durable.replay.failures import describe, restore
 from trilogue.durable.replay.once import is_storable
+from trilogue.durable.replay.step_errors import describe, restore
 
 Guardrail = TypeVar("Guardrail")
 

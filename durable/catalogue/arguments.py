@@ -23,7 +23,7 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import InvalidArguments
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.client.values.json_marks import MARK
+from trilogue.client.values.json.json_marks import MARK
 from trilogue.durable.catalogue.entries import SCALAR, ClassDescription, Schema
 from trilogue.durable.catalogue.exact_json import (
     Column,

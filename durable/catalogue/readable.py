@@ -21,10 +21,10 @@ from trilogue.client.calls.large_values import ref_of_call
 from trilogue.client.calls.outcomes import JSON
 from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.calls.schedules import NAME_CHARACTERS_MAX, UNSET, schedule_of
-from trilogue.client.values.arrays import OBJECTS, as_lists, is_of_objects, load_array, load_objects
+from trilogue.client.values.class_changes.names import is_root_model
 from trilogue.client.values.collections.references import DURABLE_CLASSES, State, unpack_state
-from trilogue.client.values.names import is_root_model
-from trilogue.client.values.shortening import shortened
+from trilogue.client.values.libraries.arrays import OBJECTS, as_lists, is_of_objects, load_array, load_objects
+from trilogue.client.values.libraries.shortening import shortened
 from trilogue.client.values.value_format import ARRAY, DECLARED, INPUT, MARKED_STARTS, TABLE, Mark, pack_exact, split
 
 WHOLE_ARRAY_BYTES_MAX: Final = 4 << 10

@@ -16,7 +16,7 @@ from pydantic.json_schema import JsonSchemaMode
 from pydantic_core import to_json
 
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
-from trilogue.client.values.json_values import JsonSchemas
+from trilogue.client.values.json.json_values import JsonSchemas
 from trilogue.durable.catalogue.entries import SCALAR, ClassDescription, MethodDescription, Schema
 
 DOC_CHARACTERS_MAX: Final = 4_000

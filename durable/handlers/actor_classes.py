@@ -15,7 +15,7 @@ from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.client.calls.call_messages import check_name
 from trilogue.client.calls.interface import INTERFACE, ActorInterface, MethodInterface, static_advice
 from trilogue.client.connection.queries import check_count
-from trilogue.client.values.annotations import signature_of, written_hints
+from trilogue.client.values.type_hints.annotations import signature_of, written_hints
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.handlers.context_parameter import is_context, is_named_context
 from trilogue.durable.handlers.group import Group, Handler, is_async_function

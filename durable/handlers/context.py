@@ -31,7 +31,7 @@ from trilogue.client.calls.schedules import Duration, microseconds_in, unix_time
 from trilogue.client.calls.unfinished import Expression
 from trilogue.client.connection.queries import LIMIT_MAX, check_count
 from trilogue.client.outbox.outbox import as_bytes, with_headers
-from trilogue.client.values.annotations import signature_of
+from trilogue.client.values.type_hints.annotations import signature_of
 from trilogue.durable.handlers.emitting import as_event
 from trilogue.durable.handlers.resources import resource_in
 from trilogue.durable.handlers.running_call import RunningCall

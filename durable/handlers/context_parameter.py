@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from functools import lru_cache
 from typing import Annotated, Any, Final, get_args, get_origin
 
-from trilogue.client.values.annotations import is_alias
+from trilogue.client.values.type_hints.annotations import is_alias
 from trilogue.durable.handlers.context import Context
 
 _DEPTH_MAX: Final = 8
@@ -43,7 +43,10 @@ def is_named_context(parameter: inspect.Parameter) -> bool:
 
 def _is_value_class(member: Any) -> bool:
     """Whether a caller could pass a value of this type."""
-    from trilogue.client.values.hints import Hint, has_own_schema  # This module imports pydantic, which is slow to load.
+    from trilogue.client.values.type_hints.hints import (  # This module imports pydantic, which is slow to load.
+        Hint,
+        has_own_schema,
+    )
 
     if member is _DefinedLater:
         return True

@@ -25,7 +25,7 @@ from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.step_runs import StepRun, current_run
 
 if TYPE_CHECKING:
-    from trilogue.client.values.typed_value import TypedValue
+    from trilogue.client.values.methods.typed_value import TypedValue
 
 EVENT_BYTES_MAX: Final = 256 << 10
 CALL_EVENTS_MAX: Final = 500_000
@@ -175,6 +175,6 @@ def as_event(value: Any, limits: Limits) -> bytes:
 
 @cache
 def _events() -> TypedValue:
-    from trilogue.client.values.typed_value import TypedValue  # pydantic would slow down the command line.
+    from trilogue.client.values.methods.typed_value import TypedValue  # pydantic would slow down the command line.
 
     return TypedValue(Any, "event")

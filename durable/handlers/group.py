@@ -11,8 +11,8 @@ from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.pattern_relations import covers
 from trilogue.client.commits.commits import check_group
-from trilogue.client.values.annotations import adopt_hints
-from trilogue.client.values.classes import note_handler_in
+from trilogue.client.values.class_changes.classes import note_handler_in
+from trilogue.client.values.type_hints.annotations import adopt_hints
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.handlers.event import Event
 from trilogue.durable.handlers.resources import SetUp, check_set_up
@@ -65,7 +65,9 @@ class Group:
         self.handlers: list[Handler] = []
 
     def __getstate__(self) -> dict[str, Any]:
-        from trilogue.client.values.carried_hints import hints_to_carry  # This module imports pydantic, which is slow to load.
+        from trilogue.client.values.type_hints.carried_hints import (
+            hints_to_carry,  # This module imports pydantic, which is slow to load.
+        )
 
         return {**vars(self), "carried_hints": [hints_to_carry(one.state, ()) for one in self.handlers if one.runner is None]}
 
@@ -82,7 +84,7 @@ class Group:
 
     def declared_classes(self) -> list[type]:
         """Return the classes that the states, the arguments and the results declare."""
-        from trilogue.client.values.carried_hints import declared_classes
+        from trilogue.client.values.type_hints.carried_hints import declared_classes
 
         hints = [hint for one in self.handlers if one.runner is not None for hint in one.runner.interface.hints]
         return declared_classes([*(one.state for one in self.handlers), *hints])

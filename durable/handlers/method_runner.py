@@ -60,7 +60,7 @@ from trilogue.client.calls.parties import OWN, Party, StoredEvent, party_of_time
 from trilogue.client.commits.commits import Parked, pack, unpack
 from trilogue.client.commits.state_log import commit_bytes_of
 from trilogue.client.values.collections.references import State
-from trilogue.client.values.size_bounds import FarTooLarge, arguments_too_large, result_too_large
+from trilogue.client.values.large.size_bounds import FarTooLarge, arguments_too_large, result_too_large
 from trilogue.client.values.value_format import PRIMITIVES, over_limit_text
 from trilogue.durable.handlers import scheduled_calls
 from trilogue.durable.handlers.call_start import (

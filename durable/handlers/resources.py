@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import LaunchError, UsageError
-from trilogue.client.values.annotations import signature_of
+from trilogue.client.values.type_hints.annotations import signature_of
 from trilogue.durable.replay.asyncio_internals import repair_task_groups
 
 logger = logging.getLogger("trilogue.client.handlers.resources")  # Programs configure this logger by name.

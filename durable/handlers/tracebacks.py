@@ -19,7 +19,7 @@ _WRAPPERS: Final = (
 )
 _WORKER: Final = (
     "trilogue.client.commits.",
-    "trilogue.cluster.ray_steps",
+    "trilogue.cluster.steps.ray_steps",
     "trilogue.durable.handlers.",
     "trilogue.durable.replay.",
     "trilogue.durable.retries",

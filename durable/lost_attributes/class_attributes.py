@@ -16,10 +16,10 @@ from typing import Any, Final, get_origin
 
 import pydantic
 
-from trilogue.client.values.annotations import written_hints
-from trilogue.client.values.arrays import is_array
-from trilogue.client.values.hints import Hint, is_record, members_of
-from trilogue.client.values.models import RecordSchema
+from trilogue.client.values.libraries.arrays import is_array
+from trilogue.client.values.type_hints.annotations import written_hints
+from trilogue.client.values.type_hints.hints import Hint, is_record, members_of
+from trilogue.client.values.type_hints.models import RecordSchema
 from trilogue.durable.lost_attributes.assignments import changes_in, own_bases
 
 COPIED_ITEMS_MAX: Final = 1_000

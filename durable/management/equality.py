@@ -11,8 +11,8 @@ from collections.abc import Iterable, Mapping
 from itertools import repeat
 from typing import Any
 
-from trilogue.client.values.arrays import are_equal_objects, has_objects, is_array
 from trilogue.client.values.collections.durable_list import DurableList
+from trilogue.client.values.libraries.arrays import are_equal_objects, has_objects, is_array
 from trilogue.client.values.tables.kinds import kind_of
 
 

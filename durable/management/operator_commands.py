@@ -39,9 +39,9 @@ from trilogue.durable.bookkeeping.trimming import trim_all
 from trilogue.durable.catalogue.entries import owner_of, read_catalogue
 from trilogue.durable.catalogue.publishing import free_class_names
 from trilogue.durable.handlers.group import Group
-from trilogue.durable.management.chosen_calls import with_choice
+from trilogue.durable.management.failures.chosen_calls import with_choice
+from trilogue.durable.management.failures.skipped_calls import keeping_skipped
 from trilogue.durable.management.group_status import unfinished
-from trilogue.durable.management.skipped_calls import keeping_skipped
 from trilogue.durable.states import StateCodec
 
 Order = Literal["retry", "skip", "pause", "resume"]

@@ -34,12 +34,11 @@ from itertools import takewhile
 from typing import Any, Final, Protocol
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
-from trilogue.client.values.classes import why_lost
+from trilogue.client.values.class_changes.classes import why_lost
 from trilogue.durable.call_machine import CallMachine, CallPhase
 from trilogue.durable.replay.asyncio_internals import fail_join
 from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
 from trilogue.durable.replay.caught import OpenFailure, OpenFailures
-from trilogue.durable.replay.failures import lineage_in, restore
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.inputs import Input, are_same
 from trilogue.durable.replay.journal import (
@@ -65,6 +64,7 @@ from trilogue.durable.replay.replay_order import BranchRequest, ReplayOrder
 from trilogue.durable.replay.shared_work import SharedWork
 from trilogue.durable.replay.stalls import PATIENCE_S, Stalls
 from trilogue.durable.replay.step_endings import StepEnding
+from trilogue.durable.replay.step_errors import lineage_in, restore
 from trilogue.durable.replay.step_runs import RetryListener, StepRun, WorkingStep
 from trilogue.durable.retries import CannotContinue
 

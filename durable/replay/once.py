@@ -22,8 +22,8 @@ import msgpack
 
 from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.client.commits.commits import unpack
-from trilogue.client.values.argument_digests import digest_of_bare
-from trilogue.client.values.size_bounds import FarTooLarge, pack_primitive
+from trilogue.client.values.comparing.argument_digests import digest_of_bare
+from trilogue.client.values.large.size_bounds import FarTooLarge, pack_primitive
 from trilogue.client.values.value_format import (
     MARKED_STARTS,
     SEALED,
@@ -38,7 +38,6 @@ from trilogue.client.values.value_format import (
 from trilogue.durable.replay.asyncio_internals import intercept_cancel
 from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.caught import OpenFailure
-from trilogue.durable.replay.failures import describe, thawed
 from trilogue.durable.replay.inputs import Input, Inputs, are_same
 from trilogue.durable.replay.journal import (
     LARGE_RESULT_BYTES,
@@ -52,6 +51,7 @@ from trilogue.durable.replay.journal import (
 from trilogue.durable.replay.matching.review import Occasion
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.shared_work import SharedWork
+from trilogue.durable.replay.step_errors import describe, thawed
 from trilogue.durable.replay.step_retries import run_with_retries
 from trilogue.durable.replay.step_runs import RunListener, StepRun, WithOwnVariables, WorkingStep, current_run
 from trilogue.durable.retries import RetryPolicy

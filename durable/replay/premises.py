@@ -19,7 +19,7 @@ from functools import partial
 from itertools import filterfalse
 from typing import Any, Final
 
-from trilogue.client.values.argument_digests import NO_DIGEST, has_digest
+from trilogue.client.values.comparing.argument_digests import NO_DIGEST, has_digest
 from trilogue.durable.replay.branches import Branches
 from trilogue.durable.replay.journal import REQUESTED, CallJournal, CallRecord, JournalEntry, Kind, Subject
 from trilogue.durable.replay.matching.call_records import label_of

@@ -65,11 +65,11 @@ from trilogue.client.commits.state_io import write_chunks
 from trilogue.client.connection.routes import Divided
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange
-from trilogue.client.values.classes import note_handler_in
+from trilogue.client.values.class_changes.classes import note_handler_in
 from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER
 from trilogue.durable.bookkeeping.chunk_sweeper import keep_sweeping
 from trilogue.durable.bookkeeping.event_expiry import expire_events
-from trilogue.durable.bookkeeping.failure_review import keep_reviewing
+from trilogue.durable.bookkeeping.failures.failure_review import keep_reviewing
 from trilogue.durable.bookkeeping.kept_outcomes import release_kept
 from trilogue.durable.bookkeeping.parked_list import retry_parked, review_parked
 from trilogue.durable.bookkeeping.suspended_list import SuspendedList
@@ -99,13 +99,13 @@ from trilogue.durable.workers.calls.simple_calls import run_if_simple
 from trilogue.durable.workers.calls.step_threads import StepThreads
 from trilogue.durable.workers.calls.step_work import StepWork
 from trilogue.durable.workers.calls.unended_runs import UnendedRuns
+from trilogue.durable.workers.failures.failure_keeper import FailureKeeper
+from trilogue.durable.workers.failures.failure_log import HOW_TO_RESUME, or_briefly
 from trilogue.durable.workers.group.contested import Contested
-from trilogue.durable.workers.group.failure_log import HOW_TO_RESUME, or_briefly
 from trilogue.durable.workers.group.group_start import begin_group, retention_warnings
 from trilogue.durable.workers.group.notices import Notices
 from trilogue.durable.workers.limits.permits import Permits
 from trilogue.durable.workers.limits.places import AwaitedPool
-from trilogue.durable.workers.partition.failure_keeper import FailureKeeper
 from trilogue.durable.workers.partition.recovery import recover
 from trilogue.durable.workers.partition.sends import OnWritten, Sends
 from trilogue.durable.workers.partition.turns import BRIEF_COMMIT_BYTES_MAX, SHARED_TURN_MS, PartitionTurns

@@ -20,14 +20,15 @@ from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.commits.state_io import current_state
 from trilogue.durable.catalogue.entries import Catalogue
-from trilogue.durable.management.failed_calls import groups_without_failures, listing_report, open_failures
-from trilogue.durable.management.resuming import resume_listed
+from trilogue.durable.management.failures.failed_calls import groups_without_failures, listing_report, open_failures
+from trilogue.durable.management.failures.resuming import resume_listed
 from trilogue.durable.management.statuses import HELD_UP
 from trilogue.durable.management.timeline.reading import read_page, read_past
 from trilogue.durable.management.unfinished_calls import FAILED, CallQuery, statuses_of
-from trilogue.gateway.actor_calls import ActorRoutes
-from trilogue.gateway.authentication import AdmittedRequest
-from trilogue.gateway.console import access, actions, call_events, failures, views
+from trilogue.gateway.auth.authentication import AdmittedRequest
+from trilogue.gateway.calls.actor_calls import ActorRoutes
+from trilogue.gateway.console import access, actions, call_events, views
+from trilogue.gateway.console import failed_calls as failures
 from trilogue.gateway.console.system_view import SystemView
 from trilogue.gateway.heavy_work import INLINE_S_MAX, HeavyWork
 from trilogue.gateway.responses import BadRequest, HttpResponse, json_response, problem, query_of

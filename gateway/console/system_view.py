@@ -24,12 +24,12 @@ from trilogue.client.client import parts_of
 from trilogue.cluster.health.doctor import Finding, examine_system
 from trilogue.cluster.health.groups import Groups, all_problems
 from trilogue.cluster.health.kinds import HealthProblem
-from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.metrics.activity import total_activity
-from trilogue.cluster.status import gather, record_in
+from trilogue.cluster.running.locate import LocatedSystem
+from trilogue.cluster.running.status import gather, record_in
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.durable.management import group_status, operator_commands
-from trilogue.durable.management.failure_counts import failure_counts
+from trilogue.durable.management.failures.failure_counts import failure_counts
 from trilogue.durable.management.group_status import FailedCounts, GroupStatus
 from trilogue.durable.management.statuses import HELD_UP
 from trilogue.durable.management.timeline.building import error_in

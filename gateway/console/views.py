@@ -26,8 +26,8 @@ from trilogue.durable.catalogue.readable import continuation_text
 from trilogue.durable.management.timeline.building import TimelineEntry, timeline_of
 from trilogue.durable.management.timeline.reading import ActorPast, Page
 from trilogue.durable.management.timeline.values import steps_of, summary_of, value_of
-from trilogue.gateway.message_json import needs_text
 from trilogue.gateway.responses import HttpResponse, json_response
+from trilogue.gateway.sessions.message_json import needs_text
 
 VALUE_BYTES_MAX: Final = 4 << 10
 LARGE_VALUE_BYTES_MAX: Final = 2 << 20

@@ -13,10 +13,10 @@ from trilogue.actors.protocol.format.records import Properties
 from trilogue.actors.protocol.messages import Edit, Message
 from trilogue.actors.protocol.sequencing.mutations import MutationResult
 from trilogue.client.connection.links import SessionSignal
-from trilogue.gateway import streams
 from trilogue.gateway.heavy_work import INLINE_S_MAX
-from trilogue.gateway.message_json import times_of
 from trilogue.gateway.responses import BadRequest, HttpResponse, json_of, value_of
+from trilogue.gateway.sessions import streams
+from trilogue.gateway.sessions.message_json import times_of
 
 COMMENT: Final = b":\n\n"
 READY: Final = b"event: ready\ndata:{}\n\n"

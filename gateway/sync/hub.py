@@ -20,9 +20,9 @@ from trilogue.actors.protocol.ids import POSITIONS, check_session
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
 from trilogue.client.client import parts_of
-from trilogue.gateway.authentication import AdmittedRequest
-from trilogue.gateway.live import LiveReader
+from trilogue.gateway.auth.authentication import AdmittedRequest
 from trilogue.gateway.responses import RETRY_SOON, BadRequest, query_of
+from trilogue.gateway.sessions.live import LiveReader
 from trilogue.gateway.sync import events, summary
 from trilogue.gateway.sync.output import Flusher
 from trilogue.gateway.sync.rooms import Rooms

@@ -15,9 +15,9 @@ import asyncio
 from collections.abc import Callable, Container
 from typing import Final
 
-from trilogue.gateway.authentication import AdmittedRequest
-from trilogue.gateway.live import LiveReader
+from trilogue.gateway.auth.authentication import AdmittedRequest
 from trilogue.gateway.responses import WRITE_NOW
+from trilogue.gateway.sessions.live import LiveReader
 from trilogue.gateway.sync.events import COMMENT
 
 SILENCE_S_MAX: Final = 4.0

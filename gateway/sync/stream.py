@@ -28,9 +28,9 @@ from typing import Final, NamedTuple
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.client.badges import is_of_actor, is_room
 from trilogue.client.direct.unread_counts import COUNTED_MESSAGES_MAX, depth_for
-from trilogue.gateway.authentication import AdmittedRequest
-from trilogue.gateway.live import LiveReader
+from trilogue.gateway.auth.authentication import AdmittedRequest
 from trilogue.gateway.responses import BadRequest
+from trilogue.gateway.sessions.live import LiveReader
 from trilogue.gateway.sync import events, summary
 from trilogue.gateway.sync.output import Flusher, Output
 from trilogue.gateway.sync.room import RoomPosition

@@ -61,7 +61,7 @@ from trilogue.client import (
 from trilogue.cluster import DeadLetter, launch
 from trilogue.cluster.backups.restore import restore_backup
 from trilogue.cluster.backups.writing import open_place, write_backup
-from trilogue.cluster.locate import locate
+from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import run
 
 pytestmark = [

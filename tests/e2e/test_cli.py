@@ -22,9 +22,9 @@ from local_system.waiting import eventually
 from public_surface import check_json
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.client import SyncClient
-from trilogue.cluster.locate import LocatedSystem, locate
 from trilogue.cluster.on_ray.head import alive
-from trilogue.cluster.status import gather
+from trilogue.cluster.running.locate import LocatedSystem, locate
+from trilogue.cluster.running.status import gather
 from trilogue.cluster.verify.running_system import verify
 
 pytestmark = pytest.mark.starts_first

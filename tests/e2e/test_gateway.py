@@ -25,7 +25,7 @@ from local_system.waiting import eventually
 from manual import block_with
 from trilogue.client import Limits
 from trilogue.cluster.gateway import Gateway, server
-from trilogue.cluster.locate import locate
+from trilogue.cluster.running.locate import locate
 from web_certificates import trusting, write_certificate
 
 pytestmark = [pytest.mark.part("web"), pytest.mark.starts_first]

@@ -24,7 +24,7 @@ from local_system.waiting import eventually
 from prometheus import program, prometheus
 from trilogue.cli import main as cli
 from trilogue.client import Client, NotAuthorized, Rights, SyncClient, new_token
-from trilogue.cluster import locate
+from trilogue.cluster.running import locate
 
 pytestmark = [pytest.mark.part("gate"), pytest.mark.starts_first]
 

@@ -13,7 +13,7 @@ from trilogue.client import SyncClient
 from trilogue.cluster import launch
 from trilogue.cluster.backups.restore import verify_place
 from trilogue.cluster.backups.writing import open_place, write_backup
-from trilogue.cluster.locate import locate
+from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import run
 
 pytestmark = pytest.mark.long

@@ -12,7 +12,7 @@ from campaigns.runner import run_campaign, shuffled
 from campaigns.supervised import SupervisedSystem
 from local_system.system import LocalSystem
 from seeds import seed
-from trilogue.cluster.locate import locate
+from trilogue.cluster.running.locate import locate
 
 pytestmark = [pytest.mark.part("programs"), pytest.mark.guarantee("G12", "G13", "G14")]
 

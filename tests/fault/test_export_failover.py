@@ -11,7 +11,7 @@ import pytest
 from local_system.bare import PATIENCE_S, TOKEN, BareSystem, serving
 from trilogue.actors.protocol.limits import Limits
 from trilogue.cluster.export.exporting import ExportSelection, export
-from trilogue.cluster.locate import LocatedSystem
+from trilogue.cluster.running.locate import LocatedSystem
 
 SESSIONS, EACH = 40, 500
 

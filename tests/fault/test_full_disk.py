@@ -14,7 +14,7 @@ from local_system.small_disk import small_disk
 from local_system.system import LocalSystem
 from local_system.waiting import eventually
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.cluster.locate import connection_to
+from trilogue.cluster.running.locate import connection_to
 
 pytestmark = pytest.mark.long
 

@@ -26,7 +26,7 @@ from local_system.waiting import eventually
 from seeds import seed
 from sizes import full_size
 from trilogue.client import SyncClient
-from trilogue.cluster.locate import locate
+from trilogue.cluster.running.locate import locate
 
 pytestmark = [pytest.mark.guarantee("G1", "G2", "G3", "G5", "G11"), pytest.mark.starts_first]
 

@@ -11,7 +11,7 @@ import pytest
 
 from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from trilogue.cluster import App
-from trilogue.cluster.locate import client_of, locate
+from trilogue.cluster.running.locate import client_of, locate
 
 DEPLOYS = 20
 SESSIONS = [f"order-{k}" for k in range(40)]

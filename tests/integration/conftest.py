@@ -106,7 +106,7 @@ def well(system: Any) -> dict[str, Any]:
     the register has all its voters.
     """
     from trilogue.actors.protocol.errors import TrilogueError
-    from trilogue.cluster.status import healthy
+    from trilogue.cluster.running.status import healthy
 
     try:
         status: dict[str, Any] = system.status()

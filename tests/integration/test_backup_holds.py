@@ -17,7 +17,7 @@ from trilogue.cluster import launch
 from trilogue.cluster.backups import cut as backup_cut
 from trilogue.cluster.backups.cut import read_cut
 from trilogue.cluster.backups.last_backup import note_backup
-from trilogue.cluster.locate import LocatedSystem, locate
+from trilogue.cluster.running.locate import LocatedSystem, locate
 
 
 def is_confirmed(system: BareSystem, writer: str) -> bool:

@@ -16,7 +16,7 @@ from s3_server import PREFIX
 from trilogue.client import Corrupt, DirectoryUnusable, HistoryTrimmed, SettingsDiffer
 from trilogue.cluster.backups import restoring, writing
 from trilogue.cluster.backups.places import Directory
-from trilogue.cluster.locate import locate
+from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import run
 
 pytestmark = pytest.mark.starts_first

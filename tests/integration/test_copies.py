@@ -14,8 +14,8 @@ from local_system.bare import NEW, TOKEN, BareSystem
 from trilogue.actors.protocol.format.frames import decode_frame
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import Limits
-from trilogue.cluster.locate import LocatedSystem
-from trilogue.cluster.status import gather
+from trilogue.cluster.running.locate import LocatedSystem
+from trilogue.cluster.running.status import gather
 
 from .conftest import read, run, send
 

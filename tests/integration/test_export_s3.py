@@ -10,7 +10,7 @@ from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop
 from s3_server import PREFIX
 from trilogue.cluster.export.comparison import compare
 from trilogue.cluster.export.exporting import ExportSelection, export
-from trilogue.cluster.locate import LocatedSystem
+from trilogue.cluster.running.locate import LocatedSystem
 
 NO_BARS = SimpleNamespace(advance=lambda *_: None)
 

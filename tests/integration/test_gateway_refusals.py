@@ -15,7 +15,7 @@ import uvloop
 
 from trilogue.client import DEFAULT_LIMITS, Limits
 from trilogue.cluster.gateway import server
-from trilogue.gateway.https import Certificate
+from trilogue.gateway.serving.https import Certificate
 from web_certificates import trusting, write_certificate
 
 pytestmark = pytest.mark.part("web")

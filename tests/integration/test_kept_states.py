@@ -14,7 +14,7 @@ from trilogue.client import DirectoryUnusable
 from trilogue.cluster.backups.places import Directory
 from trilogue.cluster.backups.writing import write_backup
 from trilogue.cluster.files import RayRun, RunFile, read_run_file, writable_user_run_file
-from trilogue.cluster.locate import locate
+from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import run
 
 trilogue, back_up = in_process.trilogue, in_process.back_up

@@ -19,8 +19,8 @@ from trilogue.actors.protocol.errors import (
 from trilogue.client import Client, SyncClient
 from trilogue.cluster import launch
 from trilogue.cluster.config.settings import open_data, settings_of
-from trilogue.cluster.ray_auth import ray_has_token
-from trilogue.cluster.status import healthy
+from trilogue.cluster.ray_support.ray_auth import ray_has_token
+from trilogue.cluster.running.status import healthy
 
 from .conftest import PARTITIONS, run
 

@@ -35,14 +35,16 @@ from trilogue.actors.runtime import system_calls
 from trilogue.cli import main as cli
 from trilogue.cli.operations import certs
 from trilogue.client import Rights, SyncClient, new_token
-from trilogue.cluster import App, RetryPolicy, failing_steps, launch, status
-from trilogue.cluster.changes import request_supervisor
-from trilogue.cluster.health import doctor, groups, watch
+from trilogue.cluster import App, RetryPolicy, launch
+from trilogue.cluster.health import doctor, failing_steps, groups, watch
 from trilogue.cluster.health.kinds import KINDS
-from trilogue.cluster.locate import connection_to, locate
 from trilogue.cluster.metrics.exporter import LeaderSampler, SystemCollector
-from trilogue.durable.bookkeeping import failure_eviction
-from trilogue.durable.management import failure_expiry, observations
+from trilogue.cluster.running import status
+from trilogue.cluster.running.changes import request_supervisor
+from trilogue.cluster.running.locate import connection_to, locate
+from trilogue.durable.bookkeeping.failures import failure_eviction
+from trilogue.durable.management import observations
+from trilogue.durable.management.failures import failure_expiry
 from trilogue.durable.workers.worker_thread import WorkerThread
 
 pytestmark = pytest.mark.part("programs")

@@ -10,7 +10,7 @@ user_timeout = vars(socket).pop("TCP_USER_TIMEOUT", 18)
 for module, name in (os, "memfd_create"), (os, "O_TMPFILE"), (time, "CLOCK_BOOTTIME"):
     vars(module).pop(name, None)
 from trilogue import SyncClient, launch
-from trilogue.gateway.server import bind
+from trilogue.gateway.serving.server import bind
 with bind("127.0.0.1", 0) as listener:
     assert listener.getsockopt(socket.IPPROTO_TCP, user_timeout) > 0
 with launch(in_process=True, data=sys.argv[1], allow_tmpfs=True) as system:

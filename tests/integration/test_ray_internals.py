@@ -8,10 +8,11 @@ from types import SimpleNamespace
 import pytest
 
 from trilogue.actors.protocol.errors import LaunchError
-from trilogue.cluster import machines, ray_auth
+from trilogue.cluster import machines
 from trilogue.cluster.health.guard_reports import gcs_client
 from trilogue.cluster.on_ray import ray_start
-from trilogue.cluster.ray_internals import warn_of_missing
+from trilogue.cluster.ray_support import ray_auth
+from trilogue.cluster.ray_support.ray_internals import warn_of_missing
 
 pytestmark = pytest.mark.part("gate")
 

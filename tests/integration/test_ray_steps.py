@@ -16,7 +16,7 @@ from ray.experimental import internal_kv
 
 from local_system.waiting import eventually
 from trilogue import App, CallFailed, Context, RetryPolicy, SyncClient, launch, retried
-from trilogue.cluster import actor_subtasks, ray_steps
+from trilogue.cluster.steps import actor_subtasks, ray_steps
 from trilogue.durable.workers.calls import handler_call
 
 pytestmark = [pytest.mark.part("programs"), pytest.mark.environments("lowest")]

@@ -14,7 +14,7 @@ import pytest
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.client import Client
 from trilogue.cluster.files import find_run_file
-from trilogue.cluster.locate import LocatedSystem
+from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.verify.running_system import verify
 
 from .conftest import COPIES, PARTITIONS, back, eventually, pid_of, run, well

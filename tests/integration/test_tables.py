@@ -17,7 +17,7 @@ from trilogue.cluster import read_sessions
 from trilogue.cluster.export.comparison import compare
 from trilogue.cluster.export.datasets import plan_after
 from trilogue.cluster.export.exporting import ExportSelection, export
-from trilogue.cluster.locate import LocatedSystem
+from trilogue.cluster.running.locate import LocatedSystem
 
 from .conftest import run
 

@@ -23,8 +23,8 @@ from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.protocol.errors import TrilogueError, VersionMismatch
 from trilogue.cluster.files import Desired, Places
 from trilogue.cluster.gateway import Gateway
-from trilogue.cluster.locate import LocatedSystem
-from trilogue.cluster.status import gather
+from trilogue.cluster.running.locate import LocatedSystem
+from trilogue.cluster.running.status import gather
 
 from .conftest import eventually, read, run, send
 

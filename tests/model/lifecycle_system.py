@@ -27,7 +27,7 @@ from trilogue.cluster.export import read_tasks
 from trilogue.cluster.export.datasets import plan_after
 from trilogue.cluster.export.exporting import ExportSelection, export
 from trilogue.cluster.gateway import Gateway
-from trilogue.cluster.locate import LocatedSystem, connection_to
+from trilogue.cluster.running.locate import LocatedSystem, connection_to
 from trilogue.testing import TestSystem, in_process
 
 COLUMNS = ["session", "seq", "sender", "body"]

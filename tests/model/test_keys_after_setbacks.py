@@ -27,7 +27,7 @@ from trilogue.cluster.backups.places import Directory
 from trilogue.cluster.backups.restore import restore_backup
 from trilogue.cluster.backups.writing import write_backup
 from trilogue.cluster.export.exporting import ExportSelection, export
-from trilogue.cluster.locate import locate
+from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import run
 
 ANCHOR = datetime(2020, 1, 1, tzinfo=UTC)

@@ -30,7 +30,7 @@ from local_system.working import working
 from trilogue import App, Client, Context
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.client.commits.failures.notes import Shelf
-from trilogue.durable.bookkeeping import failure_review
+from trilogue.durable.bookkeeping.failures import failure_review
 
 app = App("shop")
 FAILED = 100

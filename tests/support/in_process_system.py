@@ -24,7 +24,7 @@ from trilogue.actors.store import actor as store_actor
 from trilogue.client import Client
 from trilogue.client.commits import amending
 from trilogue.cluster import App
-from trilogue.cluster.locate import LocatedSystem, ask, connection_to
+from trilogue.cluster.running.locate import LocatedSystem, ask, connection_to
 from trilogue.durable.bookkeeping import parked_list
 from trilogue.durable.management import group_status, operator_commands, unfinished_calls
 from trilogue.durable.management.timeline import reading as timeline_reading

@@ -4,7 +4,7 @@ import asyncio
 
 from trilogue.cluster import import_messages
 from trilogue.cluster.export.exporting import ExportSelection, export
-from trilogue.cluster.locate import LocatedSystem
+from trilogue.cluster.running.locate import LocatedSystem
 
 
 def located(system, token=None):

@@ -29,8 +29,8 @@ ALLOWED = {
     "actors/runtime/forks.py": {PRIVATE},
     "actors/runtime/green_threads.py": {PRIVATE},
     "client/outbox/sqlite_file.py": {PRIVATE},
-    "gateway/https.py": {PRIVATE},
-    "gateway/server.py": {PRIVATE},
+    "gateway/serving/https.py": {PRIVATE},
+    "gateway/serving/server.py": {PRIVATE},
     # Fewer pauses of the collector
     "actors/runtime/process.py": {GC},
     "bench/load/callers.py": {GC},
@@ -38,21 +38,21 @@ ALLOWED = {
     "gateway/heavy_work.py": {GC},
     # Type hints, and the classes of values and states
     "client/values/advice.py": {PRIVATE},
-    "client/values/carried_hints.py": {FRAMES},
+    "client/values/type_hints/carried_hints.py": {FRAMES},
     "client/values/collections/for_libraries.py": {FRAMES, PRIVATE},
     "client/values/conversion.py": {PRIVATE},
     "client/values/decoder.py": {CODE},
-    "client/values/hints.py": {PRIVATE},
+    "client/values/type_hints/hints.py": {PRIVATE},
     "client/values/tables/pandas_layout.py": {PRIVATE},  # Without pandas' blocks, it reads column by column.
     "cluster/app.py": {FRAMES},
     "durable/handlers/context_parameter.py": {CODE},
     "durable/lost_attributes/class_attributes.py": {CODE},
     "durable/states.py": {CODE},
     # Comparing and shipping functions
-    "client/values/fingerprints.py": {CODE, BYTECODE, GC},
-    "client/values/models.py": {CODE, BYTECODE},
-    "cluster/local_workers.py": {CODE},
-    "cluster/notebooks.py": {FRAMES, CODE, PRIVATE},
+    "client/values/comparing/fingerprints.py": {CODE, BYTECODE, GC},
+    "client/values/type_hints/models.py": {CODE, BYTECODE},
+    "cluster/reloading/local_workers.py": {CODE},
+    "cluster/reloading/notebooks.py": {FRAMES, CODE, PRIVATE},
     "cluster/on_ray/shipping.py": {CODE},
     "durable/handlers/group.py": {CODE},
     # The places that warnings and errors name, and the files that a command reloads
@@ -84,8 +84,8 @@ ALLOWED = {
     "cluster/export/datasource.py": {PRIVATE},
     "cluster/machines.py": {PRIVATE},
     "cluster/on_ray/ray_start.py": {PRIVATE},
-    "cluster/ray_auth.py": {PRIVATE},
-    "cluster/ray_steps.py": {FRAMES, PRIVATE},
+    "cluster/ray_support/ray_auth.py": {PRIVATE},
+    "cluster/steps/ray_steps.py": {FRAMES, PRIVATE},
     # An error code of Kafka's client
     "bench/peers/on_kafka.py": {PRIVATE},
 }

@@ -23,8 +23,8 @@ from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import Workload
 from trilogue.cluster.export.exporting import export
 from trilogue.cluster.export.selection import ExportSelection
-from trilogue.cluster.locate import LocatedSystem
-from trilogue.cluster.status import gather
+from trilogue.cluster.running.locate import LocatedSystem
+from trilogue.cluster.running.status import gather
 
 COLUMNS = ["seq", "sender", "n", "body"]
 BATCH_ROWS = 64 * 1024

@@ -17,7 +17,7 @@ from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.values.collections.backfill import BackfillBudget, BackfillProgress, Drawn
 from trilogue.client.values.collections.for_libraries import apparent_class
 from trilogue.client.values.collections.stored import Edit, Stored
-from trilogue.client.values.size_bounds import STATE_BOUND_BYTES, CollectionsTooLarge, FarTooLarge
+from trilogue.client.values.large.size_bounds import STATE_BOUND_BYTES, CollectionsTooLarge, FarTooLarge
 from trilogue.client.values.value_format import BadValue, Mark, Memory, UnknownFields, split
 
 if TYPE_CHECKING:

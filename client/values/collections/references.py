@@ -16,7 +16,7 @@ from trilogue.client.values.collections.base import Codecs, DurableCollection, F
 from trilogue.client.values.collections.durable_dict import DurableDict
 from trilogue.client.values.collections.durable_list import DurableList
 from trilogue.client.values.collections.stored import Stored, StoredList
-from trilogue.client.values.size_bounds import STATE_BOUND_BYTES, CollectionsTooLarge
+from trilogue.client.values.large.size_bounds import STATE_BOUND_BYTES, CollectionsTooLarge
 from trilogue.client.values.value_format import BadValue, Mark, UnknownFields, split
 
 DURABLE: Final[dict[type, Any]] = {list: DurableList, dict: DurableDict}

@@ -25,8 +25,8 @@ from typing import Any, Final
 import numpy as np
 import pyarrow as pa
 
-from trilogue.client.values.pandas_scalars import dump_zone, load_zone
-from trilogue.client.values.size_bounds import FarTooLarge
+from trilogue.client.values.large.size_bounds import FarTooLarge
+from trilogue.client.values.libraries.pandas_scalars import dump_zone, load_zone
 from trilogue.client.values.tables.blocks import Block, BlockTable, fits_block, read_columns
 from trilogue.client.values.tables.caching import SizedCache
 from trilogue.client.values.tables.ipc import EMPTY_CELLS_MAX, read_ipc, single, table_of, write_ipc

@@ -15,8 +15,8 @@ from typing import Any, Final
 import numpy as np
 import pyarrow as pa
 
-from trilogue.client.values.pandas_scalars import duration_json
-from trilogue.client.values.shortening import ITEMS_SHOWN_MAX, more, shortened
+from trilogue.client.values.libraries.pandas_scalars import duration_json
+from trilogue.client.values.libraries.shortening import ITEMS_SHOWN_MAX, more, shortened
 from trilogue.client.values.tables.ipc import read_ipc, table_of
 from trilogue.client.values.tables.kinds import COLUMN_KINDS, PANDAS_ARRAY, kind_of, library
 from trilogue.client.values.tables.table_codec import Convert, as_arrow, from_arrow, unchanged

@@ -15,8 +15,8 @@ from typing import Any
 
 import pyarrow as pa
 
-from trilogue.client.values.arrays import are_equal_arrays
-from trilogue.client.values.size_bounds import VALUE_BOUND_BYTES
+from trilogue.client.values.large.size_bounds import VALUE_BOUND_BYTES
+from trilogue.client.values.libraries.arrays import are_equal_arrays
 from trilogue.client.values.tables.blocks import as_table, write_columns
 from trilogue.client.values.tables.ipc import batch_of, read_ipc, single, table_of, write_ipc
 from trilogue.client.values.tables.kinds import KINDS, kind_of, library, refused_column

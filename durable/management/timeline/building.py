@@ -22,6 +22,7 @@ from trilogue.client.commits.commits import NO_LOGS
 from trilogue.client.commits.failures.notes import SKIPPED
 from trilogue.client.commits.signals import STOP, stop_of
 from trilogue.durable.catalogue.readable import continuation_in
+from trilogue.durable.management.failures.timeline_failures import KeptFailure, firing_of
 from trilogue.durable.management.statuses import CallStatus
 from trilogue.durable.management.timeline.evidence import (
     EventEvidence,
@@ -31,7 +32,6 @@ from trilogue.durable.management.timeline.evidence import (
     has_failed,
     unfinished_event,
 )
-from trilogue.durable.management.timeline.failures import KeptFailure, firing_of
 from trilogue.durable.management.timeline.reading import ActorPast
 from trilogue.durable.management.timeline.values import (
     CallSummary,

@@ -17,8 +17,8 @@ from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.connection.queries import History
 from trilogue.client.parts import ClientParts
+from trilogue.durable.management.failures.timeline_failures import PageBounds, PageFailures, read_page_failures
 from trilogue.durable.management.observations import Observation, read_workers_if_allowed
-from trilogue.durable.management.timeline.failures import PageBounds, PageFailures, read_page_failures
 from trilogue.durable.management.timeline.logged import with_logs
 from trilogue.durable.workers.awaiting.sleeping_calls import sleeps_of
 

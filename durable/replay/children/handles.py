@@ -29,11 +29,11 @@ from trilogue.durable.replay.children.continuing import recorded_seq
 from trilogue.durable.replay.children.handle_uses import HandleUses
 from trilogue.durable.replay.children.host import AwaitingHost
 from trilogue.durable.replay.children.issuing import check_chain
-from trilogue.durable.replay.failures import describe
 from trilogue.durable.replay.journal import CallJournal, JournalEntry, Kind, StepResult
 from trilogue.durable.replay.matching.review import Occasion
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.shared_work import SharedWork
+from trilogue.durable.replay.step_errors import describe
 
 T = TypeVar("T")
 

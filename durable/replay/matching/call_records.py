@@ -8,7 +8,7 @@ from typing import Final
 from trilogue.client.calls.call_messages import Arguments
 from trilogue.client.calls.large_values import LARGE_ARGUMENTS
 from trilogue.client.commits.commits import pack
-from trilogue.client.values.names import without_names
+from trilogue.client.values.class_changes.names import without_names
 from trilogue.client.values.value_format import MARKED_STARTS, split
 from trilogue.durable.replay.journal import CallRecord
 

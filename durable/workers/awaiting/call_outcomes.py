@@ -40,7 +40,7 @@ from trilogue.client.commits.failures.chains import PresentRun, find_present_run
 from trilogue.client.commits.partition_io import PartitionAccess, retry_forever, with_partition_for
 from trilogue.client.commits.signalling import check_workers
 from trilogue.client.parts import ClientParts
-from trilogue.durable.bookkeeping.failure_eviction import Warn
+from trilogue.durable.bookkeeping.failures.failure_eviction import Warn
 from trilogue.durable.bookkeeping.kept_outcomes import find_kept, of_chain
 from trilogue.durable.workers.awaiting.sleeping_calls import ActorLook, look_at_actors
 

@@ -27,7 +27,7 @@ from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.replay.stopping import Stop
 from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.retries import ASKS_CHOICE
-from trilogue.durable.workers.calls.step_failures import FailuresHost, StepFailures
+from trilogue.durable.workers.failures.step_failures import FailuresHost, StepFailures
 
 
 class RequestsHost(AttemptHost, AwaitingHost, FailuresHost, Protocol):

@@ -44,7 +44,7 @@ from trilogue.client.commits.commits import Parked
 from trilogue.client.commits.failures.notes import MESSAGE_CHARACTERS_MAX, CallError
 from trilogue.client.values.collections.base import is_unreadable_item
 from trilogue.client.values.exceptions import text_of
-from trilogue.client.values.size_bounds import FarTooLarge
+from trilogue.client.values.large.size_bounds import FarTooLarge
 from trilogue.durable.call_machine import RUNNING, CallPhase
 from trilogue.durable.handlers.call_start import NO_START
 from trilogue.durable.handlers.context import Context

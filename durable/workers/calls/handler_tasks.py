@@ -7,7 +7,7 @@ import sys
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
-from trilogue.client.values.classes import is_own_package
+from trilogue.client.values.class_changes.classes import is_own_package
 from trilogue.durable.replay.step_runs import is_task_cancelled
 from trilogue.durable.workers.calls.worker_services import Host
 from trilogue.durable.workers.rules.effects import HandledSession

@@ -16,7 +16,7 @@ from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import CALL, unpack_call
 from trilogue.client.values.collections.base import is_unreadable_item
 from trilogue.client.values.collections.references import State
-from trilogue.client.values.size_bounds import FarTooLarge, result_too_large
+from trilogue.client.values.large.size_bounds import FarTooLarge, result_too_large
 from trilogue.durable.replay.call_values import ValueWrite
 from trilogue.durable.states import StateCodec
 from trilogue.durable.workers.calls.call_table import CallHost

@@ -124,7 +124,7 @@ from trilogue.durable.workers.rules.endings import (
     with_late_signals,
 )
 from trilogue.durable.workers.rules.erased_messages import before_erased
-from trilogue.durable.workers.rules.failures import Failures, NextCommit, passed_with
+from trilogue.durable.workers.rules.failed_events import Failures, NextCommit, passed_with
 from trilogue.durable.workers.rules.imports import as_arrived, displaced_writes, pause_before
 from trilogue.durable.workers.rules.log_keeper import parked_without_log, with_cached_timers
 from trilogue.durable.workers.rules.long_calls import (

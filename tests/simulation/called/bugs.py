@@ -9,9 +9,10 @@ from trilogue.actors.session.call_results import CallResults
 from trilogue.client.commits.commits import HandlerCommit
 from trilogue.durable.handlers.method_runner import ActorRunner
 from trilogue.durable.workers.calls.handler_call import HandlerCall
-from trilogue.durable.workers.rules import dispatcher, failures
+from trilogue.durable.workers.rules import dispatcher
+from trilogue.durable.workers.rules import failed_events as failures
 from trilogue.durable.workers.rules.dispatcher import Dispatcher
-from trilogue.durable.workers.rules.failures import Failures
+from trilogue.durable.workers.rules.failed_events import Failures
 
 BUGS = {
     # the worker

@@ -19,7 +19,7 @@ from trilogue.durable.bookkeeping.checkpoints import Checkpoint
 from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.durable.workers.rules import dispatcher
 from trilogue.durable.workers.rules.dispatcher import Dispatcher
-from trilogue.durable.workers.rules.failures import Failures
+from trilogue.durable.workers.rules.failed_events import Failures
 from trilogue.durable.workers.rules.partition_progress import PartitionProgress
 from trilogue.durable.workers.rules.state_cache import StateCache
 

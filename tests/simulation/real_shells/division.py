@@ -28,7 +28,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.session import inheritance
 from trilogue.actors.session.actor import SessionActor
 from trilogue.cluster.files import SUPERVISOR, ClusterRecord, Desired, actor_names, session_names
-from trilogue.cluster.locate import ask
+from trilogue.cluster.running.locate import ask
 
 FAULTS_S = 2.0
 FAULTS = {

@@ -26,7 +26,7 @@ from trilogue.actors.protocol.limits import KIB, Limits
 from trilogue.actors.store.acceptor import Acceptor
 from trilogue.cluster.config.settings import changed
 from trilogue.cluster.files import SUPERVISOR, ClusterRecord, Desired, actor_names, store_names
-from trilogue.cluster.locate import ask
+from trilogue.cluster.running.locate import ask
 
 FAULTS = {"kill": 8, "kill_at_work": 3, "take_out": 3, "vanish": 1, "pause": 3, "cut_off": 2, "reset": 2, "power_cut": 1}
 SESSION_ACTORS = ("session-0", "session-1", "session-2")

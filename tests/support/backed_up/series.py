@@ -22,8 +22,8 @@ from backed_up.checker import states_in, stray_files
 from campaigns.runner import Fault, Strike, Workload
 from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
-from trilogue.cluster.locate import locate
-from trilogue.cluster.status import gather
+from trilogue.cluster.running.locate import locate
+from trilogue.cluster.running.status import gather
 
 RETENTION = "filler-*=last:2"
 TRILOGUE, PROGRAMS = "trilogue.cluster", "backed_up.programs"

@@ -27,8 +27,8 @@ from dividing.traffic import Traffic
 from local_system.system import COMMAND_TIMEOUT_S
 from local_system.waiting import eventually
 from trilogue.client import Client, TrilogueError
-from trilogue.cluster.locate import locate
-from trilogue.cluster.status import gather
+from trilogue.cluster.running.locate import locate
+from trilogue.cluster.running.status import gather
 
 ROLES = ("child", "command", "parent", "store", "worker", "supervisor", "gateway", "child", "caller", "parent")
 ACTOR_ROLES = ("child", "parent", "store", "supervisor")

@@ -20,7 +20,7 @@ from local_system.campaign import ACTOR_BOUND_S, SPARE_BOUND_S, Campaign
 from local_system.waiting import eventually
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.cluster.locate import ask
+from trilogue.cluster.running.locate import ask
 
 PILED_UP = 60
 

@@ -17,9 +17,9 @@ from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.client import Client, Forbidden, Rights, Unavailable, new_token
 from trilogue.cluster import App, Context, Event
 from trilogue.cluster.health.problems import system_problems
-from trilogue.cluster.locate import connection_to
 from trilogue.cluster.metrics.definitions import samples_of
-from trilogue.cluster.status import gather
+from trilogue.cluster.running.locate import connection_to
+from trilogue.cluster.running.status import gather
 from trilogue.durable.workers.group.group_start import retention_warnings
 
 pytestmark = pytest.mark.quick

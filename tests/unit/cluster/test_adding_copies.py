@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from trilogue.actors.protocol.errors import LaunchError, Unavailable
-from trilogue.cluster import changes
 from trilogue.cluster.config.settings import Settings
 from trilogue.cluster.files import ClusterRecord, fields_of
+from trilogue.cluster.running import changes
 
 ONE = ClusterRecord("c" * 32, 7, 1, 1, 1, "now", 1, 1, 0)
 GROWN = ONE._replace(copies=3, min_copies=3, stores=4)

@@ -39,10 +39,10 @@ from trilogue.cluster.files import (
     write_record,
     write_whole,
 )
-from trilogue.cluster.locate import locate
 from trilogue.cluster.on_ray import head as ray_head
 from trilogue.cluster.on_ray import startup as starting
 from trilogue.cluster.on_ray.head import alive, boot_mark, end_session, members
+from trilogue.cluster.running.locate import locate
 
 ADDRESS = "127.0.0.1:4321"
 

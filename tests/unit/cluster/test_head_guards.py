@@ -6,9 +6,9 @@ import os
 import pytest
 
 from trilogue.cli.main import run
-from trilogue.cluster.local_nodes import only_node_of, witness_file
 from trilogue.cluster.on_ray import head_guards
 from trilogue.cluster.on_ray.head_guards import WITNESSES_MAX, choose_witnesses, isolation, keep_witnesses
+from trilogue.cluster.running.local_nodes import only_node_of, witness_file
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,7 @@ def test_a_head_without_data_is_isolated_while_it_reaches_no_witness(tmp_path, r
 
 def test_down_releases_a_head_although_ray_still_lists_the_lost_machines(tmp_path, reachable, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.setattr("trilogue.cluster.local_nodes.SOCKET_PREFIX", f"test node {os.getpid()} ")
+    monkeypatch.setattr("trilogue.cluster.running.local_nodes.SOCKET_PREFIX", f"test node {os.getpid()} ")
     path = witness_file("127.0.0.1:1")
     with only_node_of("127.0.0.1:1", tmp_path):
         asyncio.run(keep_witnesses(path, {"a": 1, "b": 1}))

@@ -11,11 +11,11 @@ from trilogue.cli.operations.up_down import check_same, up
 from trilogue.cluster.config import hosts
 from trilogue.cluster.config.settings import settings_of
 from trilogue.cluster.files import RayRun, RunFile
-from trilogue.cluster.local_nodes import only_node_of
-from trilogue.cluster.locate import locate
 from trilogue.cluster.on_ray import head
 from trilogue.cluster.on_ray.node import without_head_options
 from trilogue.cluster.on_ray.start_failures import BAD_OPTION, MAY_PASS, REFUSED, failure_of
+from trilogue.cluster.running.local_nodes import only_node_of
+from trilogue.cluster.running.locate import locate
 
 NAMES = {"own": ["127.0.1.1"], "both": ["127.0.1.1", "10.0.0.7"], "other": ["10.0.0.2"], "unknown": []}
 MISMATCH = "Version mismatch: cluster:\n Ray: 2.61.0\n Python: 3.12.1\nprocess:\n Ray: 2.62.0\n Python: 3.12.1\n"
@@ -83,7 +83,7 @@ def test_up_on_the_data_of_a_node_joins_its_ray_and_starts_no_private_one(tmp_pa
 
     for name in ("HOME", "XDG_STATE_HOME", "XDG_DATA_HOME"):
         monkeypatch.setenv(name, str(tmp_path))
-    monkeypatch.setattr("trilogue.cluster.local_nodes.SOCKET_PREFIX", f"test node {os.getpid()} ")
+    monkeypatch.setattr("trilogue.cluster.running.local_nodes.SOCKET_PREFIX", f"test node {os.getpid()} ")
     monkeypatch.setattr("trilogue.cli.operations.up_down.is_connected", lambda: False)
     monkeypatch.setattr("trilogue.cli.operations.up_down.join", join)
     monkeypatch.setattr("trilogue.cli.operations.up_down._start", lambda *_: "a private Ray")
@@ -100,8 +100,10 @@ def test_a_command_on_a_node_finds_the_system_or_says_what_to_pass(tmp_path, mon
         monkeypatch.setenv(name, str(tmp_path))
     for name in ("RAY_ADDRESS", "TRILOGUE_ADDRESS", "TRILOGUE_TOKEN_FILE"):
         monkeypatch.delenv(name, raising=False)
-    monkeypatch.setattr("trilogue.cluster.local_nodes.SOCKET_PREFIX", f"test node {os.getpid()} ")
-    monkeypatch.setattr("trilogue.cluster.locate.ask_supervisors", lambda *_: {"addresses": ["from-ray:1"], "token": "t"})
+    monkeypatch.setattr("trilogue.cluster.running.local_nodes.SOCKET_PREFIX", f"test node {os.getpid()} ")
+    monkeypatch.setattr(
+        "trilogue.cluster.running.locate.ask_supervisors", lambda *_: {"addresses": ["from-ray:1"], "token": "t"}
+    )
     data, token = tmp_path / "data", tmp_path / "token"
     token.write_text("a" * 64)
     with only_node_of("127.0.0.1:1", data):

@@ -5,7 +5,7 @@ from importlib import import_module
 
 import pytest
 
-from trilogue.cluster.late_imports import after_import
+from trilogue.cluster.steps.late_imports import after_import
 
 
 @pytest.mark.parametrize("is_imported", [False, True])

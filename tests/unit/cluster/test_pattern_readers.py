@@ -26,7 +26,7 @@ from trilogue.client.reading import pattern_source
 from trilogue.client.reading.cursors import parse_cursor
 from trilogue.cluster.export import datasets, read_tasks
 from trilogue.cluster.gateway import Gateway
-from trilogue.cluster.locate import LocatedSystem
+from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.guarantee("G17")

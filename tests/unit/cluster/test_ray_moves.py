@@ -12,12 +12,12 @@ import pytest
 from trilogue.actors.protocol.errors import LaunchError, Unavailable
 from trilogue.cli.main import run
 from trilogue.cluster.files import ClusterRecord, Places, RayRun, RunFile, read_record, write_record
-from trilogue.cluster.former_ray import BookWithFormerRay, refuse_if_moved
 from trilogue.cluster.health.problems import unfinished_move
 from trilogue.cluster.machines import System, keep
 from trilogue.cluster.on_ray.former_processes import ActorProcess, end, unseen
 from trilogue.cluster.on_ray.moving import unsettled
-from trilogue.cluster.status import weakness
+from trilogue.cluster.ray_support.former_ray import BookWithFormerRay, refuse_if_moved
+from trilogue.cluster.running.status import weakness
 
 RECORD = ClusterRecord("c", 7, 1, 3, 3, "now", 3, 3, 1, places=Places({"store-1": "a"}, {"store-1": 9}))
 

@@ -7,7 +7,7 @@ from types import FunctionType, ModuleType, SimpleNamespace
 
 import pytest
 
-from trilogue.cluster import ray_steps
+from trilogue.cluster.steps import ray_steps
 from trilogue.durable.replay.step_runs import StepRun, WithOwnVariables
 
 pytestmark = pytest.mark.real_clock  # The thread that follows cancelled work sleeps in real time.

@@ -19,8 +19,8 @@ from trilogue.cluster.health.problems import (
     missing_actors,
     register_in_words,
 )
-from trilogue.cluster.locate import LocatedSystem
-from trilogue.cluster.status import gather, healthy, is_change_complete, margins, register_of
+from trilogue.cluster.running.locate import LocatedSystem
+from trilogue.cluster.running.status import gather, healthy, is_change_complete, margins, register_of
 
 KEEPERS = ["store-1", "store-2", "store-3"]
 

@@ -18,7 +18,7 @@ from trilogue.cli import main as cli
 from trilogue.cli.commands import sessions
 from trilogue.client import Client
 from trilogue.cluster.config.settings import settings_of, split_listen
-from trilogue.cluster.locate import LocatedSystem
+from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.terminal import shell_command_line
 
 pytestmark = pytest.mark.environments("lowest", "lowest-extras", "newest")

@@ -14,11 +14,11 @@ from trilogue.client.client import parts_of
 from trilogue.client.commits.failures import notes
 from trilogue.client.commits.failures.notes import all_kept
 from trilogue.client.commits.partition_io import all_partitions
-from trilogue.durable.bookkeeping.failure_budget import even_share
-from trilogue.durable.management import failure_counts as counting
-from trilogue.durable.management.discarding import discard
-from trilogue.durable.management.failed_calls import open_failures
-from trilogue.durable.management.failure_counts import failure_counts
+from trilogue.durable.bookkeeping.failures.failure_budget import even_share
+from trilogue.durable.management.failures import failure_counts as counting
+from trilogue.durable.management.failures.discarding import discard
+from trilogue.durable.management.failures.failed_calls import open_failures
+from trilogue.durable.management.failures.failure_counts import failure_counts
 from trilogue.durable.management.unfinished_calls import CallQuery
 
 app = App("bytes")

@@ -20,7 +20,7 @@ from trilogue.client.commits.commits import HandlerCommit, pack
 from trilogue.client.commits.partition_io import PartitionAccess, all_partitions, partition_for
 from trilogue.client.commits.value_review import ValueReview, value_pages
 from trilogue.cluster import App, Context
-from trilogue.cluster.locate import ask
+from trilogue.cluster.running.locate import ask
 from trilogue.durable.bookkeeping import value_collector
 from trilogue.durable.catalogue.readable import call_text
 from trilogue.durable.management import operator_commands

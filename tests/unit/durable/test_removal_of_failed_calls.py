@@ -30,12 +30,12 @@ from trilogue.client.commits.partition_io import all_partitions, partition_for
 from trilogue.client.commits.value_review import ValueReview, value_pages
 from trilogue.client.reading.bulk import BulkReader
 from trilogue.cluster.gateway import Gateway
-from trilogue.cluster.locate import ask
-from trilogue.durable.bookkeeping import failure_review
+from trilogue.cluster.running.locate import ask
+from trilogue.durable.bookkeeping.failures import failure_review
 from trilogue.durable.bookkeeping.kept_outcomes import release_kept
 from trilogue.durable.management import operator_commands
 from trilogue.durable.replay.continued_journals import awaited_calls
-from trilogue.durable.workers.partition import failure_keeper
+from trilogue.durable.workers.failures import failure_keeper
 
 app = App("kept")
 SECRET = b"card 4111 1111"

@@ -24,11 +24,11 @@ from trilogue.client.calls.continuations import CONTINUED, Continuation
 from trilogue.client.client import parts_of
 from trilogue.cluster import App, Context, RetryPolicy, TerminalError, internal, retried
 from trilogue.cluster.gateway import Gateway
+from trilogue.durable.management.failures import timeline_failures
 from trilogue.durable.management.operator_commands import order as give_order
-from trilogue.durable.management.timeline import failures as timeline_failures
 from trilogue.durable.management.timeline.building import timeline_of
 from trilogue.durable.management.timeline.reading import read_past
-from trilogue.gateway.console import failures
+from trilogue.gateway.console import failed_calls as failures
 
 app = App("shop")
 OPERATOR = {"watch": True, "read": ["*", "$trilogue/commits/*"], "trim": ["*"]}

@@ -38,9 +38,9 @@ from trilogue.actors.protocol.sequencing.mutations import MutationResult
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.client import DEFAULT_LIMITS, Limits, MessageTooLarge, SessionClosed
 from trilogue.client.direct import mutation_requests as relaying
-from trilogue.cluster import locate
 from trilogue.cluster.gateway import Gateway, streams
-from trilogue.gateway.authentication import Members
+from trilogue.cluster.running import locate
+from trilogue.gateway.auth.authentication import Members
 from trilogue.gateway.responses import BadRequest, Request
 
 pytestmark = pytest.mark.environments("lowest-extras", "newest")

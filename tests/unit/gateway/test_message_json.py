@@ -11,7 +11,7 @@ import pytest
 from trilogue.actors.protocol.format.records import Properties
 from trilogue.actors.protocol.messages import Message, MessageWithHeaders
 from trilogue.actors.protocol.sequencing.mutations import MutationResult
-from trilogue.gateway import streams
+from trilogue.gateway.sessions import streams
 from trilogue.gateway.sync import events
 
 PYTHON, RELAYED, WRITTEN = "5f" * 16, "e90c00000000" + "5f" * 10, "0" * 32

@@ -26,7 +26,7 @@ from trilogue.client.client import parts_of
 from trilogue.client.connection.links import SessionSignal
 from trilogue.client.connection.signals import send_signal
 from trilogue.cluster.gateway import Gateway
-from trilogue.gateway.signals import SIGNALS_AT_ONCE, SIGNALS_PER_S
+from trilogue.gateway.rooms.signals import SIGNALS_AT_ONCE, SIGNALS_PER_S
 
 
 @contextlib.asynccontextmanager

@@ -27,8 +27,8 @@ from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation
 from trilogue.client import DEFAULT_LIMITS
 from trilogue.client.client import parts_of
 from trilogue.client.commits.commits import pack
-from trilogue.cluster import locate
 from trilogue.cluster.gateway import Gateway
+from trilogue.cluster.running import locate
 from trilogue.gateway.sync import rooms
 
 

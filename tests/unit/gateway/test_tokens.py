@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from local_system.gateway import SECRET
 from trilogue.actors.protocol.errors import InvalidSettings
 from trilogue.client import DEFAULT_LIMITS
-from trilogue.gateway.authentication import Members, TokenPolicy
+from trilogue.gateway.auth.authentication import Members, TokenPolicy
 from trilogue.gateway.responses import BadRequest
 
 PRIVATE = {"RS256": rsa.generate_private_key(65537, 2048), "ES256": ec.generate_private_key(ec.SECP256R1())}

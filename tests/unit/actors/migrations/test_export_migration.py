@@ -24,7 +24,7 @@ from trilogue.cluster.export.comparison import compare
 from trilogue.cluster.export.exporting import ExportSelection, export
 from trilogue.cluster.export.formats import migrate
 from trilogue.cluster.export.target import ExportTarget
-from trilogue.cluster.locate import LocatedSystem
+from trilogue.cluster.running.locate import LocatedSystem
 
 MANIFEST = "partition=00000/_trilogue.parquet"
 JSON_MANIFEST = "_trilogue/manifest.json"

@@ -16,7 +16,7 @@ from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import KIB, MIB
 from trilogue.client import Client, Forbidden, InvalidRange, NotAuthorized, Rights, Unavailable, UsageError, new_token
-from trilogue.cluster.locate import ask
+from trilogue.cluster.running.locate import ask
 
 READS = {"PING", "WHERE", "HISTORY", "NEWEST", "HEADS", "SUBSCRIBE", "CREDIT", "UNSUBSCRIBE", "HOLDERS", "RECORDS", "SESSIONS"}
 READS |= {"FOLLOW", "SCAN", "ORIGIN", "MARK", "DELETED", "HEADS_AT", "BULK", "WITHDRAW"}

@@ -58,7 +58,7 @@ def test_ray_version_without_token_support_is_not_started(tmp_path, monkeypatch)
 def test_whether_ray_requires_a_token_is_read_from_ray_and_not_from_the_environment():
     program = """
 import os, ray
-from trilogue.cluster.ray_auth import enable_token, ray_has_token
+from trilogue.cluster.ray_support.ray_auth import enable_token, ray_has_token
 os.environ["RAY_AUTH_MODE"] = "token"
 print(ray_has_token(), enable_token(), ray_has_token())
 """

@@ -8,7 +8,7 @@ from in_process_system import PARTITIONS, TOKEN, System, in_system
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.store.reader import StoreReader
-from trilogue.cluster.locate import ask
+from trilogue.cluster.running.locate import ask
 
 
 @pytest.mark.parametrize(("has_bulk", "store_reads"), [(False, 1), (True, 0)])

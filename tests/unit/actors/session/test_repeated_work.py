@@ -37,7 +37,7 @@ from trilogue.actors.store.reader import StoreReader
 from trilogue.client.client import parts_of
 from trilogue.client.outbox.partition_flow import PartitionFlow
 from trilogue.client.reading.bulk import SeqRange, each
-from trilogue.cluster.locate import ask
+from trilogue.cluster.running.locate import ask
 from trilogue.durable.workers.calls.read_only_calls import ReadOnlyServer
 
 SENDER = "ann/" + "1" * 32

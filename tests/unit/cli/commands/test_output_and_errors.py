@@ -23,7 +23,7 @@ from trilogue.cli.console import OutputConsole
 from trilogue.cli.operations import messages
 from trilogue.client.connection.queries import LIMIT_MAX, SEQ_MAX
 from trilogue.cluster.health.kinds import ACTORS_MISSING
-from trilogue.cluster.locate import LocatedSystem
+from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.terminal import shell_command_line
 
 
@@ -321,7 +321,7 @@ from trilogue.cli.operations import messages, up_down
 from trilogue.cli import main as cli
 from trilogue.cli.commands import sessions
 from trilogue.cluster.files import RayRun, RunFile
-from trilogue.cluster.locate import LocatedSystem
+from trilogue.cluster.running.locate import LocatedSystem
 
 def wait():
     print("waiting", flush=True)

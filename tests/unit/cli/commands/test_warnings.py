@@ -12,8 +12,8 @@ from trilogue.cli import main as cli
 from trilogue.cli.commands import handlers
 from trilogue.cli.operations import certs, gateway_launcher, handler_groups, merged_logs, up_down
 from trilogue.cluster.files import RayRun, RunFile
-from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.on_ray.former_processes import note_gateway
+from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock

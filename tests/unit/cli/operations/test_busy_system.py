@@ -6,7 +6,7 @@ from unittest import mock
 import pytest
 
 from trilogue.client import Unavailable
-from trilogue.cluster import changes, locate, status
+from trilogue.cluster.running import changes, locate, status
 
 SILENCE = Unavailable("nothing answers: the system is down")
 

@@ -16,9 +16,9 @@ from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.cli.operations import nodes
 from trilogue.cli.operations.nodes import machines_of
 from trilogue.client import Unavailable
-from trilogue.cluster import changes
 from trilogue.cluster.config.placement import drained, undrained
 from trilogue.cluster.files import ClusterRecord, fields_of
+from trilogue.cluster.running import changes
 
 ONE, TWO, GONE = "10.0.0.1", "10.0.0.2", "10.0.0.3"
 

@@ -15,7 +15,7 @@ from trilogue.client.connection import discovery
 from trilogue.client.connection.projects import all_projects, run_file
 from trilogue.cluster.config.settings import open_data, settings_of
 from trilogue.cluster.files import RayRun, RunFile, data_home, remove_run_files
-from trilogue.cluster.locate import locate
+from trilogue.cluster.running.locate import locate
 
 clock = itertools.count(1_000_000)
 

@@ -13,8 +13,8 @@ from trilogue.cli import main as cli
 from trilogue.cli.commands import tokens as commands
 from trilogue.cli.operations import token_rotation
 from trilogue.client import Unavailable
-from trilogue.cluster import changes
 from trilogue.cluster.files import ClusterRecord, fields_of
+from trilogue.cluster.running import changes
 
 
 def status(token_changes, tokens):

@@ -18,7 +18,7 @@ from trilogue.client.calls.interface import interface_of
 from trilogue.client.calls.outcomes import Failure, describe_error, error_of_failure, failure_in
 from trilogue.client.values.exceptions import lineage_of
 from trilogue.cluster import App, TerminalError
-from trilogue.durable.replay.failures import describe, restore
+from trilogue.durable.replay.step_errors import describe, restore
 
 pytestmark = pytest.mark.environments("pythons")
 

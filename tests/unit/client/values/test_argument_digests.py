@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 from pydantic import BaseModel
 
-from trilogue.client.values.argument_digests import NO_DIGEST, ArgumentDigest, has_digest
+from trilogue.client.values.comparing.argument_digests import NO_DIGEST, ArgumentDigest, has_digest
 
 pytestmark = pytest.mark.environments("pythons")
 
@@ -89,7 +89,7 @@ def test_a_large_value_has_no_digest(value):
 
 def test_the_digest_does_not_depend_on_the_hashes_of_a_process():
     program = (
-        "from functools import partial; from trilogue.client.values.argument_digests import ArgumentDigest;"
+        "from functools import partial; from trilogue.client.values.comparing.argument_digests import ArgumentDigest;"
         "print(ArgumentDigest(partial(print, {*'abcdefgh'}, dict.fromkeys({*'abcdefgh'}), object())).after_run())"
     )
     printed = {

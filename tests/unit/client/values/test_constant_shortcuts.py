@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from trilogue.client.values.argument_digests import ArgumentDigest, digest_of_bare
 from trilogue.client.values.codec import ValueCodec
-from trilogue.client.values.fingerprints import is_bare
-from trilogue.client.values.size_bounds import pack_primitive
+from trilogue.client.values.comparing.argument_digests import ArgumentDigest, digest_of_bare
+from trilogue.client.values.comparing.fingerprints import is_bare
+from trilogue.client.values.large.size_bounds import pack_primitive
 
 pytestmark = pytest.mark.environments("pythons")
 

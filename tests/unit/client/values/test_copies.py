@@ -8,8 +8,8 @@ import pytest
 
 from trilogue.client.values.codec import ValueCodec
 from trilogue.client.values.encoder import Encoder
-from trilogue.client.values.hints import ANY
-from trilogue.client.values.typed_value import TypedValue
+from trilogue.client.values.methods.typed_value import TypedValue
+from trilogue.client.values.type_hints.hints import ANY
 from trilogue.client.values.value_format import BadValue, Memory, join
 
 pytestmark = pytest.mark.environments("pythons")

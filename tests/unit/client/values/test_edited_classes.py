@@ -18,10 +18,10 @@ from trilogue.client import ConflictingKey, DurableList, Forbidden, UsageError
 from trilogue.client.calls.call_messages import CALL, CallMessage, pack_call
 from trilogue.client.calls.outcomes import describe_error, error_of_failure
 from trilogue.client.calls.repeats import original_body
+from trilogue.client.values.class_changes.names import without_names
 from trilogue.client.values.codec import ValueCodec
-from trilogue.client.values.names import without_names
-from trilogue.client.values.parameters import UntypedParameter
-from trilogue.client.values.typed_value import TypedValue
+from trilogue.client.values.methods.parameters import UntypedParameter
+from trilogue.client.values.methods.typed_value import TypedValue
 from trilogue.client.values.value_format import Memory, split
 from trilogue.durable.catalogue.readable import readable
 from trilogue.durable.states import StateCodec

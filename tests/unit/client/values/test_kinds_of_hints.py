@@ -17,7 +17,7 @@ from hinted_programs import PROGRAMS
 from trilogue import App, DurableList, InvalidArguments
 from trilogue.client import UsageError
 from trilogue.client.calls.interface import interface_of
-from trilogue.client.values.typed_value import TypedValue
+from trilogue.client.values.methods.typed_value import TypedValue
 from trilogue.testing import TestSystem
 
 pytestmark = [pytest.mark.environments("pythons"), pytest.mark.real_clock]

@@ -13,17 +13,17 @@ import pandas as pd
 import pytest
 
 from trilogue.client import UsageError
+from trilogue.client.values.class_changes.names import without_names
 from trilogue.client.values.codec import ValueCodec
-from trilogue.client.values.names import without_names
-from trilogue.client.values.parameters import Parameter
-from trilogue.client.values.typed_value import TypedValue
+from trilogue.client.values.methods.parameters import Parameter
+from trilogue.client.values.methods.typed_value import TypedValue
 
 pytestmark = pytest.mark.environments("pythons")
 
 RESULT = TypedValue(Any, "result")
 LOAD = """
 import msgpack, sys
-from trilogue.client.values.typed_value import TypedValue
+from trilogue.client.values.methods.typed_value import TypedValue
 codec = TypedValue(object, "result")
 for packed in msgpack.unpack(sys.stdin.buffer):
     value = codec.load(packed)

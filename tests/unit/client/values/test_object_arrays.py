@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 from generated_tables import OBJECTS, assert_same
 from trilogue.client import UsageError
 from trilogue.client.values.codec import ValueCodec
-from trilogue.client.values.equality import are_equal
+from trilogue.client.values.comparing.equality import are_equal
 from trilogue.client.values.value_format import join, split
 from trilogue.durable.catalogue.readable import readable
 from trilogue.durable.management import equality as rebuilds

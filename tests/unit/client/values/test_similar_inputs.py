@@ -6,7 +6,7 @@ import numpy as np
 import pandas as pd
 import pytest
 
-from trilogue.client.values.fingerprints import Fingerprints
+from trilogue.client.values.comparing.fingerprints import Fingerprints
 
 pytestmark = pytest.mark.environments("pythons")
 

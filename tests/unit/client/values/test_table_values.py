@@ -22,7 +22,7 @@ from in_process_system import in_system
 from trilogue import DurableList
 from trilogue.client import ConflictingKey, InvalidArguments, UsageError
 from trilogue.client.values.codec import ValueCodec
-from trilogue.client.values.equality import are_equal
+from trilogue.client.values.comparing.equality import are_equal
 from trilogue.client.values.value_format import join, split
 from trilogue.cluster import App, Context, read_only
 from trilogue.durable.catalogue.readable import readable
@@ -319,7 +319,7 @@ def test_a_forged_stream_is_refused_and_runs_no_code():
 def test_a_process_without_pandas_shows_a_frame_but_cannot_load_it():
     code = """if True:
         import sys
-        from trilogue.client.values.parameters import ValueCodec
+        from trilogue.client.values.methods.parameters import ValueCodec
         from trilogue.durable.catalogue.readable import readable
         assert not {"numpy", "pyarrow", "pandas", "polars"} & sys.modules.keys()
         sys.modules["pandas"] = None

@@ -14,7 +14,7 @@ import pytest
 from trilogue import App, Context, DurableList, RetryPolicy
 from trilogue.client import CallFailed, InvalidArguments, MessageTooLarge
 from trilogue.client.values.codec import ValueCodec
-from trilogue.client.values.size_bounds import FarTooLarge
+from trilogue.client.values.large.size_bounds import FarTooLarge
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock

@@ -19,7 +19,7 @@ from trilogue.actors.replication.register_client import RegisterClient
 from trilogue.cluster.backups import cut as backup_cut
 from trilogue.cluster.backups.cut import Cut, read_cut
 from trilogue.cluster.files import ClusterRecord
-from trilogue.cluster.locate import ask, connection_to
+from trilogue.cluster.running.locate import ask, connection_to
 
 LAYOUT = Layout(PARTITIONS)
 ROOMS = [next(name for n in count() if LAYOUT.log_of(name := f"room-{n}") == log) for log in LAYOUT.logs]

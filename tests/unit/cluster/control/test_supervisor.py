@@ -22,7 +22,7 @@ from trilogue.cluster.config import omitted_rules, settings
 from trilogue.cluster.control import reconfiguration
 from trilogue.cluster.control.supervisor import Supervisor
 from trilogue.cluster.files import ClusterRecord, Desired, Places, RayRun, RunFile, read_run_file
-from trilogue.cluster.locate import connection_to
+from trilogue.cluster.running.locate import connection_to
 
 TOKEN, CLUSTER, HOST = "secret", "c" * 32, "127.0.0.1"
 ROUTE = {"cluster": CLUSTER, "partitions": 1, "writers": {}, "addresses": []}

@@ -30,8 +30,8 @@ from trilogue.cluster.export.exporting import ExportSelection, export
 from trilogue.cluster.export.formats import read_manifest, read_ranges
 from trilogue.cluster.export.manifest import deletions_in
 from trilogue.cluster.export.target import ExportTarget
-from trilogue.cluster.locate import LocatedSystem
-from trilogue.cluster.urls import shown_url
+from trilogue.cluster.external_files.urls import shown_url
+from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock

@@ -43,7 +43,7 @@ from trilogue.cluster.export.manifest import (
     rows_of,
 )
 from trilogue.cluster.export.target import ExportTarget
-from trilogue.cluster.locate import LocatedSystem
+from trilogue.cluster.running.locate import LocatedSystem
 
 EVERYTHING = ExportSelection([], None, 0)
 SMALL = Limits(part_rows_max=20, export_file_rows_max=40)

@@ -15,7 +15,7 @@ from trilogue.client import ImportConflict, Unavailable
 from trilogue.cluster import ImportReport, import_messages
 from trilogue.cluster.export.exporting import ExportSelection, export
 from trilogue.cluster.importing.requests import Requests
-from trilogue.cluster.locate import LocatedSystem
+from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.testing import TestSystem
 
 pytestmark = [pytest.mark.guarantee("G16"), pytest.mark.real_clock]

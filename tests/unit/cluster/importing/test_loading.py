@@ -26,7 +26,7 @@ from trilogue.client.connection.links import Links
 from trilogue.cluster import App, import_messages
 from trilogue.cluster.export.exporting import ExportSelection, export
 from trilogue.cluster.importing.loading import Loader
-from trilogue.cluster.locate import LocatedSystem
+from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.verify.log_checker import Findings, PartitionChecker
 from trilogue.testing import TestSystem
 

@@ -20,11 +20,11 @@ from trilogue.actors.runtime.event_log import EventLog, line_of, read_logs
 from trilogue.cli.operations.certs import issue
 from trilogue.client import NumberTooHigh
 from trilogue.cluster.health.doctor import of_clock, of_disk, of_machines
-from trilogue.cluster.locate import connection_to
 from trilogue.cluster.metrics.activity import ActorActivity, activity_between
 from trilogue.cluster.metrics.definitions import METRICS, PREFIX, samples_of
 from trilogue.cluster.metrics.gateway_reports import GatewayList
-from trilogue.cluster.status import gather
+from trilogue.cluster.running.locate import connection_to
+from trilogue.cluster.running.status import gather
 from virtual_time import Clock
 
 

@@ -13,10 +13,10 @@ from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.format.records import RUN, pack_records
 from trilogue.actors.protocol.format.wire_messages import FenceResponse, MessageType, TailEntry
 from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica, decode_record, encode_record
-from trilogue.cluster.locate import LocatedSystem
 from trilogue.cluster.rescue import rescue
 from trilogue.cluster.rescue.rescue import Rescue, RescueSettings
 from trilogue.cluster.rescue.rescue_plan import VACANT, Recovery, SurvivingLog, is_vacant, least_ensemble, recover
+from trilogue.cluster.running.locate import LocatedSystem
 
 A, B, C = (Replica(f"store-{k}", f"uuid {k}", 1) for k in (1, 2, 3))
 NONE = Replica("store-9", f"{VACANT}x", 0)

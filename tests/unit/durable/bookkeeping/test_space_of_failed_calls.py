@@ -11,8 +11,8 @@ from trilogue.client.commits.failures.kept import keep_work
 from trilogue.client.commits.failures.notes import all_kept, all_lists
 from trilogue.client.commits.partition_io import all_partitions
 from trilogue.client.sync import with_client
-from trilogue.durable.bookkeeping import failure_eviction
-from trilogue.durable.workers.partition import failure_keeper
+from trilogue.durable.bookkeeping.failures import failure_eviction
+from trilogue.durable.workers.failures import failure_keeper
 
 pytestmark = pytest.mark.real_clock
 

@@ -20,7 +20,7 @@ from trilogue.client.client import parts_of
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.cluster import App, Context, Event
-from trilogue.cluster.locate import stop_workers
+from trilogue.cluster.running.locate import stop_workers
 from trilogue.durable.management import group_status, operator_commands
 from trilogue.durable.states import StateCodec
 from trilogue.durable.workers.group.group_start import begin_group

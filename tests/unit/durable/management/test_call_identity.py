@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from trilogue import App, CallFailed, CallTimeout, Context, NoResult, RetryPolicy, TerminalError, retried
-from trilogue.durable.workers.partition import failure_keeper
+from trilogue.durable.workers.failures import failure_keeper
 from trilogue.testing import at_every_crash_point
 
 app = App("identity")

@@ -20,7 +20,7 @@ from trilogue.durable.workers.calls import call_table, call_tasks
 from trilogue.durable.workers.calls.event_requests import EventRequests
 from trilogue.durable.workers.calls.step_work import StepWork
 from trilogue.durable.workers.rules import dispatcher
-from trilogue.durable.workers.rules.failures import Failures
+from trilogue.durable.workers.rules.failed_events import Failures
 from trilogue.testing import TestSystem
 
 app = App("compensation")

@@ -13,7 +13,7 @@ from in_process_system import in_system
 from trilogue import App, Context, TerminalError
 from trilogue.client.client import parts_of
 from trilogue.client.commits.partition_io import all_partitions
-from trilogue.durable.bookkeeping import failure_eviction
+from trilogue.durable.bookkeeping.failures import failure_eviction
 
 IDS = [*"abcd", *(letter * 200 for letter in "efgh")]
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import pytest
 
 from trilogue import App
-from trilogue.durable.workers.group import failure_log
+from trilogue.durable.workers.failures import failure_log
 
 pytestmark = pytest.mark.real_clock
 

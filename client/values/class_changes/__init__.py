@@ -1,0 +1,1 @@
+"""Finds the classes of stored values, and keeps those values readable when a class moves, changes or is missing."""

@@ -1,0 +1,1 @@
+"""Values as JSON, for calls over HTTP and for the catalogue."""

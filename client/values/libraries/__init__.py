@@ -1,0 +1,1 @@
+"""The values of numpy, pandas and HTTP libraries, except for their ``tables``."""

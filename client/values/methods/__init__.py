@@ -1,0 +1,1 @@
+"""Encodes and validates the arguments and results of actors' methods."""

@@ -1,0 +1,1 @@
+"""Reads the type hints of users' functions, dataclasses and models, and reduces them to what the codec needs."""

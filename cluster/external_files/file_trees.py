@@ -1,0 +1,228 @@
+"""The files below a directory or an object store prefix (`s3://…`, `gs://…`), accessed through `pyarrow.fs`.
+
+Exports and backups write through this module. A file gets its final name only when it is complete. Rules:
+
+1. On a local disk, a file is created without a name. It is written, synced, and then linked to its name. Other programs see
+   only complete files, and a killed process leaves nothing behind. Where that is impossible (object stores, some network file
+   systems), the file is written as `_writing-…` and then renamed.
+2. A URL may contain credentials, so all output uses `FileTree.name`, which hides them.
+3. An object store's files are read and written through a local copy, so that a failed transfer can be repeated
+   (``object_stores``).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import shutil
+import sys
+import tempfile
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import count
+from typing import IO, Any, Final, Self, TypeVar
+
+import pyarrow as pa
+from pyarrow import fs
+
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.runtime import system_calls
+from trilogue.cluster.external_files.destinations import local_path
+from trilogue.cluster.external_files.object_stores import ObjectStoreRequests, file_system_at
+from trilogue.cluster.external_files.urls import has_unescaped_secret, shown_url, without_secrets
+from trilogue.cluster.files import sync
+
+UNFINISHED: Final = "_writing-"
+"""The name prefix of a file that is still being written."""
+BLOCK_BYTES: Final = 16 << 20
+Result = TypeVar("Result")
+Verify = Callable[[Any], None]
+
+
+class FileTree:
+    """All methods block, and raise `OSError` if the directory or the object store is unusable."""
+
+    def __init__(self, system: Any, root: str, name: str) -> None:
+        self.system = system
+        self.root = root.rstrip("/")
+        self.name = shown_url(name)
+        self.is_local = isinstance(system, fs.LocalFileSystem)
+        self._requests = ObjectStoreRequests(name)
+
+    @classmethod
+    def open(cls, where: str) -> Self:
+        """Open the destination `where`: a URL, or a directory that need not exist yet. Raises `UsageError`."""
+        if not where:
+            raise UsageError("an export needs a destination directory or URL: give --to DIR")
+        name = shown_url(where)
+        if has_unescaped_secret(where):
+            raise UsageError(f"the secret in {name!a} has a /, ? or #: write these as %2F, %3F and %23")
+        if (path := local_path(where)) is not None:
+            system, root = fs.LocalFileSystem(), os.path.abspath(path)
+        else:
+            try:
+                system, root = file_system_at(where)
+            except (pa.lib.ArrowException, OSError, UnicodeError) as error:
+                raise UsageError(f"{name!a} is not a writable destination: {without_secrets(str(error), where)}") from None
+        if system.type_name == "mock":
+            raise UsageError(f"{name!a} is not a writable destination: Arrow keeps such files only in memory")
+        try:
+            root.encode()
+        except UnicodeError:
+            raise UsageError(f"{name!a} is not a writable destination: its name is not UTF-8") from None
+        if not root.strip("/"):
+            raise UsageError(f"{name} names neither a directory nor a bucket: give --to DIR")
+        return cls(system, root, where)
+
+    def request(self, action: Callable[[], Result]) -> Result:
+        """Call `action`, which uses `system` and must be repeatable. In an object store, wait out an outage."""
+        return action() if self.is_local else self._requests.make(action)
+
+    def open_input(self, path: str) -> Any:
+        """Open a file for random-access reading. Raises `FileNotFoundError`."""
+        if self.is_local:
+            return self.system.open_input_file(self._at(path))
+        try:
+            return self._download(path)
+        except OSError:
+            # S3 reports a missing object as "access denied" if the credentials do not allow listing the whole bucket.
+            if not self.has_file(path):
+                raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), self._at(path)) from None
+            raise
+
+    def _download(self, path: str) -> Any:
+        remote = self.request(lambda: self.system.open_input_file(self._at(path)))
+        size = remote.size()
+        blocks = (self.request(partial(remote.read_at, min(BLOCK_BYTES, size - at), at)) for at in range(0, size, BLOCK_BYTES))
+        if size <= BLOCK_BYTES:
+            return pa.BufferReader(b"".join(blocks))
+        with tempfile.TemporaryFile() as copy:
+            copy.writelines(blocks)
+            copy.seek(0)
+            return pa.OSFile(_path_of(copy.fileno()))
+
+    @contextlib.contextmanager
+    def writing(self, path: str, verify: Verify | None = None) -> Iterator[Any]:
+        """Yield a stream to a new file, which appears at `path` when the `with` block ends.
+
+        `verify` is called with the finished file before it appears. If `verify` or the block raises, the new file is discarded.
+        """
+        folder, _, name = path.rpartition("/")
+        temporary = f"{folder}/{UNFINISHED}{name}"
+        self._create_folder(folder)
+        if not self.is_local:
+            with tempfile.TemporaryFile() as copy:
+                with pa.OSFile(_path_of(copy.fileno()), "w") as stream:
+                    yield stream
+                with self._renaming(temporary, path, verify):
+                    self.request(lambda: self._upload(copy, temporary))
+            return
+        if (descriptor := _open_unnamed(self._at(folder))) is None:
+            with self._renaming(temporary, path, verify):
+                with self.system.open_output_stream(self._at(temporary)) as stream:
+                    yield stream
+                sync(self._at(temporary))
+        else:
+            try:
+                with self.system.open_output_stream(_path_of(descriptor)) as stream:
+                    yield stream
+                system_calls.sync_file(descriptor)
+                self._check(_path_of(descriptor), verify)
+                _link(descriptor, self._at(temporary), self._at(path))
+            finally:
+                os.close(descriptor)
+        sync(self._at(folder))
+
+    def _check(self, written: str, verify: Verify | None) -> None:
+        if verify is not None:
+            with self.system.open_input_file(written) as file:
+                verify(file)
+
+    def _upload(self, copy: IO[bytes], path: str) -> None:
+        copy.seek(0)
+        with self.system.open_output_stream(self._at(path), compression=None) as stream:
+            shutil.copyfileobj(copy, stream, BLOCK_BYTES)
+
+    @contextlib.contextmanager
+    def _renaming(self, temporary: str, path: str, verify: Verify | None) -> Iterator[None]:
+        """Rename the file that the block writes. If the block or `verify` raises, remove the file instead."""
+        attempts = count()
+
+        def rename() -> None:
+            if next(attempts) and not self.has_file(temporary) and self.has_file(path):
+                return  # Only the response to the last attempt was lost.
+            self._check(self._at(temporary), verify)
+            self.system.move(self._at(temporary), self._at(path))
+
+        try:
+            yield
+            self.request(rename)
+        except BaseException:
+            with contextlib.suppress(OSError):
+                self.delete(temporary)
+            raise
+
+    def delete(self, path: str) -> None:
+        """Remove a file if it exists."""
+        with contextlib.suppress(FileNotFoundError):
+            self.request(lambda: self.system.delete_file(self._at(path)))
+
+    def has_file(self, path: str) -> bool:
+        """Return whether the file exists. This needs only permission to list the export's own files."""
+        return (path, False) in self._list(path.rpartition("/")[0])
+
+    def _create_folder(self, folder: str) -> None:
+        try:
+            self.request(lambda: self.system.create_dir(self._at(folder), recursive=True))
+        except OSError:
+            # An object store needs no folders. Creating one would access the bucket and every parent folder, which fails if the
+            # credentials are limited to one prefix. The error can be ignored, because a real problem also makes the next write
+            # fail.
+            if self.is_local:
+                raise
+
+    def _list(self, folder: str, *, recursive: bool = False) -> list[tuple[str, bool]]:
+        """Return the folder's entries as (name, is_folder)."""
+        return [(name, info.type == fs.FileType.Directory) for name, info in self.entries(folder, recursive=recursive).items()]
+
+    def entries(self, folder: str, *, recursive: bool = False) -> dict[str, Any]:
+        """Return Arrow's `FileInfo` for each entry of a folder, by its path."""
+        selector = fs.FileSelector(self._at(folder) if folder else self.root, allow_not_found=True, recursive=recursive)
+        found = self.request(lambda: self.system.get_file_info(selector))
+        return {info.path.removeprefix(self.root).lstrip("/"): info for info in found}
+
+    def _at(self, path: str) -> str:
+        return f"{self.root}/{path}"
+
+
+def _path_of(descriptor: int) -> str:
+    """Return a path by which Arrow can open a file that has no name."""
+    return f"/proc/self/fd/{descriptor}" if sys.platform == "linux" else f"/dev/fd/{descriptor}"
+
+
+def _open_unnamed(folder: str) -> int | None:
+    """Open an unnamed file that vanishes on close unless it is linked. Return None if the file system lacks O_TMPFILE."""
+    if not hasattr(os, "O_TMPFILE"):
+        return None
+    try:
+        return os.open(folder, os.O_TMPFILE | os.O_RDWR, 0o666)
+    except OSError as error:
+        if error.errno in (errno.EOPNOTSUPP, errno.EISDIR, errno.ENOENT, errno.EINVAL):
+            return None
+        raise
+
+
+def _link(descriptor: int, temporary: str, path: str) -> None:
+    """Link an unnamed file to `path`, replacing any existing file."""
+
+    def link(name: str) -> None:  # `os.link` follows the /proc link only if `src_dir_fd` is passed. Any value works.
+        os.link(_path_of(descriptor), name, src_dir_fd=descriptor, follow_symlinks=True)
+
+    try:
+        link(path)
+    except FileExistsError:
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(temporary)
+        link(temporary)
+        os.rename(temporary, path)

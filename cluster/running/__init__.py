@@ -1,0 +1,1 @@
+"""Finds a running system, reads its status, and asks it for changes."""

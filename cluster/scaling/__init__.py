@@ -1,0 +1,1 @@
+"""Adapts to Ray's autoscaler, and to nodes that are added or drained."""

@@ -1,0 +1,1 @@
+"""Bounds and frees the space of failed calls (``commits.failures``)."""

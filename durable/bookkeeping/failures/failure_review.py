@@ -1,0 +1,93 @@
+"""Frees the space of failed calls (``commits.failures``). It only trims, so it also works on a full disk. Rules:
+
+1. Notes, work and lists *expire* by the log time of their messages. So does work whose commit was never written.
+2. The worker with share 0 of a partition reviews it regularly, and also applies ``failure_eviction`` and
+   ``withdrawn_failures``. Without failures, that costs five requests. It checks the size limit more often, because an
+   operator may set one on a full disk.
+3. Nothing of an actor expires while a resumed call waits for its turn there, unless only a digest of its name is known.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import aclosing
+from datetime import timedelta
+from typing import Final
+
+from trilogue.actors.protocol.errors import TrilogueError
+from trilogue.actors.protocol.format.handler_sessions import described_by
+from trilogue.actors.protocol.ids import RESERVED
+from trilogue.client.commits.commits import GroupSessionNames
+from trilogue.client.commits.failures.kept import read_published
+from trilogue.client.commits.failures.notes import GRACE_US, ActorFailures, Shelf, all_kept, all_lists, shelf_of
+from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.durable.bookkeeping.failures.failure_eviction import FloodGuard
+from trilogue.durable.bookkeeping.failures.withdrawn_failures import review_withdrawn
+from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of
+from trilogue.durable.bookkeeping.trimming import trim_each
+
+logger = logging.getLogger("trilogue.client.handlers.worker")
+
+FIRST_PAUSE_S: Final = 15.0
+PAUSE_S: Final = 600.0
+EXPIRY_AGES: Final = {shelf: timedelta(microseconds=shelf.kept_us + GRACE_US) for shelf in Shelf}
+
+
+async def keep_reviewing(
+    access: PartitionAccess, names: GroupSessionNames, is_responsible: Callable[[], object], floods: FloodGuard
+) -> None:
+    """Review the partition at intervals, whenever this worker `is_responsible` for it."""
+    clock, due_s = asyncio.get_running_loop().time, 0.0
+    while True:
+        await asyncio.sleep(FIRST_PAUSE_S)
+        try:
+            if is_responsible():
+                await floods.fit_budget(access, names)
+            if is_responsible() and clock() >= due_s:
+                await floods.bound_lists(access, names)
+                await review_failures(access, names)
+                await review_withdrawn(access, names)
+                due_s = clock() + PAUSE_S
+            await floods.record(access, names)
+        except TrilogueError as error:
+            logger.info("failed calls will be reviewed again: %s", error)
+
+
+async def review_failures(access: PartitionAccess, names: GroupSessionNames) -> None:
+    """Review the failed calls of a group's actors in one partition."""
+    for prefix in all_kept(names), all_lists(names):
+        page: list[str] = []
+        async with aclosing(access.named(prefix)) as sessions:
+            async for name, first_seq, last_seq in sessions:
+                if first_seq <= last_seq:
+                    page.append(name)
+                if len(page) == PAGE_SESSIONS:
+                    await _expire(access, names, page)
+                    page = []
+        await _expire(access, names, page)
+
+
+async def _expire(access: PartitionAccess, names: GroupSessionNames, sessions: Sequence[str]) -> None:
+    due: dict[str, int] = {}
+    for shelf, age in EXPIRY_AGES.items():
+        shelved = [name for name in sessions if shelf_of(names, name) is shelf]
+        young = await access.history.seek(shelved, age)
+        due |= {name: one.seq for name, one in young.items() if one.seq > one.first_available}
+    actors = {name: described_by(name) for name in due if name.startswith(all_kept(names))}
+    held = await _awaiting_continuations(access, names, {one for one in actors.values() if not one.startswith(RESERVED)})
+    await trim_each(access, {name: seq for name, seq in due.items() if actors.get(name) not in held})
+
+
+async def _awaiting_continuations(access: PartitionAccess, names: GroupSessionNames, sessions: set[str]) -> set[str]:
+    """Return the actors that have yet to reach a resumed call (rule 3)."""
+    heads, commits = await access.heads(sessions), await commits_of(access, names, [*sessions])
+    cursors = {session: commit.cursor for session, commit in commits.items() if commit.cursor < heads[session]}
+    actors = [*map(ActorFailures, cursors)]
+    await read_published(access, names, actors)
+    return {
+        one.session
+        for one in actors
+        if any(max(one.seqs_of(chain), default=0) > cursors[one.session] for chain in one.chains())
+    }

@@ -1,0 +1,1 @@
+"""Lists, counts, resumes and discards failed calls (``commits.failures``). No worker is needed."""

@@ -1,0 +1,1 @@
+"""Keeps a worker's failed calls, and reports its failures. The decisions are in ``rules.endings``."""

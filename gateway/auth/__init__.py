@@ -1,0 +1,1 @@
+"""Decides who has sent a request, and what that member may do."""

@@ -1,0 +1,216 @@
+"""Decides what a request may do with a session: the one check for tokens and grants. Rules:
+
+1. A session is allowed if the token's patterns match it, or if the token has `"grants": true` and the session is granted. A
+   granted name is literal. No grant gives the right to trim.
+2. Grants are looked up only when the patterns do not suffice, so only such requests depend on them.
+3. Before a request is refused, the member's grants are read again. So a grant works as soon as it is acked.
+4. A request that has relied on grants *loses* its access when one of those is revoked, or when they cannot be confirmed any
+   more (``grant_cache``). Its waits then end, and it gets nothing that is read later.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import glob
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.format.grants import Level
+from trilogue.actors.protocol.ids import check_session
+from trilogue.actors.protocol.rights import Rights
+from trilogue.actors.protocol.sequencing.mutations import DELETE, LOOK, REPLACE, Mutation
+from trilogue.gateway.auth.grant_cache import GrantCache, MemberGrants
+from trilogue.gateway.responses import RETRY_SOON, BadRequest
+
+GRANTS_MAX: Final = 100_000
+"""A member with more grants is refused."""
+
+
+@dataclass(frozen=True, slots=True)
+class MemberRights(Rights):
+    """The rights in a JWT. With `grants`, its grants count too. `grant` has patterns of the sessions it may grant."""
+
+    grants: bool = False
+    grant: Sequence[str] = ()
+
+
+class Access:
+    """The access of one request. Call `close` when the request ends."""
+
+    __slots__ = ("_by_token", "_cache", "_enders", "_loss", "_member", "_relied", "_rights", "_watchers")
+
+    def __init__(self, rights: MemberRights, cache: GrantCache) -> None:
+        self._rights = rights
+        self._cache = cache
+        self._by_token: dict[str, Callable[[str], object]] = {}
+        self._member: MemberGrants | None = None
+        self._relied: dict[str, str] | None = None  # {session: verb} of `check`. It is None until grants are confirmed.
+        self._loss: tuple[int, str] | None = None  # The status and the detail of the refusal.
+        self._watchers: list[Callable[[Collection[str]], object]] = []
+        self._enders: list[Callable[[], object]] = []
+
+    def close(self) -> None:
+        if self._member is not None:
+            self._cache.detach(self._member, self)
+            self._member = None
+
+    # ------------------------------------------------------------------ single sessions
+
+    async def check(self, mutation: Mutation) -> None:
+        """Raise `BadRequest` unless the member may apply the mutation. Raise `InvalidSession` for an invalid name."""
+        await self.require(_verb_of(mutation), [mutation.session])
+        if mutation.closes:
+            await self.require("trim", [mutation.session])
+
+    async def require(self, verb: str, sessions: Iterable[str]) -> None:
+        """Like `check`, for the right to "read", "write" or "trim" all these sessions."""
+        is_fresh = False
+        for session in sessions:
+            if self._token_may(verb, check_session(session)):
+                continue
+            if self.has_grants and verb != "trim" and not is_fresh:
+                is_usable = self._cache.is_confirmed(self._attached()) and len(self.granted) <= GRANTS_MAX
+                is_fresh = not (is_usable and self._is_granted(verb, session))
+                if is_fresh:
+                    await self.refresh()
+            if not self._is_granted(verb, session):
+                raise BadRequest(403, self._refusal(verb, session))
+            self._relied = self._relied or {}
+            self._relied[session] = verb
+
+    # ------------------------------------------------------------------ many sessions
+
+    @property
+    def has_grants(self) -> bool:
+        """Whether the token uses grants."""
+        return self._rights.grants
+
+    async def refresh(self) -> None:
+        """Make `may` and `granted` reflect every change before this call. Raises `BadRequest` or `VersionMismatch`."""
+        if not self.has_grants:
+            return
+        try:
+            await self._cache.refresh(member := self._attached())
+        except Unavailable:
+            raise BadRequest(503, self._unconfirmed(), RETRY_SOON) from None
+        if len(member.table.levels) > GRANTS_MAX:
+            raise BadRequest(403, f"{self._rights.name} has more than {GRANTS_MAX} grants: revoke some, and use patterns")
+        self._relied = self._relied or {}
+
+    def may(self, verb: str, session: str) -> bool:
+        """Return whether the member may "read", "write" or "trim" the session now. Call `refresh` once before."""
+        return self._is_granted(verb, session) or self._token_may(verb, session)
+
+    @property
+    def granted(self) -> Mapping[str, Level]:
+        """The member's current grants. Call `refresh` once before."""
+        return {} if self._member is None else self._member.table.levels
+
+    async def rights_by_class(self, classes: Collection[str]) -> Rights:
+        """Return the token's rights, with a pattern for each of these actor classes of which some actor is granted.
+
+        The result says which classes to describe to the member. It must not decide about a session.
+        """
+        await self.refresh()
+        patterns: dict[Level, set[str]] = {"read": set(), "write": set()}
+        for session, level in self.granted.items():
+            name, slash, _ = session.partition("/")
+            if slash and name in classes:
+                patterns[level].add(f"{glob.escape(name)}/*")
+        rights, writable = self._rights, patterns["write"]
+        return replace(rights, read=(*rights.read, *patterns["read"], *writable), write=(*rights.write, *writable))
+
+    # ------------------------------------------------------------------ changes (rule 4)
+
+    def check_unchanged(self) -> None:
+        """Raise `BadRequest` if the request has lost its access."""
+        if self._member is not None and not self._cache.is_confirmed(self._member):
+            self.grants_lapsed()
+        if self._loss is not None:
+            status, detail = self._loss
+            raise BadRequest(status, detail, *([RETRY_SOON] if status == 503 else []))
+
+    @contextlib.contextmanager
+    def watching(self, on_change: Callable[[Collection[str]], object]) -> Iterator[None]:
+        """During the block, call `on_change` with the sessions whose grant was added, changed or removed."""
+        self._watchers.append(on_change)
+        try:
+            yield
+        finally:
+            self._watchers.remove(on_change)
+
+    @contextlib.contextmanager
+    def ending(self, on_loss: Callable[[], object]) -> Iterator[None]:
+        """Call `on_loss` if the request has lost its access, or loses it during the block."""
+        self._enders.append(on_loss)
+        try:
+            if self._loss is not None:
+                on_loss()
+            yield
+        finally:
+            self._enders.remove(on_loss)
+
+    @contextlib.asynccontextmanager
+    async def cancelling(self, note: str = "") -> AsyncIterator[None]:
+        """Cancel the block with `BadRequest` when the request loses its access. `note` is added to the error's detail."""
+        try:
+            async with asyncio.timeout(None) as wait:
+                with self.ending(lambda: wait.reschedule(0)):
+                    yield
+        except TimeoutError:
+            if self._loss is None:
+                raise
+            status, detail = self._loss
+            self._loss = status, f"{detail}. {note}" if note else detail
+            self.check_unchanged()
+
+    def grants_changed(self, sessions: Collection[str]) -> None:
+        """See `GrantListener`."""
+        for session, verb in (self._relied or {}).items():
+            if not self._is_granted(verb, session):
+                self._lose(403, self._refusal(verb, session))
+        for on_change in [*self._watchers]:
+            on_change(sessions)
+
+    def grants_lapsed(self) -> None:
+        """See `GrantListener`."""
+        if self._relied is not None:
+            self._lose(503, self._unconfirmed())
+
+    def _lose(self, status: int, detail: str) -> None:
+        if self._loss is None:
+            self._loss = status, detail
+            for on_loss in [*self._enders]:
+                on_loss()
+
+    def _attached(self) -> MemberGrants:
+        if self._member is None:
+            self._member = self._cache.attach(self._rights.name, self)
+        return self._member
+
+    def _token_may(self, verb: str, session: str) -> bool:
+        if (is_allowed := self._by_token.get(verb)) is None:
+            is_allowed = self._by_token[verb] = self._rights.may(verb)
+        return bool(is_allowed(session))
+
+    def _is_granted(self, verb: str, session: str) -> bool:
+        level = self.granted.get(session)
+        return level is not None and verb in ("read", level)
+
+    def _refusal(self, verb: str, session: str) -> str:
+        name = self._rights.name
+        if self.has_grants and verb != "trim":
+            return f"{name} may not {verb} session {session!r}: ask the application to grant it"
+        return f"the token of {name} may not {verb} session {session!r}: ask the application for a token with that right"
+
+    def _unconfirmed(self) -> str:
+        return f"the grants of {self._rights.name} cannot be confirmed, because the system does not answer: try again"
+
+
+def _verb_of(mutation: Mutation) -> str:
+    if mutation.action == LOOK:
+        return "read"
+    return "trim" if mutation.action == DELETE or (mutation.action == REPLACE and mutation.of_anyone) else "write"

@@ -1,0 +1,341 @@
+"""Authenticates requests, and applies each member's limits. Rules:
+
+1. A *member* (an end user) proves its name and its `Rights` with a JWT from the application's back end or identity provider.
+   The gateway's key determines the signature algorithm; the token cannot choose it. ``access`` checks each request against
+   the rights and the member's grants.
+2. A gateway without a key accepts any name, so it serves only this machine. It refuses requests from a proxy or from a web page
+   of another origin.
+3. In each gateway, all tokens with the same name share their limits. A request above a limit waits in a FIFO queue, because the
+   official Durable Streams clients lose data or stop on 429. A request gets 429 only if the queue is too long or too slow.
+4. A member's long polls and event streams are counted separately from its other requests, so they cannot block its writes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections import deque
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass, field
+from functools import lru_cache
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+from urllib.parse import unquote_to_bytes
+
+import jwt
+
+from trilogue.actors.net.tokens import check_rights
+from trilogue.actors.protocol.errors import InvalidSettings, UsageError
+from trilogue.actors.protocol.format.grants import grants_session
+from trilogue.actors.protocol.ids import check_sender
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.rights import Budget, Rights
+from trilogue.gateway.auth.access import Access, MemberRights
+from trilogue.gateway.auth.signing_keys import Key, KeyFiles
+from trilogue.gateway.disconnects import DisconnectWatch
+from trilogue.gateway.responses import RETRY_SOON, BadRequest, Request, Scope, Send
+
+CLAIMS: Final = ("read", "write", "trim", "requests_per_s", "bytes_per_s", "connections_max", "watch", "grants", "grant")
+"""The keys allowed in a token's "trilogue" claim."""
+ALL: Final = ("*",)
+EARLY_S: Final = 60
+"""If no leeway is configured, a token is accepted this many seconds before its `nbf`, but never after its `exp`."""
+LEEWAY_S_MAX: Final = 3600
+_BEARER: Final = b"www-authenticate", b"Bearer"
+
+
+class TokenPolicy(NamedTuple):
+    """The accepted values of `aud` and `iss`, and the clock leeway for `nbf` and `exp`."""
+
+    audiences: Sequence[str] = ()
+    issuers: Sequence[str] = ()
+    leeway_s: float | None = None
+
+    def check(self, has_keys: bool) -> None:
+        """Raise `InvalidSettings` if the policy cannot have its intended effect."""
+        if not has_keys and (self.audiences or self.issuers or self.leeway_s is not None):
+            raise InvalidSettings("a gateway without a key checks no tokens: an audience, issuer or leeway needs a key")
+        if not all((*self.audiences, *self.issuers)):
+            raise InvalidSettings("an audience or issuer is empty: give the value that the tokens have")
+        if self.leeway_s is not None and not 0 <= self.leeway_s <= LEEWAY_S_MAX:
+            raise InvalidSettings(f"the leeway is {self.leeway_s}: give 0 to {LEEWAY_S_MAX} seconds")
+
+
+class Members:
+    """Authenticates requests and determines their rights. The constructor raises `InvalidSettings`."""
+
+    def __init__(self, key_files: Sequence[str | Path], limits: Limits, policy: TokenPolicy | None = None) -> None:
+        self._files = KeyFiles(key_files)
+        self._limits = limits
+        self._policy = policy or TokenPolicy()
+        self.has_keys = bool(key_files)
+        self._policy.check(self.has_keys)
+        self._polled_s = -math.inf
+        self._rights_of_token = lru_cache(limits.http_tokens_kept_max)(self._verified)
+        self._rights_of_name = lru_cache(limits.http_tokens_kept_max)(_unverified_rights)
+
+    def rights_of(self, headers: dict[bytes, bytes], unix_s: float) -> MemberRights:
+        """Return the rights of the request with these headers. Raises `BadRequest` or `UsageError`."""
+        if not self.has_keys:
+            return self._rights_of_name(headers.get(b"trilogue-sender", b"anonymous"))
+        if abs(unix_s - self._polled_s) >= self._limits.http_keys_poll_ms / 1000:
+            self._polled_s = unix_s
+            self._reload()
+        rights = self._rights_of_token(headers.get(b"authorization", b""))
+        if unix_s >= rights.expires_s:
+            raise BadRequest(401, "the token has expired: ask the application for a new one", _BEARER)
+        if b"trilogue-sender" in headers and unquote_to_bytes(headers[b"trilogue-sender"]) != rights.name.encode():
+            raise BadRequest(403, f"this token sends only as {rights.name}: leave Trilogue-Sender out")
+        return rights
+
+    def _reload(self) -> None:
+        if self._files.reload():
+            self._rights_of_token.cache_clear()
+
+    def _verified(self, authorization: bytes) -> MemberRights:
+        scheme, _, token = authorization.partition(b" ")
+        if scheme.lower() != b"bearer":
+            raise BadRequest(401, "there is no token: send `Authorization: Bearer TOKEN`", _BEARER)
+        self._reload()  # The token may be signed with a key that was just added.
+        try:
+            kid = jwt.get_unverified_header(token := token.strip()).get("kid")
+            keys = [key for key in self._files.keys if kid is None or key.kid in (None, kid)]
+            for key in keys:
+                with contextlib.suppress(jwt.InvalidSignatureError, jwt.InvalidAlgorithmError):
+                    return self._rights_in(self._claims_in(token, key))
+            why = "it was not signed with this gateway's key" if keys else "this gateway has no key with its `kid`"
+        except (jwt.PyJWTError, UsageError, TypeError, ValueError, OverflowError, RecursionError) as error:
+            why = str(error)
+        raise BadRequest(401, f"the token is not valid: {why}; ask the application for a new one", _BEARER)
+
+    def _claims_in(self, token: bytes, key: Key) -> dict[str, Any]:
+        audiences, issuers, leeway_s = self._policy
+        options: Any = {
+            "require": ["exp", "sub", "trilogue"],
+            "verify_exp": False,
+            "verify_iat": False,
+            "verify_aud": bool(audiences),
+        }
+        claims: dict[str, Any] = jwt.decode(
+            token,
+            key.value,
+            [key.algorithm],
+            options,
+            audience=[*audiences] or None,
+            issuer=[*issuers] or None,
+            leeway=EARLY_S if leeway_s is None else leeway_s,
+        )
+        # An identity provider uses one key for many applications, so its tokens' `aud` must be checked. A shared secret serves
+        # only one application, so it needs no such check.
+        if claims.get("aud") and not audiences and not key.is_secret:
+            raise UsageError("it has an audience, and this gateway was started without --audience")
+        return claims
+
+    def _rights_in(self, claims: dict[str, Any]) -> MemberRights:
+        granted, limits = claims["trilogue"], self._limits
+        if not isinstance(granted, dict) or granted.keys() - CLAIMS:
+            raise UsageError(f'its claim "trilogue" must be an object with keys among {", ".join(CLAIMS)}')
+        fields: dict[str, Any] = {
+            "requests_per_s": limits.http_requests_per_s,
+            "connections_max": limits.http_open_max,
+            "bytes_per_s": limits.http_bytes_per_s,
+            **granted,
+        }
+        expires_s = int(claims["exp"]) + math.ceil(self._policy.leeway_s or 0)
+        rights = check_rights(MemberRights(claims["sub"], expires_s=expires_s, **fields))
+        if type(rights.grants) is not bool:
+            raise UsageError(f'grants={rights.grants!r:.100}: give true or false. The sessions that it may grant go in "grant"')
+        if not isinstance(rights.grant, list | tuple) or not all(type(one) is str and one for one in rights.grant):
+            raise UsageError(f'grant={rights.grant!r:.100}: give a list of patterns, or use "grants": true for a member')
+        if rights.grants:
+            grants_session(rights.name)
+        return rights
+
+
+def _unverified_rights(name: bytes) -> MemberRights:
+    sender, huge = check_sender(unquote_to_bytes(name).decode(errors="replace")), 1 << 60
+    unlimited: dict[str, Any] = dict.fromkeys(("connections_max", "requests_per_s", "bytes_per_s", "expires_s"), huge)
+    return MemberRights(sender, ALL, ALL, ALL, watch=True, grant=ALL, **unlimited)
+
+
+# ---------------------------------------------------------------------- limits
+
+
+class Capacity:
+    """A weighted FIFO semaphore. A request larger than the maximum is granted when nothing else is held."""
+
+    def __init__(self) -> None:
+        self._used = 0
+        self._queue: deque[tuple[int, int, asyncio.Future[None]]] = deque()
+
+    def try_acquire(self, amount: int, maximum: int) -> bool:
+        """Acquire `amount` if that is possible without waiting, and return whether it was acquired."""
+        is_free = not amount or (not self._queue and self._fits(amount, maximum))
+        if is_free:
+            self._used += amount
+        return is_free
+
+    async def acquire(self, amount: int, maximum: int) -> None:
+        """Wait in the queue to acquire `amount`, after `try_acquire` has failed. Nothing is acquired if this is cancelled."""
+        granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._queue.append(entry := (amount, maximum, granted))
+        try:
+            await granted
+        except asyncio.CancelledError:
+            if entry in self._queue:
+                self._queue.remove(entry)
+            self.release(0 if granted.cancelled() else amount)
+            raise
+
+    def release(self, amount: int) -> None:
+        """Release `amount`, and grant the queued requests that now fit."""
+        self._used -= amount
+        while self._queue:
+            wanted, maximum, granted = self._queue[0]
+            if not self._fits(wanted, maximum):
+                break
+            self._queue.popleft()
+            if not granted.cancelled():
+                self._used += wanted
+                granted.set_result(None)
+
+    def _fits(self, amount: int, maximum: int) -> bool:
+        return not self._used or self._used + amount <= maximum
+
+
+@dataclass(slots=True)
+class Account:
+    """A member's current use of its limits. `open` counts the member's unfinished requests, including those `queued`."""
+
+    budget: Budget
+    open: int = 0
+    queued: int = 0
+    rate_wait: Capacity = field(default_factory=Capacity)  # held by the one request that is waiting for the rate limit
+    requests: Capacity = field(default_factory=Capacity)
+    live_reads: Capacity = field(default_factory=Capacity)
+    bodies: Capacity = field(default_factory=Capacity)
+    work: Capacity = field(default_factory=Capacity)  # held by the one computation that is running (``heavy_work``)
+
+
+class AdmittedRequest(NamedTuple):
+    """An authenticated and admitted request, as passed to a route."""
+
+    request: Request
+    rights: MemberRights
+    account: Account
+    scope: Scope
+    connection: DisconnectWatch
+    send: Send
+    access: Access
+
+
+class Ticket:
+    """The amounts that one request has acquired from `Capacity` semaphores."""
+
+    def __init__(self, account: Account) -> None:
+        self.account = account
+        self.held: dict[Capacity, int] = {}
+
+    def reduce(self, capacity: Capacity, amount: int = 0) -> None:
+        """Reduce this request's share of the semaphore `capacity` to `amount`, and release the rest."""
+        if (spare := self.held.get(capacity, 0) - amount) > 0:
+            self.held[capacity] = amount
+            capacity.release(spare)
+
+
+class Admission:
+    """Delays each request until it fits within its member's limits and the gateway's memory limit (rules 3 and 4)."""
+
+    def __init__(self, limits: Limits) -> None:
+        self._limits, self._loop = limits, asyncio.get_running_loop()
+        self._accounts: dict[str, Account] = {}
+        self._bodies = Capacity()
+        self._waits: set[asyncio.Timeout] = set()
+        self.delayed = 0  # number of requests that had to wait
+
+    async def enter(self, rights: Rights, *, is_live: bool, body_bytes: int) -> Ticket:
+        """Wait until the request may start, and reserve memory for its body. Call `leave` afterwards. Raises `BadRequest`."""
+        limits, account = self._limits, self._accounts.get(rights.name)
+        if account is None:
+            account = self._accounts[rights.name] = Account(Budget(limits, limits.http_burst_ms))
+        account.open += 1
+        ticket, share_bytes = Ticket(account), limits.http_bodies_bytes_max * limits.http_member_bodies_percent // 100
+        steps = (
+            (account.live_reads if is_live else account.requests, 1, rights.connections_max),
+            (account.bodies, body_bytes, share_bytes),
+            (account.rate_wait, 1, 1),
+            # The gateway-wide capacity is acquired last, so that a request does not hold it while it waits for other limits.
+            (self._bodies, body_bytes, limits.http_bodies_bytes_max),
+        )
+        was_delayed = False
+        try:
+            for capacity, amount, maximum in steps:
+                if not capacity.try_acquire(amount, maximum):
+                    was_delayed = True
+                    async with self._queued(account, rights):
+                        await capacity.acquire(amount, maximum)
+                ticket.held[capacity] = amount
+                if capacity is account.rate_wait:
+                    was_delayed |= await self._charge(account, rights)
+                    ticket.reduce(capacity)
+        except BaseException:
+            self.leave(ticket)
+            raise
+        finally:
+            self.delayed += was_delayed
+        return ticket
+
+    async def _charge(self, account: Account, rights: Rights) -> bool:
+        """Wait until the member is within its rate limits, then charge one request. Return whether it had to wait."""
+        if wait_s := account.budget.wait_s(self._loop.time()):
+            async with self._queued(account, rights):
+                await asyncio.sleep(wait_s)
+        account.budget.spend(rights, self._loop.time(), requests=1)
+        return bool(wait_s)
+
+    @contextlib.asynccontextmanager
+    async def _queued(self, account: Account, rights: Rights) -> AsyncIterator[None]:
+        """Raise a 429 error if the member's queue is too long, or if the request waits in it for too long."""
+        if account.queued >= self._limits.http_queued_max:
+            raise BadRequest(429, f"{rights.name} has {account.queued} waiting requests: send fewer at once", RETRY_SOON)
+        account.queued += 1
+        try:
+            async with asyncio.timeout(self._limits.http_queue_ms / 1000) as wait:
+                self._waits.add(wait)
+                try:
+                    yield
+                finally:
+                    self._waits.discard(wait)
+        except TimeoutError:
+            detail = f"the request still waits for the limits of {rights.name}: close some streams, or send it again"
+            raise BadRequest(429, detail, RETRY_SOON) from None
+        finally:
+            account.queued -= 1
+
+    def received(self, ticket: Ticket, rights: Rights, body_bytes: int) -> None:
+        """Count a received body against the member's rate limit, and release the unused part of its memory reservation."""
+        ticket.account.budget.spend(rights, self._loop.time(), size_bytes=body_bytes)
+        ticket.reduce(self._bodies, body_bytes)
+        ticket.reduce(ticket.account.bodies, body_bytes)
+
+    def disconnected(self, ticket: Ticket) -> None:
+        """Stop counting a request as one of its member's connections. It keeps its body's memory until it leaves."""
+        ticket.reduce(ticket.account.requests)
+        ticket.reduce(ticket.account.live_reads)
+
+    def leave(self, ticket: Ticket) -> None:
+        ticket.account.open -= 1
+        for capacity in ticket.held:
+            ticket.reduce(capacity)
+
+    def end_waits(self) -> None:
+        """Fail all queued requests with 429, so that the server can stop."""
+        for wait in self._waits:
+            if not wait.expired():
+                wait.reschedule(self._loop.time())
+
+    def drop_idle_accounts(self) -> None:
+        """Drop a member's account once the member has no open requests and its rate limits have fully recovered."""
+        now_s = self._loop.time()
+        self._accounts = {name: one for name, one in self._accounts.items() if one.open or one.budget.owed_s(now_s)}

@@ -1,0 +1,1 @@
+"""The routes that call durable actors and follow their calls, and the OpenAPI document of those routes."""

@@ -1,0 +1,1 @@
+"""Reads, writes, lists and follows sessions over HTTP."""

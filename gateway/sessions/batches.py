@@ -1,0 +1,103 @@
+"""Maps `POST /v1/batch/SESSION` onto an atomic batch. No I/O. Rules:
+
+1. The request's body is a JSON array, and each element becomes one message. An element's text is stored unchanged.
+2. With `?type=CONTENT-TYPE`, each element is a base64 string, and the messages have the given content type.
+3. `Idempotency-Key` is the `key` of `Client.send_batch`, and `If-Match` is its `expected_seq`.
+4. Every message gets the headers in `Message-Headers`.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+from typing import Any, Final
+
+from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.sequencing.mutations import (
+    APPEND,
+    BATCH_MESSAGES_MAX,
+    Mutation,
+    MutationOutcome,
+    MutationResult,
+    check_batch,
+    producer_of_key,
+)
+from trilogue.gateway.responses import (
+    JSON,
+    BadRequest,
+    HttpResponse,
+    ProblemType,
+    Request,
+    idempotency_key_of,
+    json_response,
+    problem,
+    query_of,
+    value_of,
+)
+from trilogue.gateway.sessions import streams
+
+_NOT_FOR_BATCHES: Final = {
+    **dict.fromkeys(
+        (b"producer-id", b"producer-epoch", b"producer-seq", b"stream-seq"),
+        "a batch takes no producer numbers: use Idempotency-Key to make its retries safe",
+    ),
+    b"stream-closed": "a batch cannot close the session: close it with a separate POST to /v1/stream/",
+}
+_SEPARATOR: Final = re.compile(r"[ \t\r\n]*[\[,][ \t\r\n]*")
+_decode_value: Final = json.JSONDecoder().raw_decode
+
+
+def batch_of(request: Request, limits: Limits) -> tuple[Mutation, str]:
+    """Parse a request into (mutation, producer id or ""). Raises `BadRequest` or `UsageError`."""
+    headers = request.headers
+    for name in _NOT_FOR_BATCHES.keys() & headers.keys():
+        raise BadRequest(400, _NOT_FOR_BATCHES[name])
+    if streams.content_type_of(headers.get(b"content-type", b"")) != JSON:
+        raise BadRequest(415, "a batch is sent as application/json: give the type of its messages as ?type=…")
+    elements = value_of(request.body)
+    if type(elements) is not list or not 0 < len(elements) <= BATCH_MESSAGES_MAX:
+        raise BadRequest(400, f"a batch is a JSON array of 1 to {BATCH_MESSAGES_MAX} elements, one for each message")
+    if (sent_type := dict(query_of(request, ["type"])).get("type")) is None:
+        kind, bodies = JSON, _element_texts(request.body.decode(), len(elements))
+    elif (kind := streams.content_type_of(sent_type.encode())) == JSON:
+        raise BadRequest(400, "JSON messages are the array's elements themselves: leave ?type= out")
+    else:
+        bodies = [_from_base64(element, number) for number, element in enumerate(elements, 1)]
+    packed_headers = streams.message_headers(headers)
+    batch = [(body, packed_headers) for body in bodies]
+    mutation = check_batch(
+        Mutation(request.name, APPEND, content_type=kind, if_head=streams.if_head_of(headers), batch=batch), limits
+    )
+    if (key := idempotency_key_of(request)) is None:
+        return mutation, ""
+    return mutation._replace(n=1), producer_of_key(key)
+
+
+def _element_texts(array: str, count: int) -> list[bytes]:
+    """Return the source text of each element of a valid JSON array. Re-encoding an element could alter numbers in it."""
+    texts, end = [], 0
+    for _ in range(count):
+        separator = _SEPARATOR.match(array, end)
+        assert separator is not None
+        _, end = _decode_value(array, separator.end())
+        texts.append(array[separator.end() : end].encode())
+    return texts
+
+
+def _from_base64(element: Any, number: int) -> bytes:
+    try:
+        return base64.b64decode(element, validate=True)
+    except (TypeError, ValueError):
+        raise BadRequest(400, f"element {number} is not a base64 string, which ?type= requires") from None
+
+
+def stored(mutation: Mutation, result: MutationResult) -> HttpResponse:
+    """Return the HTTP response to a batch."""
+    if result.outcome == MutationOutcome.OTHER_BODY:
+        return problem(409, "this Idempotency-Key was used for another batch: use a new key", kind=ProblemType.KEY_REUSED)
+    if result.outcome > MutationOutcome.DUPLICATE:
+        return streams.changed(mutation._replace(n=0), result)
+    last_seq, is_duplicate = result.seq + len(mutation.batch) - 1, result.outcome == MutationOutcome.DUPLICATE
+    response = json_response({"first_seq": result.seq, "last_seq": last_seq, "duplicate": is_duplicate})
+    return response._replace(headers=[*response.headers, (b"stream-next-offset", streams.offset_of(last_seq))])

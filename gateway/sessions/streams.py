@@ -1,0 +1,589 @@
+"""Maps Durable Streams 1.0 (github.com/durable-streams/durable-streams, PROTOCOL.md) onto sessions. No I/O. Rules:
+
+1. A stream is a session, and one POST is one message. An *offset* is a 16-digit seq; a read starts after it.
+2. A posted JSON array is stored without its outer brackets. A read joins the bodies with commas into one array.
+3. Python clients may write any bytes to any session. In a JSON response, a text (``provenance``) is returned as a string.
+4. A request that reuses a Producer-Seq with a different body is refused (G5). Durable Streams itself specifies that such a
+   request is silently dropped.
+5. Messages can be erased, so caches must always revalidate. The ETag includes the session's revision.
+6. The official producer clients retry at once after a 403, and after a 409 that looks like a gap in Producer-Seq. To avoid
+   useless retries, a producer gets 403 only for a stale Producer-Epoch. Every 409 carries a Producer-Expected-Seq, from which
+   the client can tell whether there is a gap.
+7. A content type is stored without its parameters, except for the charset. For JSON, which is always UTF-8, the charset is
+   dropped too.
+8. A message's headers arrive as a JSON object in Message-Headers. They are returned only inside JSON, never as HTTP headers.
+9. A POST's Idempotency-Key names a producer that sends one message, so a key belongs to its member and its session. Producer
+   numbers take precedence over a key. The other methods are idempotent without one.
+"""
+
+from __future__ import annotations
+
+import base64
+import codecs
+import re
+from collections.abc import Iterable, Sequence
+from datetime import datetime, timedelta
+from functools import lru_cache
+from typing import Final, NamedTuple
+from urllib.parse import parse_qsl
+from zlib import crc32
+
+from trilogue.actors.protocol.errors import InvalidHeaders
+from trilogue.actors.protocol.format.body_forms import BodyForm
+from trilogue.actors.protocol.format.headers import pack_headers
+from trilogue.actors.protocol.ids import EPOCH_NUMBERS
+from trilogue.actors.protocol.limits import CONTENT_TYPE_BYTES_MAX, Limits
+from trilogue.actors.protocol.messages import Edit, Message
+from trilogue.actors.protocol.provenance import (
+    CLIENT_HEADER,
+    form_of,
+    form_of_message,
+    shown_time_us,
+    values_of,
+)
+from trilogue.actors.protocol.sequencing.mutations import (
+    ANY,
+    APPEND,
+    CREATE,
+    DELETE,
+    EPOCH_MAX,
+    REPLACE,
+    Mutation,
+    MutationOutcome,
+    MutationResult,
+    number_of,
+    split_number,
+    types_match,
+)
+from trilogue.gateway.responses import (
+    JSON,
+    NO_STORE,
+    BadRequest,
+    Header,
+    HttpResponse,
+    ProblemType,
+    Request,
+    idempotency_key_of,
+    json_of,
+    parsing_s,
+    problem,
+    value_of,
+)
+from trilogue.gateway.sessions.listing import since_of
+from trilogue.gateway.sessions.message_json import needs_text
+
+BYTES: Final = "application/octet-stream"
+FIRST, NOW = -1, -2
+"""Special offsets: the oldest retained message, and the session's current end."""
+# The cursor constants are from section 8.1 of the protocol.
+CURSOR_BEGIN_S = 1_728_432_000
+CURSOR_STEP_S = 20
+CURSOR_JUMP_MAX = 180
+CURSORS_PER_RESTORE = 10**10
+RESTORE_NUMBERS = 899_999  # With these, a cursor stays below 2**53.
+EVENTS_HEADERS: Final = (
+    (b"content-type", b"text/event-stream"),
+    (b"cache-control", b"no-cache, no-transform"),  # A compressor would hold events back.
+    (b"x-accel-buffering", b"no"),
+)
+_CONTROL_BYTE: Final = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1f]")
+UP_TO_DATE: Final = b"stream-up-to-date", b"true"
+CLOSED: Final = b"stream-closed", b"true"
+NOT_BUILT: Final = {
+    b"stream-seq": (400, "Stream-Seq is not supported: use Producer-Id, Producer-Epoch and Producer-Seq, or If-Match"),
+    b"stream-ttl": (400, "sessions do not expire individually: use `trilogue up --keep-for`"),
+    b"stream-expires-at": (400, "sessions do not expire individually: use `trilogue up --keep-for`"),
+    b"stream-forked-from": (501, "forks are not supported: copy the messages into a new session"),
+}
+_KEY_PRODUCER: Final = "\N{OLD KEY} "  # Outside Latin-1, so no Producer-Id header can name it. Never change it.
+# These headers stop a browser from running a session's content as a page of this origin.
+_NO_PAGE: Final = (b"content-security-policy", b"sandbox"), (b"cross-origin-resource-policy", b"same-origin")
+_NUMBER: Final = re.compile(rb"0|[1-9][0-9]{0,15}")
+_OFFSET: Final = re.compile(r"[0-9]{16}")
+_TYPE: Final = re.compile(rb"[a-z0-9!#$&^_.+-]{1,31}/[a-z0-9!#$&^_.+-]{1,95}")
+_CHARSET: Final = re.compile(rb';\s*charset\s*=\s*"?([a-z0-9_.:+-]{1,40})"?\s*(?:;|$)')
+_MESSAGE_S: Final = 2e-6
+_COPIED_BYTE_S: Final = 20e-9
+_RECODED_BYTE_S: Final = 500e-9  # Each invalid byte calls the codec's error handler.
+_PYTHON_ONLY_CODECS: Final = ("idna", "punycode", "unicode-escape", "raw-unicode-escape", "undefined")
+
+
+def check_not_reserved(session: str) -> None:
+    """Raise `BadRequest` for the paths that the protocol reserves for its control API."""
+    if session.partition("/")[0] == "__ds":
+        detail = "__ds is reserved for the protocol's subscriptions and webhooks, which are not supported"
+        raise BadRequest(400, detail, kind=ProblemType.NOT_SUPPORTED)
+
+
+def for_producer(response: HttpResponse) -> HttpResponse:
+    """Turn a permission error (403) into a 400 for a request with a Producer-Id (rule 6)."""
+    if response.status != 403 or b"producer-epoch" in dict(response.headers):
+        return response
+    return problem(400, f"forbidden: {value_of(response.body)['detail']}", kind=ProblemType.FORBIDDEN)
+
+
+def offset_of(seq: int) -> bytes:
+    """Return the offset that resumes reading after `seq`."""
+    return b"%016d" % seq
+
+
+def _number(name: str, text: bytes, most: int) -> int:
+    if not _NUMBER.fullmatch(text) or int(text) > most:
+        raise BadRequest(400, f"{name} must be a whole number from 0 to {most}")
+    return int(text)
+
+
+# ---------------------------------------------------------------------- writing
+
+
+def change_of(request: Request) -> tuple[Mutation, str]:
+    """Parse a PUT, POST or DELETE of a session into (mutation, producer id or ""). Raises `BadRequest`."""
+    method, session, _, headers, raw = request
+    for name in NOT_BUILT.keys() & headers.keys():
+        raise BadRequest(*NOT_BUILT[name], kind=ProblemType.NOT_SUPPORTED)
+    closes = headers.get(b"stream-closed", b"").lower() == b"true"
+    if_head = if_head_of(headers)
+    if method == "DELETE":
+        return Mutation(session, DELETE, if_head=if_head), ""
+    if method == "PUT":
+        kind = content_type_of(headers[b"content-type"]) if b"content-type" in headers else BYTES
+        body = (raw and _stored(kind, raw)) or None
+        packed = message_headers(headers, has_message=body is not None)
+        return Mutation(session, CREATE, body=body, content_type=kind, closes=closes, headers=packed), ""
+    kind, body = _message(request) if raw or not closes else ("", None)
+    producer, n = _producer(headers)
+    if not producer and body is not None and (key := idempotency_key_of(request)) is not None:
+        producer, n = _KEY_PRODUCER + key, 1
+    packed = message_headers(headers, has_message=body is not None)
+    return Mutation(session, APPEND, "", n, 0, body, kind, closes, ANY, if_head, headers=packed), producer
+
+
+def message_headers(headers: dict[bytes, bytes], *, has_message: bool = True) -> bytes:
+    """Pack the headers of a request's message. Raises `BadRequest`."""
+    text = headers.get(b"message-headers")
+    if text is not None and not has_message:
+        raise BadRequest(400, "Message-Headers needs a new message: leave it out")
+    try:
+        own = {} if text is None else value_of(text)
+    except BadRequest:
+        own = None
+    if type(own) is not dict:
+        raise BadRequest(400, 'Message-Headers must be one JSON object of strings, such as {"tenant": "acme"}')
+    try:
+        return pack_headers(own) if own else b""
+    except InvalidHeaders as error:
+        raise BadRequest(400, f"Message-Headers: {error}") from None
+
+
+def edit_of(request: Request) -> Mutation:
+    """Parse a PUT or DELETE of SESSION/SEQ into a mutation. Raises `BadRequest`."""
+    if b"if-match" in request.headers:
+        raise BadRequest(400, "an edit cannot be conditional: leave If-Match out")
+    message_headers(request.headers, has_message=False)
+    session, _, seq = request.name.rpartition("/")
+    kind, body = _message(request) if request.method == "PUT" else ("", None)
+    edit = Mutation(session, REPLACE, body=body, content_type=kind, seq=_number("the seq", seq.lstrip("0").encode(), 2**53))
+    if body is None:
+        return edit
+    return edit._replace(form=BodyForm.VALUE if b"form=value" in request.query.split(b"&") else BodyForm.POSTED)
+
+
+def _message(request: Request) -> tuple[str, bytes]:
+    if not request.body:
+        raise BadRequest(400, "the body is empty: send a message")
+    kind = content_type_of(request.headers.get(b"content-type", b""))
+    if not (body := _stored(kind, request.body)):
+        raise BadRequest(400, "an empty array holds no message: send [[]] to store one")
+    return kind, body
+
+
+def content_type_of(header: bytes) -> str:
+    """Return the content type to store for a Content-Type header (rule 7). Raises `BadRequest`."""
+    header = header.lower()
+    kind = header.partition(b";")[0].strip()
+    if not _TYPE.fullmatch(kind):
+        raise BadRequest(400, "give a Content-Type, such as application/json")
+    if kind != JSON.encode() and (charset := _CHARSET.search(header)):
+        kind += b"; charset=" + charset[1].replace(b"utf8", b"utf-8")
+    if len(kind) > CONTENT_TYPE_BYTES_MAX:
+        raise BadRequest(400, f"a Content-Type with its charset must have {CONTENT_TYPE_BYTES_MAX} characters at most")
+    return kind.decode()
+
+
+def fits_type(sent: str, stored: str) -> bool:
+    """Return whether a body of type `sent` may be appended to a session of type `stored`."""
+    if types_match(sent, stored):
+        return True
+    sent_codec, stored_codec = _codec_of(sent), _codec_of(stored)
+    is_compatible = sent_codec == stored_codec != "" or (sent_codec, stored_codec) == ("ascii", "utf-8")
+    return is_compatible and sent.partition(";")[0] == stored.partition(";")[0]
+
+
+@lru_cache(maxsize=256)
+def _codec_of(kind: str) -> str:
+    """Return the Python codec name for a content type's charset (UTF-8 by default), or "" if it is unknown."""
+    try:
+        name = codecs.lookup(kind.partition("; charset=")[2] or "utf-8").name
+        b"a".decode(name, "replace")  # This fails for codecs that are not text encodings.
+    except (LookupError, UnicodeError):
+        return ""
+    return "" if name in _PYTHON_ONLY_CODECS else name
+
+
+def _text_of(body: bytes, kind: str) -> str:
+    return body.decode(_codec_of(kind) or "utf-8", "replace")
+
+
+def _stored(kind: str, body: bytes) -> bytes:
+    if kind != JSON:
+        return body
+    return body.strip()[1:-1].strip() if type(value_of(body)) is list else body.strip()
+
+
+def _producer(headers: dict[bytes, bytes]) -> tuple[str, int]:
+    name = headers.get(b"producer-id")
+    epoch = headers.get(b"producer-epoch")
+    seq = headers.get(b"producer-seq")
+    if name is epoch is seq is None:
+        return "", 0
+    if not name or epoch is None or seq is None:
+        raise BadRequest(400, "give all of Producer-Id, Producer-Epoch and Producer-Seq, or none")
+    n = number_of(_number("Producer-Epoch", epoch, EPOCH_MAX), _number("Producer-Seq", seq, EPOCH_NUMBERS - 1))
+    return name.decode("latin-1"), n
+
+
+def if_head_of(headers: dict[bytes, bytes]) -> int:
+    """Return the last seq that a request's If-Match expects, or `ANY`. Raises `BadRequest`."""
+    if (tag := headers.get(b"if-match")) is None:
+        return ANY
+    if not _OFFSET.fullmatch(text := tag.strip(b'"').decode("latin-1")):
+        raise BadRequest(400, "If-Match takes the Stream-Next-Offset of an earlier response")
+    return int(text)
+
+
+def changed(mutation: Mutation, result: MutationResult, producer: str = "") -> HttpResponse:
+    """Return the HTTP response to a mutation. If the mutation wrote a message, the response's offset points just after it."""
+    outcome, properties = result.outcome, result.properties
+    if producer.startswith(_KEY_PRODUCER):
+        adds_closing = outcome == MutationOutcome.DUPLICATE and mutation.closes and not properties.closed
+        if outcome == MutationOutcome.OTHER_BODY or adds_closing:
+            return problem(409, "this Idempotency-Key was used for another message: use a new key", kind=ProblemType.KEY_REUSED)
+        mutation = mutation._replace(n=0)  # The client has sent no producer number, so the response shows none.
+    headers = [(b"stream-next-offset", offset_of(result.seq or result.head))]
+    if properties.closed:
+        headers.append(CLOSED)
+    kind = properties.content_type or BYTES
+    if outcome == MutationOutcome.EXISTS and properties.closed == mutation.closes and fits_type(mutation.content_type, kind):
+        return HttpResponse(200, [*headers, (b"content-type", kind.encode())])
+    if outcome == MutationOutcome.CLOSED and mutation.body is None and not mutation.batch and not mutation.n:
+        return HttpResponse(204, headers)
+    if outcome > MutationOutcome.DUPLICATE:
+        return _refused(mutation, result, headers)
+    if mutation.action == CREATE:
+        return HttpResponse(201, [*headers, (b"content-type", mutation.content_type.encode())])
+    if mutation.n:
+        epoch, count = split_number(result.last_n)
+        headers += (b"producer-epoch", b"%d" % epoch), (b"producer-seq", b"%d" % count)
+    return HttpResponse(200 if mutation.n and result.seq and not outcome else 204, headers if mutation.action == APPEND else ())
+
+
+def _refused(mutation: Mutation, result: MutationResult, headers: list[Header]) -> HttpResponse:
+    (epoch, count), (last_epoch, last_count) = split_number(mutation.n), split_number(result.last_n)
+    if mutation.n:
+        expected = last_count + 1 if result.outcome == MutationOutcome.OTHER_BODY else count
+        headers = [*headers, (b"producer-expected-seq", b"%d" % expected)]
+    match result.outcome:
+        case MutationOutcome.MISSING:
+            return problem(404, "there is no such message, or not any more") if mutation.action == REPLACE else missing(result)
+        case MutationOutcome.NOT_OWN:
+            return problem(403, "this message is from another sender: that needs a token with the right to trim")
+        case MutationOutcome.STALE:
+            current = b"producer-epoch", b"%d" % last_epoch
+            return problem(403, f"epoch {last_epoch} has taken over: stop", current, kind=ProblemType.STALE_EPOCH)
+        case MutationOutcome.GAP if result.last_n and epoch != last_epoch:
+            return problem(400, "a new epoch begins with Producer-Seq 0")
+        case MutationOutcome.GAP:
+            expected = last_count + 1 if result.last_n else 0
+            numbers = (b"producer-expected-seq", b"%d" % expected), (b"producer-received-seq", b"%d" % count)
+            detail = f"this would leave a gap: send Producer-Seq {expected} first"
+            return problem(409, detail, *numbers, kind=ProblemType.PRODUCER_GAP)
+        case MutationOutcome.OTHER_BODY:
+            detail = "this Producer-Seq was used for another message: send it again in a new epoch"
+            return problem(409, detail, *headers, kind=ProblemType.PRODUCER_SEQ_REUSED)
+        case MutationOutcome.CLOSED:
+            return problem(409, "the session is closed: write to another one", *headers, kind=ProblemType.SESSION_CLOSED)
+        case MutationOutcome.OVERTAKEN:
+            return problem(412, "another write came first: read the new messages, then decide again", *headers)
+    state = "closed" if result.properties.closed else "open"
+    return problem(409, f"the session is {state}, and its Content-Type is {_kind(result, '')}", *headers)
+
+
+# ---------------------------------------------------------------------- reading
+
+
+class StreamReadQuery(NamedTuple):
+    """The parsed query of a GET. `after` is a seq, `FIRST` or `NOW`. `since` is set only with `FIRST`."""
+
+    after: int
+    live: str
+    view: str
+    limit: int
+    cursor: int
+    revision: int
+    since: datetime | timedelta | None = None
+    resumed_restore: int | None = None  # The `restore_number` of the live read that this one resumes, if that is known.
+    restore: int = 0  # The system's `restore_number`.
+    is_since_joining: bool = False
+
+
+class StreamPage(NamedTuple):
+    """A page of `messages` ending at seq `upto`. `state` is the session's state just before the page was read."""
+
+    state: MutationResult
+    upto: int
+    messages: Sequence[Message] = ()
+
+    @property
+    def is_end(self) -> bool:
+        """Whether the session is closed and this page reaches its end."""
+        return self.state.properties.closed and self.upto >= self.state.head
+
+
+def read_query_of(request: Request, limits: Limits) -> StreamReadQuery:
+    """Parse the query of a GET. Raises `BadRequest`."""
+    pairs = parse_qsl(request.query.decode("latin-1"), keep_blank_values=True)
+    params, offsets = dict(pairs), [value for name, value in pairs if name == "offset"]
+    live = params.get("live", "")
+    view = params.get("view", "")
+    cursor = params.get("cursor", "").encode()
+    if live not in ("", "sse", "long-poll") or view not in ("", "messages", "edits") or (live and view == "edits"):
+        raise BadRequest(400, "live must be sse or long-poll; view must be messages, or edits without live")
+    if len(offsets) > 1 or (live and not offsets and "since" not in params):
+        raise BadRequest(400, "give one offset: -1 for all messages, now for new ones")
+    offset = params.get("offset", "-1")
+    cursor_number = int(cursor) if _NUMBER.fullmatch(cursor) else 0
+    resumed_restore = cursor_number // CURSORS_PER_RESTORE if cursor_number else None
+    if live == "sse" and b"last-event-id" in request.headers:
+        event_offset, _, number = request.headers[b"last-event-id"].partition(b"-r")
+        offset, resumed_restore = event_offset.decode("latin-1"), _number("Last-Event-ID", number or b"0", RESTORE_NUMBERS)
+    after = int(offset) if _OFFSET.fullmatch(offset) else {"-1": FIRST, "now": NOW}.get(offset)
+    if after is None:
+        raise BadRequest(400, "an offset must be -1, now, or the Stream-Next-Offset of an earlier response")
+    limit, revision = (_number(name, params.get(name, "0").encode(), 2**53) for name in ("limit", "revision"))
+    limit = min(limit or limits.page_messages_max, limits.page_messages_max)
+    since = since_of(params["since"]) if "since" in params else None
+    if since is not None and after == NOW:
+        raise BadRequest(400, "since must not be combined with offset=now")
+    # An offset overrides `since`, because a client that resumes at an offset still sends its original `since`.
+    since = since if after == FIRST else None
+    return StreamReadQuery(
+        after,
+        live,
+        view,
+        limit,
+        cursor_number,
+        revision,
+        since,
+        resumed_restore,
+        is_since_joining=params.get("joined") == "true",
+    )
+
+
+def restore_number(restore_id: str | None) -> int:
+    """Return the number for a restore id in cursors, event ids and ETags. It is 0 if the system was never restored."""
+    return crc32(restore_id.encode()) % RESTORE_NUMBERS + 1 if restore_id else 0
+
+
+def in_restore(query: StreamReadQuery, restore: int) -> StreamReadQuery:
+    """Return the query for a system with this `restore_number`. Raises `BadRequest` if its offset predates the restore."""
+    if not restore or query.resumed_restore in (None, restore):
+        return query._replace(restore=restore)
+    if query.after > 0:
+        raise BadRequest(400, "the system was restored from a backup since this offset was read: begin again with offset=-1")
+    return query._replace(restore=restore, cursor=0)
+
+
+def cursor_of(query: StreamReadQuery, now_s: float, chance: float) -> int:
+    """Return a Stream-Cursor that is greater than the request's cursor, so that no HTTP cache repeats an empty response.
+
+    `chance` is a random number in [0, 1).
+    """
+    now = int(now_s - CURSOR_BEGIN_S) // CURSOR_STEP_S + query.restore * CURSORS_PER_RESTORE
+    return now if query.cursor < now else query.cursor + 1 + int(chance * CURSOR_JUMP_MAX)
+
+
+def missing(state: MutationResult) -> HttpResponse:
+    """Return the 404 response for a session. That of a deleted one says where the deleted messages end."""
+    if not state.properties.was_deleted:
+        return problem(404, "there is no such session: PUT creates it")
+    first = b"stream-first-offset", offset_of(state.properties.after)
+    return problem(404, "the session was deleted: PUT creates it again", first)
+
+
+def gone(first_available: int) -> HttpResponse:
+    """Return the 410 response for an offset whose messages were trimmed or deleted."""
+    first = offset_of(first_available - 1)
+    return problem(410, f"these messages are gone: continue with offset={first.decode()}", (b"stream-first-offset", first))
+
+
+def _kind(state: MutationResult, view: str) -> str:
+    return JSON if view else state.properties.content_type or BYTES
+
+
+def _is_text(kind: str) -> bool:
+    return kind == JSON or kind.startswith("text/")
+
+
+def _values(message: Message) -> bytes:
+    try:
+        is_json = not message.body or values_of(message.body.decode(), form_of_message(message)) is not None
+    except UnicodeDecodeError:
+        is_json = False
+    return message.body if is_json else json_of(message.body.decode(errors="replace"))
+
+
+def _content(kind: str, body: bytes, form: BodyForm, *, is_edit: bool) -> bytes:
+    """Encode a message's "values", "text" and "base64" fields for a JSON view (``message_json``)."""
+    if not body:
+        return b'"values":[]'
+    if kind not in (JSON, "") and _is_text(kind):
+        return b'"values":[%b]' % json_of(_text_of(body, kind))
+    try:
+        text = body.decode() if kind in (JSON, "") else None
+    except UnicodeDecodeError:
+        text = None
+    if text is None:
+        replaced = json_of(body.decode(errors="replace")) if kind == JSON else b""
+        return b'"values":[%b],"base64":"%b"' % (replaced, base64.b64encode(body))
+    if (values := values_of(text, form)) is not None:
+        if not needs_text(text, values, form):
+            return b'"values":[%b]' % body
+        is_verbatim = is_edit and form != BodyForm.UNKNOWN and len(values) == 1 and type(values[0]) is str
+        return b'"values":[%b],"text":%b%b' % (body, json_of(text), b',"verbatim":true' if is_verbatim else b"")
+    if not kind and (body.isspace() or _CONTROL_BYTE.search(body)):  # It may be text, or bytes that happen to decode.
+        return b'"base64":"%b","values":[%b]' % (base64.b64encode(body), json_of(text))
+    return b'"values":[%b]' % json_of(text)
+
+
+def _message_json(kind: str, message: Message) -> bytes:
+    at, sent_at, headers = message.stored_at_us // 1000, shown_time_us(message) // 1000, message.headers
+    more = b'"sent_at":%d,' % sent_at if sent_at != at else b""
+    if headers:
+        more += b'"headers":%b,' % json_of(headers)
+    if message.edit:
+        more += b'"edit":"%b",' % message.edit.encode()
+    form = form_of_message(message)
+    if CLIENT_HEADER in headers and not message.edit and form in (BodyForm.POSTED, BodyForm.UNKNOWN):
+        form = BodyForm.VALUE
+    content = _content(kind, message.body, form, is_edit=bool(message.edit))
+    return b'{"seq":%d,"sender":%b,"at":%d,%b%b}' % (message.seq, json_of(message.sender), at, more, content)
+
+
+def body_of(page: StreamPage, view: str) -> bytes:
+    """Encode the page's messages as a response body."""
+    kind, messages = page.state.properties.content_type, page.messages
+    if view:
+        return b"[%b]" % b",".join([_message_json(kind, one) for one in messages])
+    if kind == JSON:
+        return b"[%b]" % b",".join(filter(None, map(_values, messages)))
+    return b"".join(one.body for one in messages)
+
+
+def encoding_s(state: MutationResult, bodies: Iterable[bytes], view: str, *, is_event: bool = False) -> float:
+    """Estimate the longest time to encode these bodies for a response or an event (``heavy_work``)."""
+    kind = state.properties.content_type
+    if kind == JSON or (view and not kind):
+        return sum(parsing_s(body) + _MESSAGE_S for body in bodies)
+    if not (view or is_event):
+        return 0.0
+    byte_s = _RECODED_BYTE_S if _is_text(kind) and _codec_of(kind) not in ("utf-8", "") else _COPIED_BYTE_S
+    return sum(len(body) * byte_s + _MESSAGE_S for body in bodies)
+
+
+def change_s(request: Request) -> float:
+    """Estimate the longest time that `change_of` or `edit_of` takes."""
+    return parsing_s(request.body) if JSON.encode() in request.headers.get(b"content-type", b"").lower() else 0.0
+
+
+def _offset_headers(page: StreamPage) -> list[Header]:
+    headers = [(b"stream-next-offset", offset_of(page.upto)), (b"stream-revision", b"%d" % page.state.properties.revision)]
+    if page.upto >= page.state.head:
+        headers.append(UP_TO_DATE)
+    if page.is_end:
+        headers.append(CLOSED)
+    return headers
+
+
+def described(state: MutationResult) -> HttpResponse:
+    """Return the response to a HEAD request."""
+    offsets = _offset_headers(StreamPage(state, state.head))
+    return HttpResponse(200, [(b"content-type", _kind(state, "").encode()), NO_STORE, *offsets])
+
+
+def read(request: Request, query: StreamReadQuery, page: StreamPage, cursor: int) -> HttpResponse:
+    """Return the response to a plain GET or a long poll."""
+    headers = [*_offset_headers(page), *_NO_PAGE]
+    if query.live:
+        headers.append((b"stream-cursor", b"%d" % cursor))
+    if query.live and not page.messages:
+        return HttpResponse(204, [*headers, NO_STORE])
+    version = page.upto, len(page.messages), page.state.properties.revision, page.upto >= page.state.head
+    tag = b'"%d:%d:%d:%d%b"' % (*version, suffix_of(query.restore))
+    headers += [NO_STORE] if query.after == NOW else [(b"etag", tag), (b"cache-control", b"private, no-cache")]
+    if tag in request.headers.get(b"if-none-match", b""):
+        return HttpResponse(304, headers)
+    return HttpResponse(200, [*headers, (b"content-type", _kind(page.state, query.view).encode())], body_of(page, query.view))
+
+
+def edits_read(state: MutationResult, edits: list[Edit], upto: int | None) -> HttpResponse:
+    """Return the response for `view=edits`. `upto` is the revision to resume after, or None if no edits remain."""
+    kind = state.properties.content_type
+    rows = (
+        (
+            one.seq,
+            b"erased" if one.body is None else b"replaced",
+            _content(kind, one.body or b"", form_of(one.kind), is_edit=True),
+        )
+        for one in edits
+    )
+    revision = b"%d" % (state.properties.revision if upto is None else upto)
+    headers = [(b"content-type", JSON.encode()), NO_STORE, (b"stream-revision", revision)]
+    if upto is None:
+        headers.append(UP_TO_DATE)
+    return HttpResponse(200, headers, b"[%b]" % b",".join(b'{"seq":%d,"edit":"%b",%b}' % row for row in rows))
+
+
+def events_headers(state: MutationResult, view: str) -> list[Header]:
+    """Return the response headers for a stream of server-sent events."""
+    return [*EVENTS_HEADERS] if _is_text(_kind(state, view)) else [*EVENTS_HEADERS, (b"stream-sse-data-encoding", b"base64")]
+
+
+def data_event(page: StreamPage, view: str) -> bytes:
+    """Encode the page as one SSE data event. Line breaks in the messages cannot start another event."""
+    data, kind = body_of(page, view), _kind(page.state, view)
+    if _is_text(kind) and _codec_of(kind) not in ("utf-8", ""):  # An event stream is always UTF-8.
+        data = "".join(_text_of(one.body, kind) for one in page.messages).encode(errors="replace")
+    data = data.replace(b"\r\n", b"\n").replace(b"\r", b"\n") if _is_text(kind) else base64.b64encode(data)
+    # Double a leading space, because SSE strips one.
+    fields = (b"\n" + data).replace(b"\n ", b"\n  ").replace(b"\n", b"\ndata:")
+    return b"event: data%b\nid:%b\n\n" % (fields, offset_of(page.upto))
+
+
+def with_restore(event: bytes, restore: int) -> bytes:
+    """Add the `restore_number` to the id of a `data_event`."""
+    return b"%b%b\n\n" % (event.removesuffix(b"\n\n"), suffix_of(restore)) if restore and event else event
+
+
+def suffix_of(restore: int) -> bytes:
+    """Return the end of an event's id, or of an ETag, for a `restore_number`."""
+    return b"-r%d" % restore if restore else b""
+
+
+def control_event(page: StreamPage, cursor: int, restore: int) -> bytes:
+    """Encode the SSE control event that reports the reader's next offset."""
+    more = b'"streamClosed":true' if page.is_end else b'"streamCursor":"%d"' % cursor
+    if page.upto >= page.state.head:
+        more += b',"upToDate":true'
+    offset, revision = offset_of(page.upto), page.state.properties.revision
+    event_id = offset + suffix_of(restore)
+    return b'id:%b\nevent: control\ndata:{"streamNextOffset":"%b",%b,"revision":%d}\n\n' % (event_id, offset, more, revision)

@@ -24,6 +24,32 @@ from typing import Any, Final, TypeVar
 
 T = TypeVar("T", bound=Callable[..., Any])
 
+_MOVED_INTO: Final = {
+    "trilogue.cli.commands.failures": "failed_calls",
+    "trilogue.client.values.class_changes": "classes held_names members migrations names stand_ins unknown_fields upgrades",
+    "trilogue.client.values.comparing": "equality fingerprints",
+    "trilogue.client.values.json": "json_fields json_hints json_marks json_values",
+    "trilogue.client.values.large": "changed_fields large_fields placeholders",
+    "trilogue.client.values.libraries": "arrays cells http_objects library_values pandas_scalars shortening",
+    "trilogue.client.values.methods": "arguments parameters typed_value",
+    "trilogue.client.values.type_hints": "annotations carried_hints hints models",
+    "trilogue.cluster.external_files": "file_trees object_stores urls",
+    "trilogue.cluster.health": "failing_steps",
+    "trilogue.cluster.ray_support": "former_ray node_tasks ray_auth ray_internals runtime_envs",
+    "trilogue.cluster.reloading": "local_workers notebooks",
+    "trilogue.cluster.running": "changes local_nodes locate status",
+    "trilogue.cluster.scaling": "autoscaling worker_moves",
+    "trilogue.cluster.steps": "actor_subtasks lasting_thread late_imports ray_steps ray_subtasks serve_requests",
+    "trilogue.durable.bookkeeping.failures": "failure_eviction failure_review withdrawn_failures",
+    "trilogue.durable.management.failures": "failed_calls failure_counts skipped_calls",
+    "trilogue.gateway.auth": "access authentication grant_cache signing_keys",
+    "trilogue.gateway.calls": "actor_calls call_events call_rights call_routes client_generators openapi",
+    "trilogue.gateway.rooms": "grant_routes membership signals",
+    "trilogue.gateway.serving": "https ray_actor server standalone",
+    "trilogue.gateway.sessions": "batches following listing live message_json session_search streams",
+}
+"""{subpackage: the modules that have moved into it from its parent}."""
+
 _MOVED_MODULES: Final = {
     "trilogue.client.agents": "trilogue.durable.agents",
     "trilogue.client.catalogue": "trilogue.durable.catalogue",
@@ -34,8 +60,16 @@ _MOVED_MODULES: Final = {
     "trilogue.cluster.commands": "trilogue.cli.commands",
     "trilogue.cluster.commands.cli": "trilogue.cli.main",
     "trilogue.cluster.gateway": "trilogue.gateway",
+    "trilogue.durable.management.timeline.failures": "trilogue.durable.management.failures.timeline_failures",
+    "trilogue.durable.replay.failures": "trilogue.durable.replay.step_errors",
+    "trilogue.durable.workers.calls.step_failures": "trilogue.durable.workers.failures.step_failures",
+    "trilogue.durable.workers.group.failure_log": "trilogue.durable.workers.failures.failure_log",
+    "trilogue.durable.workers.partition.failure_keeper": "trilogue.durable.workers.failures.failure_keeper",
+    "trilogue.durable.workers.rules.failures": "trilogue.durable.workers.rules.failed_events",
+    "trilogue.gateway.console.failures": "trilogue.gateway.console.failed_calls",
+    **{f"{home.rpartition('.')[0]}.{name}": f"{home}.{name}" for home, names in _MOVED_INTO.items() for name in names.split()},
 }
-"""{former module: present module}. A package's entry includes its modules."""
+"""{former module: its next path}. A package's entry includes its modules, which may have moved again."""
 
 _MOVED_NAMES: Final[dict[str, dict[str, str]]] = {
     "trilogue.client.handlers.calls": {
@@ -51,7 +85,7 @@ _MOVED_NAMES: Final[dict[str, dict[str, str]]] = {
         "read_only": "trilogue.durable.handlers.actor_classes",
         "retried": "trilogue.durable.handlers.actor_classes",
     },
-    "trilogue.cluster.actor_classes": {"Gateway": "trilogue.gateway.ray_actor"},
+    "trilogue.cluster.actor_classes": {"Gateway": "trilogue.gateway.serving.ray_actor"},
 }
 """{former module: {name: present module}}, for the modules that were split."""
 
@@ -80,15 +114,21 @@ def forward(former: str) -> None:
     module = sys.modules[former]
     vars(module)["__getattr__"] = partial(_moved_name, former)
     if former not in _MOVED_NAMES and "__path__" not in vars(module):
-        sys.modules[former] = import_module(_translate(former, _MOVED_MODULES))
+        sys.modules[former] = import_module(_present_path(former))
 
 
 def _moved_name(former: str, name: str) -> Any:
-    present = _MOVED_NAMES[former].get(name) if former in _MOVED_NAMES else _translate(former, _MOVED_MODULES)
+    present = _MOVED_NAMES[former].get(name) if former in _MOVED_NAMES else _present_path(former)
     # Tools ask every loaded module for names such as `__file__`, which must not import anything.
     if not present or (name.startswith("__") and name != "__all__"):
         raise AttributeError(f"module {former!r} has no attribute {name!r}")
     return getattr(import_module(present), name)
+
+
+def _present_path(former: str) -> str:
+    """Follow all moves of a module. Return "" if it has never moved."""
+    moved = _translate(former, _MOVED_MODULES)
+    return moved and (_present_path(moved) or moved)
 
 
 def _translate(module: str, table: dict[str, str]) -> str:
@@ -106,7 +146,7 @@ class FormerPathFinder:
         loader: Any = self
         if name in _MOVED_NAMES:
             return ModuleSpec(name, loader, is_package=True)
-        present = _translate(name, _MOVED_MODULES)
+        present = _present_path(name)
         if not present or (spec := find_spec(present)) is None:
             return None
         if name.endswith(".__main__"):  # `python -m` runs the file, and does not import it.

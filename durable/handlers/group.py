@@ -66,8 +66,8 @@ class Group:
 
     def __getstate__(self) -> dict[str, Any]:
         from trilogue.client.values.type_hints.carried_hints import (
-            hints_to_carry,  # This module imports pydantic, which is slow to load.
-        )
+            hints_to_carry,
+        )  # It imports pydantic, which is slow to load.
 
         return {**vars(self), "carried_hints": [hints_to_carry(one.state, ()) for one in self.handlers if one.runner is None]}
 

@@ -40,7 +40,7 @@ class Kind(IntEnum):
 
     REQUESTED = 1  # A `RequestOrigin`.
     RETURNED = 2  # A `StepResult`, or a call's outcome. None if only the called actor has that outcome.
-    FAILED = 3  # A step's exception (``failures``).
+    FAILED = 3  # A step's exception (``step_errors``).
     TIMED_OUT = 4  # The seconds after which a timeout cancelled the request.
     CANCELLED = 5  # The seconds after which anything else cancelled it.
     RETRIED = 6  # The step has failed, or the call is void, so the work is due again. For a call: None, or its continuation.

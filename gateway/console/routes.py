@@ -27,8 +27,7 @@ from trilogue.durable.management.timeline.reading import read_page, read_past
 from trilogue.durable.management.unfinished_calls import FAILED, CallQuery, statuses_of
 from trilogue.gateway.auth.authentication import AdmittedRequest
 from trilogue.gateway.calls.actor_calls import ActorRoutes
-from trilogue.gateway.console import access, actions, call_events, views
-from trilogue.gateway.console import failed_calls as failures
+from trilogue.gateway.console import access, actions, call_events, failed_calls, views
 from trilogue.gateway.console.system_view import SystemView
 from trilogue.gateway.heavy_work import INLINE_S_MAX, HeavyWork
 from trilogue.gateway.responses import BadRequest, HttpResponse, json_response, problem, query_of
@@ -63,9 +62,9 @@ class ConsoleRoutes:
             "classes": self._classes,
             "marks": self._marks,
             "calls": self._calls,
-            "failures": partial(self._failures, failures.kinds_report, ()),
-            "failure": partial(self._failures, failures.kind_report, _KIND),
-            "selection": partial(self._failures, failures.selection_report, _KIND),
+            "failures": partial(self._failures, failed_calls.kinds_report, ()),
+            "failure": partial(self._failures, failed_calls.kind_report, _KIND),
+            "selection": partial(self._failures, failed_calls.selection_report, _KIND),
             "timeline": self._timeline,
             "events": self._events,
             "state": self._state,
@@ -121,14 +120,14 @@ class ConsoleRoutes:
         async with self._listing_turn():
             return json_response(await listing_report(self._client, wanted, PAGE_ENTRIES_MAX))
 
-    async def _failures(self, report: failures.Report, parameters: tuple[str, ...], call: AdmittedRequest) -> HttpResponse:
+    async def _failures(self, report: failed_calls.Report, parameters: tuple[str, ...], call: AdmittedRequest) -> HttpResponse:
         """Respond with a report on the failed calls that the member may see. A page omits parameters that are empty."""
         access.check_may_watch(call.rights)
         query = dict.fromkeys(parameters, "") | dict(query_of(call.request, parameters))
         visible = await self._visible_calls(call, query.get("class"))
         wanted = replace(visible, status=FAILED, method=query.get("method"), error_type=query.get("error_type"))
         async with self._listing_turn():
-            found = await open_failures(self._client, replace(wanted, limit=failures.COUNTED_CALLS_MAX + 1))
+            found = await open_failures(self._client, replace(wanted, limit=failed_calls.COUNTED_CALLS_MAX + 1))
             outdated = await groups_without_failures(self._client, wanted)
         return json_response(
             report(found, partial(access.may_resume, call.rights)) | ({"outdated_groups": outdated} if outdated else {})
@@ -208,13 +207,14 @@ class ConsoleRoutes:
             return problem(409, str(error))
 
     async def _resume(self, call: AdmittedRequest) -> HttpResponse:
-        calls, included, choice = failures.batch_of(call.request)
+        calls, included, choice = failed_calls.batch_of(call.request)
         if not all(access.may_resume(call.rights, session_of(one.class_name, one.id)) for one in calls):
             text = "resuming needs the rights to watch the system, and to trim and write each call's session"
             return problem(403, f"the token of {call.rights.name} is not an operator's: {text}")
         classes = {name: await self._actors.group_of(name) for name in {one.class_name for one in calls}}
         try:
-            return json_response(failures.resumed_report(await resume_listed(self._client, classes, calls, included, choice)))
+            resumed = await resume_listed(self._client, classes, calls, included, choice)
+            return json_response(failed_calls.resumed_report(resumed))
         except (UsageError, Overloaded, VersionMismatch) as error:
             return problem(409, str(error))
 

@@ -7,11 +7,15 @@ from pathlib import Path
 
 import pytest
 
+import releases
+
 pytestmark = pytest.mark.part("gate")
 
 ROOT = Path(__file__).resolve().parents[2]
 IMPORTED = {
-    "trilogue.cluster.gateway.signing_keys": "trilogue.gateway.signing_keys",
+    "trilogue.cluster.gateway.signing_keys": "trilogue.gateway.auth.signing_keys",
+    "trilogue.gateway.signing_keys": "trilogue.gateway.auth.signing_keys",
+    "trilogue.client.values.hints": "trilogue.client.values.type_hints.hints",
     "trilogue.cluster.commands.cli": "trilogue.cli.main",
     "trilogue.client.agents.langgraph": "trilogue.durable.agents.langgraph",
     "trilogue.client.handlers.retries": "trilogue.durable.retries",
@@ -45,6 +49,16 @@ print(*(one["__file__"] for one in modules.values() if "__file__" in one), sep="
 """
     loaded = run("-c", "\n".join([*imports, *checks, *specs, files])).splitlines()
     assert len(loaded) == len(set(loaded)) > len(IMPORTED)
+
+
+def test_each_module_of_release_0_7_is_found_if_its_file_has_moved():
+    folders = ("client", "durable", "cluster", "gateway", "cli")
+    released = map(Path, releases.git("ls-tree", "-r", "--name-only", releases.V0_7, *folders).decode().split())
+    present = {path.name for folder in folders for path in (ROOT / folder).rglob("*.py")}
+    moved = [path for path in released if path.name in present and not (ROOT / path).exists()]
+    names = [".".join(("trilogue", *path.with_suffix("").parts)) for path in moved]
+    assert "trilogue.cluster.locate" in names
+    assert run("-c", f"from importlib.util import find_spec; print([one for one in {names} if not find_spec(one)])") == "[]\n"
 
 
 def test_a_former_package_has_the_public_names_also_under_other_import_hooks():
@@ -86,7 +100,7 @@ def test_stored_names_of_classes_stay_the_same_in_both_directions():
     """A worker loads the classes under their present paths, and reading a stored name imports nothing."""
     program = f"""
 import json, trilogue.cluster.app, trilogue.durable.catalogue.entries
-from trilogue.client.values.classes import class_named, name_of
+from trilogue.client.values.class_changes.classes import class_named, name_of
 print(json.dumps([name_of(class_named(name)) for name in {STORED}]))
 """
     assert json.loads(run("-c", program)) == STORED

@@ -14,6 +14,8 @@ from pathlib import Path
 import grimp
 import pytest
 
+from trilogue.former_paths import _MOVED_MODULES
+
 pytestmark = pytest.mark.quick
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -92,8 +94,8 @@ def test_the_import_linter_layers_cover_every_module() -> None:
 
 def test_no_source_imports_a_former_path():
     """Such an import would reach a higher layer without import-linter seeing it."""
-    former = tuple(f"trilogue.{name}" for name in ("client.agents", "client.handlers", "cluster.commands", "cluster.gateway"))
-    assert [str(path) for path in MODULES if any(name.startswith(former) for name in imported(path))] == []
+    former = tuple(f"{name}." for name in _MOVED_MODULES)
+    assert [str(path) for path in MODULES if any(f"{name}.".startswith(former) for name in imported(path))] == []
 
 
 def test_a_name_means_one_class():

@@ -9,8 +9,7 @@ from trilogue.actors.session.call_results import CallResults
 from trilogue.client.commits.commits import HandlerCommit
 from trilogue.durable.handlers.method_runner import ActorRunner
 from trilogue.durable.workers.calls.handler_call import HandlerCall
-from trilogue.durable.workers.rules import dispatcher
-from trilogue.durable.workers.rules import failed_events as failures
+from trilogue.durable.workers.rules import dispatcher, failed_events
 from trilogue.durable.workers.rules.dispatcher import Dispatcher
 from trilogue.durable.workers.rules.failed_events import Failures
 
@@ -49,7 +48,7 @@ BUGS = {
         "self.timers.finish_event(); timers = self.timers.finished()",
     ),
     "an error is not a result": Bug(1, Failures, "_give_up", "commit, answer.results)", "commit, {})"),
-    "an error drops the results before it": Bug(10, failures, "_answered", "{**results, **answers}", "answers"),
+    "an error drops the results before it": Bug(10, failed_events, "_answered", "{**results, **answers}", "answers"),
     "an error is not sent to on_error": Bug(3, Failures, "_give_up", "[*sends, *answer.sends]", "sends"),
     "a result is not sent to reply_to": Bug(3, ActorRunner, "_finish", "running.sender_id).reply_to", "'').reply_to"),
     "an actor's own schedule is lost": Bug(2, ActorRunner, "schedule_own", "scheduled_calls.apply(", "(lambda *_: None)("),

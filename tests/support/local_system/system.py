@@ -28,8 +28,8 @@ from history_checker import StoreContents, read_store
 from local_system.waiting import eventually
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.ids import partition_of
-from trilogue.cluster.locate import locate  # The former path, because earlier releases import this module too.
-from trilogue.cluster.status import gather, healthy  # The former path, because earlier releases import this module too.
+from trilogue.cluster.running.locate import locate
+from trilogue.cluster.running.status import gather, healthy
 
 UP_TIMEOUT_S = 900.0
 COMMAND_TIMEOUT_S = 600.0

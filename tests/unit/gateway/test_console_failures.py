@@ -28,7 +28,7 @@ from trilogue.durable.management.failures import timeline_failures
 from trilogue.durable.management.operator_commands import order as give_order
 from trilogue.durable.management.timeline.building import timeline_of
 from trilogue.durable.management.timeline.reading import read_past
-from trilogue.gateway.console import failed_calls as failures
+from trilogue.gateway.console import failed_calls
 
 app = App("shop")
 OPERATOR = {"watch": True, "read": ["*", "$trilogue/commits/*"], "trim": ["*"]}
@@ -280,7 +280,7 @@ async def test_a_group_that_is_too_large_to_count_says_so(system):
             await system.client.actor(Order, actor_id).pay.start()
         await asyncio.sleep(1)
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(failures, "COUNTED_CALLS_MAX", 2)
+            patch.setattr(failed_calls, "COUNTED_CALLS_MAX", 2)
             [kind], selection = (await console.get("failures")).json["kinds"], (await console.get("selection", **PAY)).json
         assert (kind["count"], kind["has_more"], len(selection["calls"]), selection["has_more"]) == (2, True, 2, True)
 

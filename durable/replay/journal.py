@@ -258,6 +258,13 @@ class CallJournal:
         """Return whether this is a failed call that later attempts make again."""
         return isinstance(subject, int) and self.get(Kind.RETRIED, subject) is not None
 
+    def chain_of(self, index: int) -> list[int]:
+        """Return the index of a call, followed by those of the void calls that it continues, the newest first."""
+        chain = [index]
+        while (entry := self.get(Kind.CONTINUES, chain[-1])) is not None:
+            chain.append(entry.value)
+        return chain
+
     def in_order(self) -> list[JournalEntry]:
         """Return what the next attempt must repeat."""
         return sorted(filter(self._is_repeated, self.entries), key=attrgetter("place"))

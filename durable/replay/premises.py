@@ -74,13 +74,20 @@ class Premises:
         self.unreached.reached(request, subject)
         if (entry := journal.get(REQUESTED, subject)) is None:
             return
-        origin = journal.origin_of(subject)
-        self._furthest[origin.branch] = max(entry.place, self._furthest.get(origin.branch, 0))
-        if isinstance(subject, int) and (cause := self._cause_for(request, entry, origin.draws)):
+        # A continuation may be inserted before a removed step, so only its void calls show how far the method has got.
+        for one in journal.chain_of(subject) if isinstance(subject, int) else (subject,):
+            self._go_by(one)
+        if isinstance(subject, int) and (cause := self._cause_for(request, entry, journal.origin_of(subject).draws)):
             self._cause = cause
             digests = [journal.calls[subject].digest, *(one.digest for one in journal.matches.get(subject, ()))]
             if request.call is not None and request.call.digest not in digests:
                 self.doubt(subject, f"{self._label_of(subject)} now has other arguments, and {cause}")
+
+    def _go_by(self, subject: Subject) -> None:
+        """Note that the replay has come to the place of this request."""
+        if (entry := self._journal.get(REQUESTED, subject)) is not None:
+            branch = self._journal.origin_of(subject).branch
+            self._furthest[branch] = max(entry.place, self._furthest.get(branch, 0))
 
     def reused(self, request: BranchRequest, result: JournalEntry, work: partial[Any]) -> None:
         """Note that a step gets its recorded result (rule 2)."""

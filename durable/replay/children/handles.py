@@ -119,11 +119,9 @@ class HandleSteps:
 
     def _seqs_of(self, stored: StoredCall) -> list[int]:
         """Return the seqs of the runs that this event has made of the call, the newest first."""
-        seqs, index = [stored.seq], stored.record
-        while index is not None and (entry := self._journal.get(Kind.CONTINUES, index)) is not None:
-            index = entry.value
-            seqs.append(recorded_seq(self._journal, self._attempt.machine.call_seqs, entry.value) or stored.seq)
-        return seqs
+        journal, call_seqs = self._journal, self._attempt.machine.call_seqs
+        former = [] if stored.record is None else journal.chain_of(stored.record)[1:]
+        return [stored.seq, *(recorded_seq(journal, call_seqs, index) or stored.seq for index in former)]
 
     async def _name_for(self, verb: str, stored: StoredCall, value: bytes | None = None, key: str | None = None) -> str:
         uses = [f"{verb} {_described(stored._replace(seq=seq))}" for seq in self._seqs_of(stored)]

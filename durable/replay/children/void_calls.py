@@ -35,8 +35,8 @@ class VoidCalls:
         self._given_away: dict[Hashable, tuple[Subject, CallRecord]] = {}  # With the takers, by the failed calls' arguments.
         for index, taker in takers.items():
             self._note_taker(index, journal.calls[index], taker)
-        records = [
-            Record(index, journal.calls[index], ANYWHERE, _first_of(journal, index), matches=[NO_CALL] * is_replaced)
+        records = [  # The first call of a chain orders it among the others.
+            Record(index, journal.calls[index], ANYWHERE, journal.chain_of(index)[-1], matches=[NO_CALL] * is_replaced)
             for index, is_replaced in _void_in(journal)
             if index not in takers and (argument_of(journal, index) or not is_replaced)
         ]
@@ -50,7 +50,7 @@ class VoidCalls:
         if self._named(call) or self._equal(call):
             return True
         own = self._own(call)
-        return own is not None and (recorded is None or own.order < _first_of(self._journal, int(recorded.subject)))
+        return own is not None and (recorded is None or own.order < self._journal.chain_of(int(recorded.subject))[-1])
 
     def take(self, calls: Sequence[CallRecord]) -> list[int | None]:
         """Return the index of the record that each of these concurrent new calls continues (rules 1 and 3)."""
@@ -145,10 +145,3 @@ def _void_in(journal: CallJournal) -> Iterator[tuple[int, bool]]:
                 later |= {call[:2], (call[:2], call.branch)}
             elif entry is journal.get(Kind.RETRIED, index):
                 yield index, ((call[:2], call.branch) if entry.value else call[:2]) in later
-
-
-def _first_of(journal: CallJournal, index: int) -> int:
-    """Return the index of the call that this one continues at the end of its chain, which orders it among the others."""
-    while (entry := journal.get(Kind.CONTINUES, index)) is not None:
-        index = entry.value
-    return index

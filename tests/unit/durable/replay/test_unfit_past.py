@@ -236,6 +236,13 @@ class Order:
         await ctx.actor(Service, "bank").run("charge")
         await ctx.sleep("month", 30 * DAY)
 
+    async def renew_thrice(self, ctx: Context) -> None:
+        if "no reminder" not in world.edits:
+            await do(ctx, "remind")
+        for _ in range(3):
+            await ctx.actor(Service, "bank").run("charge")
+            await ctx.sleep("month", 30 * DAY)
+
     async def subscribe(self, ctx: Context) -> None:
         for month in range(3):
             await do(ctx, f"charge {month}")
@@ -587,6 +594,23 @@ def test_a_removed_step_that_the_replay_has_gone_by_keeps_no_wait_from_beginning
     resume(system)
     system.advance(days=31)
     assert (world.effects, app.calls(system.client)) == (["remind", "charge"], [])
+
+
+@pytest.mark.parametrize("failing", ["charge", "after charge"])
+@pytest.mark.parametrize("failed_resumptions", [0, 1])
+def test_a_removed_step_before_a_continued_child_keeps_no_later_wait_from_beginning(system, failing, failed_resumptions):
+    world.bugs.add(failing)
+    system.client.actor(Order, "1").renew_thrice.start()
+    system.settle()
+    world.edits.add("no reminder")
+    for _ in range(failed_resumptions):
+        resume(system)
+    deploy(system, "no reminder")
+    resume(system)
+    for _ in range(3):
+        system.crash()  # Each wait then begins in an attempt that only replays the continuation.
+        system.advance(days=31)
+    assert (world.effects, app.calls(system.client)) == (["remind", "charge", "charge", "charge"], [])
 
 
 def test_a_new_wait_after_all_recorded_work_begins(system):

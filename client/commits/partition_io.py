@@ -77,6 +77,7 @@ class PartitionAccess:
         """Return the untrimmed runs of each seq range. The ranges must be in distinct sessions.
 
         Reading stops after `history_bytes_max`. The last returned range may then be incomplete, and later ranges are omitted.
+        `pages` continues such a read.
         """
         found: dict[str, list[Run]] = {span.session: [] for span in spans}
         room = self.limits.history_bytes_max
@@ -89,6 +90,24 @@ class PartitionAccess:
                 if room <= 0:
                     return [*found.values()][: [*found].index(runs[-1].session) + 1]
         return [*found.values()]
+
+    async def pages(self, *spans: SeqRange) -> AsyncGenerator[list[Run], None]:
+        """Yield all untrimmed runs of these ranges, in one list for each `read`. The ranges must be in distinct sessions."""
+        unread = [span for span in spans if span.after < span.upto]
+        while unread:
+            found = await self.read(unread)
+            if page := [run for runs in found for run in runs]:
+                yield page
+            last, unread = unread[len(found) - 1], unread[len(found) :]
+            if found[-1] and (after := page[-1].first_seq + len(page[-1].bodies) - 1) < last.upto:
+                unread.insert(0, last._replace(after=after))
+
+    async def runs(self, *spans: SeqRange) -> AsyncGenerator[Run, None]:
+        """Yield the runs of `pages` one at a time."""
+        async with aclosing(self.pages(*spans)) as pages:
+            async for page in pages:
+                for run in page:
+                    yield run
 
     async def newest(self, sessions: Sequence[str]) -> list[tuple[int, bytes | None]]:
         """Return (last seq, body of that message) for each session. The body is None if the message does not exist."""
@@ -110,11 +129,7 @@ class PartitionAccess:
 
     async def whole(self, session: str, head: int) -> list[Run]:
         """Return all untrimmed runs of a session up to seq `head`."""
-        runs, after = list[Run](), 0
-        while after < head and (more := (await self.read([SeqRange(session, after, head)]))[0]):
-            runs += more
-            after = runs[-1].first_seq + len(runs[-1].bodies) - 1
-        return runs
+        return [run async for run in self.runs(SeqRange(session, 0, head))]
 
     async def alarms(self, names: GroupSessionNames, first: int, last: int) -> tuple[int, list[Run]]:
         """Find the first ten-minute interval in `first`..`last` that has timer wake-ups, and return (interval, wake-ups).

@@ -23,7 +23,7 @@ from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RESERVED, sender_
 from trilogue.client.commits.chunked_log import manifest_of, states_of
 from trilogue.client.commits.commit_codec import pack_commit
 from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerCommit, RecordLogs, Send, pack, unpack
-from trilogue.client.commits.failures.kept import entries_in, runs_in
+from trilogue.client.commits.failures.kept import entries_in
 from trilogue.client.commits.failures.notes import Shelf, all_lists, notes_of, shelf_of, unpack_note, work_of
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.direct.value_store import ValueNote, ValueUse, header_at
@@ -160,7 +160,7 @@ class StateRecordReader:
         if bounds is None:
             return []
         span = SeqRange(bounds.session, bounds.first_seq - 1, bounds.last_seq)
-        async with aclosing(runs_in(self._access, [span])) as runs:
+        async with aclosing(self._access.runs(span)) as runs:
             return [run async for run in runs]
 
     async def _all(self, name: str) -> list[Run]:

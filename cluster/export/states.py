@@ -29,7 +29,6 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.restricted_calls import is_call
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
-from trilogue.client.commits.failures.kept import runs_in
 from trilogue.client.commits.moves import ARRIVALS_MAX, Arrivals, SenderKind
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.commits.timers import first_due_us
@@ -290,7 +289,7 @@ async def _arrivals(access: PartitionAccess, waiting: SeqRange, earlier: Arrival
     for last_seq, kind, stored_at_us in earlier:
         add(last_seq, kind, stored_at_us)
     unread = waiting._replace(after=max([waiting.after, *(last_seq for last_seq, _, _ in found)]))
-    async with aclosing(runs_in(access, [unread])) as runs:
+    async with aclosing(access.runs(unread)) as runs:
         async for run in runs:
             kind = SenderKind.CLIENT if EDITS[run.kind] == "replaced" else SenderKind.of(run.sender_id)
             if kind is not SenderKind.IMPORT and not any(is_call(run.session, body) for body in run.bodies):

@@ -156,7 +156,7 @@ async def _pages(
     access: PartitionAccess, name: str, after: int, upto: int
 ) -> AsyncGenerator[tuple[int, list[list[KeptOutcome]]], None]:
     """Yield the untrimmed messages with `after` < seq <= `upto` in pages, each after its last seq."""
-    while after < upto and (runs := (await access.read([SeqRange(name, after, upto)]))[0]):
+    async for runs in access.pages(SeqRange(name, after, upto)):
         after = runs[-1].first_seq + len(runs[-1].bodies) - 1
         messages = (unpack(body) for run in runs for body in run.bodies if body)
         yield after, [[KeptOutcome(*item[: len(KeptOutcome._fields)]) for item in message] for message in messages]

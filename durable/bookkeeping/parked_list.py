@@ -70,12 +70,7 @@ async def parked_at_erased(access: PartitionAccess, parked: Mapping[str, Parked]
     """Return those of these sessions whose handler has failed at a message that is now erased."""
     failed = {session: one.seq for session, one in parked.items() if one.attempts and one.seq and not one.timer}
     spans = [SeqRange(session, seq - 1, seq) for session, seq in failed.items()]
-    erased: set[str] = set()
-    while spans:
-        found = await access.read(spans[:PAGE_SESSIONS])
-        erased.update(runs[0].session for runs in found if runs and runs[0].kind == ERASED)
-        del spans[: len(found)]
-    return erased
+    return {run.session async for run in access.runs(*spans) if run.kind == ERASED}
 
 
 async def review_parked(access: PartitionAccess, names: GroupSessionNames) -> None:

@@ -143,10 +143,8 @@ async def _entries(access: PartitionAccess, names: GroupSessionNames) -> range:
 
 async def _sessions_in(access: PartitionAccess, names: GroupSessionNames, entries: range, except_by: str = "") -> list[str]:
     """Return this partition's distinct sessions in these entries, without the entries of the sender `except_by`."""
-    bodies, after, upto = list[bytes](), entries.start - 1, entries.stop - 1
-    while after < upto and (runs := (await access.read([SeqRange(names.suspended, after, upto)]))[0]):
-        bodies += (body for run in runs if sender_of(run.sender_id) != except_by for body in run.bodies)
-        after = runs[-1].first_seq + len(runs[-1].bodies) - 1
+    runs = access.runs(SeqRange(names.suspended, entries.start - 1, entries.stop - 1))
+    bodies = [body async for run in runs if sender_of(run.sender_id) != except_by for body in run.bodies]
     return [*filter(names.has, map(bytes.decode, dict.fromkeys(bodies)))]
 
 

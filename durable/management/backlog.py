@@ -95,12 +95,8 @@ async def backlog_of(
 
 async def stored_at(access: PartitionAccess, seqs: Mapping[str, int]) -> dict[str, int]:
     """Return when the message with each session's seq was stored, in µs, if it still is."""
-    unread, found = [SeqRange(session, seq - 1, seq) for session, seq in seqs.items() if seq > 0], dict[str, int]()
-    while unread:
-        read = await access.read(unread)
-        found |= {runs[0].session: runs[0].stored_at_us for runs in read if runs}
-        unread = unread[len(read) :]
-    return found
+    spans = (SeqRange(session, seq - 1, seq) for session, seq in seqs.items() if seq > 0)
+    return {run.session: run.stored_at_us async for run in access.runs(*spans)}
 
 
 async def _due_since(access: PartitionAccess, names: GroupSessionNames, awake: Mapping[str, Observation]) -> dict[str, int]:

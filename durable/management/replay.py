@@ -208,12 +208,8 @@ class Replay:
 
         If several commits hold an event's steps, the last has them all.
         """
-        after = self._steps_upto
-        while after < self._number and (
-            runs := (await self._access.read([SeqRange(self._handled.name, after, self._number)]))[0]
-        ):
-            after = runs[-1].first_seq + len(runs[-1].bodies) - 1
-            for commit in (commit_of(body) for run in runs for body in run.bodies):
+        async for run in self._access.runs(SeqRange(self._handled.name, self._steps_upto, self._number)):
+            for commit in map(commit_of, run.bodies):
                 if commit.steps:
                     self._steps[commit.cursor, commit.steps_timer, _due_us_of_steps(commit)] = commit
         self._steps_upto = self._number

@@ -86,11 +86,8 @@ class ReplayedAnswers:
 
     async def skipped(self, first: int, last: int) -> None:
         """Note that these messages had no effect. Their errors may have gone to a method that also receives replies."""
-        after = first - 1
-        while self._calls and after < last:
-            [runs] = await self._access.read([SeqRange(self._handled.session, after, last)])
-            after = runs[-1].first_seq + len(runs[-1].bodies) - 1 if runs else last
-            for run in runs:
+        if self._calls:
+            async for run in self._access.runs(SeqRange(self._handled.session, first - 1, last)):
                 for body in run.bodies:
                     _, on_error = _receivers_of(unpack_call(body), run.sender_id)
                     if on_error in self._calls:

@@ -79,13 +79,11 @@ class SentReplies:
             self._size_bytes -= receiver.size_bytes
         access, _ = await partition_for(self._parts, self._group, session)
         head = (await access.heads([session]))[session]
-        while receiver.upto < head:
-            [runs] = await access.read([SeqRange(session, receiver.upto, head)])
-            for run in runs:
-                receiver.add(run, f"@{self._group}/")
-            if not runs:
-                receiver.clear()
-                receiver.upto = head
+        async for run in access.runs(SeqRange(session, receiver.upto, head)):
+            receiver.add(run, f"@{self._group}/")
+        if receiver.upto < head:
+            receiver.clear()
+            receiver.upto = head
         while self._receivers and self._size_bytes + receiver.size_bytes > KEPT_BYTES_MAX:
             _, evicted = self._receivers.popitem(last=False)
             self._size_bytes -= evicted.size_bytes

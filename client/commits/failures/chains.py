@@ -22,7 +22,7 @@ from trilogue.client.calls.outcomes import is_error
 from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
-from trilogue.client.commits.failures.kept import published_failures, runs_in
+from trilogue.client.commits.failures.kept import published_failures
 from trilogue.client.commits.failures.notes import ActorFailures, FailureNote, NoteKind, Shelf, note_in, notes_of
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.parts import ClientParts
@@ -117,7 +117,7 @@ def _unsettled(run: PresentRun, chain: Continuation, waiting: Collection[_Waitin
 
 
 async def _continuations_in(access: PartitionAccess, span: SeqRange) -> list[_Waiting]:
-    return [one async for run in runs_in(access, [span]) for one in _continuations_of(run)]
+    return [one async for run in access.runs(span) for one in _continuations_of(run)]
 
 
 def _continuations_of(run: Run) -> Iterator[_Waiting]:

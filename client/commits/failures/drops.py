@@ -6,7 +6,7 @@ from datetime import timedelta
 from typing import Final, NamedTuple
 
 from trilogue.client.commits.commits import GroupSessionNames, pack, unpack
-from trilogue.client.commits.failures.kept import append, runs_in
+from trilogue.client.commits.failures.kept import append
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.reading.bulk import SeqRange
 
@@ -32,7 +32,7 @@ async def recent_drops(access: PartitionAccess, names: GroupSessionNames) -> dic
     """Return how many calls each record of the last `REPORTED_HOURS` has, by its original log and its seq."""
     since = (await access.history.seek([names.dropped], timedelta(hours=REPORTED_HOURS)))[names.dropped]
     found = {}
-    async for run in runs_in(access, [SeqRange(names.dropped, since.seq - 1, since.last_seq)]):
+    async for run in access.runs(SeqRange(names.dropped, since.seq - 1, since.last_seq)):
         for seq, body in enumerate(run.bodies, run.first_seq):
             drop = Drop(*unpack(body)[: len(Drop._fields)])
             found[drop.log, seq] = drop.calls

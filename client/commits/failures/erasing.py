@@ -29,7 +29,7 @@ from trilogue.client.calls.continuations import Continuation, without_continuati
 from trilogue.client.commits.amending import CommitConflict, NumberedCommit, amend_commit
 from trilogue.client.commits.chunked_log import manifest_of
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
-from trilogue.client.commits.failures.kept import NotesCache, read_failures, read_published, read_work, runs_in
+from trilogue.client.commits.failures.kept import NotesCache, read_failures, read_published, read_work
 from trilogue.client.commits.failures.notes import (
     ActorFailures,
     FailureNote,
@@ -224,7 +224,7 @@ async def erase_notes(access: PartitionAccess, names: GroupSessionNames, session
     unwanted = {(note.kind, note.continuation, note.next_seq) for note in notes}
     for name, head in (await access.heads({notes_of(names, session, note.shelf) for note in notes})).items():
         seqs = []
-        async for run in runs_in(access, [SeqRange(name, 0, head)]):
+        async for run in access.runs(SeqRange(name, 0, head)):
             stored = ((seq, unpack_note(body)) for seq, body in enumerate(run.bodies, run.first_seq) if body)
             seqs += [seq for seq, note in stored if (note.kind, note.continuation, note.next_seq) in unwanted]
         await erase(access, name, seqs)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import AsyncGenerator, Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import aclosing
 from datetime import timedelta
 from itertools import chain
@@ -12,7 +12,6 @@ from typing import Final, Generic, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation, MutationOutcome
 from trilogue.client.calls.large_values import ref_of_body
 from trilogue.client.commits.chunked_log import NO_LOG, Append
@@ -124,7 +123,7 @@ async def read_published(access: PartitionAccess, names: GroupSessionNames, acto
         page = {notes_of(names, one.session, shelf): (one, shelf) for one in actors[at : at + PAGE_ACTORS] for shelf in Shelf}
         heads = await access.heads(page)
         spans = [SeqRange(name, actor.read_upto[shelf], heads[name]) for name, (actor, shelf) in page.items()]
-        async with aclosing(runs_in(access, spans)) as runs:
+        async with aclosing(access.runs(*spans)) as runs:
             async for run in runs:
                 actor, shelf = page[run.session]
                 actor.add_published(shelf, run.first_seq, run.bodies)
@@ -213,20 +212,7 @@ async def entries_in(access: PartitionAccess, span: SeqRange) -> list[ListEntry]
     """Return the untrimmed entries in a range of a list."""
     return [
         ListEntry(seq, run.stored_at_us, unpack_listed(body))
-        async for run in runs_in(access, [span])
+        async for run in access.runs(span)
         for seq, body in enumerate(run.bodies, run.first_seq)
         if body
     ]
-
-
-async def runs_in(access: PartitionAccess, spans: Sequence[SeqRange]) -> AsyncGenerator[Run, None]:
-    """Yield the untrimmed runs of these ranges, which must be in distinct sessions."""
-    unread = [span for span in spans if span.after < span.upto]
-    while unread:
-        found = await access.read(unread)
-        for runs in found:
-            for run in runs:
-                yield run
-        last, unread = unread[len(found) - 1], unread[len(found) :]
-        if found[-1] and (after := found[-1][-1].first_seq + len(found[-1][-1].bodies) - 1) < last.upto:
-            unread.insert(0, last._replace(after=after))

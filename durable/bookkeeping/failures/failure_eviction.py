@@ -28,7 +28,7 @@ from trilogue.client.commits.chunked_log import manifest_of
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.commits.failures.drops import record_drop
-from trilogue.client.commits.failures.kept import PAGE_ACTORS, ListEntry, entries_in, log_time_us, read_published, runs_in
+from trilogue.client.commits.failures.kept import PAGE_ACTORS, ListEntry, entries_in, log_time_us, read_published
 from trilogue.client.commits.failures.notes import (
     ActorFailures,
     FailureNote,
@@ -273,7 +273,7 @@ async def _notes_upto(
     while spans := [SeqRange(name, after, min(after + count, extents[name].last_seq)) for name, after in unread.items()]:
         unread = {span.session: span.upto for span in spans if span.upto < extents[span.session].last_seq}
         passed: set[str] = set()
-        async with aclosing(runs_in(access, spans)) as runs:
+        async with aclosing(access.runs(*spans)) as runs:
             async for run in runs:
                 session = actors[run.session]
                 for seq, note in ((seq, unpack_note(body)) for seq, body in enumerate(run.bodies, run.first_seq) if body):

@@ -8,7 +8,7 @@ from typing import Final
 from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.commits.failures.erasing import erase_withdrawn
-from trilogue.client.commits.failures.kept import read_failures, runs_in
+from trilogue.client.commits.failures.kept import read_failures
 from trilogue.client.commits.failures.notes import ActorFailures, all_lists, unpack_listed
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.reading.bulk import SeqRange
@@ -22,7 +22,7 @@ async def review_withdrawn(access: PartitionAccess, names: GroupSessionNames) ->
     async with aclosing(access.named(all_lists(names))) as lists:
         async for name, first_seq, last_seq in lists:
             for after in range(first_seq - 1, last_seq, PAGE_ENTRIES):
-                runs = runs_in(access, [SeqRange(name, after, min(after + PAGE_ENTRIES, last_seq))])
+                runs = access.runs(SeqRange(name, after, min(after + PAGE_ENTRIES, last_seq)))
                 entries = [unpack_listed(body) async for run in runs for body in run.bodies if body]
                 sessions = {one.session for one in entries if names.has(one.session)}
                 for class_name in {*map(class_of, sessions)} - edited.keys():

@@ -19,7 +19,7 @@ from trilogue.actors.protocol.format.wire_messages import CONTINUATIONS_SINCE
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.commits.failures.erasing import deletions_of, is_withdrawn
-from trilogue.client.commits.failures.kept import entries_in, log_time_us, read_failures, read_published, runs_in
+from trilogue.client.commits.failures.kept import entries_in, log_time_us, read_failures, read_published
 from trilogue.client.commits.failures.notes import (
     ActorFailures,
     FailureNote,
@@ -218,7 +218,7 @@ class PartitionFailures:
         expired_us = self._now_us - shelf_of(self._names, name).kept_us
         while upto >= first_seq:
             span = SeqRange(name, max(first_seq - 1, upto - PAGE_ENTRIES), upto)
-            entries = [unpack_listed(body) async for run in runs_in(self._access, [span]) for body in run.bodies if body]
+            entries = [unpack_listed(body) async for run in self._access.runs(span) for body in run.bodies if body]
             if not entries or not self._selects_kind(entries[0]):
                 return
             yield [one for one in entries if one.failed_us > expired_us and self._selects(one)]

@@ -20,7 +20,7 @@ from trilogue.actors.protocol.messages import Message
 from trilogue.client.calls.continuations import Continuation
 from trilogue.client.commits.chunked_log import manifest_of
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
-from trilogue.client.commits.failures.kept import log_time_us, read_work, runs_in
+from trilogue.client.commits.failures.kept import log_time_us, read_work
 from trilogue.client.commits.failures.notes import (
     ActorFailures,
     FailedWork,
@@ -131,7 +131,7 @@ async def _read_back(
         if len(notes) >= NOTES_MAX or size_bytes >= NOTES_BYTES_MAX:
             return notes, not has_passed
         part = span._replace(after=max(0, upto - PAGE_NOTES), upto=upto)
-        bodies = [body async for run in runs_in(access, [part]) for body in run.bodies]
+        bodies = [body async for run in access.runs(part) for body in run.bodies]
         some = [unpack_note(body) for body in bodies if body]
         notes += some
         upto, size_bytes = part.after, size_bytes + sum(len(body) for body in bodies if body)

@@ -9,12 +9,9 @@
 from __future__ import annotations
 
 import asyncio
-import logging
-from collections.abc import Callable
 from contextlib import aclosing
 from typing import Final
 
-from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.handler_sessions import LogKind, described_by
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.ids import RESERVED
@@ -25,24 +22,10 @@ from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.commits.timers import first_due_us
 from trilogue.client.reading.bulk import SeqRange, SessionBounds
 
-logger = logging.getLogger("trilogue.client.handlers.worker")
-
 FIRST_PAUSE_S: Final = 60.0
 PAUSE_S: Final = 600.0
 PAUSE_PER_LISTED_LOG_S: Final = 0.01
 PAUSE_PER_READ_LOG_S: Final = 0.05
-
-
-async def keep_sweeping(access: PartitionAccess, names: GroupSessionNames, is_responsible: Callable[[], object]) -> None:
-    """Sweep the partition at intervals, whenever this worker `is_responsible` for it."""
-    pause_s = FIRST_PAUSE_S
-    while True:
-        await asyncio.sleep(pause_s)
-        try:
-            if is_responsible():
-                pause_s = PAUSE_S + PAUSE_PER_LISTED_LOG_S * await sweep(access, names)
-        except TrilogueError as error:
-            logger.info("unlisted chunks will be swept again: %s", error)
 
 
 async def sweep(access: PartitionAccess, names: GroupSessionNames) -> int:

@@ -15,12 +15,12 @@ import asyncio
 import math
 import secrets
 from collections.abc import Iterable, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from datetime import UTC, datetime
 from functools import partial
 from typing import Final
 
-from trilogue.actors.protocol.errors import TrilogueError, Unavailable
+from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.ids import sender_id_of, sender_of
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.commits.commits import GroupSessionNames, pack
@@ -79,16 +79,15 @@ class SuspendedList:
         """Apply rules 2 to 4, unless the group has been idle. What fails is left to the next review."""
         if asyncio.get_running_loop().time() < self._woken_s + WAKE_INTERVAL_S_MIN:
             return
-        with suppress(TrilogueError):
-            heads = await self._access.heads([self._names.checkpoints, self._names.suspended])
-            if heads != self._reviewed_heads:
-                if heads[self._names.suspended] and (entries := await _entries(self._access, self._names)):
-                    unread = range(max(entries.start, self._verified_before), entries.stop)
-                    await self._wake_unverified(await _sessions_in(self._access, self._names, unread, _SENDER))
-                    self._verified_before = entries.stop
-                    await self._shorten(entries)
-                if await self._complete():
-                    self._reviewed_heads = heads
+        heads = await self._access.heads([self._names.checkpoints, self._names.suspended])
+        if heads != self._reviewed_heads:
+            if heads[self._names.suspended] and (entries := await _entries(self._access, self._names)):
+                unread = range(max(entries.start, self._verified_before), entries.stop)
+                await self._wake_unverified(await _sessions_in(self._access, self._names, unread, _SENDER))
+                self._verified_before = entries.stop
+                await self._shorten(entries)
+            if await self._complete():
+                self._reviewed_heads = heads
 
     async def _wake_unverified(self, sessions: Sequence[str]) -> None:
         access, names = self._access, self._names

@@ -11,21 +11,17 @@
 from __future__ import annotations
 
 import asyncio
-import logging
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from contextlib import aclosing
 from datetime import timedelta
 from itertools import compress
 from typing import Final
 
-from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.handler_sessions import values_of_class
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.commits.value_review import TEMPORARY, Referrer, ValueReview, classes_with_values, value_pages
 from trilogue.client.direct.value_store import header_at
 from trilogue.client.reading.bulk import SessionBounds
-
-logger = logging.getLogger("trilogue.client.handlers.worker")
 
 INTERVAL_S: Final = 10.0
 QUIET_S: Final = 5.0
@@ -44,24 +40,14 @@ class ValueCollector:
         self._review = ValueReview(access, [group])
         self._referrers: dict[str, Referrer] = {}  # By the value's session.
         self._listed = 0  # How many values the last round has found.
+        self._remembers_since_s = asyncio.get_running_loop().time()
 
-    async def run(self, is_responsible: Callable[[], object]) -> None:
-        """Run a round at intervals, whenever this worker `is_responsible` for the partition."""
-        clock = asyncio.get_running_loop().time
-        remembers_since_s = clock()
-        pause_s = INTERVAL_S
-        while self._classes:
-            await asyncio.sleep(pause_s)
-            began_s = clock()
-            if began_s > remembers_since_s + REMEMBER_S:
-                self._referrers.clear()
-                remembers_since_s = began_s
-            pause_s = INTERVAL_S
-            try:
-                if is_responsible() and not await self.collect():
-                    pause_s = min(max(INTERVAL_S, self._listed / IDLE_VALUES_PER_S), REMEMBER_S)
-            except TrilogueError as error:
-                logger.info("large values will be reviewed again: %s", error)
+    async def run_round(self) -> float:
+        """Free the values that are due, and return the pause before the next round, in seconds."""
+        if (now_s := asyncio.get_running_loop().time()) > self._remembers_since_s + REMEMBER_S:
+            self._referrers.clear()
+            self._remembers_since_s = now_s
+        return INTERVAL_S if await self.collect() else min(max(INTERVAL_S, self._listed / IDLE_VALUES_PER_S), REMEMBER_S)
 
     async def collect(self) -> int:
         """Run one round, and return the number of freed values."""

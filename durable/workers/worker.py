@@ -67,13 +67,7 @@ from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.client.values.class_changes.classes import note_handler_in
 from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER
-from trilogue.durable.bookkeeping.chunk_sweeper import keep_sweeping
-from trilogue.durable.bookkeeping.event_expiry import expire_events
-from trilogue.durable.bookkeeping.failures.failure_review import keep_reviewing
-from trilogue.durable.bookkeeping.kept_outcomes import release_kept
-from trilogue.durable.bookkeeping.parked_list import retry_parked, review_parked
-from trilogue.durable.bookkeeping.suspended_list import SuspendedList
-from trilogue.durable.bookkeeping.value_collector import ValueCollector
+from trilogue.durable.bookkeeping.parked_list import retry_parked
 from trilogue.durable.catalogue.publishing import check_class_names, publish_classes
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.limit_blocks import warn_if_held
@@ -81,7 +75,6 @@ from trilogue.durable.handlers.limit_host import GrantedUse, limit_host
 from trilogue.durable.handlers.resources import Resources, opened
 from trilogue.durable.replay import loop_hooks
 from trilogue.durable.replay.assumptions import warn_of_failed_assumptions
-from trilogue.durable.replay.continued_journals import awaited_calls
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.step_runs import StepRun, StepWrapper
 from trilogue.durable.retries import is_expected, needs_newer_code
@@ -109,6 +102,7 @@ from trilogue.durable.workers.limits.places import AwaitedPool
 from trilogue.durable.workers.partition.recovery import recover
 from trilogue.durable.workers.partition.sends import OnWritten, Sends
 from trilogue.durable.workers.partition.turns import BRIEF_COMMIT_BYTES_MAX, SHARED_TURN_MS, PartitionTurns
+from trilogue.durable.workers.partition.upkeep import PartitionUpkeep, UpkeepJob
 from trilogue.durable.workers.rules.dispatcher import Dispatcher
 from trilogue.durable.workers.rules.effects import (
     CallHandlerEffect,
@@ -162,8 +156,6 @@ _OtherEffect = DelayEffect | DeletePastEffect | LoadCheckpointEffect | LoadAlarm
 
 REVIEW_FIRST_S: Final = 15.0
 LONG_AWAIT_US: Final = 60_000_000  # Such an actor may have slept, so its caller's running time begins again.
-REVIEW_S: Final = 600.0
-SUSPENDED_REVIEW_S: Final = 10.0
 HELD_BACK_REPORT_S: Final = 2.0
 _CLAIMS_FIRST: Final = Claiming.FIRST  # A global is faster to read than an enum's attribute.
 _live_tokens: set[bytes] = set()  # The claim tokens of this process's running workers.
@@ -268,7 +260,7 @@ class HandlerWorker:
         loop_hooks.install(asyncio.get_running_loop())
         self.tasks.spawn(warn_of_failed_assumptions(self.notices.warn), "trilogue-assumptions")
         self.tasks.spawn(self._follow_divisions(parts, layout, self._start_partitions(parts, layout)), "trilogue-divisions")
-        self.tasks.spawn(self._report_held_back(), "trilogue-held-back")
+        self.tasks.spawn(UpkeepJob("notices", self._report_held_back, HELD_BACK_REPORT_S).repeat(), "trilogue-held-back")
         try:
             on_ready()
             await self.stopped.wait()
@@ -306,9 +298,7 @@ class HandlerWorker:
             partitions = self._start_partitions(parts, layout)
 
     async def _report_held_back(self) -> None:
-        while True:
-            await asyncio.sleep(HELD_BACK_REPORT_S)
-            self.notices.hold_back(chain(self.permits.held_back(), *(one.scheduler.held_back() for one in self._partitions)))
+        self.notices.hold_back(chain(self.permits.held_back(), *(one.scheduler.held_back() for one in self._partitions)))
 
     async def _retire(self, partitions: list[_PartitionWorker]) -> None:
         await asyncio.gather(*(one.retire() for one in partitions))
@@ -434,7 +424,7 @@ class _PartitionWorker:
         self._finished: list[tuple[HandledSession, CallResult]] = []  # The inline calls of this turn.
         self._sends = Sends(self._send, self._written)
         self._events = EventWriters(self, names)
-        self._suspended = SuspendedList(access, names)
+        self._upkeep = PartitionUpkeep(access, group, self._dispatcher, worker.failures.floods)
         self._turns = worker.turns
         self._has_turn = False
         self._is_scheduled = self._has_ended = False
@@ -466,10 +456,8 @@ class _PartitionWorker:
         access.links.link(access.log).on_asked = lambda *items: read_only_context.run(read_only.asked, *items)
         access.links.link(access.log).on_contested = worker.on_contested
         self._following = self.tasks.spawn(self._follow(), f"trilogue-feed-{names.partition}")
-        self.tasks.spawn(self._collect_values(), "trilogue-values")
-        self.tasks.spawn(keep_sweeping(access, names, lambda: self._dispatcher.shares & 1), "trilogue-chunks")
-        floods = worker.failures.floods
-        self.tasks.spawn(keep_reviewing(access, names, lambda: self._dispatcher.shares & 1, floods), "trilogue-review")
+        for job in self._upkeep.jobs:
+            self.tasks.spawn(job.repeat(), f"trilogue-upkeep-{job.name}")
 
     @property
     def is_divided(self) -> bool:
@@ -573,25 +561,11 @@ class _PartitionWorker:
         await asyncio.gather(recovery, self._retry_parked())
         await asyncio.sleep(REVIEW_FIRST_S)
         await self._retry_parked()  # The former worker may still have been parking a session.
-        while True:
-            with contextlib.suppress(TrilogueError):  # The next loop iteration tries again.
-                if self._dispatcher.shares & 1:  # One worker reviews the whole partition.
-                    await review_parked(self._access, self._names)
-                    await release_kept(self._access, self._names, awaited_calls)
-                    await expire_events(self._access, self._names)
-            end_s = self._loop.time() + REVIEW_S
-            while (left_s := end_s - self._loop.time()) > 0:
-                if self._dispatcher.shares & 1:
-                    await self._suspended.review()
-                await asyncio.sleep(min(left_s + 0.001, SUSPENDED_REVIEW_S))
+        await self._upkeep.review_lists()
 
     async def _retry_parked(self) -> None:
         """Try the sessions again that wait for other code, which this worker may have."""
         await retry_forever(partial(retry_parked, self._access, self._names, needs_newer_code))
-
-    async def _collect_values(self) -> None:
-        classes = [handler.runner.interface.name for handler in self._worker.group.handlers if handler.runner is not None]
-        await ValueCollector(self._access, self._names.group, classes).run(lambda: self._dispatcher.shares & 1)
 
     async def _poll_feed(self, above: int | None) -> Any:
         link, slot = self._access.links.link(self._access.log), self._worker.slot
@@ -771,7 +745,7 @@ class _PartitionWorker:
         post = partial(access.writes.post, access.log, write.session, WRITER, write.number, [write.body], notify)
 
         async def list_first() -> None:
-            await self._suspended.add(write.suspended)
+            await self._upkeep.suspended.add(write.suspended)
             post()
 
         if write.suspended:

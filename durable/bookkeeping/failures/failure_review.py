@@ -9,50 +9,23 @@
 
 from __future__ import annotations
 
-import asyncio
-import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import aclosing
 from datetime import timedelta
 from typing import Final
 
-from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.handler_sessions import described_by
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.commits.failures.kept import read_published
 from trilogue.client.commits.failures.notes import GRACE_US, ActorFailures, Shelf, all_kept, all_lists, shelf_of
 from trilogue.client.commits.partition_io import PartitionAccess
-from trilogue.durable.bookkeeping.failures.failure_eviction import FloodGuard
-from trilogue.durable.bookkeeping.failures.withdrawn_failures import review_withdrawn
 from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of
 from trilogue.durable.bookkeeping.trimming import trim_each
-
-logger = logging.getLogger("trilogue.client.handlers.worker")
 
 FIRST_PAUSE_S: Final = 15.0
 PAUSE_S: Final = 600.0
 EXPIRY_AGES: Final = {shelf: timedelta(microseconds=shelf.kept_us + GRACE_US) for shelf in Shelf}
-
-
-async def keep_reviewing(
-    access: PartitionAccess, names: GroupSessionNames, is_responsible: Callable[[], object], floods: FloodGuard
-) -> None:
-    """Review the partition at intervals, whenever this worker `is_responsible` for it."""
-    clock, due_s = asyncio.get_running_loop().time, 0.0
-    while True:
-        await asyncio.sleep(FIRST_PAUSE_S)
-        try:
-            if is_responsible():
-                await floods.fit_budget(access, names)
-            if is_responsible() and clock() >= due_s:
-                await floods.bound_lists(access, names)
-                await review_failures(access, names)
-                await review_withdrawn(access, names)
-                due_s = clock() + PAUSE_S
-            await floods.record(access, names)
-        except TrilogueError as error:
-            logger.info("failed calls will be reviewed again: %s", error)
 
 
 async def review_failures(access: PartitionAccess, names: GroupSessionNames) -> None:

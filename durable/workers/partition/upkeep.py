@@ -1,0 +1,112 @@
+"""The periodic work of a worker. The jobs themselves are in ``bookkeeping``. Rules:
+
+1. Each job has a task of its own, so that a slow one delays no other. Its pause begins when its run has ended.
+2. If a request fails, that is logged, and the job runs again after its last pause. Any other error stops the worker.
+3. The worker with share 0 is *responsible* for the upkeep of the whole partition.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable
+from typing import Final, NamedTuple
+
+from trilogue.actors.protocol.errors import TrilogueError
+from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.durable.bookkeeping import chunk_sweeper, value_collector
+from trilogue.durable.bookkeeping.event_expiry import expire_events
+from trilogue.durable.bookkeeping.failures import failure_review
+from trilogue.durable.bookkeeping.failures.failure_eviction import FloodGuard
+from trilogue.durable.bookkeeping.failures.withdrawn_failures import review_withdrawn
+from trilogue.durable.bookkeeping.kept_outcomes import release_kept
+from trilogue.durable.bookkeeping.parked_list import review_parked
+from trilogue.durable.bookkeeping.suspended_list import SuspendedList
+from trilogue.durable.handlers.group import Group
+from trilogue.durable.replay.continued_journals import awaited_calls
+from trilogue.durable.workers.rules.dispatcher import Dispatcher
+
+logger = logging.getLogger("trilogue.client.handlers.worker")
+
+REVIEW_S: Final = 600.0
+SUSPENDED_REVIEW_S: Final = 10.0
+
+
+class UpkeepJob(NamedTuple):
+    """Work that repeats. `run` may return a pause in seconds, which replaces `pause_s` from then on."""
+
+    name: str
+    run: Callable[[], Awaitable[float | None]]
+    pause_s: float
+
+    async def repeat(self, *, at_once: bool = False) -> None:
+        """Run the job until this is cancelled. It begins with a pause, unless `at_once`."""
+        pause_s = self.pause_s
+        if not at_once:
+            await asyncio.sleep(pause_s)
+        while True:
+            try:
+                pause_s = await self.run() or pause_s
+            except TrilogueError as error:
+                logger.info("the upkeep of %s has failed, and will run again: %s", self.name, error)
+            await asyncio.sleep(pause_s)
+
+
+class PartitionUpkeep:
+    """The jobs of one partition. Those in `jobs` repeat whether or not the worker has shares."""
+
+    def __init__(self, access: PartitionAccess, group: Group, dispatcher: Dispatcher, floods: FloodGuard) -> None:
+        self._access = access
+        self._names = access.names_of(group.name)
+        self._dispatcher = dispatcher
+        self._floods = floods
+        self._clock = asyncio.get_running_loop().time
+        self._failures_due_s = self._lists_due_s = 0.0
+        classes = [handler.runner.interface.name for handler in group.handlers if handler.runner is not None]
+        self._values = value_collector.ValueCollector(access, group.name, classes)
+        self.suspended = SuspendedList(access, self._names)
+        self.jobs = [
+            *([UpkeepJob("values", self._collect_values, value_collector.INTERVAL_S)] if classes else []),
+            UpkeepJob("chunks", self._sweep_chunks, chunk_sweeper.FIRST_PAUSE_S),
+            UpkeepJob("failures", self._review_failures, failure_review.FIRST_PAUSE_S),
+        ]
+
+    @property
+    def _is_responsible(self) -> bool:
+        return bool(self._dispatcher.shares & 1)
+
+    async def review_lists(self) -> None:
+        """Repeat the job that runs only while the worker has shares, beginning with a full review now."""
+        self._lists_due_s = 0.0
+        await UpkeepJob("lists", self._review_lists, SUSPENDED_REVIEW_S).repeat(at_once=True)
+
+    async def _collect_values(self) -> float:
+        return await self._values.run_round() if self._is_responsible else value_collector.INTERVAL_S
+
+    async def _sweep_chunks(self) -> float | None:
+        if not self._is_responsible:
+            return None
+        listed = await chunk_sweeper.sweep(self._access, self._names)
+        return chunk_sweeper.PAUSE_S + chunk_sweeper.PAUSE_PER_LISTED_LOG_S * listed
+
+    async def _review_failures(self) -> None:
+        access, names = self._access, self._names
+        if self._is_responsible:
+            await self._floods.fit_budget(access, names)
+        if self._is_responsible and self._clock() >= self._failures_due_s:
+            await self._floods.bound_lists(access, names)
+            await failure_review.review_failures(access, names)
+            await review_withdrawn(access, names)
+            self._failures_due_s = self._clock() + failure_review.PAUSE_S
+        await self._floods.record(access, names)
+
+    async def _review_lists(self) -> None:
+        if self._is_responsible and self._clock() >= self._lists_due_s:
+            try:
+                await review_parked(self._access, self._names)
+                await release_kept(self._access, self._names, awaited_calls)
+                await expire_events(self._access, self._names)
+            finally:
+                self._lists_due_s = self._clock() + REVIEW_S
+        if self._is_responsible:
+            await self.suspended.review()

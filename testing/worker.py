@@ -163,6 +163,12 @@ class _ProbedOutcomes(CallOutcomes):
                     seen.effects += 1
         return None
 
+    async def ask(self, request: Callable[[Caller], Awaitable[T]]) -> T:
+        return await _job(super().ask(request))
+
+    async def stop(self, call: OutgoingCall, seq: int) -> None:
+        await _job(super().stop(call, seq))
+
 
 class _VirtualDispatcher(Dispatcher):
     """On a real system, replaces each run's timestamp with the virtual time at which the run was first seen.
@@ -185,7 +191,26 @@ class _VirtualDispatcher(Dispatcher):
 
 
 class _ProbedSteps(StepWork):
-    """Counts the waits for threads as jobs."""
+    """Has the steps' crash points, counts their delays, and counts the waits for threads as jobs."""
+
+    partition: ProbedPartition
+
+    async def run_step(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Any:
+        self.partition._pass("before_step", handled.session, step.name)
+        result = await self.partition._loop.in_turn(
+            f"step {handled.session} {step.name}", super().run_step(handled, step, function)
+        )
+        self.partition._pass("after_step", handled.session, step.name)
+        return result
+
+    @contextlib.asynccontextmanager
+    async def retrying(self, handled: HandledSession) -> AsyncIterator[None]:
+        async with super().retrying(handled):
+            try:
+                with _counted(self.partition._seen.step_delays, handled):
+                    yield
+            finally:
+                self.partition._seen.effects += 1
 
     async def _in_thread(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Any:
         return await _job(super()._in_thread(handled, step, function))
@@ -200,6 +225,7 @@ class ProbedPartition(_PartitionWorker):
     _loop: WorkerLoop
     _worker: ProbedWorker
     _dispatcher: _VirtualDispatcher
+    step_work: _ProbedSteps
     _dispatcher_class = _VirtualDispatcher
     _steps_class = _ProbedSteps
     _has_retried = False
@@ -209,6 +235,7 @@ class ProbedPartition(_PartitionWorker):
     def __init__(self, worker: ProbedWorker, access: PartitionAccess) -> None:
         super().__init__(worker, access)
         self._seen = worker.seen
+        self.step_work.partition = self
         self._dispatcher.virtual_us = worker.seen.virtual_us
         self._dispatcher.on_imported_alarm = worker.seen.note_alarm
         self._waits = Counter[HandledSession]()  # How many calls each session awaits.
@@ -432,12 +459,6 @@ class ProbedPartition(_PartitionWorker):
         if self._has_ended:
             raise Crashed
 
-    async def work(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Any:
-        self._pass("before_step", handled.session, step.name)
-        result = await self._loop.in_turn(f"step {handled.session} {step.name}", super().work(handled, step, function))
-        self._pass("after_step", handled.session, step.name)
-        return result
-
     # ------------------------------------------------------------------ waits other than asyncio's sleeps
 
     async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int, listening: Listening | None) -> bytes:
@@ -459,15 +480,6 @@ class ProbedPartition(_PartitionWorker):
             del seen.sleepers[woken]
             seen.effects += 1
 
-    @contextlib.asynccontextmanager
-    async def retrying(self, handled: HandledSession) -> AsyncIterator[None]:
-        async with super().retrying(handled):
-            try:
-                with _counted(self._seen.step_delays, handled):
-                    yield
-            finally:
-                self._seen.effects += 1
-
     async def use_limit(self, settings: LimitSettings, cost: int) -> GrantedUse:
         seen = self._seen
         if seen.applies_rates:
@@ -484,12 +496,6 @@ class ProbedPartition(_PartitionWorker):
 
     async def read_value(self, handled: HandledSession, wanted: ValueRead[T]) -> T | None:
         return await _job(super().read_value(handled, wanted))
-
-    async def ask(self, request: Callable[[Caller], Awaitable[T]]) -> T:
-        return await _job(super().ask(request))
-
-    async def stop_call(self, call: OutgoingCall, seq: int) -> None:
-        await _job(super().stop_call(call, seq))
 
     async def is_newest(self, handled: HandledSession) -> bool:
         return await _job(super().is_newest(handled))

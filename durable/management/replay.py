@@ -50,7 +50,7 @@ class Refusal(BaseException):
 
 
 class Replay:
-    """The replay of one session from seq `after`. It is also the `Host` of its handler calls.
+    """The replay of one session from seq `after`. It is also the `Host` of its handler calls, and that host's services.
 
     For an actor, `answers` is told about each event.
     """
@@ -67,6 +67,7 @@ class Replay:
         self.loop = asyncio.get_running_loop()
         self.limits = access.limits
         self.resources = resources
+        self.step_work = self.called = self
         self._access = access
         self._handled = handled
         self._answers = answers
@@ -236,7 +237,7 @@ class Replay:
     async def is_newest(self, handled: HandledSession) -> bool:
         return True
 
-    async def work(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Any:
+    async def run_step(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Any:
         self._needs_steps = True
         self._refuse(f"needs the result of step {step.name!r} (`ctx.once`), which is not stored any more, or never ran")
 
@@ -273,7 +274,7 @@ class Replay:
     async def group_of(self, session: str) -> None:
         """Name no group, because a replay changes no other actor."""
 
-    async def stop_call(self, call: OutgoingCall, seq: int) -> None:
+    async def stop(self, call: OutgoingCall, seq: int) -> None:
         """Do nothing, because the worker has stopped the call."""
 
     async def wait(self, handled: HandledSession, woken: asyncio.Future[None], due_us: int) -> None:

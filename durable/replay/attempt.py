@@ -27,7 +27,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import AbstractAsyncContextManager
 from contextvars import Context
 from functools import cached_property
 from itertools import takewhile
@@ -98,9 +97,6 @@ class AttemptHost(Protocol):
 
     async def keep(self) -> None:
         """Commit the journal. End the call if the commit fails."""
-
-    def retrying(self) -> AbstractAsyncContextManager[None]:
-        """Mark the delay between two runs of a step. Other calls can have the call's slot and its permit meanwhile."""
 
     def retry_listener(self) -> RetryListener:
         """Return what reports the attempt's failing steps."""

@@ -38,9 +38,9 @@ async def run_with_retries(
                     raise
                 failed = FailedRun(name, failures, began_us, policy.delay_s(failures, random.random()), asyncio.Event())
                 listener = listener or host.retry_listener()
-                listener.run_failed(failed, error)
+                delay = listener.run_failed(failed, error)
                 release_frames(error)
-            async with host.retrying():
+            async with delay:
                 await await_next_run(failed)
     finally:
         if listener is not None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Hashable, Iterator
 from concurrent.futures import Future
+from contextlib import AbstractAsyncContextManager
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
@@ -201,8 +202,8 @@ class FailedRun(NamedTuple):
 class RetryListener(Protocol):
     """Follows the steps of an attempt that are retried under their own policies."""
 
-    def run_failed(self, run: FailedRun, error: Exception) -> None:
-        """Note that a step waits for its next run."""
+    def run_failed(self, run: FailedRun, error: Exception) -> AbstractAsyncContextManager[None]:
+        """Note that a step waits for its next run. Return the block for that delay, in which the call frees its slot."""
 
     def step_ended(self, name: str) -> None:
         """Note that a step with a failed run has returned, has failed permanently, or was cancelled."""

@@ -23,7 +23,6 @@ import math
 import secrets
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
-from contextlib import AbstractAsyncContextManager
 from contextvars import copy_context
 from dataclasses import replace
 from functools import partial
@@ -51,7 +50,6 @@ from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.calls.call_messages import OutgoingCall
-from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.early_results import Listening
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.cancelling import STOP_NOTICE
@@ -76,10 +74,9 @@ from trilogue.durable.handlers.resources import Resources, opened
 from trilogue.durable.replay import loop_hooks
 from trilogue.durable.replay.assumptions import warn_of_failed_assumptions
 from trilogue.durable.replay.frames import release_frames
-from trilogue.durable.replay.step_runs import StepRun, StepWrapper
+from trilogue.durable.replay.step_runs import StepWrapper
 from trilogue.durable.retries import is_expected, needs_newer_code
 from trilogue.durable.workers.awaiting.call_outcomes import CallOutcomes
-from trilogue.durable.workers.awaiting.left_children import group_of_actor
 from trilogue.durable.workers.awaiting.stop_holds import StopHolds, first_chain_of
 from trilogue.durable.workers.calls.call_table import SWEEP_S, SuspensionPolicy
 from trilogue.durable.workers.calls.call_tasks import RunningCalls
@@ -390,6 +387,7 @@ class _PartitionWorker:
         self.tasks = worker.tasks
         self.token = worker.token
         self.holds = worker.holds
+        self.called = worker.outcomes
         self._access = access
         self._routes = access.links.routes
         self.limits = limits = self._access.limits
@@ -437,7 +435,9 @@ class _PartitionWorker:
         self._counted = asyncio.Event()  # Set once `recover` has marked the gained shares.
         self._checks = _Batcher(self, self._check, limits.records_sessions_max)
         places = AwaitedPool(self.scheduler.threads)
-        self._steps = self._steps_class(self._calls, places, worker.threads, worker.unended_runs, worker.wrap_step, self.warn)
+        self.step_work = self._steps_class(
+            self._calls, places, worker.threads, worker.unended_runs, worker.wrap_step, self.warn
+        )
         # These two are indexed by `HandledSession.is_prompt`.
         self._loads = [_Batcher(self, self._load, limits.records_sessions_max) for _ in (False, True)]
         self._reads = [_Batcher(self, self._read, limits.records_sessions_max) for _ in (False, True)]
@@ -910,16 +910,10 @@ class _PartitionWorker:
     def begun_in(self, session: str) -> Begun:
         return self._dispatcher.begun_in(session)
 
-    def call_permitted(self, handled: HandledSession) -> None:
-        self._dispatcher.call_permitted(handled, self.now_us())
-
     def call_queued(self, handled: HandledSession, is_queued: bool) -> None:
         self.scheduler.set_queued(handled, is_queued)
         if self.scheduler.backlog.sources and not self._has_ended:
             self._now()
-
-    def note_yielding(self, call: HandlerCall) -> None:
-        self._dispatcher.call_yielded(call.handled, not call.is_over)
 
     def still_running(self, handled: HandledSession) -> None:
         self._now().still_running(handled)
@@ -986,44 +980,26 @@ class _PartitionWorker:
         )
         return max(heads.values()) <= handled.number
 
-    def work(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Awaitable[Any]:
-        return self._steps.run(handled, step, function)
-
-    def retrying(self, handled: HandledSession) -> AbstractAsyncContextManager[None]:
-        return self._calls.waits.retrying(handled)
-
     async def use_limit(self, settings: LimitSettings, cost: int) -> GrantedUse:
         session = running_session.get() or ""
         handled = self._dispatcher.busy.get(session)
         uses, party = self._worker.permits.uses_of(settings), "\n".join(self._calls.path_of(handled))
         wait = self._calls.limit_waits.wait_for_limit(handled, partial(uses.acquire, cost, party, session))
-        return await self._steps.beside_thread(wait)
-
-    def listen_for(self, call: OutgoingCall) -> Listening | None:
-        return self._access.parts.caller.listen(call.group, call.session)
+        return await self.step_work.beside_thread(wait)
 
     async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int, listening: Listening | None) -> bytes:
         warn_if_held("awaits an actor")
         self._now().call_awaits(handled)
         began_us = self.now_us()
         async with self._calls.waits.awaiting(handled, call.session):
-            outcome = await self._worker.outcomes.outcome_of(call, seq, listening, self.warn)
+            outcome = await self.called.outcome_of(call, seq, listening, self.warn)
         if self.now_us() - began_us >= LONG_AWAIT_US:
-            self.call_permitted(handled)
+            self._dispatcher.call_permitted(handled, self.now_us())
         return outcome
 
     async def read_value(self, handled: HandledSession, wanted: ValueRead[T]) -> T | None:
         async with self._calls.waits.reading(handled):
             return await self._worker.values.read(wanted)
-
-    async def ask(self, request: Callable[[Caller], Awaitable[T]]) -> T:
-        return await retry_forever(partial(request, self._access.parts.caller))
-
-    async def group_of(self, session: str) -> str | None:
-        return await group_of_actor(self._access.parts, session)
-
-    async def stop_call(self, call: OutgoingCall, seq: int) -> None:
-        await self._worker.outcomes.stop(call, seq)
 
     async def wait(self, handled: HandledSession, woken: asyncio.Future[None], due_us: int) -> None:
         if not woken.done() and not 0 < due_us <= self.now_us():

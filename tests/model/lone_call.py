@@ -71,6 +71,7 @@ class LoneCall:
 
     def __init__(self, group, session, resources, signals, crash_at=0, on_point=lambda: None):
         self.resources = resources
+        self.step_work = self.called = self
         self.reports = []
         self.points = 0
         self._handled = HandledSession(session, "commits", f"@{group.name}/{session}", group.handler_of(session))
@@ -173,7 +174,7 @@ class LoneCall:
     async def is_newest(self, handled):
         return not self._ended.done()
 
-    async def work(self, handled, step, function):
+    async def run_step(self, handled, step, function):
         self._point()
         step.has_begun = True
         if not inspect.iscoroutinefunction(function):
@@ -199,5 +200,5 @@ class LoneCall:
         self._point()
         return VALUE + msgpack.packb(seq)
 
-    async def stop_call(self, call, seq):
+    async def stop(self, call, seq):
         self.warn(f"stopped {call.session}", "")

@@ -70,7 +70,7 @@ class HandleSteps:
 
         name = await self._uses.step_for(f"find {call.session} {call.method} {seq or 'unfinished'}")
         try:
-            return StoredCall(call, await self._step(name, lambda: self._host.ask(existing)))
+            return StoredCall(call, await self._step(name, lambda: self._host.called.ask(existing)))
         except NoResult as error:
             if seq is None and any(session == call.session for session, _ in self._awaited.issuer.held_back()):
                 raise NoResult(f"{error}. A one-way call leaves only when this method ends: use `start`") from None
@@ -81,7 +81,7 @@ class HandleSteps:
         call, seq = stored.call, stored.seq
         name = await self._name_for("check", stored)
         return await self._step(
-            name, lambda: self._host.ask(lambda caller: caller.stored.is_done(call.group, call.session, seq))
+            name, lambda: self._host.called.ask(lambda caller: caller.stored.is_done(call.group, call.session, seq))
         )
 
     async def cancel(self, stored: StoredCall, running: bool) -> bool:
@@ -89,7 +89,7 @@ class HandleSteps:
         call, seq = stored.call, stored.seq
         name = await self._name_for("stop" if running else "cancel", stored)
         return await self._step(
-            name, lambda: self._host.ask(lambda caller: caller.stored.cancel(call.group, call.session, seq, running))
+            name, lambda: self._host.called.ask(lambda caller: caller.stored.cancel(call.group, call.session, seq, running))
         )
 
     async def signal(self, stored: StoredCall, name: str, value: bytes, key: str | None) -> bool:
@@ -108,7 +108,7 @@ class HandleSteps:
             async with self._signalling[call.session]:
                 await self._attempt.commit()
                 self._attempt.check()
-                return await self._host.ask(stores)
+                return await self._host.called.ask(stores)
 
         for one in former:
             if self._journal.get(Kind.RETURNED, one) is not None and await self._step(one, in_turn) is not False:
@@ -198,7 +198,7 @@ class HandleSteps:
         """Wait for the outcome, which is empty if the call has none."""
         attempt, call, seq = self._attempt, stored.call, stored.seq
         attempt.review(Occasion.WAIT)
-        if call.session in self._awaited.chain and not await self._host.ask(
+        if call.session in self._awaited.chain and not await self._host.called.ask(
             lambda caller: caller.stored.is_done(call.group, call.session, seq)
         ):
             check_chain(call, self._awaited.chain)

@@ -16,10 +16,27 @@ from trilogue.durable.replay.unstarted_calls import UnstartedCalls
 T = TypeVar("T")
 
 
+class CalledActors(Protocol):
+    """A worker's requests about the actors that its handlers call."""
+
+    def listen_for(self, call: OutgoingCall) -> Listening | None:
+        """Ask for the result of a call that is about to leave (``early_results``)."""
+
+    async def stop(self, call: OutgoingCall, seq: int) -> None:
+        """Cancel a stored call, or store a stop for it if it has begun."""
+
+    async def ask(self, request: Callable[[Caller], Awaitable[T]]) -> T:
+        """Make a request with the worker's client, and repeat it until the system responds."""
+
+    async def group_of(self, session: str) -> str | None:
+        """Return the group of an actor's class, or None if it has none. Raises `Unavailable`."""
+
+
 class AwaitingHost(Protocol):
     """The services that a handler call provides to its awaited calls."""
 
     sends: list[Send]  # The current event's sends that have not left.
+    called: CalledActors
 
     def check_new_call(self, call: OutgoingCall) -> None:
         """Raise `CannotContinue` if the event has already made its calls in another system."""
@@ -33,9 +50,6 @@ class AwaitingHost(Protocol):
     async def send_calls(self) -> None:
         """Commit the early sends, if there are any. Wait until all awaited calls are stored, and `call_seqs` has them."""
 
-    def listen_for(self, call: OutgoingCall) -> Listening | None:
-        """Ask for the result of a call that is about to leave."""
-
     def outcome_of(self, call: OutgoingCall, seq: int, listening: Listening | None) -> Awaitable[bytes]:
         """Wait for the outcome of a stored call. `listening` is what `listen_for` has returned, if this attempt sent it."""
 
@@ -44,12 +58,6 @@ class AwaitingHost(Protocol):
 
     def large_values(self) -> CallValues:
         """Return the call's large values."""
-
-    def stop_call(self, call: OutgoingCall, seq: int) -> Awaitable[None]:
-        """Cancel a stored call, or store a stop for it if it has begun."""
-
-    def ask(self, request: Callable[[Caller], Awaitable[T]]) -> Awaitable[T]:
-        """Make a request with the worker's client, and repeat it until the system responds."""
 
     def steps(self) -> Steps:
         """Return the current event's steps."""

@@ -113,7 +113,7 @@ class ChildStops:
             attempt.check()
             calls, self._unwanted = self._unwanted, {}
             stored = [(call, await self._turns.seq_of(index)) for index, call in calls.items()]
-            await asyncio.gather(*(self._host.stop_call(call, seq) for call, seq in stored if seq))
+            await asyncio.gather(*(self._host.called.stop(call, seq) for call, seq in stored if seq))
             self._stop_bystanders()
         attempt.machine.set_passing_stop(False)
         await attempt.host.keep()

@@ -175,7 +175,7 @@ class CallTurns:
             attempt.recorder.add(JournalEntry(Kind.CALLED, index, 0, record))
             if wait.continues is not None:
                 attempt.recorder.add(JournalEntry(Kind.CONTINUES, index, 0, wait.continues))
-            self.listenings[index] = self._host.listen_for(wait.call)
+            self.listenings[index] = self._host.called.listen_for(wait.call)
             attempt.identify(wait.request, index)
             attempt.begin(wait.request)
 

@@ -24,10 +24,12 @@ from itertools import filterfalse, islice
 from typing import Final, Generic, TypeVar
 
 from trilogue.actors.protocol.errors import NoResult, Unavailable, VersionMismatch
+from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.calls.call_messages import OutgoingCall
+from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.cancellations import SKIPPED_OUTCOME, Cancellation, cancelled_outcome, is_cancellation
 from trilogue.client.calls.continuations import continuable, is_lost
 from trilogue.client.calls.early_results import Listening
@@ -42,6 +44,7 @@ from trilogue.client.commits.signalling import check_workers
 from trilogue.client.parts import ClientParts
 from trilogue.durable.bookkeeping.failures.failure_eviction import Warn
 from trilogue.durable.bookkeeping.kept_outcomes import find_kept, of_chain
+from trilogue.durable.catalogue.entries import catalogue_of, owner_of
 from trilogue.durable.workers.awaiting.sleeping_calls import ActorLook, look_at_actors
 
 T = TypeVar("T")
@@ -304,6 +307,19 @@ class CallOutcomes:
                 return await with_partition_for(self._parts, group, session, cancel)
         except Unavailable:
             return {}
+
+    def listen_for(self, call: OutgoingCall) -> Listening | None:
+        """See `CalledActors`."""
+        return self._parts.caller.listen(call.group, call.session)
+
+    async def ask(self, request: Callable[[Caller], Awaitable[T]]) -> T:
+        """See `CalledActors`."""
+        return await retry_forever(partial(request, self._parts.caller))
+
+    async def group_of(self, session: str) -> str | None:
+        """See `CalledActors`."""
+        entry = (await catalogue_of(self._parts)).entries.get(class_of(session))
+        return None if entry is None else owner_of(entry)
 
     async def stop(self, call: OutgoingCall, seq: int) -> None:
         """Apply rule 4 to the stored call `seq`."""

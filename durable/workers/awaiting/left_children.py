@@ -10,47 +10,26 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
-from typing import Protocol, TypeVar
+from collections.abc import Collection, Iterator, Mapping
 
 from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.client.calls.call_messages import OutgoingCall
-from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.continuations import continuation_in
 from trilogue.client.calls.outcomes import is_error
 from trilogue.client.commits.commits import HandlerCommit
 from trilogue.client.commits.signals import stop_of
-from trilogue.client.parts import ClientParts
-from trilogue.durable.catalogue.entries import catalogue_of, owner_of
 from trilogue.durable.replay.children.continuing import as_recorded, recorded_seq, void_failed_since
 from trilogue.durable.replay.children.handles import was_seen_done
+from trilogue.durable.replay.children.host import CalledActors
 from trilogue.durable.replay.journal import JournalEntry, Kind
 from trilogue.durable.replay.recorder import Recorder
-
-T = TypeVar("T")
-
-
-class ReviewHost(Protocol):
-    """The services of a worker that a review needs. `Host` documents them."""
-
-    async def ask(self, request: Callable[[Caller], Awaitable[T]]) -> T: ...
-
-    async def group_of(self, session: str) -> str | None: ...
-
-    async def stop_call(self, call: OutgoingCall, seq: int) -> None: ...
-
-
-async def group_of_actor(parts: ClientParts, session: str) -> str | None:
-    """Implement `Host.group_of`."""
-    entry = (await catalogue_of(parts)).entries.get(class_of(session))
-    return None if entry is None else owner_of(entry)
 
 
 class LeftChildren:
     """The children in the journal of a commit's unfinished event."""
 
-    def __init__(self, host: ReviewHost, recorder: Recorder, commit: HandlerCommit) -> None:
-        self._host = host
+    def __init__(self, called: CalledActors, recorder: Recorder, commit: HandlerCommit) -> None:
+        self._called = called
         self._recorder = recorder
         self._journal = recorder.journal
         self._commit = commit
@@ -74,7 +53,7 @@ class LeftChildren:
         """Return a child without its arguments, and its seq, unless it was not stored or its class is gone."""
         record, seq = self._journal.calls[index], recorded_seq(self._journal, self._commit.call_seqs, index)
         if (name := class_of(record.session)) not in self._groups:
-            self._groups[name] = await self._host.ask(lambda _: self._host.group_of(record.session))
+            self._groups[name] = await self._called.ask(lambda _: self._called.group_of(record.session))
         if not seq or (group := self._groups[name]) is None:
             return None
         return as_recorded(self._journal, index, OutgoingCall(group, record.session, record.method, {}, None, None)), seq
@@ -93,11 +72,11 @@ class LeftChildren:
                 and not journal.has_given_up(index)
             ):
                 children.append(await self._stored(index))
-        await asyncio.gather(*(self._host.stop_call(*child) for child in children if child is not None))
+        await asyncio.gather(*(self._called.stop(*child) for child in children if child is not None))
 
     async def _continuations(self, calls: Mapping[tuple[str, str], Collection[int]]) -> Mapping[tuple[str, int], bytes]:
         """Apply rule 2."""
-        failed = await self._host.ask(lambda caller: caller.stored.continuations(calls))
+        failed = await self._called.ask(lambda caller: caller.stored.continuations(calls))
         seen = was_seen_done(self._journal, self._commit.call_seqs) if failed else ()
         return {call: argument for call, argument in failed.items() if call not in seen}
 
@@ -113,4 +92,4 @@ class LeftChildren:
         if (child := await self._stored(index)) is None:
             return False
         call, seq = child
-        return await self._host.ask(lambda caller: caller.stored.resumed_as(call.group, call.session, seq)) is not None
+        return await self._called.ask(lambda caller: caller.stored.resumed_as(call.group, call.session, seq)) is not None

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import AbstractAsyncContextManager, nullcontext
+from contextlib import nullcontext
 from typing import Any, Final, TypeVar
 
 from trilogue.actors.protocol.format.headers import Content
@@ -14,7 +14,6 @@ from trilogue.actors.protocol.ids import is_imported_id, sender_of
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import CallMessage, OutgoingCall
-from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.continuations import Continuation
 from trilogue.client.calls.early_results import Listening
 from trilogue.client.calls.large_values import ValueRef
@@ -24,7 +23,6 @@ from trilogue.client.direct.value_store import ValueStore
 from trilogue.durable.call_machine import RUNNING, CallPhase
 from trilogue.durable.handlers.call_start import NO_START, CallStart
 from trilogue.durable.handlers.emitting import Emitter
-from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.handlers.running_call import UnreadablePart
 from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.branches import Branch
@@ -62,6 +60,7 @@ class CallServices(CommitDraft):
         "_recorder",
         "_requests",
         "_writers",
+        "called",
         "chain",
         "expressions",
         "is_answered",
@@ -72,11 +71,14 @@ class CallServices(CommitDraft):
         "now_us",
         "origin",
         "own_sender",
+        "resources",
         "scope",
         "start",
+        "step_work",
         "stored_steps",
         "unreadable",
         "unstarted",
+        "warn",
     )
 
     def __init__(self, effect: CallHandlerEffect, host: Host, writers: EventWriters | None, holds: StopHolds | None) -> None:
@@ -97,6 +99,10 @@ class CallServices(CommitDraft):
         self.machine = effect.machine
         self.message: CallMessage | None = None
         self.now_us = host.now_us
+        self.warn = host.warn
+        self.resources = host.resources
+        self.called = host.called
+        self.step_work = host.step_work
         self.start = NO_START
         self.stored_steps = effect.commit.steps  # Those of the first event, until it has finished.
         self.scope: Scope | None = None
@@ -140,15 +146,6 @@ class CallServices(CommitDraft):
         if self.cursor > commit.cursor:
             return 1
         return 1 + (self.handled.tries if commit.parked is None else commit.parked.attempts)
-
-    @property
-    def resources(self) -> Resources:
-        """See `RunningCall`."""
-        return self.host.resources
-
-    def warn(self, key: str, text: str) -> None:
-        """See `RunningCall`."""
-        self.host.warn(key, text)
 
     def whole_start(self) -> CallStart:
         """See `RequestsHost`."""
@@ -201,15 +198,13 @@ class CallServices(CommitDraft):
 
     def work(self, step: StepRun, function: Callable[[], Any]) -> Awaitable[Any]:
         """See `RequestsHost`."""
-        return self.host.work(self.handled, step, function) if tracer.spans is None else self._traced_work(step, function)
+        return (
+            self.step_work.run_step(self.handled, step, function) if tracer.spans is None else self._traced_work(step, function)
+        )
 
     async def _traced_work(self, step: StepRun, function: Callable[[], Any]) -> Any:
         with nullcontext() if tracer.spans is None else tracer.spans.step(step.name):
-            return await self.host.work(self.handled, step, function)
-
-    def retrying(self) -> AbstractAsyncContextManager[None]:
-        """See `AttemptHost`."""
-        return self.host.retrying(self.handled)
+            return await self.step_work.run_step(self.handled, step, function)
 
     def retry_listener(self) -> RetryListener:
         """See `AttemptHost`."""
@@ -265,25 +260,16 @@ class CallServices(CommitDraft):
         requests.handles = requests.handles or HandleSteps(requests.attempt, self, self.awaited_calls(), key)
         return requests.handles
 
-    def ask(self, request: Callable[[Caller], Awaitable[T]]) -> Awaitable[T]:
-        """See `AwaitingHost`."""
-        return self.host.ask(request)
-
     def unstarted_calls(self) -> UnstartedCalls:
         """See `RunningCall`."""
         if self.unstarted is None:
-            warn = self.host.warn
-            self.unstarted = UnstartedCalls(None, warn) if self.scope is None else self.scope.new_unstarted(warn)
+            self.unstarted = UnstartedCalls(None, self.warn) if self.scope is None else self.scope.new_unstarted(self.warn)
         return self.unstarted
 
     def send_early(self, sends: Sequence[tuple[str, Content]], awaited_positions: Sequence[int]) -> None:
         """See `AwaitingHost`."""
         self.own_requests().awaited_positions += [len(self._done_sends) + position for position in awaited_positions]
         self._done_sends += sends
-
-    def listen_for(self, call: OutgoingCall) -> Listening | None:
-        """See `AwaitingHost`."""
-        return self.host.listen_for(call)
 
     def outcome_of(self, call: OutgoingCall, seq: int, listening: Listening | None) -> Awaitable[bytes]:
         """See `AwaitingHost`."""
@@ -294,10 +280,6 @@ class CallServices(CommitDraft):
     def read_outcome(self, call: OutgoingCall, ref: ValueRef) -> Awaitable[bytes | None]:
         """See `AwaitingHost`."""
         return self.host.read_value(self.handled, ValueRead(call.session, ref, ValueStore.read))
-
-    def stop_call(self, call: OutgoingCall, seq: int) -> Awaitable[None]:
-        """See `AwaitingHost`."""
-        return self.host.stop_call(call, seq)
 
     # ------------------------------------------------------------------ holds (``stop_holds``)
 

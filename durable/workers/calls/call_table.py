@@ -46,14 +46,8 @@ class CallHost(Host, Protocol):
     def report(self, handled: HandledSession, result: CallResult | None) -> None:
         """Report the result of a finished call to the dispatcher."""
 
-    def call_permitted(self, handled: HandledSession) -> None:
-        """Notify the dispatcher that the session's call has got its first permit."""
-
     def call_queued(self, handled: HandledSession, is_queued: bool) -> None:
         """Tell the scheduler whether the session's call waits only for a permit, a thread or a named limit."""
-
-    def note_yielding(self, call: HandlerCall) -> None:
-        """Tell the dispatcher whether the call is still running, one iteration of the event loop after it began."""
 
     def still_running(self, handled: HandledSession) -> None:
         """Notify the dispatcher that the session's call is still running."""

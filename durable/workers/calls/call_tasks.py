@@ -69,6 +69,11 @@ class RunningCalls:
         one = self._table.running.get(handled) if handled is not None else None
         return NO_PATH if one is None else one.party.path_through(one.call.chain)
 
+    def permit_of(self, handled: HandledSession) -> Permit | None:
+        """Return the permit of the session's call, if that has begun and its class has a cap."""
+        one = self._table.begun.get(handled)
+        return None if one is None else one.places.permit
+
     def held_call(self, handled: HandledSession | None) -> HandlerCall | None:
         """Return the session's call, if the stop of its job holds it back."""
         one = self._table.running.get(handled) if handled is not None else None
@@ -112,7 +117,7 @@ class RunningCalls:
             return
         try:
             await _admit(one)
-            self._host.call_permitted(one.call.handled)
+            self._dispatcher.call_permitted(one.call.handled, self._host.now_us())
             await run()
         finally:
             permit.release()
@@ -169,7 +174,7 @@ class RunningCalls:
             call.scope = Scope(one.task, children.add).enter()
             running_session.set(call.session)
             if call.handled.head > call.cursor + 1:
-                self._loop.call_soon(self._host.note_yielding, call)
+                self._loop.call_soon(self._note_yielding, call)
             try:
                 await call.run()
             except GeneratorExit:
@@ -179,6 +184,10 @@ class RunningCalls:
         finally:
             self._slots.release(one.places.slot)
         self._conclude(one, children)
+
+    def _note_yielding(self, call: HandlerCall) -> None:
+        """Tell the dispatcher whether the call is still running, one iteration of the event loop after it began."""
+        self._dispatcher.call_yielded(call.handled, not call.is_over)
 
     def _conclude(self, one: SupervisedCall, children: Children) -> None:
         """Report the outcome. Its error's traceback refers to the call and to the frame of `_run`, so neither may keep it."""

@@ -95,18 +95,6 @@ class CallWaits:
             return contextlib.nullcontext()
         return _Awaiting(self, one, one.places.permit is not None and one.is_of_own_class(callee))
 
-    @contextlib.asynccontextmanager
-    async def retrying(self, handled: HandledSession) -> AsyncIterator[None]:
-        """Mark the delay before a step's next run. With `lend_permits=False`, the call keeps its permit, as in a queue."""
-        one = self._table.begun.get(handled)
-        permit = None if one is None else one.places.permit
-        keeps_permit = permit is not None and permit.is_lendable is False
-        with contextlib.ExitStack() as until_permitted:
-            async with self.queued(handled, has_worked=True) if keeps_permit else self.awaiting(handled):
-                yield
-                if permit is not None and permit.is_lendable is None:
-                    until_permitted.callback(self._lending.warn_of_late_permit(handled).cancel)
-
     async def _begin_wait(self, one: SupervisedCall) -> None:
         if one.places.settled is not one.machine.stage:
             self._give_back(one)

@@ -104,7 +104,7 @@ class HandlerCall(CallServices):
     async def review_children(self) -> None:
         """Bring the journal of the first event up to date with its children, before `run`."""
         self._recorder = self._new_recorder()
-        await LeftChildren(self.host, self._recorder, self._effect.commit).review(self.own_sender[1:].partition("/")[0])
+        await LeftChildren(self.called, self._recorder, self._effect.commit).review(self.own_sender[1:].partition("/")[0])
 
     async def run(self) -> CallResult:
         """Handle the events, capturing any handler exception in the result. Never suspends unless the handler is async."""

@@ -6,8 +6,9 @@ Two runs of one step never overlap in a worker: the later one waits, and its tim
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import inspect
-from collections.abc import Callable, Coroutine, Hashable, Mapping
+from collections.abc import AsyncIterator, Callable, Coroutine, Hashable, Mapping
 from concurrent.futures import Future
 from contextvars import Context
 from functools import partial
@@ -50,7 +51,7 @@ class StepWork:
         self._warn = warn
         self._tickets: dict[StepRun, PlaceTicket] = {}
 
-    async def run(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Any:
+    async def run_step(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Any:
         """Return the function's result, once the call may work."""
         assert step.step is not None
         if (key := step.step.key) in self._unended.by_step:
@@ -71,6 +72,17 @@ class StepWork:
             if step.leftovers:
                 step.join = partial(self._join, step.leftovers)
             self._unended.end(key, step)
+
+    @contextlib.asynccontextmanager
+    async def retrying(self, handled: HandledSession) -> AsyncIterator[None]:
+        """Mark the delay before a step's next run. With `lend_permits=False`, the call keeps its permit, as in a queue."""
+        waits, permit = self._calls.waits, self._calls.permit_of(handled)
+        keeps_permit = permit is not None and permit.is_lendable is False
+        with contextlib.ExitStack() as until_permitted:
+            async with waits.queued(handled, has_worked=True) if keeps_permit else waits.awaiting(handled):
+                yield
+                if permit is not None and permit.is_lendable is None:
+                    until_permitted.callback(self._calls.lending.warn_of_late_permit(handled).cancel)
 
     async def _await_earlier_run(self, session: str, key: Hashable, step: StepRun) -> None:
         text = f"step {step.name!r} of {session!r} cannot run again until its earlier run has ended"

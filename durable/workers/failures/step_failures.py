@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from contextlib import AbstractAsyncContextManager
 from contextvars import Context
 from itertools import islice
 from typing import Final, NamedTuple, Protocol
@@ -21,6 +22,7 @@ from trilogue.client.values.exceptions import text_of
 from trilogue.durable.handlers.tracebacks import traceback_of_step
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.step_runs import FailedRun
+from trilogue.durable.workers.calls.worker_services import StepServices
 from trilogue.durable.workers.rules.effects import HandledSession
 
 logger = logging.getLogger("trilogue.client.handlers.worker")
@@ -38,6 +40,7 @@ class FailuresHost(Protocol):
     """The call whose steps fail."""
 
     handled: HandledSession
+    step_work: StepServices
 
     async def keep(self, deaths: int = 0) -> None:
         """Commit the call's progress, with a claim that counts this many `deaths`."""
@@ -62,7 +65,7 @@ class StepFailures:
         self._timer: asyncio.TimerHandle | None = None
         self._commit: asyncio.Task[None] | None = None
 
-    def run_failed(self, run: FailedRun, error: Exception) -> None:
+    def run_failed(self, run: FailedRun, error: Exception) -> AbstractAsyncContextManager[None]:
         """See `RetryListener`."""
         now_us, last = self._attempt.host.now_us(), self._failing.get(run.name)
         step = FailingStep(
@@ -81,6 +84,7 @@ class StepFailures:
             logger.warning(text, self._host.handled.sender, run.attempts, step.name, run.delay_s, traceback_of_step(error))
         self._failing[run.name] = _Failing(step, run.is_due, logged_us)
         self._commit_later()
+        return self._host.step_work.retrying(self._host.handled)
 
     def step_ended(self, name: str) -> None:
         """See `RetryListener`."""

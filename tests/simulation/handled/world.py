@@ -270,6 +270,7 @@ class Shell:
         )
         self.dispatcher.set_careful(worker.is_careful)
         self.resources: dict[Any, Any] = {}
+        self.step_work = self.called = self
         self.calls: dict[rules.HandledSession, HandlerCall] = {}
         self._room = Answer()
         self._world.spawn(self._follow(), worker)
@@ -416,7 +417,7 @@ class Shell:
     async def is_newest(self, handled: rules.HandledSession) -> bool:
         return (await self._home.heads([handled.name]))[handled.name] <= handled.number
 
-    async def work(self, handled: rules.HandledSession, step: object, function: Callable[[], Any]) -> Any:
+    async def run_step(self, handled: rules.HandledSession, step: object, function: Callable[[], Any]) -> Any:
         for _ in range(self._world.dice.choice((0, 3, 10))):
             await Answer(None)
         return await Answer(await function())

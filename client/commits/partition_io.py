@@ -247,6 +247,19 @@ class PartitionAccess:
                     return
                 yield bounds
 
+    async def with_messages(self, prefix: str, size: int) -> AsyncGenerator[list[SessionBounds], None]:
+        """Yield those sessions of `named` that have untrimmed messages, in lists of at most `size`."""
+        page: list[SessionBounds] = []
+        async with aclosing(self.named(prefix)) as sessions:
+            async for bounds in sessions:
+                if bounds.first_seq <= bounds.last_seq:
+                    page.append(bounds)
+                if len(page) == size:
+                    yield page
+                    page = []
+        if page:
+            yield page
+
 
 Partition = tuple[PartitionAccess, GroupSessionNames]
 """A partition, and one group's session names in it."""

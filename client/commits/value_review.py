@@ -86,18 +86,9 @@ async def classes_with_values(access: PartitionAccess, classes: Collection[str])
     return [markers[marker] for marker, head in (await access.heads(markers)).items() if head]
 
 
-async def value_pages(access: PartitionAccess, prefix: str) -> AsyncGenerator[list[SessionBounds], None]:
+def value_pages(access: PartitionAccess, prefix: str) -> AsyncGenerator[list[SessionBounds], None]:
     """Yield the sessions of the stored values with this prefix."""
-    page: list[SessionBounds] = []
-    async with aclosing(access.named(prefix)) as sessions:
-        async for bounds in sessions:
-            if bounds.first_seq <= bounds.last_seq:
-                page.append(bounds)
-            if len(page) == PAGE_VALUES_MAX:
-                yield page
-                page = []
-    if page:
-        yield page
+    return access.with_messages(prefix, PAGE_VALUES_MAX)
 
 
 class ValueReview:

@@ -27,15 +27,10 @@ async def expire_events(access: PartitionAccess, names: GroupSessionNames) -> No
     rules, keep_s, keep_bytes = policy_in(await access.links.ask(access.log, dict, MessageType.STATUS))
     if not keep_s and not keep_bytes and all(rule.is_forever for rule in rules):
         return
-    page: dict[str, str] = {}
-    async with aclosing(access.named(all_states(names, LogKind.EVENTS))) as sessions:
-        async for name, first_seq, last_seq in sessions:
-            if first_seq <= last_seq and (actor := await _actor_of(access, name, last_seq)):
-                page[name] = actor
-            if len(page) == PAGE_SESSIONS:
-                await _review(access, names, page)
-                page = {}
-    await _review(access, names, page)
+    async with aclosing(access.with_messages(all_states(names, LogKind.EVENTS), PAGE_SESSIONS)) as pages:
+        async for page in pages:
+            actors = {name: actor for name, _, last_seq in page if (actor := await _actor_of(access, name, last_seq))}
+            await _review(access, names, actors)
 
 
 async def _actor_of(access: PartitionAccess, name: str, head: int) -> str:

@@ -28,12 +28,17 @@ async def commits_of(access: PartitionAccess, names: GroupSessionNames, sessions
     return {session: commit_of(body) for session, (_, body) in zip(sessions, newest, strict=True) if body is not None}
 
 
-async def _parked_among(access: PartitionAccess, names: GroupSessionNames, sessions: Sequence[str]) -> dict[str, Parked]:
-    found: dict[str, Parked] = {}
+async def each_commit(
+    access: PartitionAccess, names: GroupSessionNames, sessions: Sequence[str]
+) -> AsyncGenerator[tuple[str, HandlerCommit], None]:
+    """Yield the items of `commits_of` for any number of sessions."""
     for at in range(0, len(sessions), PAGE_SESSIONS):
-        commits = await commits_of(access, names, sessions[at : at + PAGE_SESSIONS])
-        found |= {session: commit.parked for session, commit in commits.items() if commit.parked is not None}
-    return found
+        for item in (await commits_of(access, names, sessions[at : at + PAGE_SESSIONS])).items():
+            yield item
+
+
+async def _parked_among(access: PartitionAccess, names: GroupSessionNames, sessions: Sequence[str]) -> dict[str, Parked]:
+    return {session: one.parked async for session, one in each_commit(access, names, sessions) if one.parked is not None}
 
 
 async def read_from_both_ends(

@@ -27,7 +27,7 @@ from trilogue.client.commits.commits import GroupSessionNames, pack
 from trilogue.client.commits.partition_io import PartitionAccess, retry_forever
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.durable.bookkeeping.checkpoints import ALWAYS_LISTED, Checkpoint, checkpoint_of
-from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of
+from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of, each_commit
 
 SAMPLE_ENTRIES: Final = 16
 OBSOLETE_SHARE_MAX: Final = 0.25
@@ -148,11 +148,7 @@ async def _sessions_in(access: PartitionAccess, names: GroupSessionNames, entrie
 
 
 async def _unfinished_among(access: PartitionAccess, names: GroupSessionNames, sessions: Sequence[str]) -> list[str]:
-    found: list[str] = []
-    for at in range(0, len(sessions), PAGE_SESSIONS):
-        commits = await commits_of(access, names, sessions[at : at + PAGE_SESSIONS])
-        found += (session for session, commit in commits.items() if commit.steps)
-    return found
+    return [session async for session, commit in each_commit(access, names, sessions) if commit.steps]
 
 
 async def _scanned(access: PartitionAccess, names: GroupSessionNames, prefixes: Iterable[str]) -> list[str]:

@@ -22,22 +22,10 @@ async def trim_all(access: PartitionAccess, prefix: str, is_still_due: Callable[
     `is_still_due` can end the work early. Only messages that were stored before it returned True are trimmed.
     """
     count = 0
-    trims: list[tuple[str, int]] = []
-
-    async def trim() -> bool:
-        nonlocal count
-        if trims and is_still_due is not None and not await is_still_due():
-            return False
-        await asyncio.gather(*(access.history.trim(*one) for one in trims))
-        count += len(trims)
-        trims.clear()
-        return True
-
-    async with aclosing(access.named(prefix)) as sessions:
-        async for session, first_seq, last_seq in sessions:
-            if first_seq <= last_seq:
-                trims.append((session, last_seq + 1))
-            if len(trims) == access.limits.trims_at_once_max and not await trim():
-                return count
-    await trim()
+    async with aclosing(access.with_messages(prefix, access.limits.trims_at_once_max)) as pages:
+        async for page in pages:
+            if is_still_due is not None and not await is_still_due():
+                break
+            await trim_each(access, {one.session: one.last_seq + 1 for one in page})
+            count += len(page)
     return count

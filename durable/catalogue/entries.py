@@ -10,11 +10,12 @@ from __future__ import annotations
 
 import json
 import zlib
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.ids import CATALOGUE as CATALOGUE
+from trilogue.actors.protocol.ids import partition_of
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commits import unpack
 from trilogue.client.commits.partition_io import PartitionAccess, access_to
@@ -134,6 +135,14 @@ class Catalogue:
     def names(self) -> list[str]:
         """The names of the deployed classes, sorted."""
         return sorted(name for name, (_, description, *_) in self.entries.items() if description)
+
+    def by_place(self, sessions: Iterable[str], partitions: int) -> list[tuple[str, list[str]]]:
+        """Return the actors of known classes as (group, sessions), with one such pair for each group and partition."""
+        places: dict[tuple[str, int], list[str]] = {}
+        for session in sessions:
+            if (class_name := session.partition("/")[0]) in self.entries:
+                places.setdefault((self.group_of(class_name), partition_of(session, partitions)), []).append(session)
+        return [(group, some) for (group, _), some in places.items()]
 
     def group_of(self, name: str) -> str:
         """Return the group that has or had this class. Raises `NotInCatalogue`."""

@@ -31,15 +31,9 @@ EXPIRY_AGES: Final = {shelf: timedelta(microseconds=shelf.kept_us + GRACE_US) fo
 async def review_failures(access: PartitionAccess, names: GroupSessionNames) -> None:
     """Review the failed calls of a group's actors in one partition."""
     for prefix in all_kept(names), all_lists(names):
-        page: list[str] = []
-        async with aclosing(access.named(prefix)) as sessions:
-            async for name, first_seq, last_seq in sessions:
-                if first_seq <= last_seq:
-                    page.append(name)
-                if len(page) == PAGE_SESSIONS:
-                    await _expire(access, names, page)
-                    page = []
-        await _expire(access, names, page)
+        async with aclosing(access.with_messages(prefix, PAGE_SESSIONS)) as pages:
+            async for page in pages:
+                await _expire(access, names, [one.session for one in page])
 
 
 async def _expire(access: PartitionAccess, names: GroupSessionNames, sessions: Sequence[str]) -> None:

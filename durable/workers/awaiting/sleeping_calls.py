@@ -28,7 +28,7 @@ from trilogue.client.commits.chunked_log import manifest_of
 from trilogue.client.commits.commits import NO_LOGS, Claim, HandlerCommit, listed_seqs, unpack
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.commits.signals import LISTED_NAMES_MAX
-from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of
+from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, each_commit
 from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue
 from trilogue.durable.replay.inline_form import journal_of
 from trilogue.durable.replay.journal import CallJournal, Kind
@@ -247,16 +247,10 @@ class _Search:
             if (catalogue := self._catalogue) is None:
                 [(number, body)] = await self._access_to(CATALOGUE).newest([CATALOGUE])
                 catalogue = self._catalogue = Catalogue(number, unpack(body) if body else {})
-            places: dict[tuple[str, int], list[str]] = {}
-            for session in sessions:
-                if (class_name := session.partition("/")[0]) in catalogue.entries:
-                    place = catalogue.group_of(class_name), partition_of(session, self._access.layout.partitions)
-                    places.setdefault(place, []).append(session)
-            for (group, _), some in places.items():
+            for group, some in catalogue.by_place(sessions, self._access.layout.partitions):
                 access = self._access_to(some[0])
                 commits = dict.fromkeys(some, HandlerCommit(0))
-                for at in range(0, len(some), PAGE_SESSIONS):
-                    commits |= await commits_of(access, access.names_of(group), some[at : at + PAGE_SESSIONS])
+                commits |= {session: one async for session, one in each_commit(access, access.names_of(group), some)}
                 served, unknown = await served_among(access, group, commits, self._now_us)
                 self._unknown_to_workers |= unknown
                 self._served |= served

@@ -25,7 +25,7 @@ from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.cancelling import announce_stop, holds_calls
 from trilogue.client.commits.commits import unpack
 from trilogue.client.commits.partition_io import access_to, with_partition_for
-from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of
+from trilogue.durable.bookkeeping.parked_list import each_commit
 from trilogue.durable.call_machine import RUNNING, CallMachine, CallPhase
 from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue
 from trilogue.durable.workers.rules.effects import CallHandlerEffect
@@ -105,16 +105,10 @@ class StopHolds:
     async def _ended_among(self, sessions: set[str]) -> set[str]:
         [(number, body)] = await access_to(self._parts, CATALOGUE).newest([CATALOGUE])
         catalogue = Catalogue(number, unpack(body) if body else {})
-        places: dict[tuple[str, int], list[str]] = {}
-        for session in sessions:
-            if (class_name := session.partition("/")[0]) in catalogue.entries:
-                place = catalogue.group_of(class_name), self._parts.links.known_layout.log_of(session)
-                places.setdefault(place, []).append(session)
+        places = catalogue.by_place(sessions, self._parts.links.known_layout.partitions)
         holding: set[str] = set()
-        for access, group, some in [(access_to(self._parts, some[0]), group, some) for (group, _), some in places.items()]:
-            for at in range(0, len(some), PAGE_SESSIONS):
-                commits = await commits_of(access, access.names_of(group), some[at : at + PAGE_SESSIONS])
-                holding.update(session for session, commit in commits.items() if holds_calls(commit))
+        for access, group, some in [(access_to(self._parts, some[0]), group, some) for group, some in places]:
+            holding |= {session async for session, one in each_commit(access, access.names_of(group), some) if holds_calls(one)}
         return sessions - holding
 
     def announce(self, session: str, machine: CallMachine) -> None:

@@ -34,15 +34,14 @@ from trilogue.actors.journal.control_records import (
     decode_control,
     encode_control,
 )
-from trilogue.actors.journal.medium import BLOCK_BYTES, Draft, Identity, Medium, SegmentReader
-from trilogue.actors.journal.summary import record_at, records_in, summary_path
+from trilogue.actors.journal.medium import Draft, Identity, Medium, SegmentReader
+from trilogue.actors.journal.summary import intact_headers, record_at, records_in, summary_path
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import FLAG_COMPACTED, encode_at_location, header_of, is_compacted
 from trilogue.actors.protocol.format.frames import (
     ALIGNMENT,
     ANY_FRAME_BYTES,
     HEADER_BYTES,
-    MAGIC,
     Header,
     decode_header,
 )
@@ -53,7 +52,6 @@ STEP_BYTES: Final = 256 * 1024
 """A compaction step ends after this many bytes, so that it takes only a few ms."""
 RECORD_COST_BYTES: Final = 32 * 1024
 """Each record counts as this many extra bytes of a step, because copying even a small record takes 0.1 ms."""
-_MAGIC_BYTES: Final = MAGIC.to_bytes(4, "little")
 
 LeftOf = Callable[[int, int, Position, bytes], bytes]
 """(partition, index, position, frame) -> the compacted frame, or the same bytes if none of its messages was trimmed.
@@ -236,23 +234,8 @@ class Compaction:
 
     def _next_record(self, old: SegmentReader, offset: int) -> int:
         """Return the offset of the next intact header that passes `_belongs`. Return the segment size if there is none."""
-        while offset < old.size:
-            block = old.read(offset, BLOCK_BYTES + HEADER_BYTES)
-            at = block.find(_MAGIC_BYTES)
-            while 0 <= at < BLOCK_BYTES:
-                start = offset + at
-                if start % ALIGNMENT == 0 and self._is_record_at(old, start):
-                    return start
-                at = block.find(_MAGIC_BYTES, at + 1)
-            offset += BLOCK_BYTES
-        return old.size
-
-    def _is_record_at(self, old: SegmentReader, offset: int) -> bool:
-        try:
-            header = decode_header(old.view(offset, HEADER_BYTES), 0, ANY_FRAME_BYTES)
-        except ProtocolError:
-            return False
-        return header.log_id == self._identity.log_id and self._belongs(offset, header)
+        headers = intact_headers(old, self._identity.log_id, offset)
+        return next((at for at, header in headers if self._belongs(at, header)), old.size)
 
     def _belongs(self, offset: int, header: Header) -> bool:
         """Return True if the record belongs at `offset`.

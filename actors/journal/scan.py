@@ -69,16 +69,15 @@ from trilogue.actors.journal.control_records import (
     decode_control,
     follows,
 )
-from trilogue.actors.journal.medium import BLOCK_BYTES, ZEROS, Identity, Medium, SegmentReader
+from trilogue.actors.journal.medium import ZEROS, Identity, Medium, SegmentReader
 from trilogue.actors.journal.replay_batches import ReplayBatch
-from trilogue.actors.journal.summary import FILL, ITEM_KIND, FoundRecord, Summary, load_summary
+from trilogue.actors.journal.summary import FILL, ITEM_KIND, MAGIC_BYTES, FoundRecord, Summary, intact_headers, load_summary
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, NewerFormat, ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import FLAG_COMPACTED, header_of, inner_of, payload_of_records
 from trilogue.actors.protocol.format.frames import (
     ALIGNMENT,
     ANY_FRAME_BYTES,
     HEADER_BYTES,
-    MAGIC,
     SPAN_VERSION,
     Header,
     check_payload,
@@ -87,8 +86,7 @@ from trilogue.actors.protocol.format.frames import (
 )
 from trilogue.actors.protocol.storage.partition_state import Fence, PartitionState
 
-_MAGIC_BYTES = MAGIC.to_bytes(4, "little")
-_VERSION_AT = len(_MAGIC_BYTES)  # the offset of `Header.version`
+_VERSION_AT = len(MAGIC_BYTES)  # the offset of `Header.version`
 _NO_LOSS = (FLAG_COMPACTED, FLAG_FILL, FLAG_CLOSED, FLAG_GAP)  # Losing one of these records does not raise the incarnation.
 _NO_FRAME = Header._make([0] * len(Header._fields))
 _NO_HEADER = ZEROS[:HEADER_BYTES]
@@ -381,27 +379,12 @@ class Scanner:
         Headers that lie inside another record are skipped.
         """
         skip_to = offset
-        while offset < file.size:
-            block = file.read(offset, BLOCK_BYTES + HEADER_BYTES)
-            found = block.find(_MAGIC_BYTES)
-            while 0 <= found < BLOCK_BYTES:
-                at = offset + found
-                if at >= skip_to and at % ALIGNMENT == 0:
-                    header = self._header_at(file, at)
-                    if header is not None:
-                        whole = _whole(file, at, header)
-                        yield at, header, whole
-                        if whole:
-                            skip_to = at + header.frame_bytes
-                found = block.find(_MAGIC_BYTES, found + 1)
-            offset += BLOCK_BYTES
-
-    def _header_at(self, file: SegmentReader, offset: int) -> Header | None:
-        try:
-            header = decode_header(file.view(offset, HEADER_BYTES), 0, ANY_FRAME_BYTES)
-        except ProtocolError:
-            return None
-        return header if header.log_id == self.identity.log_id else None
+        for at, header in intact_headers(file, self.identity.log_id, offset):
+            if at >= skip_to:
+                whole = _whole(file, at, header)
+                yield at, header, whole
+                if whole:
+                    skip_to = at + header.frame_bytes
 
     # ------------------------------------------------------------------ records
 
@@ -581,6 +564,6 @@ def _whole(file: SegmentReader, offset: int, header: Header) -> bool:
 
 def _is_newer(head: memoryview) -> bool:
     """Return True if this is an intact header of a newer format version."""
-    if len(head) < HEADER_BYTES or head[:_VERSION_AT] != _MAGIC_BYTES or head[_VERSION_AT] <= SPAN_VERSION:
+    if len(head) < HEADER_BYTES or head[:_VERSION_AT] != MAGIC_BYTES or head[_VERSION_AT] <= SPAN_VERSION:
         return False
     return crc32(head[: HEADER_BYTES - 4]) == int.from_bytes(head[HEADER_BYTES - 4 :], "little")

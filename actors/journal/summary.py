@@ -29,18 +29,21 @@ import msgpack
 from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.journal.control_records import FLAG_FILL, FramesFound
-from trilogue.actors.journal.medium import Identity, Medium, SegmentReader
+from trilogue.actors.journal.medium import BLOCK_BYTES, Identity, Medium, SegmentReader
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import FLAG_COMPACTED, header_of, inner_of, records_at
 from trilogue.actors.protocol.format.frames import (
+    ALIGNMENT,
     ANY_FRAME_BYTES,
     HEADER_BYTES,
+    MAGIC,
     Header,
     check_payload,
     decode_header,
     payload_of,
 )
 
+MAGIC_BYTES: Final = MAGIC.to_bytes(4, "little")
 FORMAT: Final = 3
 FRAMES = 0
 CONTROL = 1
@@ -140,6 +143,23 @@ class FoundRecord(NamedTuple):
     def payload(self) -> memoryview:
         """The record's payload."""
         return payload_of(self.data, self.header)
+
+
+def intact_headers(file: SegmentReader, log_id: int, offset: int) -> Iterator[tuple[int, Header]]:
+    """Search a damaged segment from `offset` on, and yield each intact header of this log with its offset."""
+    while offset < file.size:
+        block = file.read(offset, BLOCK_BYTES + HEADER_BYTES)
+        found = -1
+        while 0 <= (found := block.find(MAGIC_BYTES, found + 1)) < BLOCK_BYTES:
+            if (at := offset + found) % ALIGNMENT:
+                continue
+            try:
+                header = decode_header(file.view(at, HEADER_BYTES), 0, ANY_FRAME_BYTES)
+            except ProtocolError:
+                continue
+            if header.log_id == log_id:
+                yield at, header
+        offset += BLOCK_BYTES
 
 
 def record_at(file: SegmentReader, log_id: int, offset: int) -> FoundRecord | None:

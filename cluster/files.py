@@ -46,6 +46,7 @@ from trilogue.actors.protocol.retention_policy import GracePeriod, RetentionPoli
 from trilogue.actors.release import RELEASE
 from trilogue.actors.runtime import system_calls
 from trilogue.actors.runtime.clocks import wall_us
+from trilogue.actors.runtime.system_calls import sync_path
 from trilogue.actors.text_files import TextFileError, read_text
 from trilogue.client.connection.discovery import SUPERVISORS, namespace_of
 from trilogue.client.connection.projects import all_projects, default_run_file, enclosing
@@ -566,19 +567,10 @@ def write_whole(path: Path, content: bytes, mode: int = 0o644, *, keeps_owner: b
         except BaseException:
             temporary.unlink(missing_ok=True)
             raise
-        sync(path.parent)
+        sync_path(path.parent)
     except OSError as error:
         advice = "free some space or inodes there" if error.errno in NO_SPACE else f"make {path.parent} writable"
         raise DirectoryUnusable(f"cannot write {path}: {error.strerror}; {advice}") from None
-
-
-def sync(path: str | os.PathLike[str]) -> None:
-    """Call `fsync` on a file or directory. Raises `OSError`."""
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        system_calls.sync_file(descriptor)
-    finally:
-        os.close(descriptor)
 
 
 def make_directory(path: Path) -> None:

@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import parse_qsl
 
 from trilogue.actors.protocol.ids import check_key
+from trilogue.actors.protocol.provenance import no_constant
 
 Scope = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[MutableMapping[str, Any]]]
@@ -184,10 +185,6 @@ def idempotency_key_of(request: Request) -> str | None:
     return check_key(re.sub(r"\\(.)", r"\1", quoted[1]) if quoted else key)
 
 
-def _no_constant(name: str) -> None:
-    raise ValueError(f"{name} is not valid JSON")
-
-
 _SHORT_BODY_BYTES: Final = 256
 _BYTE_S: Final = 25e-9
 _ITEM_S: Final = 250e-9
@@ -195,7 +192,7 @@ _COMPRESSED_BYTE_S: Final = 200e-9
 _EXPANSION_S: Final = 0.005
 _BYTE_ORDER_MARKS: Final = codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE
 _encode: Final = json.JSONEncoder(separators=(",", ":")).encode
-_decode: Final = json.JSONDecoder(parse_constant=_no_constant).decode
+_decode: Final = json.JSONDecoder(parse_constant=no_constant).decode
 
 
 def json_of(value: Any) -> bytes:

@@ -84,7 +84,7 @@ class InProcessActors:
         name = f"session-{len(self._actors) - 1}"
         actor = SessionActor(SessionConfig(name, stores=(STORE,), copies=1, min_copies=1, **self._shared_config()), self)
         self._actors.append(actor)
-        with closing(await connect(await actor.ready(), self._token, on_message=_ignore, on_closed=_ignore)) as connection:
+        with closing(await connect(await actor.ready(), self._token)) as connection:
             await connection.request(MessageType.TAKE, log, 0)
         return actor
 
@@ -141,7 +141,3 @@ class MemoryBackend:
     def close(self) -> None:
         """Stop the actors, and discard their data."""
         self._thread.close(self._actors.close)
-
-
-def _ignore(*_: object) -> None:
-    """Ignore unsolicited messages and the closing of the connection."""

@@ -319,8 +319,4 @@ def _remove_folder(location: Location) -> None:
 
 def _sync(location: Location, directory: str) -> None:
     if location.is_local:
-        descriptor = os.open(directory, os.O_RDONLY)
-        try:
-            system_calls.sync_file(descriptor)
-        finally:
-            os.close(descriptor)
+        system_calls.sync_path(directory)

@@ -17,13 +17,14 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from trilogue.actors.journal.identity import FORMAT, parse_identity, try_lock, unusable
-from trilogue.actors.journal.media.files import FilesMedium, sync_directory
+from trilogue.actors.journal.media.files import FilesMedium
 from trilogue.actors.journal.medium import Identity, JournalBroken, JournalFull
 from trilogue.actors.migrations import store_files_v1, store_redis_v1
 from trilogue.actors.migrations.journal_copy import Progress, StoreLocation
 from trilogue.actors.migrations.steps import MigrationStep, steps_between
 from trilogue.actors.protocol.errors import DirectoryInUse, DirectoryUnusable, WrongCluster
 from trilogue.actors.runtime.locks import holder_of
+from trilogue.actors.runtime.system_calls import sync_path
 
 _OLD_LOCK_FILE: Final = "lock"
 
@@ -69,7 +70,7 @@ def migrate_stores(stores: Sequence[StoreLocation], progress: Callable[[str, str
                         store = replace(store, directory=store.old_directory)
                     else:
                         os.rename(store.old_directory, store.directory)
-                        sync_directory(store.directory.parent)
+                        sync_path(store.directory.parent)
                 if not store.url and not store.directory.is_dir():
                     continue  # The store's disk was lost, so a new store is backfilled instead.
                 locks.callback(try_lock(store.directory, allow_tmpfs=True).release)

@@ -41,7 +41,7 @@ from trilogue.actors.journal.control_records import (
     Position,
     check_record_location,
 )
-from trilogue.actors.journal.media.files import IDENTITY, FilesMedium, segment_path, segments_in, sync_directory
+from trilogue.actors.journal.media.files import IDENTITY, FilesMedium, segment_path, segments_in
 from trilogue.actors.journal.medium import Identity, SegmentReader
 from trilogue.actors.journal.scan import Scanner, _Segment
 from trilogue.actors.journal.summary import record_at
@@ -49,6 +49,7 @@ from trilogue.actors.migrations.journal_copy import JUMP_BITS, JournalCopy, Prog
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, ProtocolError
 from trilogue.actors.protocol.format.frames import Header
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.runtime.system_calls import sync_path
 
 BUILDING: Final = "migration.tmp"
 VERIFIED: Final = "migration.done"
@@ -65,13 +66,13 @@ def recover(directory: Path) -> None:
         damaged.mkdir(mode=0o700, exist_ok=True)
         for number in segments_in(directory):
             segment_path(directory, number).rename(segment_path(damaged, number))
-        sync_directory(damaged)
+        sync_path(damaged)
         repaired.rename(directory / f"repaired-{stamp}")
-        sync_directory(directory)
+        sync_path(directory)
     for repaired in sorted(directory.glob("repaired-[0-9]*")):
         for path in sorted(repaired.iterdir()):
             path.rename(directory / path.name)
-        sync_directory(directory)
+        sync_path(directory)
         repaired.rmdir()
 
 
@@ -117,7 +118,7 @@ def migrate(store: StoreLocation, identity: Identity, progress: Progress) -> Non
     finally:
         medium.close()
     building.rename(store.directory / VERIFIED)
-    sync_directory(store.directory)
+    sync_path(store.directory)
     _install(store.directory)
 
 
@@ -126,7 +127,7 @@ def _install(directory: Path) -> None:
     if (verified / IDENTITY).exists():
         # Replace the identity first, so the earlier release refuses the directory instead of reading files of two formats.
         os.rename(verified / IDENTITY, directory / IDENTITY)
-        sync_directory(directory)
+        sync_path(directory)
     # The new segments are moved in ascending order. Even after a crash, `numbers[-1]` is thus the new journal's last segment.
     if numbers := segments_in(verified):
         for path in (*directory.glob("journal-*.sum"), *directory.glob("journal-*.tmp"), *directory.glob("index.db*")):
@@ -134,12 +135,12 @@ def _install(directory: Path) -> None:
         for number in segments_in(directory):
             if number > numbers[-1]:
                 segment_path(directory, number).unlink()
-        sync_directory(directory)
+        sync_path(directory)
     for number in numbers:
         segment_path(verified, number).rename(segment_path(directory, number))
-        sync_directory(directory)
+        sync_path(directory)
     verified.rmdir()
-    sync_directory(directory)
+    sync_path(directory)
 
 
 def _decode_old_head(header: Header, payload: memoryview, number: int) -> HeadRecord:

@@ -21,8 +21,17 @@ NEXT_ADDRESS_S: Final = 0.25
 """How long one address of a name may stay silent before the next one is tried too, as in RFC 8305."""
 
 
+def _ignore(*_: object) -> None:
+    """Ignore unsolicited messages and the closing of the connection."""
+
+
 async def connect(
-    address: str, trust: Trust | str, *, on_message: OnMessage, on_closed: OnClosed, limits: Limits = DEFAULT_LIMITS
+    address: str,
+    trust: Trust | str,
+    *,
+    on_message: OnMessage = _ignore,
+    on_closed: OnClosed = _ignore,
+    limits: Limits = DEFAULT_LIMITS,
 ) -> Connection:
     """Connect to `address` and complete the handshake. Raises `Unavailable`, `NotAuthorized` or `ProtocolError`.
 

@@ -52,11 +52,12 @@ _SPACE: Final = " \t\r\n"
 _JSON_START: Final = re.compile(r'[ \t\r\n]*[-0-9"\[{tfn]')
 
 
-def _no_constant(name: str) -> None:
+def no_constant(name: str) -> None:
+    """Refuse NaN and Infinity, as the `parse_constant` of a JSON decoder."""
     raise ValueError(f"{name} is not valid JSON")
 
 
-_decode: Final = json.JSONDecoder(parse_constant=_no_constant).raw_decode
+_decode: Final = json.JSONDecoder(parse_constant=no_constant).raw_decode
 
 
 def form_of(kind: int, sender_id: str = EDITED) -> BodyForm:

@@ -35,6 +35,15 @@ def sync_file(fd: int) -> None:
         os.fsync(fd)
 
 
+def sync_path(path: str | os.PathLike[str]) -> None:
+    """Like `sync_file`, for a file or a directory that is not open. Raises `OSError`."""
+    fd = os.open(path, os.O_RDONLY)
+    try:
+        sync_file(fd)
+    finally:
+        os.close(fd)
+
+
 def sync_data(fd: int) -> None:
     """Like `sync_file`, but the file's times may be left out."""
     if _IS_MACOS:

@@ -268,7 +268,7 @@ class Inheritance:
             raise Unavailable("the old log has no writer, or no store has all of it")
         if (connection := self._connections.get(address)) is None or connection.closed:
             config = self._config
-            opened = await connect(address, trust_of(config), on_message=_ignore, on_closed=_ignore, limits=config.limits)
+            opened = await connect(address, trust_of(config), limits=config.limits)
             if (connection := self._connections.get(address)) is None or connection.closed:
                 connection = self._connections[address] = opened
             else:  # The check and the copy have connected at the same time.
@@ -282,7 +282,3 @@ async def _heads_at(ask: Callable[..., Awaitable[Any]], sessions: list[str], fra
     while len(heads) < len(sessions):  # A store may answer only for the first few.
         heads += await ask(MessageType.HEADS_AT, sessions[len(heads) :], frame)
     return heads
-
-
-def _ignore(*_: object) -> None:
-    pass

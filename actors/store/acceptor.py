@@ -26,7 +26,6 @@ from zlib import crc32
 
 import msgpack
 
-from trilogue.actors.journal.media.files import sync_directory
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, ProtocolError, WrongCluster
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
@@ -56,6 +55,7 @@ from trilogue.actors.protocol.register.votes import (
 from trilogue.actors.runtime.platforms import platform_problem
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.runtime.sqlite import FileKind, OlderFormat, OtherFile, open_sqlite
+from trilogue.actors.runtime.system_calls import sync_path
 from trilogue.actors.status import AcceptorStatus
 
 VOTES: Final = frozenset(
@@ -109,7 +109,7 @@ class Acceptor:
             if path.exists() and path.stat().st_size and path.read_bytes()[: len(_HEAD)] != _HEAD:
                 raise _corrupt(path, "it is not an SQLite file")
             database = open_sqlite(path, _KIND, first_row)
-            sync_directory(directory)
+            sync_path(directory)
         except OlderFormat as older:
             raise DirectoryUnusable(f"{path} was left unchanged: {older}") from None
         except OtherFile as other:

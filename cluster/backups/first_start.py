@@ -26,10 +26,11 @@ from trilogue.actors.journal.media.redis_address import parse_redis_url
 from trilogue.actors.journal.medium import JournalBroken, JournalFull
 from trilogue.actors.protocol.errors import DirectoryInUse, DirectoryUnusable, ServerUnusable, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.runtime.system_calls import sync_path
 from trilogue.cluster.backups.manifest import FOLDER
 from trilogue.cluster.config.placement import own_directory
 from trilogue.cluster.config.quantities import ALL, FOREVER, time_text
-from trilogue.cluster.files import ClusterRecord, store_names, sync
+from trilogue.cluster.files import ClusterRecord, store_names
 from trilogue.cluster.terminal import duration
 
 REGISTER: Final = "register.db"
@@ -114,14 +115,14 @@ def _copy_files(restored: Path, directory: Path) -> None:
     # The identity comes first, and atomically, because it marks the other files as a copy.
     temporary = directory / f"{IDENTITY}.tmp"
     shutil.copy(restored / IDENTITY, temporary)
-    sync(temporary)
+    sync_path(temporary)
     temporary.rename(directory / IDENTITY)
-    sync(directory)
+    sync_path(directory)
     for path in restored.iterdir():
         if path.is_file() and path.name != IDENTITY and not path.name.startswith("."):
-            sync(shutil.copy(path, directory))
-    sync(directory)
-    sync(directory.parent)
+            sync_path(shutil.copy(path, directory))
+    sync_path(directory)
+    sync_path(directory.parent)
 
 
 def _copy_to_server(restored: Path, record: ClusterRecord, credentials: Credentials) -> None:

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import Corrupt, DataError, DirectoryInUse, DirectoryUnusable, UsageError
 from trilogue.actors.runtime import system_calls
+from trilogue.actors.runtime.system_calls import sync_path
 from trilogue.cluster.backups.checking import verify_backup
 from trilogue.cluster.backups.first_start import retention_warning
 from trilogue.cluster.backups.manifest import APPS, FOLDER, RECORD, TOKEN, BackupManifest, manifests_in, time_of
@@ -18,7 +19,7 @@ from trilogue.cluster.backups.places import BackupPlace, Directory, is_backup, r
 from trilogue.cluster.backups.restoring import OF_A_REFUSED_START, building, finish_move, not_whole, unpack
 from trilogue.cluster.config.settings import FILE
 from trilogue.cluster.file_owners import other_owner, refuse_root, user_word
-from trilogue.cluster.files import make_directory, read_record, store_name, sync
+from trilogue.cluster.files import make_directory, read_record, store_name
 from trilogue.cluster.terminal import Bars, shell_command_line, shell_word
 from trilogue.cluster.verify.stopped_system import verify_down
 
@@ -192,8 +193,8 @@ def _copy_earlier(place: BackupPlace, files: dict[str, int], data: Path, bars: B
         _copy_file(place, path, data)
         done += files[path]
         bars.advance("restoring", done, total)
-    sync(data / FOLDER)
-    sync(data)
+    sync_path(data / FOLDER)
+    sync_path(data)
     if not record.unmigrated:  # Otherwise the migration checks the frames.
         report = verify_down(data, bars)
         problems = [f"{one['where']}: {one['text']}" for one in report["problems"] if one["kind"] != "lost"]

@@ -35,11 +35,12 @@ from trilogue.actors.protocol.replication.partition_record import (
     encode_record,
     record_key,
 )
+from trilogue.actors.runtime.system_calls import sync_path
 from trilogue.actors.store.acceptor import Acceptor
 from trilogue.cluster.backups.manifest import APPS, FOLDER, RECORD, TOKEN, BackupManifest, newest_manifest
 from trilogue.cluster.backups.pieces import bad_copies, bad_pieces, read_piece
 from trilogue.cluster.backups.places import BackupPlace, Directory, is_backup, read_manifest
-from trilogue.cluster.files import ClusterRecord, make_directory, store_name, sync, write_whole
+from trilogue.cluster.files import ClusterRecord, make_directory, store_name, write_whole
 from trilogue.cluster.terminal import run, shell_command_line
 
 BUILDING, BUILT = ".restoring", ".restored"
@@ -97,7 +98,7 @@ def building(data: Path) -> Iterator[Path]:
                     directory.rmdir()
             raise
         directory.rename(data / BUILT)
-        sync(data)
+        sync_path(data)
     except (OSError, JournalFull, JournalBroken, Refused) as error:
         raise DirectoryUnusable(f"cannot restore into {data}: {error}") from None
     finish_move(data)
@@ -124,10 +125,10 @@ def finish_move(data: Path) -> None:
             if (data / FOLDER).exists():
                 shutil.rmtree(data / FOLDER)
             (built / FOLDER).rename(data / FOLDER)
-            sync(data)
+            sync_path(data)
         for path in sorted(built.iterdir(), key=lambda path: path.name == RECORD):
             path.rename(data / path.name)
-        sync(data)
+        sync_path(data)
         built.rmdir()
     except OSError as error:
         raise DirectoryUnusable(f"cannot finish the restore into {data}: {error}") from None

@@ -134,7 +134,7 @@ class ActorWatcher:
             if not lost.done():
                 lost.set_result(reason)
 
-        connection = await connect(address, self.state.trust, on_message=lambda *_: None, on_closed=on_closed)
+        connection = await connect(address, self.state.trust, on_closed=on_closed)
         if connection.peer_info.get("name") != name:
             connection.close()
             raise Unavailable(f"{address} is not {name}")

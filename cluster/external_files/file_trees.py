@@ -28,10 +28,10 @@ from pyarrow import fs
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.runtime import system_calls
+from trilogue.actors.runtime.system_calls import sync_path
 from trilogue.cluster.external_files.destinations import local_path
 from trilogue.cluster.external_files.object_stores import ObjectStoreRequests, file_system_at
 from trilogue.cluster.external_files.urls import has_unescaped_secret, shown_url, without_secrets
-from trilogue.cluster.files import sync
 
 UNFINISHED: Final = "_writing-"
 """The name prefix of a file that is still being written."""
@@ -122,7 +122,7 @@ class FileTree:
             with self._renaming(temporary, path, verify):
                 with self.system.open_output_stream(self._at(temporary)) as stream:
                     yield stream
-                sync(self._at(temporary))
+                sync_path(self._at(temporary))
         else:
             try:
                 with self.system.open_output_stream(_path_of(descriptor)) as stream:
@@ -132,7 +132,7 @@ class FileTree:
                 _link(descriptor, self._at(temporary), self._at(path))
             finally:
                 os.close(descriptor)
-        sync(self._at(folder))
+        sync_path(self._at(folder))
 
     def _check(self, written: str, verify: Verify | None) -> None:
         if verify is not None:

@@ -214,7 +214,7 @@ async def run_file_behind(system: LocatedSystem) -> RunFile | None:
 @contextlib.asynccontextmanager
 async def connection_to(address: str, trust: Trust | str) -> AsyncIterator[Connection]:
     """Open a connection for the duration of the block. Raises `Unavailable`, `NotAuthorized` or `ProtocolError`."""
-    connection = await connect(address, trust, on_message=_ignore, on_closed=_ignore, limits=_LIMITS)
+    connection = await connect(address, trust, limits=_LIMITS)
     try:
         yield connection
     finally:
@@ -306,10 +306,6 @@ async def stop_workers(system: LocatedSystem, group: str | None = None) -> list[
             raise Unavailable(f"these workers do not exit: {', '.join(sorted(left))}; a handler may hang: kill their processes")
         stopped |= left
         await asyncio.sleep(limits.wait_look_ms / 1000)
-
-
-def _ignore(*_: Any) -> None:
-    """Ignore unsolicited messages and the closing of the connection."""
 
 
 def wait_for(check: Callable[[], Found], timeout_ms: int) -> Found:

@@ -98,7 +98,7 @@ class Watchdog:
         if (route := routes.writers.get(log)) is None:
             return
         with contextlib.suppress(Unavailable, NotAuthorized, ProtocolError, Refused):  # The worker then counts as silent.
-            connection = await connect(route.address, routes.trust, on_message=_ignore, on_closed=_ignore, limits=limits)
+            connection = await connect(route.address, routes.trust, limits=limits)
             with contextlib.closing(connection):
                 request = partial(connection.request, timeout_ms=limits.ask_timeout_ms)  # It fails if the peer is too old.
                 if blocking or (blocking is not None and connection.version >= BUSY_SINCE):
@@ -108,7 +108,3 @@ class Watchdog:
                     workers = [one._worker for one in [*_watchdogs] if one._name == self._name]
                     answers = [answer for worker in workers for answer in worker.answers_to(questions)]
                     await request(MessageType.BEGUN, slot.group, slot.worker, answers)
-
-
-def _ignore(*_: object) -> None:
-    pass

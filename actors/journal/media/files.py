@@ -30,6 +30,7 @@ from trilogue.actors.protocol.replication.disk_space import lacks_inodes
 from trilogue.actors.runtime import system_calls
 from trilogue.actors.runtime.locks import filesystem_of
 from trilogue.actors.runtime.platforms import check_platform
+from trilogue.actors.runtime.system_calls import sync_path
 from trilogue.actors.status import MediumStatus
 
 IDENTITY: Final = "store.json"
@@ -98,7 +99,7 @@ class FilesMedium:
                 file.flush()
                 system_calls.sync_file(file.fileno())
             os.rename(temporary, self.directory / IDENTITY)
-            sync_directory(self.directory)
+            sync_path(self.directory)
         except OSError as error:
             if error.errno in _READ_ONLY:
                 raise unusable(self.directory, error) from error
@@ -265,7 +266,7 @@ class FilesMedium:
                 os.unlink(temporary)
             raise disk_error(error, what) from error
         try:
-            sync_directory(self.directory)
+            sync_path(self.directory)
         except OSError as error:
             # Stop writing. The new file may survive a crash, and the previous file must not grow once it has a successor.
             os.close(fd)
@@ -355,7 +356,7 @@ class FileDraft:
         self._replaced()
         self._file.close()
         try:
-            sync_directory(self._directory)
+            sync_path(self._directory)
         except OSError as error:
             raise JournalBroken(f"cannot sync the name of {self._path}: {error.strerror}; the store exits") from error
         self._end()
@@ -380,15 +381,6 @@ def segments_in(directory: Path) -> list[int]:
     """Return the numbers of the segment files in a directory, in order."""
     found = (_NAME.fullmatch(name) for name in os.listdir(directory))
     return sorted(int(match[1]) for match in found if match)
-
-
-def sync_directory(directory: Path) -> None:
-    """Sync a directory, making its entries durable. Raises `OSError`."""
-    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        system_calls.sync_file(fd)
-    finally:
-        os.close(fd)
 
 
 def disk_error(error: OSError, what: str) -> JournalFull | JournalBroken:

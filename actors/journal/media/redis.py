@@ -37,7 +37,6 @@ from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.config import Credentials
 from trilogue.actors.journal.identity import encode_identity, unusable
-from trilogue.actors.journal.media.files import sync_directory
 from trilogue.actors.journal.media.memory_draft import MemoryDraft
 from trilogue.actors.journal.media.redis_address import WITNESS, RedisAddress, RedisClusterNode
 from trilogue.actors.journal.media.redis_reserve import RedisReserve
@@ -55,6 +54,7 @@ from trilogue.actors.journal.medium import Buffer, Identity, JournalBroken, Jour
 from trilogue.actors.protocol.errors import Corrupt, ServerUnusable, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.runtime import system_calls
+from trilogue.actors.runtime.system_calls import sync_path
 from trilogue.actors.status import MediumStatus
 
 logger = logging.getLogger(__name__)
@@ -164,7 +164,7 @@ def write_witness(directory: Path, witness: Witness, *, durably: bool) -> None:
             system_calls.sync_file(file.fileno())
     os.rename(temporary, directory / WITNESS)
     if durably:
-        sync_directory(directory)
+        sync_path(directory)
 
 
 class RedisMedium:

@@ -451,6 +451,6 @@ def test_a_failed_directory_sync_after_the_rename_stops_the_store(store: Store, 
         raise OSError(errno.EIO, "the disk is broken")
 
     store.append((TRIM, "s", 401, 9))
-    monkeypatch.setattr(files, "sync_directory", broken)
+    monkeypatch.setattr(files, "sync_path", broken)
     with pytest.raises(JournalBroken, match="the store exits"):
         store.thin()

@@ -22,7 +22,7 @@ T = TypeVar("T")
 
 
 class StepServices(Protocol):
-    """What runs the steps of a partition's calls."""
+    """Runs the steps of a partition's calls."""
 
     def run_step(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Awaitable[Any]:
         """Call a step's function without blocking other sessions."""
@@ -39,11 +39,11 @@ class Host(Protocol):
 
     @property
     def step_work(self) -> StepServices:
-        """What runs the call's steps."""
+        """The runner of the call's steps."""
 
     @property
     def called(self) -> CalledActors:
-        """The requests about the actors that it calls."""
+        """The worker's requests about called actors."""
 
     @property
     def setbacks(self) -> Setbacks:

@@ -27,6 +27,7 @@ from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.replay.stopping import Stop
 from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.retries import ASKS_CHOICE
+from trilogue.durable.workers.calls.worker_services import StepServices
 from trilogue.durable.workers.failures.step_failures import FailuresHost, StepFailures
 
 
@@ -37,6 +38,7 @@ class RequestsHost(AttemptHost, AwaitingHost, FailuresHost, Protocol):
     origin: Continuation | None
     sender_id: str
     start: CallStart
+    step_work: StepServices
 
     async def keep(self, deaths: int = 0) -> None:
         """See `FailuresHost`."""
@@ -91,7 +93,7 @@ class EventRequests:
     def own_failing(self) -> StepFailures:
         """Return the steps that are retried under their own policies."""
         if self.failing is None:
-            self.failing = StepFailures(self._host, self.attempt)
+            self.failing = StepFailures(self._host, self.attempt, self._host.step_work.retrying)
         return self.failing
 
     def close(self, *, has_failed: bool) -> None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
+from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from contextvars import Context
 from itertools import islice
@@ -22,7 +23,6 @@ from trilogue.client.values.exceptions import text_of
 from trilogue.durable.handlers.tracebacks import traceback_of_step
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.step_runs import FailedRun
-from trilogue.durable.workers.calls.worker_services import StepServices
 from trilogue.durable.workers.rules.effects import HandledSession
 
 logger = logging.getLogger("trilogue.client.handlers.worker")
@@ -40,7 +40,6 @@ class FailuresHost(Protocol):
     """The call whose steps fail."""
 
     handled: HandledSession
-    step_work: StepServices
 
     async def keep(self, deaths: int = 0) -> None:
         """Commit the call's progress, with a claim that counts this many `deaths`."""
@@ -55,7 +54,10 @@ class _Failing(NamedTuple):
 class StepFailures:
     """The `RetryListener` of one attempt."""
 
-    def __init__(self, host: FailuresHost, attempt: Attempt) -> None:
+    def __init__(
+        self, host: FailuresHost, attempt: Attempt, retrying: Callable[[HandledSession], AbstractAsyncContextManager[None]]
+    ) -> None:
+        self._retrying = retrying
         self._host = host
         self._attempt = attempt
         self._loop = asyncio.get_running_loop()
@@ -84,7 +86,7 @@ class StepFailures:
             logger.warning(text, self._host.handled.sender, run.attempts, step.name, run.delay_s, traceback_of_step(error))
         self._failing[run.name] = _Failing(step, run.is_due, logged_us)
         self._commit_later()
-        return self._host.step_work.retrying(self._host.handled)
+        return self._retrying(self._host.handled)
 
     def step_ended(self, name: str) -> None:
         """See `RetryListener`."""

@@ -35,6 +35,7 @@ ALLOWED = {
     "actors/runtime/process.py": {GC},
     "bench/load/callers.py": {GC},
     "bench/load/driver.py": {GC},
+    "cli/main.py": {GC},
     "gateway/heavy_work.py": {GC},
     # Type hints, and the classes of values and states
     "client/values/advice.py": {PRIVATE},

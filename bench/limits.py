@@ -30,7 +30,6 @@ POLL_S: Final = 0.05
 
 # benchmark subprocesses
 PROGRESS_INTERVAL_S: Final = 0.25
-PROGRESS_LINE_S: Final = 10.0  # without a terminal, a long benchmark prints its progress at this interval
 STUCK_S: Final = 60.0  # a benchmark fails after this long without progress
 EXIT_TIMEOUT_S: Final = 20.0
 

@@ -1,8 +1,12 @@
-"""A Rich console for the commands and the benchmarks. It is separate from `terminal.py` because Rich is slow to import."""
+"""A Rich console and progress lines, for the commands and the benchmarks. Unlike `terminal.py`, it is slow to import."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
+from datetime import timedelta
 from typing import Final
 
 from rich.console import Console, ConsoleOptions, RenderableType
@@ -13,6 +17,7 @@ from trilogue.actors.printable import printable_text
 from trilogue.cluster.terminal import silence
 
 WIDTH_WITHOUT_TERMINAL: Final = 200
+PROGRESS_LINE_S: Final = 20.0
 
 
 def plain(text: object, style: str = "") -> Text:
@@ -44,3 +49,24 @@ class OutputConsole(Console):
         """Discard further output instead of exiting."""
         self.quiet = True
         silence(self.file)
+
+
+@contextmanager
+def progress_lines(describe: Callable[[], str]) -> Iterator[None]:
+    """If standard error is no terminal, print the text of `describe` there every `PROGRESS_LINE_S` during the block.
+
+    Short work thus prints nothing. A thread prints the lines, so they continue while the work is blocked.
+    """
+    errors, started_s, ended = OutputConsole(stderr=True), time.monotonic(), threading.Event()
+
+    def print_lines() -> None:
+        while not errors.is_terminal and not ended.wait(PROGRESS_LINE_S):
+            errors.write_line(f"[{timedelta(seconds=round(time.monotonic() - started_s))}] {describe()}")
+
+    thread = threading.Thread(target=print_lines, name="trilogue-progress", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        ended.set()
+        thread.join()

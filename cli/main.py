@@ -95,14 +95,15 @@ def _run(app: typer.Typer, arguments: list[str]) -> int:
 
 @contextlib.contextmanager
 def _settings_warnings_as_lines() -> Iterator[None]:
-    """Print each `SettingsWarning` immediately as one line on standard error, regardless of PYTHONWARNINGS."""
-    show_other = warnings.showwarning
+    """Print each `SettingsWarning` once, immediately, as one line on standard error, regardless of PYTHONWARNINGS."""
+    show_other, shown = warnings.showwarning, set[str]()
 
     def show(message: Warning | str, category: type[Warning], *details: Any, **named: Any) -> None:
-        if issubclass(category, SettingsWarning):
-            write_lines(f"warning: {message}", stderr=True)
-        else:
+        if not issubclass(category, SettingsWarning):
             show_other(printable_text(str(message)), category, *details, **named)
+        elif str(message) not in shown:
+            shown.add(str(message))
+            write_lines(f"warning: {message}", stderr=True)
 
     with warnings.catch_warnings():
         warnings.simplefilter("always", SettingsWarning)

@@ -28,6 +28,7 @@ from trilogue.actors.printable import printable_text
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
 INTERRUPTED: Final = 130
+BAR_STEPS: Final = 1000  # The total of a bar that shows a share.
 Result = TypeVar("Result")
 _RAY_PROCESS: Final = re.compile(r"\(pid=\d+, ip=(?P<host>[^,)]+).*\)$", re.MULTILINE)
 _TRACEBACK_FRAME: Final = re.compile(r'^  File ".*\n(?:  .*\n)*', re.MULTILINE)
@@ -38,8 +39,8 @@ Progress = Callable[[str], None]
 class Bars(Protocol):
     """Progress bars, one for each part of a job whose size is known."""
 
-    def advance(self, part: str, done: int, total: int) -> None:
-        """Report that `done` of `total` units are complete on the bar named `part`."""
+    def advance(self, part: str, done: int, total: int, words: str = "") -> None:
+        """Report that `done` of `total` units are complete on the bar named `part`. `words` may add details."""
         ...
 
 

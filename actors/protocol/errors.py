@@ -101,7 +101,7 @@ class InvalidHeaders(UsageError, ValueError):
 
 
 class InvalidRange(UsageError, ValueError):
-    """`after`, `limit`, `last` or `credit` is out of range."""
+    """`after`, `limit`, `last` or `credit` is out of range, or a cursor is not valid here, as after a restore or a move."""
 
 
 class NumberTooHigh(UsageError, ValueError):

@@ -92,7 +92,7 @@ def save(outcome: BenchOutcome, path: Path) -> None:
             for axes, panel in zip(cells.subplots(squeeze=False)[:, 0], column, strict=True):
                 panel(axes)
         machine = outcome.result.machine
-        footer = f"trilogue bench {outcome.result.command} · commit {outcome.result.commit} · {machine['cpu']}, "
+        footer = f"trilogue bench {outcome.result.command} · {outcome.result.source} · {machine['cpu']}, "
         footer += f"{machine['cores']} cores · {machine['kernel']} · {machine['filesystem']}"
         figure.text(0.018, 0.1 / height, footer, va="bottom", fontsize=7.5, color=QUIET)
         with warnings.catch_warnings():

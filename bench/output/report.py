@@ -6,9 +6,8 @@ Every rate is printed with the verification result of the same benchmark run. An
 from __future__ import annotations
 
 import json
-import math
-import time
 from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 from typing import Any
@@ -21,12 +20,12 @@ from rich.table import Table
 from rich.text import Text
 
 from trilogue.actors.protocol.errors import UsageError, counted
-from trilogue.bench import limits
 from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.workload import Ints
-from trilogue.cli.console import OutputConsole
+from trilogue.cli.console import OutputConsole, progress_lines
 
 CPU_ROLES = ("client", "session", "store")
+FLOOR = "the floor (bare sockets and synced files)"  # What the headlines compare with.
 Row = tuple[str, str | Text, str]  # name, value, explanation
 
 
@@ -110,9 +109,14 @@ class BenchResult:
         return self.messages_per_s / self.floor.messages_per_s
 
     @property
+    def source(self) -> str:
+        """The measured code: a commit, or an installed version."""
+        return self.commit if self.commit.startswith("trilogue ") else f"commit {self.commit}"
+
+    @property
     def rate_summary(self) -> str:
         """The headline of a load that was sent at the maximum rate."""
-        return f"{self.messages_per_s:,.0f} messages/s, {self.baseline_ratio:.2f} × the floor"
+        return f"{self.messages_per_s:,.0f} messages/s, {self.baseline_ratio:.2f} × {FLOOR}"
 
 
 def _plain(value: Any) -> Any:
@@ -186,7 +190,7 @@ def show(outcome: BenchOutcome, console: Console) -> None:
     values = (", ".join(value) if isinstance(value, list) else value for value in result.settings.values())
     settings = " · ".join(f"{name} {value}" for name, value in zip(names, values, strict=True))
     machine = "{cpu} · {cores} cores · {memory_gib} GiB · {kernel} · Python {python} · {filesystem}".format_map(result.machine)
-    for line in (settings, machine, f"commit {result.commit}"):
+    for line in (settings, machine, result.source):
         console.print(Text(line, style="dim"), soft_wrap=True)
 
 
@@ -204,7 +208,8 @@ def _single_run_table(outcome: BenchOutcome) -> Table:
         table.add_row("latency", f"{latency.p50:.2f} ms p50", rest)
     if result.command != "floor":
         floor = result.floor
-        table.add_row("floor", f"{floor.messages_per_s:,.0f} messages/s", f"{floor.latency_ms_p50:.3f} ms p50, in this run")
+        measured = f"{floor.latency_ms_p50:.3f} ms p50; bare sockets and synced files, in this run"
+        table.add_row("floor", f"{floor.messages_per_s:,.0f} messages/s", measured)
         shares = [f"{name} {microseconds(getattr(cpu, role))}" for role, name in outcome.roles.items()]
         total = microseconds(cpu.total)
         table.add_row("processor", total if cpu.total is None else f"{total} per message", ", ".join(shares))
@@ -265,16 +270,16 @@ def microseconds(used: float | None) -> str:
 
 
 class Progress:
-    """A one-line progress bar on stderr, shown only on a terminal. Use it as a context manager."""
+    """A one-line progress bar on stderr, or `progress_lines` without a terminal. Use it as a context manager."""
 
     def __init__(self) -> None:
         console = OutputConsole(stderr=True)
         columns = SpinnerColumn(), TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeElapsedColumn()
         self._bars = Bars(*columns, console=console, transient=True, disable=not console.is_terminal)
         self._task: TaskID | None = None
-        self._console, self._line_due_s = console, math.inf
+        self._showing = ExitStack()
         self.about = ""  # prefix of each phase name
-        self.now = "starting"
+        self.now = self._line = "starting"
 
     def phase(self, name: str, done: int = 0, total: int = 0) -> None:
         """Show phase `name` at `done` of `total` steps. A `total` of 0 means unknown."""
@@ -284,18 +289,12 @@ class Progress:
                 self._bars.remove_task(self._task)
             self._task = self._bars.add_task(self.now, total=total or None)
         self._bars.update(self._task, completed=done, total=total or None)
-        if time.monotonic() >= self._line_due_s:
-            self._console.print(f"{self.now}: {done:,} of {total:,}" if total else self.now, markup=False, highlight=False)
-            self.print_lines()
-
-    def print_lines(self) -> None:
-        """From now on, print the phase every `PROGRESS_LINE_S` if there is no terminal. Long benchmarks call this."""
-        if not self._console.is_terminal:
-            self._line_due_s = time.monotonic() + limits.PROGRESS_LINE_S
+        self._line = f"{self.now}: {done:,} of {total:,}" if total else self.now
 
     def __enter__(self) -> Progress:
-        self._bars.start()
+        self._showing.enter_context(self._bars)
+        self._showing.enter_context(progress_lines(lambda: self._line))
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._bars.stop()
+        self._showing.close()

@@ -66,7 +66,6 @@ def peers(
         if peer.name not in missing
         for configuration in [one for one in peer.acks if one in configurations] or peer.acks
     ]
-    bench.progress.print_lines()
     with scratch_directory(bench.options) as scratch:
         floor = bench.baseline(scratch)
         results = _compare(bench, entrants, rounds, turn_seconds(seconds, rounds))

@@ -42,4 +42,4 @@ def export(bench: Bench, *, messages: int, sessions: int, body_bytes: int) -> Be
         ("files", f"{report.files:,}", f"{report.file_bytes / 1e6:,.0f} MB; every row read back by pyarrow alone"),
     ]
     rate = f"{result.messages_per_s:,.0f} messages/s into {counted(report.files, 'Parquet file')}"
-    return run.outcome(result, f"{rate}, {grew_mib:,.0f} MiB above start", rows=rows, span="from the call to the last file")
+    return run.outcome(result, f"{rate}, {grew_mib:,.0f} MiB more memory", rows=rows, span="from the call to the last file")

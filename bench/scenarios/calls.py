@@ -162,7 +162,6 @@ def calls(
             return None
         return ChatResults(turns, bench.run(chats.measure, endpoint, turns, seconds, launcher=launcher))
 
-    bench.progress.print_lines()
     with ExitStack() as stack:
         peer = None if restate is None else stack.enter_context(on_restate.isolated_restate(restate))
         system, beside, plain = stack.enter_context(bench.system()), None, None

@@ -10,7 +10,7 @@ from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.driver import Report
 from trilogue.bench.load.machine import machine_facts
 from trilogue.bench.output import plots
-from trilogue.bench.output.report import BenchOutcome
+from trilogue.bench.output.report import FLOOR, BenchOutcome
 
 
 def floor(bench: Bench) -> BenchOutcome:
@@ -26,5 +26,5 @@ def floor(bench: Bench) -> BenchOutcome:
         "seed": bench.seed,
     }
     result = MeasuredRun(report, measured, machine, settings).result("floor")
-    summary = f"The floor: {result.floor.latency_ms_p50:.3f} ms (p50), {result.messages_per_s:,.0f} messages/s"
+    summary = f"{result.floor.latency_ms_p50:.3f} ms (p50) and {result.messages_per_s:,.0f} messages/s are {FLOOR}"
     return BenchOutcome(result=result, summary=summary, panels=[plots.percentiles({"one frame": small_ns})])

@@ -33,7 +33,6 @@ def measure_messenger(bench: Bench, members: int) -> BenchOutcome:
     """Measure a messenger with `members` connected members."""
     few, crowd = members // limits.MEMBERS_RATIO, min(members, limits.CROWD_MEMBERS)
     settings = {"members": members, "rooms_each": limits.ROOMS_EACH, "room_members": limits.ROOM_MEMBERS, "crowd": crowd}
-    bench.progress.print_lines()
     with bench.system() as system:
         if not all(system.target.pids.values()):
             raise UsageError("--messenger measures the processes of one machine: unset RAY_ADDRESS")

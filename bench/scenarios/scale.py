@@ -20,7 +20,7 @@ from trilogue.bench.load.driver import CLIENT_CALLS, LoadTarget, Report, Shape, 
 from trilogue.bench.load.workload import at_random
 from trilogue.bench.output import plots
 from trilogue.bench.output.ratios import RATIO_NOTE, RoundRatio, Steadiness
-from trilogue.bench.output.report import BenchOutcome, partitions_table
+from trilogue.bench.output.report import FLOOR, BenchOutcome, partitions_table
 from trilogue.bench.scenarios.scale_out import scale_out
 
 # Fill the outbox before yielding to the event loop, so that the batch size does not depend on the partition count. With small
@@ -44,7 +44,6 @@ def scale(
     if counts is None:
         return scale_out(bench, rounds=repeats, workloads=workloads, **by_machines)
     bulk = "bulk" in workloads
-    bench.progress.print_lines()
     with ray_nodes(bench.options, bench.progress), ExitStack() as stack:
         systems = {}
         for k, count in enumerate(counts):
@@ -120,7 +119,7 @@ def _outcome(
         result,
         steadiness.headline(summary),
         examples=examples,
-        tables=[table, Text(RATIO_NOTE, "dim"), *steadiness.notes],
+        tables=[table, Text(f"The rates are compared with {FLOOR}. {RATIO_NOTE}", "dim"), *steadiness.notes],
         panels=[plots.cpu_by_partitions(rows), plots.rate_by_partitions(rows)],
     )
 

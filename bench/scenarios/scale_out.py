@@ -167,7 +167,6 @@ def scale_out(
     fleet = real_fleet(available, machines, cores) if available > 1 else simulated_fleet(machines, cores)
     systems = fleet.control_systems() if control else 0
     write_lines(fleet.description, stderr=True)
-    bench.progress.print_lines()
     shapes = [shape for shape in SHAPES if shape.name in workloads]
     with ExitStack() as stack:
         entrants = [_started(stack, bench, count, [f"machines-{count}"]) for count in fleet.counts]

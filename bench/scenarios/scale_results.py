@@ -129,7 +129,7 @@ def _summary(fleet: Fleet, curves: Curves, controls: Mapping[Shape, ScalePoint])
         return f"{fleet.counts[0]} {fleet.kind}: {rates}"
     if controls:
         shares = ", ".join(f"{shape.name} {_brief(curves[shape][-1].beside(point))}" for shape, point in controls.items())
-        return f"Efficiency of {fleet.counts[-1]} {fleet.kind}: {shares}"
+        return f"Efficiency of {fleet.counts[-1]} {fleet.kind}, beside separate systems on as many: {shares}"
     gains = ", ".join(f"{shape.name} {_brief(curve[-1].beside(curve[0]), ' ×')}" for shape, curve in curves.items())
     return f"From {fleet.counts[0]} to {fleet.counts[-1]} {fleet.kind}: {gains}"
 

@@ -95,7 +95,6 @@ def finding(bench: Bench, *, sessions: int) -> BenchOutcome:
     The measurement runs twice: with a tenth of the sessions and messages, and then with all of them.
     """
     sizes, runs = (sessions // 10, sessions), []
-    bench.progress.print_lines()
     with bench.system() as system:
         for before, size in zip((0, sizes[0]), sizes, strict=True):
             bench.run(grow, system.target, before, size, bench.seed)

@@ -14,7 +14,7 @@ from trilogue.bench.limits import BODY_BYTES
 from trilogue.bench.load.driver import CLIENT_CALLS, Report, send_all
 from trilogue.bench.load.workload import at_random
 from trilogue.bench.output import plots
-from trilogue.bench.output.report import BenchOutcome, Latency, Row
+from trilogue.bench.output.report import FLOOR, BenchOutcome, Latency, Row
 from trilogue.bench.scenarios.loads.following import FollowedReport, send_followed
 from trilogue.client.paths import absolute_data_path
 
@@ -79,7 +79,7 @@ def latency(bench: Bench, *, messages: int) -> BenchOutcome:
     result = run.result("latency")
     ratio = result.latency_ms.p50 / result.floor.latency_ms_p50
     curves = {"trilogue, one message in flight": run.report.waits_ns, "floor, one frame in flight": run.floor_ns}
-    summary = f"{result.latency_ms.p50:.3f} ms (p50) from send to ack on three disks, {ratio:.2f} × the floor"
+    summary = f"{result.latency_ms.p50:.3f} ms (p50) from send to ack on three disks, {ratio:.2f} × {FLOOR}"
     return run.outcome(result, summary, panels=[plots.percentiles(curves)])
 
 

@@ -26,7 +26,7 @@ from trilogue.cli.commands.options import (
     time_option,
     warn_deprecated,
 )
-from trilogue.cli.commands.output import PROBLEMS_SHOWN, console, end_with, print_lines, progress_bars, steps_with_bar
+from trilogue.cli.commands.output import PROBLEMS_SHOWN, console, end_with, long_work, print_lines
 from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.config.keep_rules import NONE
 from trilogue.cluster.config.quantities import KEEP_S_MAX, parse_duration, time_text
@@ -40,7 +40,10 @@ if TYPE_CHECKING:
 app = Commands()
 
 
-@app.command(help="Export messages as Parquet files, sorted by session and seq. Later runs add only the new messages.")
+@app.command(
+    help="Export messages as Parquet files, sorted by session and seq. Later runs add only the new messages. "
+    "An export is not a backup: it lacks the system's settings, tokens and idempotency keys."
+)
 def export(
     to: Annotated[str, option("DIR_OR_URL", "Where to add the files: a directory, s3://… or gs://….", "--to")],
     session: Annotated[list[str] | None, option("S", "Export only this session or pattern; repeatable.")] = None,
@@ -57,8 +60,8 @@ def export(
         raise UsageError("pass only one of --session, --partition and --all")
     chosen = selection.ExportSelection(session or [], partition, after)
     state = f"the files in {shown_url(to)} are intact: repeat the command to add the rest"
-    with reporting_interruption("exporting", state), steps_with_bar() as (progress, on_fraction):
-        report = run(exporting.export(locate(address, data), to, chosen, progress, on_fraction=on_fraction))
+    with long_work("exporting", state) as bars:
+        report = run(exporting.export(locate(address, data), to, chosen, bars.show_step, on_fraction=bars.show_share))
     _print_warnings(report)
     end_with(report, json, _print_exported, report["ok"])
 
@@ -78,7 +81,7 @@ def _print_exported(report: dict[str, Any]) -> None:
 
 
 def _print_exported_messages(report: dict[str, Any]) -> None:
-    in_all = counted(report["messages_in_all"], "message")
+    in_all = counted(report["messages_in_all"], "row")
     if report["edited"]:
         print_lines(f"{counted(report['edited'], 'message')} of earlier exports: replaced or erased")
     if report["deleted"]:
@@ -86,7 +89,11 @@ def _print_exported_messages(report: dict[str, Any]) -> None:
     if not report["files"]:
         print_lines(f"nothing new: the export has {in_all}")
         return
-    added = f"{counted(report['messages'], 'message')} of {counted(report['sessions'], 'session')}"
+    positions = report["read_positions"]
+    messages, sessions = report["messages"] - positions["rows"], report["sessions"] - positions["members"]
+    added = f"{counted(messages, 'message')} of {counted(sessions, 'session')}"
+    if positions["rows"]:
+        added += f", and the read positions of {counted(positions['members'], 'member')},"
     print_lines(
         f"{added} in {counted(report['files'], 'new file')}, {report['seconds']:.1f} s; {in_all} in total in {report['to']}"
     )
@@ -114,7 +121,7 @@ def backup(
 
     keep_s = None if keep_for is None else _kept_seconds(keep_for)
     state = f"any earlier backup in {shown_url(to)} is intact: repeat the command"
-    with reporting_interruption("copying", state), progress_bars() as bars:
+    with long_work("copying", state) as bars:
         report = run(write_backup(locate(address, data), open_place(to), bars, keep_s))
     _print_warnings(report)
     end_with(report, json, _print_backed_up)
@@ -163,7 +170,7 @@ def restore(
     from trilogue.cluster.backups.writing import open_place
 
     until = datetime.now(UTC) - at if isinstance(at, timedelta) else at
-    with reporting_interruption("restoring", "the backup is intact: repeat the command"), progress_bars() as bars:
+    with long_work("restoring", "the backup is intact: repeat the command") as bars:
         report = restore_backup(open_place(source), absolute_data_path(data), bars, until)
     _print_warnings(report)
     end_with(report, json, _print_restored)
@@ -182,7 +189,7 @@ def _print_restored(report: dict[str, Any]) -> None:
 
 
 @app.command(
-    help="""Re-read every frame on every store, and check that nothing is damaged, lost, duplicated or out of order.
+    help="""Re-read all data on every store, and check that nothing is damaged, lost, duplicated or out of order.
 
     If the system is down, read the store directories on this machine.
     """
@@ -208,13 +215,13 @@ def verify(
 
         if repair or (address, data, export) != (None, None, None):
             raise UsageError("--backup checks only a backup: leave out --address, --data, --export and --repair")
-        with reporting_interruption("reading the backup", "nothing was changed"), progress_bars() as bars:
+        with long_work("reading the backup", "nothing was changed") as bars:
             report = verify_place(open_place(backup), bars)
         end_with(report, json, _print_verified, report["ok"])
     if export is not None:
         from trilogue.cluster.export.comparison import compare
 
-        with reporting_interruption("comparing the export with the stores", "nothing was changed"), progress_bars() as bars:
+        with long_work("comparing the export with the stores", "nothing was changed") as bars:
             report = run(compare(locate(address, data), export, bars))
         end_with(report, json, _print_compared, report["ok"])
     if repair:
@@ -222,10 +229,10 @@ def verify(
 
         options = "--repair --accept-loss" if accept_loss else "--repair"
         warn_deprecated(options, "`trilogue up` repairs damaged stores automatically")
-        with reporting_interruption("repairing the stores", "the same command continues the repair"), progress_bars() as bars:
+        with long_work("repairing the stores", "the same command continues the repair") as bars:
             report = repair_stores(address, data, bars, accept_loss=accept_loss)
         end_with(report, json, _print_verified, report["ok"])
-    with reporting_interruption("reading the stores", "nothing was changed"), progress_bars() as bars:
+    with long_work("reading the stores", "nothing was changed") as bars:
         report = verify_up_or_down(address, data, bars)
     end_with(report, json, _print_verified, report["ok"])
 
@@ -251,7 +258,7 @@ def _print_verified(report: dict[str, Any]) -> None:
 
 
 def _print_compared(report: dict[str, Any]) -> None:
-    compared = f"{counted(report['messages'], 'message')} in {counted(report['files'], 'file')} compared"
+    compared = f"{counted(report['messages'], 'row')} in {counted(report['files'], 'file')} compared"
     print_lines(f"{compared}, {report['seconds']:.1f} s")
     _print_problems(report)
     print_lines("the export matches the stores" if report["ok"] else "NOT OK: see above")

@@ -15,9 +15,9 @@ from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cli.commands.declaring import Commands
 from trilogue.cli.commands.options import Address, Data, Json, option
-from trilogue.cli.commands.output import console, end_with, print_lines, progress_bars
+from trilogue.cli.commands.output import end_with, long_work, print_lines
 from trilogue.cluster.running.locate import check_system_responds, locate
-from trilogue.cluster.terminal import reporting_interruption, run
+from trilogue.cluster.terminal import run
 
 PREVIEW_CHARACTERS_MAX: Final = 200
 
@@ -59,6 +59,7 @@ def import_(
     address: Address = None,
     data: Data = None,
     json: Json = False,
+    time_zone: Annotated[str | None, option("ZONE", "The zone of times without one, as in Europe/Paris. Default: UTC.")] = None,
 ) -> None:
     from trilogue.client.client import Client
     from trilogue.cluster.importing.job import ImportJob, ImportOptions
@@ -66,15 +67,17 @@ def import_(
 
     columns = _by_field("--column", column, "FIELD=NAME", "body=message")
     defaults = _by_field("--default", default, "FIELD=VALUE", "session=general")
-    options = ImportOptions(source, columns, defaults, exclude or (), revive or (), encoding, dialect, time_format, dry_run)
+    options = ImportOptions(
+        source, columns, defaults, exclude or (), revive or (), encoding, dialect, time_format, dry_run, time_zone
+    )
     system = locate(address, data)
     token = Path(system.token_file) if system.token_file else system.token
-    with reporting_interruption("importing", "repeat the command to import the rest"), progress_bars() as bars:
-        meter = Meter(_print_line, bars) if console(stderr=True).is_terminal else Meter(_print_line)
+    with long_work("importing", "repeat the command to import the rest") as bars:
+        meter = Meter(partial(print_lines, stderr=True), bars)  # While Rich draws, it prints these lines above its bars.
         job = ImportJob(options, DEFAULT_LIMITS, meter)
         run(check_system_responds(system))
         report = job.run(partial(Client, address=",".join(system.addresses), token=token, tls=system.tls))
-    end_with({"ok": True, **asdict(report), "dry_run": dry_run}, json, _print_imported)
+    end_with({"ok": True, **asdict(report), "dry_run": dry_run}, json, partial(_print_imported, warned=meter.warnings))
 
 
 def _by_field(flag: str, texts: list[str] | None, form: str, example: str) -> dict[str, str]:
@@ -87,11 +90,7 @@ def _by_field(flag: str, texts: list[str] | None, form: str, example: str) -> di
     return values
 
 
-def _print_line(line: str) -> None:
-    print_lines(line, stderr=True)  # Rich replaces this stream while it draws, and prints the line above its bars.
-
-
-def _print_imported(report: dict[str, Any]) -> None:
+def _print_imported(report: dict[str, Any], warned: list[str]) -> None:
     from trilogue.cluster.export.left_behind import left_behind_lines
 
     stored = f"{report['stored']:,} stored"
@@ -108,9 +107,11 @@ def _print_imported(report: dict[str, Any]) -> None:
         *map(_previewed, report["preview"]),
         f"{counted(report['messages'], 'message')} of {counted(report['sessions'], 'session')}: {outcome}, "
         f"{report['seconds']:.1f} s",
-        *(f"  note: {note}" for note in report["notes"]),
-        *(left_behind_lines(report["left_behind"], "imported") if report["left_behind"] is not None else ()),
+        *(f"  note: {note}" for note in report["notes"] if note not in warned),
+        *left_behind_lines(report["left_behind"] or {}, "imported"),
     )
+    if report["left_behind"] is not None and not report["already_present"]:  # The first round of a move.
+        print_lines("  to move a system, also repeat its settings, and give its clients new tokens, outbox files and cursors")
 
 
 def _previewed(row: dict[str, Any]) -> str:

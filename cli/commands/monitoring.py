@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Annotated, Any
 
 from trilogue.actors.printable import printable_text
-from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.actors.protocol.limits import LOG_EVENTS_MAX
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, RetentionRule
 from trilogue.actors.runtime.event_log import LEVELS, line_of
@@ -21,7 +21,7 @@ from trilogue.cluster.config.descriptions import describe_policy
 from trilogue.cluster.config.settings import split_listen
 from trilogue.cluster.health.groups import all_problems, limit_in_words, read_groups, with_group_facts
 from trilogue.cluster.health.kinds import HealthProblem, passes
-from trilogue.cluster.health.problems import margins_in_words, notes_in_words, register_in_words
+from trilogue.cluster.health.problems import ALL_SERVED, is_all_served, margins_in_words, notes_in_words, voters_in_words
 from trilogue.cluster.running.locate import locate
 from trilogue.cluster.running.status import gather, weakness
 from trilogue.cluster.status_types import GatewayStatus, PartitionSummary, RetentionStatus, StoreSummary, SystemStatus
@@ -31,7 +31,7 @@ app = Commands()
 
 
 @app.command(
-    help="Show the state of every partition and store, and list the problems of the system and its apps. "
+    help="Show whether the system and its apps are healthy, and list any problems. "
     "Exit code 1 unless all partitions and stores are open and every actor responds."
 )
 def status(
@@ -39,37 +39,60 @@ def status(
     data: Data = None,
     json: Json = False,
     strict: Annotated[bool, flag("Also exit with 1 unless any one machine may be switched off now.", "--strict")] = False,
+    details: Annotated[bool, flag("List each partition, store and gateway, even if all are healthy.", "--details")] = False,
 ) -> None:
     with reporting_interruption("querying the actors' status"):
         system = locate(address, data)
         found = run(gather(system))
         groups = run(read_groups(system, found))
-    named = named_by(address, data)
-    problems = all_problems(found, groups, named)
+    problems = all_problems(found, groups, named_by(address, data))
     found = with_group_facts(found, groups)
     found["problems"] = [one.as_json() for one in problems]
     if why := weakness(found) if strict else "":
         write_lines(f"trilogue: no machine should be switched off now: {why}", stderr=True)
-    end_with(found, json, lambda _: _print_status(found, problems, named), passes("status", problems) and not why)
+    end_with(
+        found, json, lambda _: _print_status(found, problems, details or bool(why)), passes("status", problems) and not why
+    )
 
 
-def _print_status(found: SystemStatus, problems: Sequence[HealthProblem], named: Sequence[object]) -> None:
-    ray, kept = found["ray"], _retention_lines(found["retention"])
-    facts = (
-        ("cluster", found["cluster"]),
+def _print_status(found: SystemStatus, problems: Sequence[HealthProblem], details: bool) -> None:
+    """Print a summary in plain words. Add the details on request, or if a partition, a store or a process has a problem."""
+    ray, notes, is_served = found["ray"], notes_in_words(found), is_all_served(problems)
+    parts = f"{counted(len(found['partitions']), 'partition')} and {counted(len(found['stores']), 'store')}"
+    _print_facts(
+        ("state", (ALL_SERVED if problems else f"healthy: {ALL_SERVED}") if is_served else "there are problems: see below"),
         ("data", found["data"]),
         ("address", f"{found['addresses'][0]}  (one of {len(found['addresses'])}; clients can connect to any)"),
-        ("copies", found["protects_against"]),
-        ("quorum", register_in_words(found["register"], found["missing"], named)),
-        *(("" if k else "retention", line) for k, line in enumerate(kept)),
-        ("margins", f"stores that can be lost {margins_in_words(found['may_lose'])}"),
+        *(("gateway", one["url"]) for one in found.get("gateways", ()) if one["state"] == "open"),
+        ("size", f"{parts}, with {size(sum(one['bytes'] for one in found['stores']))} on disk"),
+        ("copies", notes.pop("copies", found["protects_against"])),
+        *(("" if k else "retention", line) for k, line in enumerate(_retention_lines(found["retention"]))),
         ("backup", _backup_in_words(found)),
         ("Ray", f"{ray['address']}, {ray['temp_dir'] or 'joined'}" if ray else None),
         ("logs", found["logs"]),
         *(("limit", f"{group}/{limit_in_words(one)}") for group, limits in found.get("limits", {}).items() for one in limits),
         *(("held back", f"{group}: {work}") for group, some in found.get("held_back", {}).items() for work in some),
     )
-    print_lines(*(f"{label:10}{value}" for label, value in facts if value), "")
+    if details or not is_served:
+        _print_details(found)
+    for one in problems:
+        style = "red" if one.kind.severity == "critical" else "yellow"
+        console().print("\n" + printable_text(one.text), style=style, soft_wrap=True)
+    for text in notes.values():
+        console().print("\n" + printable_text(text), style="yellow", soft_wrap=True)
+
+
+def _print_facts(*facts: tuple[str, object]) -> None:
+    print_lines(*(f"{label:10}{value}" for label, value in facts if value))
+
+
+def _print_details(found: SystemStatus) -> None:
+    _print_facts(
+        ("cluster", found["cluster"]),
+        ("quorum", found["register"]["charter"] and voters_in_words(found["register"])),
+        ("margins", f"stores that can be lost {margins_in_words(found['may_lose'])}"),
+    )
+    print_lines("")
     headers = (
         "partition",
         "state",
@@ -94,11 +117,6 @@ def _print_status(found: SystemStatus, problems: Sequence[HealthProblem], named:
             map(_gateway_row, gateways),
         )
     print_lines("", f"spare SessionActors: {', '.join(found['spare_sessions']) or 'none'}")
-    for one in problems:
-        style = "red" if one.kind.severity == "critical" else "yellow"
-        console().print("\n" + printable_text(one.text), style=style, soft_wrap=True)
-    for text in notes_in_words(found).values():
-        console().print("\n" + printable_text(text), style="yellow", soft_wrap=True)
 
 
 def _backup_in_words(found: SystemStatus) -> str:

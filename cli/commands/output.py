@@ -1,12 +1,13 @@
 """Output that all commands share: results on standard output, progress on standard error.
 
-If standard error is not a terminal, progress is printed as plain lines, so that logs stay readable. If the output pipe is
+If standard error is not a terminal, long work prints its progress as plain lines (`progress_lines`). If the output pipe is
 closed early (`| head`), the command still does all of its work and exits with the same code. Rich is imported on first use,
 so that `trilogue send` starts quickly.
 """
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -15,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn, TypeVar
 import typer
 
 from trilogue.actors.printable import printable_text
-from trilogue.cluster.terminal import Bars, Progress, json_text, silence, write_lines
+from trilogue.cluster.terminal import BAR_STEPS, Progress, json_text, reporting_interruption, silence, write_lines
 
 if TYPE_CHECKING:
     from trilogue.cli.console import OutputConsole
@@ -24,6 +25,7 @@ SUCCESS = 0
 FAILURE = 1
 USAGE_ERROR = 2
 PROBLEMS_SHOWN: Final = 20
+_UNFINISHED_COUNT: Final = re.compile(r"(\d+) of (?!\1 )")  # As in "3 of 7 actors are up".
 Report = TypeVar("Report", bound=Mapping[str, object])
 
 
@@ -80,41 +82,29 @@ def print_table(headers: Sequence[str], rows: Iterable[tuple[bool, Sequence[obje
 
 @contextmanager
 def step_progress() -> Iterator[Progress]:
-    """Yield a function that displays the command's current step."""
-    from trilogue.cli.console import plain
+    """Yield a function that displays the command's current step. Without a terminal, each is a line, except for counting."""
+    from trilogue.cli.console import plain, progress_lines
 
     errors, previous = console(stderr=True), ""
 
     def print_if_new(step: str) -> None:
         nonlocal previous
-        if step != previous:
-            previous = step
+        if step != previous and not _UNFINISHED_COUNT.match(step):
             errors.write_line(step)
+        previous = step
 
     if errors.is_terminal:
         with errors.status("…") as status:
             yield lambda step: status.update(plain(step))
     else:
-        yield print_if_new
+        with progress_lines(lambda: previous or "starting"):
+            yield print_if_new
 
 
-@contextmanager
-def steps_with_bar() -> Iterator[tuple[Progress, Callable[[float], None]]]:
-    """Yield a function that displays the current step, and one that sets a terminal's progress bar to a share from 0 to 1."""
-    if not console(stderr=True).is_terminal:
-        with step_progress() as progress:
-            yield progress, lambda _: None
-        return
-    with _RichBars().progress as bars:
-        task = bars.add_task("…", total=1)
-        yield (
-            (lambda step: bars.update(task, description=printable_text(step))),
-            (lambda done: bars.update(task, completed=done)),
-        )
+class ProgressBars:
+    """The `Bars` of a command, which are drawn only on a terminal. `line` describes the latest progress without one."""
 
-
-class _RichBars:
-    def __init__(self) -> None:
+    def __init__(self, doing: str) -> None:
         import rich.progress
 
         errors = console(stderr=True)
@@ -122,16 +112,33 @@ class _RichBars:
         columns = rich.progress.TextColumn("{task.description}", "progress.description", markup=False), *others
         self.progress = rich.progress.Progress(*columns, console=errors, transient=True, disable=not errors.is_terminal)
         self._tasks: dict[str, Any] = {}
+        self._doing = self.line = doing
+        self._step, self._share = "", 0.0
 
-    def advance(self, part: str, done: int, total: int) -> None:
+    def advance(self, part: str, done: int, total: int, words: str = "") -> None:
         if part not in self._tasks:
-            self._tasks[part] = self.progress.add_task(printable_text(part), total=total)
-        self.progress.update(self._tasks[part], completed=done, total=total)
+            self._tasks[part] = self.progress.add_task("", total=total)
+        text = f"{part}: {words}" if words else part
+        self.progress.update(self._tasks[part], description=printable_text(text), completed=done, total=total)
+        share = f" ({100 * done // total} %)" if done and total else ""
+        self.line = (text if part == self._doing else f"{self._doing}: {text}") + share
+
+    def show_step(self, step: str) -> None:
+        """Show the current step of work that has one bar."""
+        self._step = step
+        self.show_share(self._share)
+
+    def show_share(self, share: float) -> None:
+        """Set that bar to a share from 0 to 1."""
+        self._share = share
+        self.advance(self._doing, int(BAR_STEPS * share), BAR_STEPS, self._step)
 
 
 @contextmanager
-def progress_bars() -> Iterator[Bars]:
-    """Yield progress bars, which are drawn only on a terminal."""
-    bars = _RichBars()
-    with bars.progress:
+def long_work(doing: str, state: str) -> Iterator[ProgressBars]:
+    """Yield the bars that show a command's progress. `doing` and `state` are as for `reporting_interruption`."""
+    from trilogue.cli.console import progress_lines
+
+    bars = ProgressBars(doing)
+    with reporting_interruption(doing, state), bars.progress, progress_lines(lambda: bars.line):
         yield bars

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any, Final, NamedTuple
 
 from typer.core import TyperGroup
@@ -46,15 +47,11 @@ SECTIONS: Final = {
         ListedCommand("send-batch", "sessions", "Store several messages under consecutive seqs, all or none."),
         ListedCommand("tail", "sessions", "Print a session's messages: seq, time, sender, text."),
         ListedCommand(
-            "sessions", "sessions", "List sessions in name order: first seq, last seq, time of the last message, name."
+            "sessions", "sessions", "List sessions in name order: first seq, last seq, when the last was stored, name."
         ),
     ),
     "Monitor and measure": (
-        ListedCommand(
-            "status",
-            "monitoring",
-            "Show the state of every partition and store, and list the problems of the system and its apps.",
-        ),
+        ListedCommand("status", "monitoring", "Show whether the system and its apps are healthy, and list any problems."),
         ListedCommand(
             "top", "monitoring", "Show a live view of problems, throughput and latency by partition, store and machine."
         ),
@@ -79,7 +76,7 @@ SECTIONS: Final = {
         ListedCommand(
             "verify",
             "data",
-            "Re-read every frame on every store, and check that nothing is damaged, lost, duplicated or out of order.",
+            "Re-read all data on every store, and check that nothing is damaged, lost, duplicated or out of order.",
         ),
         ListedCommand("rescue", "data", "Recover a running system after the permanent loss of its metadata quorum."),
     ),
@@ -105,13 +102,24 @@ OWN_COMMANDS: Final = {one.name: one for section in SECTIONS.values() for one in
 OTHERS: Final = "Other commands"  # Those that other packages add.
 
 
+def _complete_summaries(group: Any) -> None:
+    """Have the commands at every depth listed with their whole first sentence. By default, it is cut off to fit one line."""
+    for command in getattr(group, "commands", {}).values():
+        paragraph = (command.help or "").strip().partition("\n\n")[0]
+        command.short_help = command.short_help or re.split(r"(?<=\.) (?![a-z])", " ".join(paragraph.split()))[0]
+        _complete_summaries(command)
+
+
 class SectionedGroup(TyperGroup):
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(**settings)
+        _complete_summaries(self)
+
     # The types of the arguments come from Click or from Typer's copy of it, depending on the version.
     def format_commands(self, ctx: Any, formatter: Any) -> None:
         shown = {name: command for name, command in self.commands.items() if not command.hidden}
         name_width = max(map(len, shown))
-        help_width = formatter.width - name_width - 6
-        rows = {name: (name.ljust(name_width), command.get_short_help_str(help_width)) for name, command in shown.items()}
+        rows = {name: (name.ljust(name_width), command.get_short_help_str()) for name, command in shown.items()}
         sections = {title: [one.name for one in section] for title, section in SECTIONS.items()}
         for title, names in {**sections, OTHERS: [*shown]}.items():
             if section := [rows.pop(name) for name in names if name in rows]:

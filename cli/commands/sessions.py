@@ -7,7 +7,6 @@ import codecs
 import os
 import sys
 import time
-from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -34,6 +33,7 @@ from trilogue.cli.commands.options import (
 from trilogue.cli.commands.output import end_with
 from trilogue.cli.operations import messages
 from trilogue.cluster.running.locate import locate
+from trilogue.cluster.settings_warnings import SettingsWarning, warn
 from trilogue.cluster.terminal import json_text, reporting_interruption, run, write_lines
 
 app = Commands()
@@ -97,7 +97,7 @@ def send_batch(
     end_with({**report, "copies": first.copies}, json, f"{session} {seqs}: {outcome}")
 
 
-@app.command(help="List sessions in name order: first seq, last seq, time of the last message, name.")
+@app.command(help="List sessions in name order: first seq, last seq, when the last was stored, name.")
 def sessions(
     pattern: Annotated[str, typer.Argument(metavar="[PATTERN]", help="A pattern such as 'chat-*', in quotes.")] = "*",
     prefix: Annotated[str, option("TEXT", "Only names that start with TEXT (literal, no wildcards).")] = "",
@@ -115,13 +115,18 @@ def sessions(
             write_lines(json_text(one._asdict()) if json else line, flush=False)
         sys.stdout.flush()
 
+    if sys.stdout.isatty() and not json:  # A script expects one line for each session.
+        write_lines(f"{'first':>6}  {'last':>6}  {'last stored at':<19}  session")
     with reporting_interruption("listing sessions"):
         count = run(messages.sessions(locate(address, data), pattern, prefix, after, limit, print_page))
     if not count:
         write_lines("trilogue: no session matches", stderr=True)
 
 
-@app.command(help="Print a session's messages: seq, time, sender, text. For a pattern, each line begins with the session.")
+@app.command(
+    help="Print a session's messages: seq, time, sender, text. For a pattern, each line begins with the session. "
+    "The time is when the message was stored, or when an imported message was originally sent."
+)
 def tail(
     session: Annotated[str, typer.Argument(metavar="SESSION", help="The session's id, or a pattern such as 'chat-*'.")],
     after: Annotated[int | None, option("SEQ", "Start after this seq. Default: print the newest messages.")] = None,
@@ -132,7 +137,9 @@ def tail(
     json: Annotated[bool, flag("Print one JSON object per message.", "--json")] = False,
     address: Address = None,
     data: Data = None,
-    since: Annotated[Any, time_option("Start at this age, such as 10m, or at this date or time (local by default).")] = None,
+    since: Annotated[
+        Any, time_option("Start with what was stored since this age (10m), date or time (local by default).")
+    ] = None,
     cursor: Annotated[str | None, option("CURSOR", "For a pattern: begin at start, now, or a cursor.", "--cursor")] = None,
     pattern: Annotated[
         bool | None,
@@ -142,10 +149,21 @@ def tail(
     if (pattern or cursor is not None) and (pattern is False or after is not None):
         raise UsageError("--pattern and --cursor are for many sessions, and --literal and --after for one: choose one kind")
 
+    def print_message(message: Message, prefix: str = "", **more: object) -> None:
+        if since is not None and not json and shown_time_us(message) != message.stored_at_us:
+            warn("imported messages show when they were sent, but --since goes by the time of their import", SettingsWarning)
+        if json:
+            print_json(message, **more)
+        else:
+            print_line(message, prefix)
+
     def print_page(page: list[Message]) -> None:
-        print_message = print_json if json else print_line
         for message in page:
             print_message(message)
+        sys.stdout.flush()
+
+    def print_match(message: Message, cursor: str | None) -> None:
+        print_message(message, f"{message.session}  ", cursor=cursor)
         sys.stdout.flush()
 
     def print_trim(first: int) -> None:
@@ -166,7 +184,7 @@ def tail(
                 )
             )
             return
-    reader = messages.PatternTail(partial(_print_match, json=json), _print_gap)
+    reader = messages.PatternTail(print_match, _print_gap)
 
     def advice() -> str:
         return reader.cursor and f"continue with --cursor {reader.cursor}"
@@ -175,14 +193,6 @@ def tail(
         run(reader.run(system, session, cursor, limit, follow=follow, since=since))
     if cursor is not None or since is not None:
         write_lines(f"trilogue: {advice()}", stderr=True)
-
-
-def _print_match(message: Message, cursor: str | None, *, json: bool) -> None:
-    if json:
-        print_json(message, cursor=cursor)
-    else:
-        print_line(message, f"{message.session}  ")
-    sys.stdout.flush()
 
 
 def _print_gap(error: HistoryTrimmed) -> None:

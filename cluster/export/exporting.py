@@ -78,6 +78,7 @@ from trilogue.cluster.export.manifest import (
     deleted_among,
     is_ours,
     messages_in,
+    read_positions_among,
     rows_of,
     without_deleted,
 )
@@ -233,6 +234,7 @@ class _ExportRun:
         self._progress = progress
         self.messages = 0
         self.sessions = 0
+        self.read_positions = {"rows": 0, "members": 0}  # Their share of `messages` and `sessions`.
         self.files = 0
         self.body_bytes = 0
         self.edited = 0
@@ -249,6 +251,7 @@ class _ExportRun:
             "cluster": self.manifest.cluster,
             "messages": self.messages,
             "sessions": self.sessions,
+            "read_positions": self.read_positions,
             "files": self.files,
             "body_bytes": self.body_bytes,
             "files_in_all": len(self.manifest.files),
@@ -325,9 +328,7 @@ class _ExportRun:
         self.messages += file.rows
         self.files += 1
         self.body_bytes += file.body_bytes
-        self._progress(
-            f"partition {file.partition}: {counted(self.messages, 'message')} in {counted(self.files, 'file')} so far"
-        )
+        self._progress(f"partition {file.partition}: {counted(self.messages, 'row')} in {counted(self.files, 'file')} so far")
 
 
 class _PartitionExport:
@@ -347,6 +348,7 @@ class _PartitionExport:
         self._log = checks.layout.logs[partition]
         self._stores = parts.tables.stores_of(self._log)
         self._sessions = 0  # how many have new messages
+        self._members = 0  # how many of those hold a member's read positions
         self._numbers = count()  # for the names of new files
 
     async def run(self, selector: Selector, on_share: Callable[[float], None]) -> None:
@@ -362,6 +364,7 @@ class _PartitionExport:
                     raise
             await asyncio.sleep(reconnect_after_s(attempt, random.random()))
         self._work.sessions += self._sessions
+        self._work.read_positions["members"] += self._members
         on_share(1.0)
 
     async def _attempt(self, selector: Selector, on_share: Callable[[float], None]) -> None:
@@ -372,6 +375,7 @@ class _PartitionExport:
             await self._edit(upto)
         new = await selector.new_ranges(self._checks.layout, self._log, Exported([await asyncio.to_thread(self._all_ranges)]))
         self._sessions = max(self._sessions, new.num_rows)
+        self._members = max(self._members, read_positions_among(new).num_rows)
         spans = each(SeqRange(session, first_seq - 1, last_seq) for session, first_seq, last_seq in rows_of(new))
         total = messages_in(new)
         written = 0
@@ -427,6 +431,7 @@ class _PartitionExport:
     async def _publish(self, file: FileWriter, upto: int) -> None:
         mark = await self._next_mark()
         await self._work.publish(replace(await file.close(), upto=upto), mark)
+        self._work.read_positions["rows"] += messages_in(read_positions_among(file.ranges.table))
 
     def _forget_unmarked_frames(self) -> None:
         """Without a mark, a file's `upto` may be a frame that a restore has taken back. So all edits are fetched again."""

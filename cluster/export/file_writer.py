@@ -29,7 +29,7 @@ class FileWriter:
         self._limits = limits
         self._stack = contextlib.ExitStack()
         self._parquet: Any = None
-        self._ranges = Ranges()
+        self.ranges = Ranges()
         self._first_session = self._last_session = ""
         self._columns = RowCollector()
         self._part: list[RowChunk] = []
@@ -40,7 +40,7 @@ class FileWriter:
     def take(self, runs: list[Run]) -> None:
         self._first_session = self._first_session or runs[0].session
         self._last_session = runs[-1].session
-        self._ranges.take(runs)
+        self.ranges.take(runs)
         for run in runs:
             self._columns.take(run)
         rows, cut = self._columns.count, self._columns.cut()
@@ -59,7 +59,7 @@ class FileWriter:
         return (
             self.rows >= self._limits.export_file_rows_max
             or self.body_bytes >= self._limits.export_file_bytes
-            or self._ranges.count >= self._limits.export_file_ranges_max
+            or self.ranges.count >= self._limits.export_file_ranges_max
         )
 
     async def write_part(self) -> None:
@@ -96,14 +96,14 @@ class FileWriter:
     def _close(self) -> DataFile:
         self._parquet.close()
         self._stack.close()
-        write_ranges(self._target, self._ranges_path, self._ranges.table)
+        write_ranges(self._target, self._ranges_path, self.ranges.table)
         return DataFile(
             self._path,
             self._ranges_path,
             self._partition,
             self.rows,
             self.body_bytes,
-            self._ranges.sessions,
+            self.ranges.sessions,
             self._first_session,
             self._last_session,
         )

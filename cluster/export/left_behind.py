@@ -36,7 +36,6 @@ KINDS: Final = {
     "retention_rules": "retention rules and limits",
 }
 """The keys are part of the reports."""
-UNCOUNTED: Final = "settings, tokens, cursors, idempotency keys, and the numbers of senders"
 _OF_ONE_SESSION: Final = prefixes_in(Reach.SESSION)
 
 
@@ -64,8 +63,5 @@ async def count_internal(parts: ClientParts, layout: Layout, covers: Callable[[s
 
 
 def left_behind_lines(counts: Mapping[str, int], verb: str) -> list[str]:
-    """Describe the counts, and what cannot be counted. A kind from a later release is shown by its key."""
-    return [
-        *(f"  not {verb}: {KINDS.get(kind, kind)} ({count:,})" for kind, count in counts.items()),
-        f"  never {verb}: {UNCOUNTED}",
-    ]
+    """Describe the counts. A kind from a later release is shown by its key."""
+    return [f"  not {verb}: {KINDS.get(kind, kind)} ({count:,})" for kind, count in counts.items()]

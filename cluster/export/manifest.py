@@ -34,7 +34,7 @@ from trilogue.actors.protocol.errors import NewerFormat, UsageError, WrongCluste
 from trilogue.actors.protocol.format.marks import Mark
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.globs import matches
-from trilogue.actors.protocol.ids import HIDDEN, partition_of
+from trilogue.actors.protocol.ids import HIDDEN, POSITIONS, partition_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.cluster.external_files.file_trees import UNFINISHED
 
@@ -426,6 +426,10 @@ def deletions_in(ranges: pa.Table) -> dict[str, int]:
 def messages_in(ranges: pa.Table) -> int:
     counts = pc.add(pc.subtract(ranges["last_seq"], ranges["first_seq"]), 1)
     return int(pc.sum(counts).as_py() or 0)
+
+
+def read_positions_among(ranges: pa.Table) -> pa.Table:
+    return ranges.filter(pc.starts_with(ranges["session"], POSITIONS))
 
 
 def rows_of(table: pa.Table) -> Iterator[Any]:

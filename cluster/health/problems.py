@@ -72,7 +72,7 @@ def is_all_served(problems: Sequence[HealthProblem]) -> bool:
 def _of_register(found: SystemStatus, named: Sequence[object]) -> Iterator[HealthProblem]:
     register = found["register"]
     if (register["may_lose"] or 0) < 0:
-        sentence = f"the metadata quorum is {_voters_in_words(register)}"
+        sentence = f"the metadata quorum is {voters_in_words(register)}"
         yield kinds.NO_MAJORITY.problem(sentence, _unavailable_in_words(register, found["missing"], named))
 
 
@@ -269,18 +269,8 @@ def _earlier_releases(actors: Mapping[str, AnyActorStatus]) -> Iterator[HealthPr
         yield kinds.WORKERS_OUTDATED.problem(sentence + unkept, subject=group)
 
 
-def register_in_words(register: RegisterStatus, missing: Sequence[str] = (), named: Sequence[object] = ()) -> str | None:
-    """Describe the metadata quorum: its voters, the missing ones, and what to do if it has lost its majority.
-
-    `named` is the `--data` or `--address` option to repeat in the suggested command.
-    """
-    if not register["charter"]:
-        return None
-    text = _voters_in_words(register)
-    return f"{text}: {_unavailable_in_words(register, missing, named)}" if (register["may_lose"] or 0) < 0 else text
-
-
-def _voters_in_words(register: RegisterStatus) -> str:
+def voters_in_words(register: RegisterStatus) -> str:
+    """Describe the metadata quorum: its voters, and the missing ones."""
     gone, voting = register["gone"], register["answering"]
     absent = [f"{name} ({gone[name]})" if name in gone else name for name in register["stores"] if name not in voting]
     return f"formed by {', '.join(register['stores'])}" + (f"; missing: {', '.join(absent)}" if absent else "")

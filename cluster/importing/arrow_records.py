@@ -20,7 +20,7 @@ from trilogue.cluster.importing.arrow_values import ValueReader, as_column
 from trilogue.cluster.importing.findings import Unreadable
 from trilogue.cluster.importing.ipc_copy import CONTINUATION, FILE_MAGIC, copy_ipc
 from trilogue.cluster.importing.reading import Reading, Records
-from trilogue.cluster.importing.times import NO_ZONE, Microseconds
+from trilogue.cluster.importing.times import Microseconds
 
 BATCH_ROWS: Final = 16
 """No metadata give the decoded size of the next rows, so a batch must be small even if each row has the largest body."""
@@ -96,12 +96,11 @@ def _reader(field: pa.Field, uses: list[str], reading: Reading) -> Callable[[pa.
     unit_ns, has_zone = _NANOSECONDS[kind.unit], kind.tz is not None
 
     def read_time(scalar: pa.Scalar) -> Microseconds | None:
-        if not has_zone:
-            reading.findings.note(NO_ZONE, 1)
         decoded = scalar.value if is_encoded and scalar.is_valid else scalar
         if not decoded.is_valid:
             return None
         time_us = Microseconds(decoded.value * unit_ns // 1000)
+        time_us.has_zone = has_zone
         if any(are_kept):
             time_us.exact = read(scalar)
         return time_us

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError, counted
 from trilogue.actors.protocol.format.headers import unpack_headers
+from trilogue.actors.protocol.ids import POSITIONS
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.client.client import Client, parts_of
 from trilogue.cluster.export.manifest import ExportManifest
@@ -98,6 +99,7 @@ def import_messages(
     time_format: str | None = None,
     revive: Iterable[str] = (),
     dry_run: bool = False,
+    time_zone: str | None = None,
 ) -> ImportReport:
     """Import an export, or JSON, Parquet or CSV files with the columns session, sender and body. The call blocks.
 
@@ -125,12 +127,13 @@ def import_messages(
         time_format: The `strptime` format of the times, if their spelling has several meanings.
         revive: Shell patterns for the deleted sessions whose rows are stored even if the session had them before.
         dry_run: Check everything and fill the report's `preview`, but store nothing.
+        time_zone: The zone of the times that have none, such as "Europe/Paris" or "+01:00". The default is UTC.
 
     Raises `InvalidImport` for bad rows, and `ImportConflict` for sessions that already have different messages. It can also
     raise `Forbidden`, `UsageError` or `OSError`. After `Unavailable`, repeat the call to import the rest.
     """
     options = ImportOptions(
-        os.fspath(source), columns or {}, defaults or {}, exclude, revive, encoding, dialect, time_format, dry_run
+        os.fspath(source), columns or {}, defaults or {}, exclude, revive, encoding, dialect, time_format, dry_run, time_zone
     )
     meter = Meter(progress)
     return ImportJob(options, limits, meter).run(partial(Client, address=address, token=token, tls=tls, limits=limits))
@@ -149,6 +152,7 @@ class ImportOptions:
     dialect: str | None
     time_format: str | None
     dry_run: bool
+    time_zone: str | None
 
 
 class ImportJob:
@@ -160,7 +164,7 @@ class ImportJob:
         self._revived = _patterns("revive", options.revive)
         self._findings = findings = InputFindings("standard input" if options.source == "-" else shown_url(options.source))
         self._columns = Columns(options.columns, options.defaults, findings)
-        times = TimeReader(options.time_format, findings)
+        times = TimeReader(options.time_format, options.time_zone, findings)
         self._parser = RowParser(self._columns, times, _patterns("exclude", options.exclude), limits.body_bytes_max, findings)
         self._source = InputSource(options.source, options.encoding, options.dialect, self._columns, findings)
         self._rows_read = 0
@@ -230,6 +234,8 @@ class ImportJob:
             if self._rows_read == UNSEEN_COLUMN_ROWS and (unseen := self._columns.unseen()):
                 self._meter.warn([f"in the first {UNSEEN_COLUMN_ROWS:,} rows, {unseen}"])
             if row is not None:
+                if row.session.startswith(POSITIONS):
+                    self._findings.note("the counts of messages and sessions include members' read positions", 1)
                 yield number, row
 
     def _describe(self, staging: Staging, descriptions: Descriptions, *, takes_origins: bool) -> None:

@@ -7,13 +7,12 @@ import time
 from collections.abc import Callable
 from typing import Final
 
-from trilogue.cluster.terminal import Bars, Progress
+from trilogue.cluster.terminal import BAR_STEPS, Bars, Progress
 
 logger = logging.getLogger(__name__)
 
 LINE_INTERVAL_S: Final = 1.0
 BAR_INTERVAL_S: Final = 0.1
-BAR_STEPS: Final = 1000
 
 
 class Meter:
@@ -26,6 +25,7 @@ class Meter:
         self._describe: Callable[[], str] = str
         self._fraction: Callable[[], float] = float
         self._due_s = 0.0
+        self.warnings: list[str] = []  # Those that were shown.
 
     def begin(self, step: str, describe: Callable[[], str], fraction: Callable[[], float]) -> None:
         """End the current step, and begin the next. `fraction` returns how much of it is done, from 0 to 1."""
@@ -43,12 +43,13 @@ class Meter:
             return
         self._due_s = now_s + (LINE_INTERVAL_S if self._bars is None else BAR_INTERVAL_S)
         if self._bars is not None:
-            self._bars.advance(self._step, int(BAR_STEPS * self._fraction()), BAR_STEPS)
+            self._bars.advance(self._step, int(BAR_STEPS * self._fraction()), BAR_STEPS, self._describe())
         elif self._progress is not None:
             self._progress(f"{self._step}: {self._describe()}")
 
     def warn(self, warnings: list[str]) -> None:
         """Show warnings at once."""
+        self.warnings += warnings
         for warning in warnings:
             if self._progress is None:
                 logger.warning("%s", warning)

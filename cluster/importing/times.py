@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
-from datetime import UTC, date, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta, tzinfo
 from decimal import Decimal
 from time import time_ns
 from typing import Final
@@ -16,7 +16,8 @@ from trilogue.cluster.importing.findings import InputFindings, short
 from trilogue.cluster.importing.json_text import NanosecondTime
 
 EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-NO_ZONE: Final = "times without a time zone were read as UTC"
+NO_ZONE: Final = "times without a time zone were read as UTC; --time-zone names another zone"
+AT_CLOCK_CHANGE: Final = "times occur twice or never, because the clocks change then; they were read as before the change"
 NUMBER: Final = re.compile(r"[0-9]{1,20}(\.[0-9]{1,18})?([eE]\+?[0-9]{1,2})?")
 TEXT_CHARACTERS_MAX: Final = 200
 PLAUSIBLE_FROM_US: Final = 631_152_000_000_000  # 1990
@@ -38,6 +39,7 @@ class Microseconds(int):
 
     exact: object = None
     """The column's own value, if that column is also kept (``kept``)."""
+    has_zone = True
 
 
 class Rounded(float):
@@ -45,9 +47,12 @@ class Rounded(float):
 
 
 class TimeReader:
-    """Reads the times of one input. `time_format` is the `strptime` format of all times that are text or numbers."""
+    """Reads the times of one input. `time_format` is the `strptime` format of all times that are text or numbers.
 
-    def __init__(self, time_format: str | None, findings: InputFindings) -> None:
+    `time_zone` names the zone of the times that have none.
+    """
+
+    def __init__(self, time_format: str | None, time_zone: str | None, findings: InputFindings) -> None:
         if time_format is not None:
             try:
                 is_valid = datetime.strptime(EPOCH.strftime(time_format), time_format).year == EPOCH.year
@@ -56,6 +61,7 @@ class TimeReader:
             if not is_valid:
                 raise UsageError(f"{time_format!r} is not a strptime format with a year: write one such as '%d/%m/%Y %H:%M'")
         self._format = time_format
+        self._zone = None if time_zone is None else _zone_named(time_zone)
         self._findings = findings
         self._plausible_until_us = time_ns() // 1000 + PLAUSIBLE_AHEAD_US
 
@@ -87,7 +93,7 @@ class TimeReader:
 
     def _read(self, value: object, *, is_us: bool) -> int:
         if isinstance(value, Microseconds):
-            return int(value)
+            return int(value) if value.has_zone else self._of(EPOCH.replace(tzinfo=None) + timedelta(microseconds=value))
         if isinstance(value, Rounded):
             raise UnclearTime("it is a float that has lost digits, so write the column as text or as integers")
         if isinstance(value, NanosecondTime):
@@ -125,5 +131,17 @@ class TimeReader:
 
     def _of(self, time: datetime) -> int:
         if time.tzinfo is None:
-            self._findings.note(NO_ZONE, 1)
-        return (time.replace(tzinfo=time.tzinfo or UTC) - EPOCH) // timedelta(microseconds=1)
+            time = time.replace(tzinfo=self._zone or UTC)
+            if self._zone is None:
+                self._findings.note(NO_ZONE, 1)
+            elif time.utcoffset() != time.replace(fold=1).utcoffset():
+                self._findings.warn(AT_CLOCK_CHANGE, 1)
+        return (time - EPOCH) // timedelta(microseconds=1)
+
+
+def _zone_named(name: str) -> tzinfo:
+    with suppress(ValueError):
+        time = read_datetime(f"1970-01-01 00:00 {name}")
+        if time.tzinfo is not None:
+            return time.tzinfo
+    raise UsageError(f"{name!r} is not a time zone, or has several meanings: write one such as Europe/Paris or +01:00")

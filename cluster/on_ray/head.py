@@ -215,9 +215,8 @@ def start_private() -> RayRun:
     check_ray_version()
     let_ray_outlive_threads()
     temp_dir = short_temp_dir()
-    needs_token = enable_token()
-    if not _has_place_for_token():
-        os.environ.setdefault("RAY_AUTH_TOKEN", secrets.token_hex(32))
+    if needs_token := enable_token():
+        _provide_token()
     options: dict[str, Any] = {
         **DRIVER_OPTIONS,
         "address": "local",
@@ -253,14 +252,22 @@ def start_private_until_exit() -> None:
     atexit.register(end)
 
 
-def _has_place_for_token() -> bool:
-    """Return whether Ray will have a token: either one exists, or Ray can create one in its default location."""
-    if os.environ.get("RAY_AUTH_TOKEN_PATH"):
-        return True
-    home = Path(os.environ.get("HOME") or "nowhere")
-    token = home / ".ray" / "auth_token"
-    nearest = next((path for path in (token, token.parent, home) if path.exists()), None)
-    return home.is_absolute() and nearest is not None and os.access(nearest, os.R_OK if nearest == token else os.W_OK)
+def _provide_token() -> None:
+    """Make sure that Ray finds a token: in its default file, or in the environment if the user has no usable home.
+
+    Ray would create that file itself, but would print a raw log line about it.
+    """
+    if os.environ.get("RAY_AUTH_TOKEN") or os.environ.get("RAY_AUTH_TOKEN_PATH"):
+        return
+    path = Path(os.environ.get("HOME") or "nowhere") / ".ray" / "auth_token"
+    with contextlib.suppress(OSError):
+        if path.is_absolute() and not path.exists():
+            path.parent.mkdir(mode=0o700, exist_ok=True)
+            with tempfile.NamedTemporaryFile("wb", buffering=0, dir=path.parent) as file:  # Only its owner can read it.
+                file.write(secrets.token_hex(32).encode())
+                os.link(file.name, path)  # This fails if another program has just created the file.
+    if not (path.is_absolute() and os.access(path, os.R_OK)):
+        os.environ["RAY_AUTH_TOKEN"] = secrets.token_hex(32)
 
 
 # ---------------------------------------------------------------------- joining

@@ -127,7 +127,7 @@ def test_a_second_export_adds_only_the_new_messages(running: Shell, tmp_path: Pa
     running("export", "--to", place, "--session", "exported")
     running("send", "exported", "second", "--sender", "bob")
     assert "1 message of 1 session in 1 new file" in running("export", "--to", place, "--session", "exported").stdout
-    assert "nothing new: the export has 2 messages" in running("export", "--to", place, "--session", "exported").stdout
+    assert "nothing new: the export has 2 rows" in running("export", "--to", place, "--session", "exported").stdout
     rows = duckdb.sql(f"select seq, sender, body from read_parquet('{place}/**/*.parquet') order by seq").fetchall()
     assert rows == [(1, "alice", b"first"), (2, "bob", b"second")]
     report = json.loads(running("verify", "--export", place, "--json").stdout)
@@ -200,7 +200,7 @@ def test_tail_follow_of_a_fully_trimmed_session_prints_new_messages(running: She
 
 
 def test_status_and_verify_print_text_and_json(running: Shell) -> None:
-    shown = running("status").stdout
+    shown = running("status", "--details").stdout
     assert "a crashed process loses nothing; a lost disk or machine can lose messages" in shown
     assert str(running.data / "store-2") in shown
     status = json.loads(running("status", "--json").stdout)

@@ -1,8 +1,9 @@
-"""The guide's SQLite index equals the log after random changes, kills of its program, a failover and added partitions."""
+"""The guide's SQLite index equals the log after random changes, kills of its program, a failover, growth and a restore."""
 
 from __future__ import annotations
 
 import contextlib
+import os
 import random
 import signal
 import sqlite3
@@ -10,13 +11,17 @@ import subprocess
 import sys
 from collections import defaultdict
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
 from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
 from manual import block_with
+from trilogue.cli import main as cli
 from trilogue.client import SyncClient
+from trilogue.cluster import launch
+from trilogue.cluster.running.locate import locate
 
 pytestmark = [pytest.mark.long, pytest.mark.guarantee("G17")]
 ROOMS = [f"chat-{k}" for k in range(50)]
@@ -105,3 +110,24 @@ def test_the_index_equals_the_log() -> None:
             stored = [message for room in ROOMS for message in client.history(room, last=1000) if message.edit != "erased"]
         assert len(stored) > 100
         assert rows_of_index(system) == {(message.session, message.seq, message.body.decode()) for message in stored}
+
+
+def test_the_index_is_built_again_after_a_move_and_after_a_restore(tmp_path, monkeypatch) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+
+    def index(data: str, sent: list[str], expected: list[str], backs_up: bool = False) -> None:
+        with launch(in_process=True, data=tmp_path / data, listen="127.0.0.1:0"), SyncClient("ann") as client:
+            found = {"TRILOGUE_ADDRESS": locate(None, tmp_path / data).addresses[0], "TRILOGUE_TOKEN_FILE": f"{data}/token"}
+            place = SimpleNamespace(root=tmp_path, environment=os.environ | found)
+            for text in sent:
+                client.send("chat-1", text.encode())
+                if backs_up and text == sent[0]:
+                    assert cli.run(["backup", "--to", str(tmp_path / "backup"), "--data", str(tmp_path / data)]) == 0
+            rows = {("chat-1", seq, text) for seq, text in enumerate(expected, 1)}
+            with indexing(place):
+                eventually(lambda: rows_of_index(place) == rows, 60, "the index equals the log")
+
+    index("old", ["a", "b", "c"], ["a", "b", "c"])
+    index("new", ["d", "e"], ["d", "e"], backs_up=True)
+    assert cli.run(["restore", str(tmp_path / "backup"), "--data", str(tmp_path / "restored")]) == 0
+    index("restored", [], ["d"])

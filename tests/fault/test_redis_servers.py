@@ -210,7 +210,7 @@ def test_verify_reads_the_stores_on_redis_whether_or_not_the_system_runs(campaig
     system = servers_of(campaign)
     campaign.stop()
     campaign.checked_history()
-    shown = system.run("status")
+    shown = system.run("status", "--details")
     assert all(f"redis://{server.address}/0" in shown.stdout for server in system.servers.values()), shown.stdout
     report = system.verify()
     assert set(system.servers) <= set(report["stores"])

@@ -244,9 +244,9 @@ _DEPENDS_ON_STATE = re.compile(
     r"\.actors\.[^.]+\.(refusals|counts\.refusals|took_ms|workers|worker_versions|vacant_slots|record|losses|troubles|gave_up"
     r"|register\.gone)[.\[]"
     r"|\.actors\.[^.]+\.(damage|scrubber\.bad|index\.indexed_upto)[.\[]|\.register\.gone\."
-    r"|\.problems\[|\.balance|\.last_backup\.|\.actors\.[^.]+\.(balance\.|last_backup\.|move\[)"
+    r"|\.left_behind\.|\.problems\[|\.balance|\.last_backup\.|\.actors\.[^.]+\.(balance\.|last_backup\.|move\[)"
 )
-"""Parts of `status` whose keys depend on what has happened; `record` is a stored format, which the golden files guard."""
+"""Parts of reports whose keys depend on what has happened; `record` is a stored format, which the golden files guard."""
 
 
 def check_json(command: str, report: Any) -> None:

@@ -236,6 +236,13 @@ def test_json_has_the_common_keys_followed_by_command_specific_keys(tmp_path: Pa
     assert set(written["rows"][0]) == {*KEYS, "partitions", "nodes"} - {"rows"}
 
 
+def test_the_headline_says_what_the_floor_is_and_only_a_commit_is_called_one() -> None:
+    for commit_name, footer in ("v0", "commit v0"), ("trilogue 0.7.0", "trilogue 0.7.0"):
+        measured = result(commit=commit_name)
+        first, *_, last = shown(BenchOutcome(result=measured, summary=measured.rate_summary)).splitlines()
+        assert (first, last) == ("100,000 messages/s, 0.25 × the floor (bare sockets and synced files)", footer)
+
+
 def test_report_shows_the_anomaly_counts_in_its_first_line() -> None:
     """CPU time that was not measured is shown as "not known"."""
     text = shown(

@@ -2,6 +2,7 @@
 
 import re
 from importlib.metadata import entry_points
+from types import SimpleNamespace
 from typing import Annotated
 
 import typer
@@ -55,3 +56,23 @@ def test_the_help_lists_a_command_of_another_package(capsys):
         app.command(name)(lambda: None)
     app(["--help"], standalone_mode=False)
     assert f"{OTHERS}:\n  extra" in capsys.readouterr().out
+
+
+def test_no_description_is_cut_off_at_any_depth(capsys, monkeypatch):
+    tea, kinds = typer.Typer(help="Brew " + "very " * 30 + "strong tea."), typer.Typer(help="Choose " + "the " * 30 + "kind.")
+    kinds.command("green", help="Brew it " + "very " * 30 + "gently, e.g. for guests. This is not listed.")(lambda: None)
+    tea.add_typer(kinds, name="kinds")
+    points = [*entry_points(group=cli.PLUGINS), SimpleNamespace(name="tea", load=lambda: tea)]
+    monkeypatch.setattr("importlib.metadata.entry_points", lambda group: points)
+    monkeypatch.setenv("COLUMNS", "80")
+    paths, shown = [()], {}
+    for path in paths:
+        assert cli.run([*path, "--help"]) == 0
+        text = capsys.readouterr().out
+        shown[path] = " ".join(text.split())
+        for section in re.findall(r"^(?!Options|Arguments)[A-Z][a-zA-Z, ]+:\n((?:  .*\n)+)", text, re.MULTILINE):
+            for name, description in re.findall(r"^  ([a-z-]+) +(.*\n(?:   .*\n)*)", section, re.MULTILINE):
+                assert re.search(r"[^.]\.\n$", description), (path, name)
+                paths.append((*path, name))
+    assert {("bench", "floor"), ("handlers", "retry"), ("tokens", "new"), ("tea", "kinds", "green"), ("down",)} <= {*shown}
+    assert shown["tea", "kinds"].endswith("gently, e.g. for guests.")

@@ -110,7 +110,7 @@ def test_progress_on_a_terminal_shows_a_files_name_as_text(capsys, monkeypatch):
     monkeypatch.setenv("FORCE_COLOR", "1")
     monkeypatch.setenv("TERM", "xterm")
     monkeypatch.setenv("COLUMNS", "200")
-    with output.progress_bars() as bars:
+    with output.long_work("copying", "") as bars:
         bars.advance(TEXT, 1, 2)
     with output.step_progress() as progress:
         progress(TEXT)

@@ -75,7 +75,8 @@ def test_export_keeps_its_seqs_in_a_system_with_more_partitions(tmp_path) -> Non
         export_to(old, tmp_path / "old")
     with TestSystem(partitions=5) as new:
         report, client = import_messages(tmp_path / "old"), new.client
-        assert (report.stored, report.sessions, report.notes) == (39, 10, ())
+        assert (report.stored, report.sessions) == (39, 10)
+        assert report.notes == ("the counts of messages and sessions include members' read positions (1 row)",)
         assert rows_in(export_to(new, tmp_path / "new")) == rows_in(tmp_path / "old")
         with pytest.raises(HistoryTrimmed) as trimmed:
             client.history("room-0")
@@ -191,7 +192,7 @@ def test_restricted_token_is_refused(system, tmp_path) -> None:
         import_messages(written(tmp_path / "rows", ("room", "a")), address=system.address, token=token)
 
 
-def test_command_shows_progress_and_prints_the_report(system, tmp_path, capsys, monkeypatch) -> None:
+def test_command_prints_the_report(system, tmp_path, capsys, monkeypatch) -> None:
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     (tmp_path / "token").write_text(system.token)
     monkeypatch.setenv("TRILOGUE_TOKEN_FILE", str(tmp_path / "token"))
@@ -203,7 +204,7 @@ def test_command_shows_progress_and_prints_the_report(system, tmp_path, capsys, 
     output = capsys.readouterr()
     assert "1 message of 1 session: 1 stored, 0 already present" in output.out
     assert "note: the column '[red]' is not imported" in output.out
-    assert "storing: 0 of 1 message" in output.err
+    assert "storing" not in output.err
     assert cli.run([*command, "--column", "body=message", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["already_present"] == 1
 

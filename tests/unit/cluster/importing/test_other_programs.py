@@ -23,7 +23,7 @@ import pyarrow.orc
 import pyarrow.parquet as pq
 import pytest
 
-from trilogue.client import InvalidImport, TrilogueError
+from trilogue.client import InvalidImport, TrilogueError, UsageError
 from trilogue.cluster import import_messages
 from trilogue.testing import TestSystem
 
@@ -185,6 +185,37 @@ def test_an_unclear_time_is_refused(importing, spelling, cause) -> None:
 def test_a_time_format_decides_an_unclear_time(importing) -> None:
     found = importing.run(lines({"sent_at": 2401310930}), time_format="%y%m%d%H%M")
     assert [one.sent_at_us for one in found] == [TIME_US]
+
+
+@pytest.mark.parametrize(
+    ("time", "zone", "later_hours"),
+    [
+        ("2024-01-31 10:30", "Europe/Paris", 0),
+        ("2024-07-31 11:30", "Europe/Paris", 182 * 24),
+        ("202401310630", "-03:00", 0),
+        ("2024-01-31T09:30Z", "Asia/Tokyo", 0),
+        (TIME_US // 1000, "Asia/Tokyo", 0),
+    ],
+)
+def test_a_time_zone_applies_only_to_times_without_one(importing, time, zone, later_hours) -> None:
+    [found] = importing.run(lines({"sent_at": time}), time_zone=zone)
+    assert found.sent_at_us == TIME_US + later_hours * 3_600_000_000
+    assert not any("zone" in note for note in importing.report.notes)
+
+
+@pytest.mark.parametrize(("zone", "earlier_us"), [(None, 3_600_000_000), ("UTC", 0)])
+def test_a_time_zone_applies_to_a_typed_column_without_one(importing, zone, earlier_us) -> None:
+    times = pa.array([TIME_US], pa.timestamp("us", zone))
+    pq.write_table(pa.table({"session": [importing.session], "sender": ["a"], "body": ["x"], "sent_at": times}), importing.path)
+    assert [one.sent_at_us for one in importing.run(time_zone="Europe/Paris")] == [TIME_US - earlier_us]
+
+
+def test_an_unclear_zone_is_refused_and_a_repeated_hour_gets_a_warning(importing) -> None:
+    for zone in "IST", "", "Europe/Atlantis":
+        with pytest.raises(UsageError, match="is not a time zone"):
+            importing.run(lines({}), time_zone=zone)
+    importing.run(lines({"sent_at": "2024-10-27 02:30"}), time_zone="Europe/Paris")
+    assert "the clocks change" in importing.warnings
 
 
 def test_an_unlikely_unix_time_gets_a_warning(importing) -> None:

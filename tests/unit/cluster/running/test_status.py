@@ -17,7 +17,7 @@ from trilogue.cluster.health.problems import (
     low_priority,
     margins_in_words,
     missing_actors,
-    register_in_words,
+    system_problems,
 )
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.running.status import gather, healthy, is_change_complete, margins, register_of
@@ -221,7 +221,9 @@ def test_a_lost_ray_head_is_reported_before_ray_stops_the_actors() -> None:
 
 
 def test_a_lost_metadata_quorum_is_reported_with_the_exact_rescue_command() -> None:
-    printed = register_in_words(register(1) | {"gone": {}}, ["session-1", "store-4"], ("--data", "/my data"))
-    assert printed is not None
+    found = {"register": register(1) | {"gone": {}}, "missing": ["session-1", "store-4"], "actors": {}}
+    printed = next(system_problems(found, ("--data", "/my data"))).text
+    assert "UNAVAILABLE until a majority" in printed
     assert printed.endswith("`trilogue rescue --data '/my data' --lost store-2 --lost store-3 --lost store-4`")
-    assert "UNAVAILABLE" not in str(register_in_words(register(2) | {"gone": {}}))
+    found |= {"register": register(2) | {"gone": {}}, "partitions": [partition(state="closed") | {"partition": 0}]}
+    assert "quorum" not in next(system_problems(found)).text

@@ -104,10 +104,9 @@ class PartitionAccess:
 
     async def runs(self, *spans: SeqRange) -> AsyncGenerator[Run, None]:
         """Yield the runs of `pages` one at a time."""
-        async with aclosing(self.pages(*spans)) as pages:
-            async for page in pages:
-                for run in page:
-                    yield run
+        async for page in self.pages(*spans):  # It holds nothing between its pages, so it needs no closing.
+            for run in page:
+                yield run
 
     async def newest(self, sessions: Sequence[str]) -> list[tuple[int, bytes | None]]:
         """Return (last seq, body of that message) for each session. The body is None if the message does not exist."""

@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.timing.backoff import reconnect_after_s
+from trilogue.actors.runtime.tasks import cancel_and_wait
 
 Answer = TypeVar("Answer")
 Ask = Callable[[], Coroutine[Any, Any, Answer]]
@@ -107,7 +108,5 @@ async def responses_within(
         if first_s and not answers:
             await collect(first_s, 1)
     finally:
-        for task in asked:
-            task.cancel()
-        await asyncio.gather(*asked, return_exceptions=True)
+        await cancel_and_wait(asked)
     return answers

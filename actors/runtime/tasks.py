@@ -3,12 +3,42 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
 from typing import Any, TypeVar
 
 from trilogue.actors.protocol.errors import TrilogueError
 
+Item = TypeVar("Item")
 Result = TypeVar("Result")
+
+
+async def for_each(
+    items: Iterable[Item], work: Callable[[Item], Awaitable[object]], at_once_max: int, *, ends_at_error: bool = True
+) -> None:
+    """Await `work` for each item, several at a time, and leave no task running.
+
+    The first error cancels the other work. Without `ends_at_error`, it is raised when the other tasks have finished.
+    """
+    remaining = iter(items)
+
+    async def work_on_some() -> None:
+        for item in remaining:
+            await work(item)
+
+    tasks = [asyncio.create_task(work_on_some()) for _ in range(at_once_max)]
+    try:
+        for error in await asyncio.gather(*tasks, return_exceptions=not ends_at_error):
+            if error is not None:
+                raise error
+    finally:
+        await cancel_and_wait(tasks)
+
+
+async def cancel_and_wait(tasks: Collection[asyncio.Future[Any]]) -> None:
+    """Cancel the tasks, and wait until they have ended. Their errors are dropped."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
 
 
 class Tasks:
@@ -52,10 +82,7 @@ class Tasks:
     async def end(self, error: TrilogueError) -> None:
         """Cancel all tasks and wait for them to finish. Callers waiting in `share` get `error`."""
         self._end = error
-        tasks = [*self._running, *self._shared.values()]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait([*self._running, *self._shared.values()])
 
     def _finished(self, task: asyncio.Task[Any]) -> None:
         self._running.discard(task)

@@ -14,9 +14,11 @@ from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.runtime.tasks import for_each
+from trilogue.bench import limits
 from trilogue.bench.load.callers import TimedShare
 from trilogue.bench.load.checker import Anomalies, Kind
-from trilogue.bench.load.driver import CallerJob, jobs_of, read_each
+from trilogue.bench.load.driver import CallerJob, jobs_of
 from trilogue.bench.load.subprocesses import Parent
 
 
@@ -101,7 +103,7 @@ async def serve(parent: Parent, *, connect: CounterEndpoint, process: int, proce
                 owners[name].check(name, 0, await counters.value(name))
                 parent.done += 1
 
-            await read_each(owners, read)
+            await for_each(owners, read, limits.READ_AT_ONCE_SESSIONS)
     except Exception as error:  # each client library has its own errors
         raise Unavailable(f"a call failed: {type(error).__name__}: {error}") from error
     return verdicts

@@ -23,6 +23,7 @@ import numpy as np
 import numpy.typing as npt
 
 from trilogue.actors.protocol.errors import Overloaded, Unavailable
+from trilogue.actors.runtime.tasks import for_each
 from trilogue.bench import limits
 from trilogue.bench.load.checker import Acks, Anomalies, Ledger, MessageColumns, ReadChecker, rows_of
 from trilogue.bench.load.machine import CpuMeter, add_cpu_s
@@ -139,7 +140,6 @@ class SteadyReport(Report):
 
 
 ReportType = TypeVar("ReportType", bound=Report)
-Session = TypeVar("Session")
 
 
 def disable_gc() -> None:
@@ -410,7 +410,7 @@ async def read_back(
             parent.done += len(page)
         reading.end()
 
-    await read_each(sessions, read)
+    await for_each(sessions, read, limits.READ_AT_ONCE_SESSIONS)
 
 
 async def pages_of(client: Client, session: str) -> AsyncIterator[Sequence[Message]]:
@@ -421,17 +421,6 @@ async def pages_of(client: Client, session: str) -> AsyncIterator[Sequence[Messa
         if page[-1].seq <= after:
             return  # The seqs did not advance, so continuing would loop forever. The checker reports the anomaly.
         after = page[-1].seq
-
-
-async def read_each(sessions: Iterable[Session], read: Callable[[Session], Awaitable[None]]) -> None:
-    """Call `read` for every session, with at most `READ_AT_ONCE_SESSIONS` calls in flight."""
-    remaining = iter(sessions)
-
-    async def read_some() -> None:
-        for session in remaining:
-            await read(session)
-
-    await asyncio.gather(*(read_some() for _ in range(limits.READ_AT_ONCE_SESSIONS)))
 
 
 async def jobs_of(parent: Parent) -> AsyncIterator[CallerJob]:

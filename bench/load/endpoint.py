@@ -15,8 +15,9 @@ from functools import partial
 
 from trilogue.actors.protocol.errors import Overloaded, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.runtime.tasks import for_each
 from trilogue.bench import limits
-from trilogue.bench.load.driver import LoadTarget, pages_of, post_many_when_room, read_each
+from trilogue.bench.load.driver import LoadTarget, pages_of, post_many_when_room
 from trilogue.client import Ack, Client
 
 Outgoing = tuple[str, int, bytes]  # the session, a number that is unique within it, and the body
@@ -116,4 +117,4 @@ class _TrilogueConnection(LogConnection):
                 for message in page:
                     visit(session, message.seq, message.body)
 
-        await read_each(sessions, read_session)
+        await for_each(sessions, read_session, limits.READ_AT_ONCE_SESSIONS)

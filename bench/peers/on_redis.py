@@ -11,9 +11,9 @@ from typing import Any, Final
 import redis
 import redis.asyncio
 
+from trilogue.actors.runtime.tasks import for_each
 from trilogue.bench import limits
 from trilogue.bench.harness.redis_process import HOST, find_server, replicated_servers
-from trilogue.bench.load.driver import read_each
 from trilogue.bench.load.endpoint import Endpoint, LogConnection, Outgoing, Visitor
 from trilogue.bench.output.report import Progress
 from trilogue.bench.peers.peer import Peer, PeerDeployment, is_program, wait_until
@@ -63,7 +63,7 @@ class _RedisConnection(LogConnection):
                 last_id, _ = page[-1]
                 start = b"(" + last_id
 
-        await read_each(sessions, read_session)
+        await for_each(sessions, read_session, limits.READ_AT_ONCE_SESSIONS)
 
 
 @asynccontextmanager

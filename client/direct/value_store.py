@@ -30,6 +30,7 @@ from trilogue.actors.protocol.ids import is_handler_id, partition_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.mutations import ANY, APPEND, DELETE, Mutation, MutationOutcome, MutationResult
 from trilogue.actors.runtime.huge_pages import buffer_of
+from trilogue.actors.runtime.tasks import cancel_and_wait
 from trilogue.client.calls.arriving_arguments import ArrivingArguments
 from trilogue.client.calls.call_messages import Arguments
 from trilogue.client.calls.large_values import LargeValue, ValueRef
@@ -274,6 +275,4 @@ async def _pipelined(requests: Iterable[Coroutine[Any, Any, T]], at_once_max: in
         while running:
             yield await running.popleft()
     finally:
-        for task in running:
-            task.cancel()
-        await asyncio.gather(*running, return_exceptions=True)
+        await cancel_and_wait(running)

@@ -39,6 +39,7 @@ from trilogue.actors.protocol.format.wire_messages import Code, HistoryRange, Me
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.layout import partition_number
 from trilogue.actors.protocol.messages import Edit
+from trilogue.actors.runtime.tasks import cancel_and_wait
 from trilogue.client.connection.links import Links, Read, Result
 from trilogue.client.connection.queries import History
 from trilogue.client.reading.marks import PartitionMarks
@@ -458,9 +459,7 @@ class BulkReader:
                 if taken:
                     yield taken
         finally:
-            for _, response in pending:
-                response.cancel()
-            await asyncio.gather(*(response for _, response in pending), return_exceptions=True)
+            await cancel_and_wait([response for _, response in pending])
 
 
 def _edits_in(items: list[Any]) -> list[Edit]:

@@ -22,6 +22,7 @@ from trilogue.actors.protocol.limits import KIB
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.actors.protocol.sequencing.mutations import MutationOutcome
 from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER, PlacedMessage, Placement
+from trilogue.actors.runtime.tasks import for_each
 from trilogue.client.calls.large_values import PACKED_NAME, LargeValue, ValueRef, ref_of_body
 from trilogue.client.client import Client, parts_of
 from trilogue.cluster.export.sessions import ExportedSession, crc_of_body
@@ -102,24 +103,17 @@ class Loader:
     ) -> None:
         """Call `work` for each session, several at a time, and collect the conflicts that it raises."""
 
-        async def take_sessions() -> None:
-            for session in sessions:
-                try:
-                    await work(session)
-                except Conflict as conflict:
-                    if isinstance(session, StagedSession):
-                        self._staging.set_plan(session.name, SessionPlan(0, is_refused=True))
-                    self._conflict_count += 1
-                    self._conflicts = sorted([*self._conflicts, f"session {session.name!r} {conflict}"])[:PROBLEMS_SHOWN_MAX]
-                on_step()
+        async def take(session: _Session) -> None:
+            try:
+                await work(session)
+            except Conflict as conflict:
+                if isinstance(session, StagedSession):
+                    self._staging.set_plan(session.name, SessionPlan(0, is_refused=True))
+                self._conflict_count += 1
+                self._conflicts = sorted([*self._conflicts, f"session {session.name!r} {conflict}"])[:PROBLEMS_SHOWN_MAX]
+            on_step()
 
-        tasks = [asyncio.create_task(take_sessions()) for _ in range(SESSIONS_AT_ONCE)]
-        try:
-            await asyncio.gather(*tasks)
-        finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+        await for_each(sessions, take, SESSIONS_AT_ONCE)
 
     def _raise_conflicts(self, state: str) -> None:
         if self._conflicts:

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.runtime.tasks import for_each
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.amending import CommitConflict, NumberedCommit, amend_commit
 from trilogue.client.commits.chunked_log import is_manifest, manifest_of, states_of, trimmed_before
@@ -74,27 +75,19 @@ async def rebuild(client: Client, selection: Selection) -> RebuildReport:
                 raise Divided from None
             raise
 
-    async def work(sessions: list[str]) -> None:
-        while sessions:
-            session = sessions.pop()
-            try:
-                has_changed = await with_partition_for(
-                    parts_of(client), selection.group.name, session, partial(rebuild_one, session)
-                )
-                counts[has_changed] += 1
-            except Refusal as refusal:
-                refused[session] = str(refusal)
+    async def work(session: str) -> None:
+        try:
+            has_changed = await with_partition_for(
+                parts_of(client), selection.group.name, session, partial(rebuild_one, session)
+            )
+            counts[has_changed] += 1
+        except Refusal as refusal:
+            refused[session] = str(refusal)
 
     replaced = test_replacements[-1] if test_replacements else {}
     async with opened(selection.group.resources, replaced) as resources, aclosing(pages(client, selection)) as found:
         async for commits in found:
-            sessions = [*commits]
-            tasks = [asyncio.ensure_future(work(sessions)) for _ in range(SESSIONS_AT_ONCE_MAX)]
-            try:
-                await asyncio.gather(*tasks)
-            finally:
-                for task in tasks:
-                    task.cancel()
+            await for_each(reversed([*commits]), work, SESSIONS_AT_ONCE_MAX)
     return RebuildReport(counts[True], counts[False], dict(sorted(refused.items())))
 
 

@@ -14,6 +14,7 @@ from itertools import takewhile
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.format.handler_sessions import values_of
+from trilogue.actors.runtime.tasks import for_each
 from trilogue.client.calls.continuations import Continuation
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.chunked_log import manifest_of
@@ -25,7 +26,7 @@ from trilogue.client.commits.partition_io import Partition, PartitionAccess, wit
 from trilogue.client.commits.value_review import review_for
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.durable.management.failures.failed_calls import OpenFailedCall
-from trilogue.durable.management.failures.resuming import for_each_actor
+from trilogue.durable.management.failures.resuming import ACTORS_AT_ONCE_MAX
 
 _Key = tuple[str, int, int]
 """A failure's session, seq and time."""
@@ -45,7 +46,7 @@ async def discard(client: Client, group: str, failures: Sequence[OpenFailedCall]
 
     await parts.links.layout()
     parts.links.routes.trust.need_all_rights("discard failed calls")
-    await for_each_actor(by_actor, of_actor)
+    await for_each(by_actor, of_actor, ACTORS_AT_ONCE_MAX)
     gone = {_key_of(one.session, one.note) for one in failures} - spared
     await with_all_partitions(parts, group, partial(_trim_lists, gone))
     return [one for one in failures if _key_of(one.session, one.note) in spared]

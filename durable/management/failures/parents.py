@@ -9,12 +9,12 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.layout import Layout
+from trilogue.actors.runtime.tasks import for_each
 from trilogue.client.commits import record_io
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.commits.failures.kept import published_failures, read_work
@@ -53,15 +53,8 @@ class Parents:
 
     async def read(self, failures: Sequence[FailureNote]) -> None:
         """Read the parents of these failures side by side, which is faster than on demand."""
-        remaining = iter({one.continuation.sender for one in failures})
-
-        async def read_some() -> None:
-            for sender in remaining:
-                await self._holders_of(sender)
-
-        for ended in await asyncio.gather(*(read_some() for _ in range(PARENTS_AT_ONCE_MAX)), return_exceptions=True):
-            if ended is not None:
-                raise ended
+        senders = {one.continuation.sender for one in failures}
+        await for_each(senders, self._holders_of, PARENTS_AT_ONCE_MAX, ends_at_error=False)
 
     async def holder_of(self, actor: ActorFailures, failure: FailureNote) -> Holder | None:
         """Apply rule 1."""

@@ -8,16 +8,16 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from functools import partial
 from typing import Final, Literal, NamedTuple, TypedDict
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import NoResult, UsageError, counted
 from trilogue.actors.protocol.format.handler_sessions import class_of
+from trilogue.actors.runtime.tasks import for_each
 from trilogue.client.calls.choices import Choice
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.failures.kept import failures_of
@@ -122,25 +122,9 @@ async def resume_listed(
             if calls[at].status == PARKED:
                 results[at] = await actors[session].retry(calls[at])
 
-    await for_each_actor(by_actor, judge)  # Resuming a parent changes what it says of its children.
-    await for_each_actor(by_actor, resume)
+    await for_each(by_actor, judge, ACTORS_AT_ONCE_MAX)  # Resuming a parent changes what it says of its children.
+    await for_each(by_actor, resume, ACTORS_AT_ONCE_MAX)
     return [results[at] for at in range(len(calls))]
-
-
-async def for_each_actor(sessions: Iterable[str], work: Callable[[str], Awaitable[None]]) -> None:
-    """Run `work` for each session, a few at a time. The first error ends all."""
-    remaining = iter(sessions)
-
-    async def work_on_some() -> None:
-        for session in remaining:
-            await work(session)
-
-    tasks = [asyncio.create_task(work_on_some()) for _ in range(ACTORS_AT_ONCE_MAX)]
-    try:
-        await asyncio.gather(*tasks)
-    finally:
-        for task in tasks:
-            task.cancel()
 
 
 class _Actor:

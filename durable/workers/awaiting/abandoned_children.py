@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Sequence
 from typing import Any, Final
 
 from trilogue.actors.protocol.format.handler_sessions import class_of
+from trilogue.actors.runtime.tasks import for_each
 from trilogue.client.commits.cancelling import cancel_call
 from trilogue.client.parts import ClientParts
 from trilogue.durable.catalogue.entries import catalogue_of, owner_of
@@ -23,14 +23,10 @@ async def abandon_children(parts: ClientParts, journal: CallJournal, call_seqs: 
         if seq:
             by_actor.setdefault(session, []).append(seq)
     entries = (await catalogue_of(parts)).entries if by_actor else {}
-    remaining = iter(by_actor.items())
 
-    async def stop_some() -> None:
-        for session, seqs in remaining:
-            if (entry := entries.get(class_of(session))) is not None:
-                for seq in reversed(seqs):  # The end of one call must not let the next one begin.
-                    await cancel_call(parts, owner_of(entry), session, seq, running=True)
+    async def stop_calls_of(session: str) -> None:
+        if (entry := entries.get(class_of(session))) is not None:
+            for seq in reversed(by_actor[session]):  # The end of one call must not let the next one begin.
+                await cancel_call(parts, owner_of(entry), session, seq, running=True)
 
-    for ended in await asyncio.gather(*(stop_some() for _ in range(ACTORS_AT_ONCE_MAX)), return_exceptions=True):
-        if ended is not None:
-            raise ended
+    await for_each(by_actor, stop_calls_of, ACTORS_AT_ONCE_MAX, ends_at_error=False)

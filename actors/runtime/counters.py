@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import Counter
-from dataclasses import dataclass, field
-from typing import Final
+from dataclasses import dataclass, field, fields
+from typing import Final, cast
 
 from trilogue.actors.status import CountsStatus
 
@@ -44,18 +44,5 @@ class Counts:
 
     def status(self) -> CountsStatus:
         """Return a serializable copy of the counters."""
-        return {
-            "bytes_in": self.bytes_in,
-            "bytes_out": self.bytes_out,
-            "turned_away": self.turned_away,
-            "held_back": self.held_back,
-            "messages_in": self.messages_in,
-            "messages_out": self.messages_out,
-            "frames": self.frames,
-            "retries": self.retries,
-            "lookups": self.lookups,
-            "cold_lookups": self.cold_lookups,
-            "refusals": {**self.refusals},
-            "waits": [*self.waits],
-            "waited_s": self.waited_s,
-        }
+        totals = {one.name: getattr(self, one.name) for one in fields(self)}
+        return cast(CountsStatus, totals | {"refusals": {**self.refusals}, "waits": [*self.waits]})

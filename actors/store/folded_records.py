@@ -52,7 +52,6 @@ class FoldedRecords:
 
     def __init__(self, index: PartitionIndex, disk_index: DiskIndex) -> None:
         self._index = index
-        self._disk_index = disk_index
         newest = disk_index.newest(index.partition)
         self.below = newest.upto if newest is not None and index.partition in disk_index.folds.partitions else 0
         """Only the frames below this one may change or merge (rules 1 and 5)."""

@@ -100,7 +100,7 @@ def whole_call(body: bytes) -> CallMessage | None:
     return unpack_call(b"".join(whole_body(body, body.value).parts) if isinstance(body, DetachedBody) else body)
 
 
-def _body_in(content: Content) -> bytes:
+def body_in(content: Content) -> bytes:
     """Return a message's body without its headers."""
     return content.body if isinstance(content, HeadedBody) else content
 
@@ -137,7 +137,7 @@ class LargeCalls:
 
     def split(self, group: str, session: str, content: Content, is_restricted: bool) -> tuple[Content, Attachment | None]:
         """Return the message that the outbox gets for a call, and its attachment. Raises like `fit`."""
-        body = _body_in(content)
+        body = body_in(content)
         if type(body) is bytes and len(body) <= self._bytes_max:
             return content, None
         body = self.fit(session, body, is_restricted)
@@ -179,7 +179,7 @@ class LargeCalls:
             return True
         if not attachment.is_being_written:
             attachment.is_being_written = True
-            ref = ref_of_body(_body_in(queue.bodies[place - queue.shift - queue.first_n]))
+            ref = ref_of_body(body_in(queue.bodies[place - queue.shift - queue.first_n]))
             assert ref is not None
             self._tasks.spawn(self._write(queue, place, attachment, ref), "trilogue-arguments")
         return False

@@ -19,6 +19,7 @@ from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.actors.protocol.format.headers import Content, HeadedBody
 from trilogue.client.calls.call_messages import Arguments, CallMessage, pack_call, unpack_call
 from trilogue.client.calls.continuations import CONTINUED, continuing, without_continuation
+from trilogue.client.calls.large_calls import body_in
 from trilogue.client.calls.large_values import (
     LARGE_ARGUMENTS,
     LargeValue,
@@ -83,7 +84,7 @@ class CallValues:
     def detached_send(self, send: Send) -> Send:
         """Return the send with a reference to its arguments, or unchanged if it is no call. Raises `MessageTooLarge`."""
         session, content = send
-        call = unpack_call(_body_of(content))
+        call = unpack_call(body_in(content))
         if call is None or not all(type(one) is bytes for one in call.arguments.values()):
             return send
         if (size_bytes := sum(map(len, call.arguments.values()))) < DETACHED_BYTES_MIN:
@@ -143,7 +144,7 @@ class CallValues:
     def take_writes(self, results: Mapping[int, bytes], sends: Sequence[Send]) -> tuple[ValueWrite, ...]:
         """Return what must be written before a commit with these results and sends."""
         refs = [(self._session, ref_of_outcome(outcome), seq) for seq, outcome in results.items()]
-        refs += [(session, ref_of_body(_body_of(content)), 0) for session, content in sends]
+        refs += [(session, ref_of_body(body_in(content)), 0) for session, content in sends]
         return tuple(ValueWrite(actor, self._take(ref), seq) for actor, ref, seq in refs if ref in self._unwritten)
 
     def _take(self, ref: ValueRef) -> LargeValue:
@@ -152,7 +153,3 @@ class CallValues:
             return self._unwritten[ref]
         del self._uses[ref]
         return self._unwritten.pop(ref)
-
-
-def _body_of(content: Content) -> bytes:
-    return content.body if isinstance(content, HeadedBody) else content

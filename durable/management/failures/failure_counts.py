@@ -44,12 +44,9 @@ class _Sample(NamedTuple):
     expires_us: int | None = None
 
 
-async def status_with_failures(client: Client, group: str, *, parked_max: int | None = None) -> GroupStatus:
-    """Return `group_status.status` with the key `failed`. A status without `parked_max` waits longer for it."""
-    timeout_s = PATIENT_COUNT_S_MAX if parked_max is None else COUNT_S_MAX
-    found, failed = await asyncio.gather(
-        group_status.status(client, group, parked_max=parked_max), failure_counts(client, group, timeout_s)
-    )
+async def status_with_failures(client: Client, group: str) -> GroupStatus:
+    """Return `group_status.status` with the key `failed`, for which it waits longer than a health check does."""
+    found, failed = await asyncio.gather(group_status.status(client, group), failure_counts(client, group, PATIENT_COUNT_S_MAX))
     found["failed"] = failed
     return found
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from random import Random
 from typing import Final
 
 from trilogue.actors.journal.identity import encode_identity
@@ -14,7 +13,6 @@ from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.status import MediumStatus
 
 SEGMENT_BYTES: Final = 1024 * 1024
-SECTOR_BYTES: Final = 512
 
 
 class MemoryDisk:
@@ -28,16 +26,6 @@ class MemoryDisk:
         """Free space in bytes, or None for unlimited."""
         self.stops_in_write: Callable[[bytes], bytes] | None = None
         """If set, the next append crashes the machine. The function maps the written bytes to those that reach the disk."""
-
-
-def torn(random: Random) -> Callable[[bytes], bytes]:
-    """Return a `stops_in_write` function that persists a random subset of the sectors and zeroes the rest."""
-
-    def tear(data: bytes) -> bytes:
-        sectors = (data[at : at + SECTOR_BYTES] for at in range(0, len(data), SECTOR_BYTES))
-        return b"".join(sector if random.random() < 0.5 else bytes(len(sector)) for sector in sectors)
-
-    return tear
 
 
 class MemoryMedium:

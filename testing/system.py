@@ -11,7 +11,7 @@ import threading
 import traceback
 import warnings
 from collections.abc import Callable, Coroutine, Mapping
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from trilogue.actors.protocol.errors import InvalidRange, UsageError
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.plain_numbers import plain_number
-from trilogue.actors.runtime.clocks import use_clock
+from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND, use_clock
 from trilogue.actors.runtime.green_threads import require_real_threads
 from trilogue.actors.runtime.loop_thread import LoopThread
 from trilogue.client import Client, SyncClient
@@ -41,9 +41,7 @@ if TYPE_CHECKING:
     from trilogue.testing.on_ray import RayBackend
 
 T = TypeVar("T")
-EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 LAST_START: Final = datetime(2200, 1, 1, tzinfo=UTC)
-MICROSECOND: Final = timedelta(microseconds=1)
 SENDER: Final = "test"
 PARTITIONS_MAX: Final = 16
 BLOCKED_S: Final = 1.0

@@ -7,7 +7,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from statistics import median
 from typing import Any, Final
@@ -34,11 +34,6 @@ class RoundRatio:
         """Divide two systems' figures round by round."""
         ratios = [dividend / divisor for dividend, divisor in zip(dividends, divisors, strict=True)]
         return cls(round(median(ratios), 3), round(min(ratios), 3), round(max(ratios), 3))
-
-    @classmethod
-    def from_json(cls, value: Mapping[str, Any]) -> RoundRatio:
-        """Read the result of `as_json`."""
-        return cls(value["median"], value["min"], value["max"])
 
     @property
     def is_tie(self) -> bool:

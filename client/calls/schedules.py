@@ -9,13 +9,12 @@ from zoneinfo import ZoneInfo
 
 from trilogue.actors.protocol.errors import InvalidRange, UsageError
 from trilogue.actors.protocol.plain_numbers import plain_number
+from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND
 from trilogue.client.calls.cron_times import mistake_in, next_time_s
 
 DELAY_S_MAX: Final = 100 * 365 * 86_400
 INTERVAL_S_MIN: Final = 0.01
 NAME_CHARACTERS_MAX: Final = 128
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_MICROSECOND: Final = timedelta(microseconds=1)
 _TYPES: Final = [str, int, int, int, str, str]
 UNSET: Final = -1
 _CRON_NICKNAMES: Final = {  # The nicknames of crontab(5), which cronsim lacks.
@@ -128,7 +127,7 @@ def unix_time_us(name: str, time: object) -> int:
     """Convert the `datetime` that the argument `name` has. One before 1970 counts as 0. Raises `InvalidRange`."""
     if not isinstance(time, datetime) or time.utcoffset() is None:
         raise InvalidRange(f"{name}={time!r}: pass a datetime with a time zone, such as datetime(2030, 1, 1, tzinfo=UTC)")
-    return max(0, (time - _EPOCH) // _MICROSECOND)
+    return max(0, (time - EPOCH) // MICROSECOND)
 
 
 def _zone(name: str) -> Any:

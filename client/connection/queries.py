@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from itertools import compress
 from operator import attrgetter, ne
@@ -32,13 +32,12 @@ from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.plain_numbers import plain_number
+from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND
 from trilogue.client.connection.bulk_work import BULK_MESSAGES
 from trilogue.client.connection.links import Links, runs_of
 
 LIMIT_MAX = 1_000_000
 SEQ_MAX = 2**62
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_MICROSECOND = timedelta(microseconds=1)
 _body_of = attrgetter("body")
 
 Since = datetime | timedelta
@@ -83,12 +82,12 @@ def check_since(since: object) -> tuple[int, bool]:
     if isinstance(since, timedelta):
         if since < timedelta(0):
             raise InvalidRange("since= must not be negative: timedelta(minutes=10) means ten minutes ago")
-        return min(since // _MICROSECOND, SEQ_MAX), True
+        return min(since // MICROSECOND, SEQ_MAX), True
     if not isinstance(since, datetime):
         raise InvalidRange(f"since must be a datetime with a time zone or a timedelta, not {type(since).__name__}")
     if since.utcoffset() is None:
         raise InvalidRange(f"since={since} has no time zone: pass tzinfo=UTC, or call .astimezone() for local time")
-    return max(0, (since - _EPOCH) // _MICROSECOND), False
+    return max(0, (since - EPOCH) // MICROSECOND), False
 
 
 def needs(message_type: MessageType, feature: str) -> Callable[[Connection], None]:

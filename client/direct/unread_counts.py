@@ -11,13 +11,13 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Iterable, Mapping, Sequence
-from datetime import UTC, datetime
 from functools import lru_cache
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import HistoryTrimmed
 from trilogue.actors.protocol.format.records import messages_of
 from trilogue.actors.protocol.messages import Message
+from trilogue.actors.runtime.clocks import EPOCH
 from trilogue.client.connection.queries import History
 
 COUNTED_MESSAGES_MAX: Final = 1_000
@@ -27,7 +27,6 @@ MEMBER_COUNTED_MESSAGES_MAX: Final = 300_000
 COUNTED_BYTES_MAX: Final = 4 * 1024 * 1024
 COUNTED_PAGE_BYTES_MAX: Final = 256 * 1024
 BATCH_ROOMS_MAX: Final = 64
-BEGINNING: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _RECEIPT: Final = re.compile(rb'\s*\{\s*"seen"\s*:\s*\d+\s*\}\s*')
 
 
@@ -142,7 +141,7 @@ async def count_unread(history: History, member: str, positions: Mapping[str, in
     counts, messages = dict.fromkeys(positions, Badge(0, False)), 0
     extents = await history.extents(positions)
     behind = [session for session, extent in extents.items() if extent.last_seq > positions[session]]
-    found = await history.seek(behind, BEGINNING)
+    found = await history.seek(behind, EPOCH)
     for at in range(0, len(behind), BATCH_ROOMS_MAX):
         messages += sum(await asyncio.gather(*map(count, behind[at : at + BATCH_ROOMS_MAX])))
     return counts, messages

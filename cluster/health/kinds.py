@@ -87,7 +87,7 @@ def passes(command: Command, problems: Iterable[HealthProblem]) -> bool:
 
 _SEE_STATUS: Final = "`trilogue status` shows why"
 _SEE_HANDLERS: Final = "see `trilogue handlers status`"
-_SEE_LOGS: Final = "see `trilogue logs --level warning`"
+SEE_LOGS: Final = "see `trilogue logs --level warning`"
 _RUN_DOCTOR: Final = "run `trilogue doctor`"
 _ADD_SPACE: Final = "add disk space, or `trilogue up --keep-bytes SIZE`; `trilogue handlers discard` frees failed calls"
 _START_WORKER: Final = "start its program, or run `trilogue handlers run MODULE:APP`"
@@ -166,11 +166,11 @@ COPIES_TOGETHER: Final = _add(ProblemKind(
     topic="copies", fails=(),
 ))
 REFILL_DOES_NOT_END: Final = _add(ProblemKind(
-    "refill_does_not_end", "warning", "1h", "stores have been missing frames for an hour", _SEE_LOGS,
+    "refill_does_not_end", "warning", "1h", "stores have been missing frames for an hour", SEE_LOGS,
     query="max by (system) (@refilling_stores) > 0 or max by (system) (@damaged_frames) > 0",
 ))
 INDEX_TROUBLE: Final = _add(ProblemKind(
-    "index_trouble", "warning", "15m", "{actor} cannot keep its index up to date", _SEE_LOGS,
+    "index_trouble", "warning", "15m", "{actor} cannot keep its index up to date", SEE_LOGS,
     about="actor", fails=(),
 ))
 THROTTLING: Final = _add(ProblemKind(

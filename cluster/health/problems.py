@@ -32,7 +32,6 @@ from trilogue.cluster.terminal import shell_command_line
 MACHINES_TO_LOSE_ONE: Final = 3
 SATURATED_CORES: Final = 0.85
 ALL_SERVED: Final = "every partition takes messages, and has all its copies"
-_SEE_LOGS: Final = "see `trilogue logs --level warning`"
 
 
 def system_problems(found: SystemStatus, named: Sequence[object] = ()) -> Iterator[HealthProblem]:
@@ -80,7 +79,7 @@ def _of_partitions(found: SystemStatus) -> Iterator[HealthProblem]:
     for partition in found["partitions"]:
         if partition["state"] != "open":
             number = partition["partition"]
-            yield kinds.PARTITION_CLOSED.problem(f"partition {number}: {partition['state']}", _SEE_LOGS, number)
+            yield kinds.PARTITION_CLOSED.problem(f"partition {number}: {partition['state']}", kinds.SEE_LOGS, number)
     stopped = defaultdict[str, list[int]](list)
     for one in session_actors_in(found["actors"]).values():
         number = one["partition"] or 0
@@ -97,20 +96,20 @@ def _of_partitions(found: SystemStatus) -> Iterator[HealthProblem]:
         which = f"partition {numbers[0]} takes" if len(numbers) == 1 else f"partitions {str(sorted(numbers))[1:-1]} take"
         yield kinds.PARTITIONS_FULL.problem(f"{which} no new messages, because {refusal}")
     if found.get("division", {}).get("problem"):
-        yield kinds.DIVISION_FAILED.problem(division_in_words(found), _SEE_LOGS)
+        yield kinds.DIVISION_FAILED.problem(division_in_words(found), kinds.SEE_LOGS)
 
 
 def _of_stores(found: SystemStatus) -> Iterator[HealthProblem]:
     for store in found["stores"]:
         name = store["name"]
         if store["state"] != "open":
-            yield kinds.STORE_CLOSED.problem(f"{name}: {store['state']}", _SEE_LOGS, name)
+            yield kinds.STORE_CLOSED.problem(f"{name}: {store['state']}", kinds.SEE_LOGS, name)
         if trouble := store["index"]["trouble"]:
             yield kinds.INDEX_TROUBLE.problem(f"{name} cannot write its index ({trouble})", subject=name)
     for name, actor in stores_in(found["actors"]).items():
         if actor.get("frames_bad"):
             sentence = f"{name} has damaged frames, which are being restored from other stores"
-            yield kinds.REFILL_DOES_NOT_END.problem(sentence, f"if that does not end, {_SEE_LOGS}")
+            yield kinds.REFILL_DOES_NOT_END.problem(sentence, f"if that does not end, {kinds.SEE_LOGS}")
 
 
 def saturation(found: SystemStatus) -> Iterator[HealthProblem]:
@@ -145,7 +144,7 @@ def _overdue_retention(actors: Mapping[str, AnyActorStatus]) -> Iterator[HealthP
             sentence = (
                 f"partition {one['partition']}: retention is {_span(behind_s)} behind, so expired messages remain ({why})"
             )
-            yield kinds.RETENTION_BEHIND.problem(sentence, _SEE_LOGS, one["partition"])
+            yield kinds.RETENTION_BEHIND.problem(sentence, kinds.SEE_LOGS, one["partition"])
 
 
 def _knows_of_rules(actor: AnyActorStatus) -> bool:

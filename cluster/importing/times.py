@@ -11,11 +11,11 @@ from typing import Final
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.limits import TIME_END_US
+from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND
 from trilogue.cluster.config.dates import UnclearTime, read_datetime
 from trilogue.cluster.importing.findings import InputFindings, short
 from trilogue.cluster.importing.json_text import NanosecondTime
 
-EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 NO_ZONE: Final = "times without a time zone were read as UTC; --time-zone names another zone"
 AT_CLOCK_CHANGE: Final = "times occur twice or never, because the clocks change then; they were read as before the change"
 NUMBER: Final = re.compile(r"[0-9]{1,20}(\.[0-9]{1,18})?([eE]\+?[0-9]{1,2})?")
@@ -136,7 +136,7 @@ class TimeReader:
                 self._findings.note(NO_ZONE, 1)
             elif time.utcoffset() != time.replace(fold=1).utcoffset():
                 self._findings.warn(AT_CLOCK_CHANGE, 1)
-        return (time - EPOCH) // timedelta(microseconds=1)
+        return (time - EPOCH) // MICROSECOND
 
 
 def _zone_named(name: str) -> tzinfo:

@@ -16,13 +16,12 @@ import math
 import secrets
 from collections.abc import Iterable, Sequence
 from contextlib import aclosing
-from datetime import UTC, datetime
 from functools import partial
 from typing import Final
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.ids import sender_id_of, sender_of
-from trilogue.actors.runtime.clocks import wall_us
+from trilogue.actors.runtime.clocks import EPOCH, wall_us
 from trilogue.client.commits.commits import GroupSessionNames, pack
 from trilogue.client.commits.partition_io import PartitionAccess, retry_forever
 from trilogue.client.reading.bulk import SeqRange
@@ -34,7 +33,6 @@ OBSOLETE_SHARE_MAX: Final = 0.25
 SCAN_INTERVAL_S_MIN: Final = 600.0  # While workers of both releases run, every scan is soon outdated.
 WAKE_INTERVAL_S_MIN: Final = 60.0  # A worker of an earlier release only lists a woken actor again.
 _SENDER: Final = "idle"
-_BEGINNING: Final = datetime.fromtimestamp(0, UTC)
 
 
 async def possibly_suspended(access: PartitionAccess, names: GroupSessionNames, prefixes: Iterable[str]) -> set[str]:
@@ -136,7 +134,7 @@ async def _completeness(access: PartitionAccess, names: GroupSessionNames) -> tu
 
 async def _entries(access: PartitionAccess, names: GroupSessionNames) -> range:
     """Return the seqs of the untrimmed entries."""
-    position = (await access.history.seek([names.suspended], _BEGINNING))[names.suspended]
+    position = (await access.history.seek([names.suspended], EPOCH))[names.suspended]
     return range(position.first_available, position.last_seq + 1)
 
 

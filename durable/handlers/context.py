@@ -6,7 +6,7 @@ import contextlib
 import math
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
-from datetime import UTC, date, datetime, timedelta
+from datetime import date, datetime, timedelta
 from functools import partial
 from hashlib import sha256
 from random import Random
@@ -21,6 +21,7 @@ from trilogue.actors.protocol.format.headers import Content, HeadedBody, Headers
 from trilogue.actors.protocol.ids import check_writable
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.plain_numbers import plain_number
+from trilogue.actors.runtime.clocks import EPOCH
 from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import SEND, ActorId, Arguments, CallMessage, OutgoingCall, check_name, pack_call
 from trilogue.client.calls.child_handle import HandleRequests
@@ -45,7 +46,6 @@ T = TypeVar("T")
 
 SEND_OVERHEAD_BYTES: Final = 32
 QUOTED_KEY_CHARACTERS_MAX: Final = 255  # Services such as Stripe accept no longer idempotency key.
-EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 LATER_S_MAX: Final = 100 * 365 * 86_400
 
 

@@ -31,7 +31,7 @@ from trilogue.actors.protocol.errors import Forbidden, InvalidSession, MessageTo
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.ids import check_writable, is_handler_id, sender_of
 from trilogue.actors.protocol.sequencing.restricted_calls import is_restricted, name_refusal
-from trilogue.actors.runtime.clocks import wall_us
+from trilogue.actors.runtime.clocks import EPOCH, wall_us
 from trilogue.client.calls.call_messages import (
     CALL,
     SCHEDULE,
@@ -71,7 +71,7 @@ from trilogue.durable.handlers.call_start import (
     with_defaults,
     with_varying_arguments,
 )
-from trilogue.durable.handlers.context import EPOCH, Context
+from trilogue.durable.handlers.context import Context
 from trilogue.durable.handlers.event import Event, EventWithHeaders
 from trilogue.durable.handlers.group import is_async_function
 from trilogue.durable.handlers.resources import Resources, resource_in

@@ -19,16 +19,21 @@ class FailingStepStatus(TypedDict):
     retry_in_s: float
 
 
-class FailingSession(TypedDict):
-    """A session whose call has failing steps. The call is message `seq` or `timer`."""
+class ClaimedSession(TypedDict):
+    """A session in which `worker` runs a call. The call is message `seq` or `timer`, if that is known."""
 
     session: str
     status: CallStatus
     seq: int | None
     timer: str | None
     for_s: float
-    waiting: int
+    waiting: int  # The unhandled messages, including the running one.
     worker: str
+
+
+class FailingSession(ClaimedSession):
+    """A session whose call has failing steps."""
+
     steps: list[FailingStepStatus]  # The first has been failing the longest.
     steps_more: int
 

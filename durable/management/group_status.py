@@ -25,7 +25,7 @@ from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER, Checkpoint
 from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, parked_at_erased, read_from_both_ends
 from trilogue.durable.management.backlog import GRACE_S, BacklogStatus, Delay, backlog_of, longest, total
 from trilogue.durable.management.due_alarms import DueAlarms
-from trilogue.durable.management.failing_calls import FailingSession, failing_session
+from trilogue.durable.management.failing_calls import ClaimedSession, FailingSession, failing_session
 from trilogue.durable.management.observations import UNKNOWN_WORKERS, Observation, observe, read_workers
 from trilogue.durable.management.statuses import CallStatus
 from trilogue.durable.retries import needs_choice
@@ -57,16 +57,9 @@ class ParkedSession(TypedDict):
     needs_choice: NotRequired[bool]  # Present only if the call waits for `--anyway` or `--afresh`.
 
 
-class HungSession(TypedDict):
-    """A session whose call has made no progress for `HUNG_S`. The call is message `seq` or `timer`, if that is known."""
+class HungSession(ClaimedSession):
+    """A session whose call has made no progress for `HUNG_S`."""
 
-    session: str
-    status: CallStatus
-    seq: int | None
-    timer: str | None
-    for_s: float
-    waiting: int  # The unhandled messages, including the running one.
-    worker: str
     blocks_worker: NotRequired[bool]  # Present only if the call blocks its worker's event loop.
 
 

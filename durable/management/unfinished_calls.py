@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.delivery.named_limits import LimitWait
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.actors.runtime.clocks import wall_us
+from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND, wall_us
 from trilogue.client.calls.call_messages import unpack_call
 from trilogue.client.calls.pending_schedules import method_of
 from trilogue.client.client import Client, parts_of
@@ -46,8 +46,7 @@ FAILED: Final = CallStatus.FAILED.value
 PARKED: Final = CallStatus.PARKED.value
 _OF_FAILED: Final = "failed_at", "error_type", "error", "sender", "is_closed", "is_refusal"
 WAIT_KINDS: Final = "signal", "sleep", "actor", "limit"
-_EPOCH: Final = datetime.fromtimestamp(0, UTC)
-_TIME_US_MAX: Final = (datetime(9999, 1, 1, tzinfo=UTC) - _EPOCH) // timedelta(microseconds=1)
+_TIME_US_MAX: Final = (datetime(9999, 1, 1, tzinfo=UTC) - EPOCH) // MICROSECOND
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -177,7 +176,7 @@ def calls_report(calls: Sequence[UnfinishedCall], limit: int) -> dict[str, Any]:
         if row["status"] != PARKED:
             del row["needs_choice"]
         for key, time in times.items():
-            row[key] = time and (time - _EPOCH) // timedelta(milliseconds=1)
+            row[key] = time and (time - EPOCH) // timedelta(milliseconds=1)
     return {"calls": rows, "more": len(calls) > limit}
 
 
@@ -284,4 +283,4 @@ def _method_in(body: bytes) -> str | None:
 
 
 def time_of(time_us: int) -> datetime | None:
-    return _EPOCH + timedelta(microseconds=min(time_us, _TIME_US_MAX)) if time_us else None
+    return EPOCH + timedelta(microseconds=min(time_us, _TIME_US_MAX)) if time_us else None

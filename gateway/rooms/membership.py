@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from itertools import takewhile
 from typing import Any, Final
 
@@ -10,7 +10,7 @@ from trilogue.actors.protocol.format.grants import GrantTable, grants_session
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.rights import Rights
-from trilogue.actors.runtime.clocks import wall_us
+from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND, wall_us
 from trilogue.client.connection.queries import History, TimePosition
 from trilogue.client.direct.read_positions import QueuedPosition
 from trilogue.client.parts import ClientParts
@@ -21,8 +21,6 @@ GRANT_CHANGES_MAX: Final = 4_096
 COMMIT_MESSAGES_MAX: Final = 100
 COMMIT_US_MAX: Final = 5_000_000
 """A handler's grant and the messages of the same commit are stored in any order, usually within this time."""
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_MICROSECOND: Final = timedelta(microseconds=1)
 
 
 def positions_of(body: bytes, rights: Rights, sessions_max: int) -> tuple[dict[str, Any], list[str]]:
@@ -47,7 +45,7 @@ async def seq_at_joining(parts: ClientParts, member: str, session: str, since: d
     """
     history = parts.history
     room_us, now_us = (await _now_in(history, session)).time_us, wall_us()
-    age_us_max, ages_us, grant = now_us - (since - _EPOCH) // _MICROSECOND, [], None
+    age_us_max, ages_us, grant = now_us - (since - EPOCH) // MICROSECOND, [], None
     if is_granted:
         grants = await _now_in(history, grants_session(member))
         grant = await _first_grant(history, grants_session(member), grants, session, age_us_max + COMMIT_US_MAX)
@@ -56,7 +54,7 @@ async def seq_at_joining(parts: ClientParts, member: str, session: str, since: d
     if positions.has(session) and session in positions.changes:
         ages_us.append(now_us - 1000 * positions.changes[session].at_ms)
     at_us = max(0, room_us - max(0, min(age_us_max, max(ages_us, default=age_us_max))))
-    seq = (await history.seek([session], _EPOCH + at_us * _MICROSECOND))[session].start(0)
+    seq = (await history.seek([session], EPOCH + at_us * MICROSECOND))[session].start(0)
     if grant is not None and grant.sender.startswith("@"):
         earlier = reversed(await history.left(session, max(0, seq - COMMIT_MESSAGES_MAX), seq))
         seq -= len([*takewhile(lambda one: one.sender == grant.sender and at_us - one.stored_at_us < COMMIT_US_MAX, earlier)])
@@ -69,7 +67,7 @@ async def _now_in(history: History, session: str) -> TimePosition:
 
 async def _first_grant(history: History, grants: str, now: TimePosition, session: str, age_us_max: int) -> Message | None:
     """Return the first change within this age that has granted the session permanently, unless it may be compacted."""
-    start = (await history.seek([grants], _EPOCH + max(0, now.time_us - age_us_max) * _MICROSECOND))[grants]
+    start = (await history.seek([grants], EPOCH + max(0, now.time_us - age_us_max) * MICROSECOND))[grants]
     if now.last_seq - start.seq > GRANT_CHANGES_MAX:
         return None
     table, found = GrantTable(), None

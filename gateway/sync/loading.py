@@ -21,8 +21,9 @@ from typing import Final
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
 from trilogue.actors.protocol.format.records import Properties
 from trilogue.actors.protocol.messages import Message
+from trilogue.actors.runtime.clocks import EPOCH
 from trilogue.actors.runtime.tasks import Tasks
-from trilogue.client.direct.unread_counts import BATCH_ROOMS_MAX, BEGINNING, may_hold_receipts, page_of, read_senders
+from trilogue.client.direct.unread_counts import BATCH_ROOMS_MAX, may_hold_receipts, page_of, read_senders
 from trilogue.client.parts import ClientParts
 from trilogue.gateway.sync.room import Room
 
@@ -111,7 +112,7 @@ class RoomLoader:
 
     async def _check_all(self, rooms: list[Room]) -> None:
         moment = next(self.moments)
-        found = await self._parts.history.seek([room.name for room in rooms], BEGINNING)
+        found = await self._parts.history.seek([room.name for room in rooms], EPOCH)
         self._unchecked.difference_update(rooms)
         for room in rooms:
             room.checked_at = moment

@@ -6,11 +6,12 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Iterable
 from dataclasses import dataclass
-from datetime import UTC, datetime, timedelta
+from datetime import timedelta
 from typing import Final, TypeVar
 
 import numpy as np
 
+from trilogue.actors.runtime.clocks import EPOCH
 from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.driver import LoadTarget, Report, disable_gc
 from trilogue.bench.load.subprocesses import Parent
@@ -28,7 +29,6 @@ IN_FLIGHT_MESSAGES_MAX: Final = 1_024
 LONG_SENDERS: Final = 32
 """The long session has many senders, so that its runs are short, as in a chat."""
 BODY: Final = bytes(64)
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -102,7 +102,7 @@ async def _list_page(client: Client, first: int, times: list[tuple[int, int]], v
 
 async def _find_time(client: Client, seq: int, times: list[tuple[int, int]], verdict: Anomalies) -> None:
     time_us = (await client.history(LONG, seq - 1, 1))[0].stored_at_us
-    found = await _timed(client.history(LONG, limit=1, since=_EPOCH + timedelta(microseconds=time_us)), times)
+    found = await _timed(client.history(LONG, limit=1, since=EPOCH + timedelta(microseconds=time_us)), times)
     if not found or found[0].stored_at_us != time_us:
         verdict.found("lost", f"the time of seq {seq} gave {found}")
     elif found[0].seq > 1 and (await client.history(LONG, found[0].seq - 2, 1))[0].stored_at_us >= time_us:

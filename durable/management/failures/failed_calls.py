@@ -9,13 +9,14 @@ import asyncio
 from collections.abc import AsyncGenerator, Collection, Iterable, Sequence
 from contextlib import aclosing
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from itertools import chain, islice, zip_longest
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import Forbidden
 from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.actors.protocol.format.wire_messages import CONTINUATIONS_SINCE
+from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.commits.failures.erasing import deletions_of, is_withdrawn
@@ -44,7 +45,6 @@ from trilogue.durable.management.unfinished_calls import (
 )
 
 PAGE_ENTRIES: Final = 500
-_EPOCH: Final = datetime.fromtimestamp(0, UTC)
 
 
 class OpenFailedCall(NamedTuple):
@@ -154,8 +154,8 @@ def fair_share(failures: Iterable[OpenFailedCall], limit: int | None) -> list[Op
 def microseconds_of(time: datetime | timedelta, now_us: int) -> int:
     """Return a time, or the time of an age, in microseconds since 1970."""
     if isinstance(time, timedelta):
-        return now_us - time // timedelta(microseconds=1)
-    return (time - _EPOCH) // timedelta(microseconds=1)
+        return now_us - time // MICROSECOND
+    return (time - EPOCH) // MICROSECOND
 
 
 class PartitionFailures:
@@ -198,7 +198,7 @@ class PartitionFailures:
     async def _read_new(self, sessions: Collection[str]) -> None:
         new = {session: ActorFailures(session) for session in sessions}
         places = {notes_of(self._names, session, shelf): (actor, shelf) for session, actor in new.items() for shelf in Shelf}
-        since = await self._access.history.seek(places, _EPOCH + timedelta(microseconds=self._notes_since_us))
+        since = await self._access.history.seek(places, EPOCH + timedelta(microseconds=self._notes_since_us))
         for name, (actor, shelf) in places.items():
             actor.read_upto[shelf] = since[name].seq - 1
         await read_published(self._access, self._names, [*new.values()])

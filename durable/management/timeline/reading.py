@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import Forbidden, HistoryTrimmed, NoResult
 from trilogue.actors.protocol.format.records import messages_of
 from trilogue.actors.protocol.messages import Message
-from trilogue.actors.runtime.clocks import wall_us
+from trilogue.actors.runtime.clocks import EPOCH, wall_us
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
@@ -25,7 +24,6 @@ from trilogue.durable.workers.awaiting.sleeping_calls import sleeps_of
 PAGE_BYTES: Final = 1 << 20
 """A page's messages, outcomes and earlier commits each take about this much. A page has at least one message."""
 OUTCOMES_AT_ONCE_MAX: Final = 16
-_BEGINNING: Final = datetime.fromtimestamp(0, UTC)
 
 
 class Page(NamedTuple):
@@ -51,7 +49,7 @@ class ActorPast(NamedTuple):
 
 async def read_page(history: History, session: str, limit: int, *, before: int | None = None, after: int | None = None) -> Page:
     """Return the first messages after the seq `after`, or else the last ones before the seq `before`, or else the newest."""
-    position = (await history.seek([session], _BEGINNING))[session]
+    position = (await history.seek([session], EPOCH))[session]
     first, last = position.first_available, position.last_seq
     if after is not None:
         messages = await _first_of(history, session, max(after, first - 1), min(last, max(after, first - 1) + limit))

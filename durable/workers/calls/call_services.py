@@ -6,7 +6,7 @@ import asyncio
 import contextvars
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.format.setbacks import NO_SETBACKS, Setbacks
@@ -44,8 +44,6 @@ from trilogue.durable.workers.calls.worker_services import Host
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming
 from trilogue.durable.workers.rules.imports import repeating_text
 from trilogue.durable.workers.values.value_transfers import ValueRead
-
-T = TypeVar("T")
 
 STOP_LOOK_S: Final = 0.02
 STOP_LOOKS_MAX: Final = 100

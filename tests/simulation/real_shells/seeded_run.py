@@ -28,10 +28,10 @@ from history_checker import Fault, History, check_history, load
 from local_system.load import Program
 from real_shells.system import PORT, SESSIONS, Disk, System
 from real_shells.world import BEGIN_S, World
+from torn_writes import torn
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, Limits
 from trilogue.cluster.files import SUPERVISOR, ClusterRecord, Places, session_names, store_names
 from trilogue.durable.replay import assumptions
-from trilogue.testing.memory_medium import torn
 
 COPIES = 3
 CLIENTS = ("client-1", "client-2")

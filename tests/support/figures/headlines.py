@@ -46,7 +46,7 @@ def headlines(results: Any) -> Iterator[Headline]:
             fastest = min(peers, key=lambda one: one["trilogue_ratios"][workload]["median"])
             per_s = next(one["operations_per_s"] for one in ours["workloads"] if one["workload"] == workload)
             name, ack = NAMES.get(fastest["system"], fastest["system"]), fastest.get("ack_means") or fastest["result_means"]
-            yield Headline(title, per_s, name, ack, RoundRatio.from_json(fastest["trilogue_ratios"][workload]))
+            yield Headline(title, per_s, name, ack, ratio_in(fastest["trilogue_ratios"][workload]))
 
 
 def draw(results: Any, picture: Path) -> None:
@@ -71,3 +71,8 @@ def draw(results: Any, picture: Path) -> None:
         axes.grid(visible=False, axis="y")
         axes.set_title("trilogue's rate ÷ that of the fastest peer that syncs")
         figure.savefig(picture, dpi=130)
+
+
+def ratio_in(value: Json) -> RoundRatio:
+    """Read the result of `RoundRatio.as_json`."""
+    return RoundRatio(value["median"], value["min"], value["max"])

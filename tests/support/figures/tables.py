@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from figures.headlines import NAMES, headlines
+from figures.headlines import NAMES, headlines, ratio_in
 from figures.runs import Results
 from trilogue.actors.release import RELEASE
 from trilogue.bench.cli import COUNTER_WORKLOADS, WORKFLOW_WORKLOADS
@@ -112,7 +112,7 @@ def setup(results: Results) -> Paragraphs:
 
 
 def ranged(value: Json | None) -> str:
-    return "–" if value is None else RoundRatio.from_json(value).text
+    return "–" if value is None else ratio_in(value).text
 
 
 def steadiness(result: Json) -> str:

@@ -9,13 +9,13 @@ import pytest
 
 from journal_backends import CLUSTER
 from journal_harness import Store
+from torn_writes import torn
 from trilogue.actors.journal.control_records import FrameKey
 from trilogue.actors.journal.identity import open_identity
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.journal.medium import JournalBroken, JournalFull
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.format.frames import decode_frame
-from trilogue.testing.memory_medium import torn
 
 LOG_ID = 0x1122334455667788
 

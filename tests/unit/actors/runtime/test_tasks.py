@@ -8,7 +8,7 @@ import pytest
 
 from fake_session_actor import in_loop
 from trilogue.actors.protocol.errors import ClientClosed, Unavailable
-from trilogue.actors.runtime.tasks import Tasks, Timer
+from trilogue.actors.runtime.tasks import Tasks, Timer, for_each
 
 
 def tasks_that_live() -> Tasks:
@@ -88,3 +88,25 @@ async def test_timer_fires_once_at_the_earliest_requested_time() -> None:
     timer.stop()
     await asyncio.sleep(10.0)
     assert rung == [2]
+
+
+@pytest.mark.parametrize(("ends_at_error", "finished"), [(True, []), (False, [1, 2, 3])])
+@in_loop
+async def test_for_each_raises_the_first_error_and_leaves_no_work_running(ends_at_error: bool, finished: list[int]) -> None:
+    running, done = set[int](), list[int]()
+
+    async def work(item: int) -> None:
+        running.add(item)
+        try:
+            assert len(running) <= 2
+            for _ in range(1 + 10 * item):
+                await asyncio.sleep(0)
+            if item == 0:
+                raise KeyError(item)
+            done.append(item)
+        finally:
+            running.remove(item)
+
+    with pytest.raises(KeyError):
+        await for_each(range(4), work, 2, ends_at_error=ends_at_error)
+    assert (done, running) == (finished, set())

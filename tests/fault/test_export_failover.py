@@ -43,7 +43,8 @@ def test_export_is_complete_after_a_failover(tmp_path: Path, fault: str) -> None
             await failover
 
     failovers = list[asyncio.Task[None]]()
-    with serving(tmp_path, stores=4) as system:
+    (tmp_path / "system").mkdir()
+    with serving(tmp_path / "system", stores=4) as system:
         asyncio.run(fill(system))
         asyncio.run(export_all())
     rows = pq.read_table(tmp_path / "export", columns=["session", "seq"]).to_pylist()

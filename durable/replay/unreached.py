@@ -5,7 +5,8 @@
 3. Work that is inserted, or that follows a stop, need not wait for what another branch is about to reach. Nor need inserted
    work wait for what lies beyond a further outcome, unless the call has ended in the handling of an error.
 4. A void call has no place in the replay. Any call of its method reaches it, and only new work must wait for it.
-   Work that handles an error and only runs again waits for nothing.
+   Work that handles an error and only runs again waits for nothing. Nor does a continuation wait for the work of rule 2 that
+   began while its void call was running, as after a `start`.
 5. A step within another step is required only by the later steps within that one, which must be unfinished.
 """
 
@@ -44,6 +45,7 @@ class Unreached:
         self._branches = branches
         self._order = order
         self._required: dict[Hashable, Required] = {}
+        self._continued: dict[BranchRequest, int] = {}  # The void call that each of these requests continues.
         self._has_ended_in_handling = False
         outer: dict[bytes, Subject] = {}  # Each branch's last request that is not within a step.
         for entry in (one for one in past if one.kind == REQUESTED):
@@ -69,6 +71,8 @@ class Unreached:
 
     def reached(self, request: BranchRequest, subject: Subject | None) -> None:
         """Note that a request has this subject, if it has one yet."""
+        if self._required and isinstance(subject, int) and self._journal.is_void(subject):
+            self._continued[request] = subject
         for key in (subject, request.call and request.call[:2]) if self._required else ():
             if (required := self._required.get(key)) is not None and (request.handles_error or not required.handles_error):
                 del self._required[key]
@@ -77,12 +81,19 @@ class Unreached:
         """Return what must be reached before this request's work, or with None, before the method's end."""
         return next((one for one in self._required.values() if self._is_missed(one, request)), None)
 
+    def _began_during(self, void: int, entry: JournalEntry) -> bool:
+        """Return whether the entry lies between the first request of a void call and its failure."""
+        began, failed = self._journal.get(REQUESTED, self._journal.chain_of(void)[-1]), self._journal.get(RETURNED, void)
+        return began is not None and began.place < entry.place and (failed is None or entry.place < failed.place)
+
     def _is_missed(self, required: Required, request: BranchRequest | None) -> bool:
         journal, entry = self._journal, required.entry
         if request is None:
             return bool(entry.place)
         if request.is_nested or not entry.place:
             return request.is_nested and not entry.place and request.branch.id == required.branch
+        if request in self._continued and not required.handles_error and self._began_during(self._continued[request], entry):
+            return False
         is_own = self._branches.nearest(required.branch) in request.branch.lineage()
         is_rerun = request.is_retry or (request.subject is not None and journal.get(REQUESTED, request.subject) is not None)
         if journal.is_void(entry.subject) or (is_rerun and request.handles_error):

@@ -236,6 +236,13 @@ class Order:
         await ctx.actor(Service, "bank").run("charge")
         await ctx.sleep("month", 30 * DAY)
 
+    async def start_two(self, ctx: Context) -> None:
+        first = await ctx.actor(Service, "bank").run.start("charge")
+        second = await ctx.actor(Service, f"store {len(self.prices)}").run.start("pack")
+        await first.result()
+        await second.result()
+        await do(ctx, "ship")
+
     async def renew_thrice(self, ctx: Context) -> None:
         if "no reminder" not in world.edits:
             await do(ctx, "remind")
@@ -513,6 +520,19 @@ def test_a_change_that_leaves_the_arguments_equal_needs_no_choice(system, form):
     deploy(system)
     resume(system)
     assert world.effects[-1] == "ship"
+
+
+@pytest.mark.parametrize("names_another_actor", [False, True])
+def test_a_started_child_continues_after_a_change_before_the_later_starts_are_reached(system, names_another_actor):
+    world.bugs.add("charge")
+    order = system.client.actor(Order, "1")
+    order.start_two.start()
+    system.settle()
+    order.add(500) if names_another_actor else order.note()
+    deploy(system)
+    resume(system)
+    assert world.effects == ["pack", "charge", *["ship"] * (not names_another_actor)]
+    assert ["state has changed" in one.error for one in system.failures] == [True] * names_another_actor
 
 
 def test_a_step_that_has_failed_runs_with_the_corrected_state(system):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 
 
 class WaitGraph:
@@ -20,26 +20,21 @@ class WaitGraph:
 
     def unexplored(self, sessions: Collection[str]) -> set[str]:
         """Return the unknown actors that these await, directly or not. Actors that lead to work need no further look."""
-        seen = {*sessions} - self._leading_to_work()
-        pending = [*seen]
-        while pending:
-            new = {*self._awaited.get(pending.pop(), ())} - seen
-            seen |= new
-            pending += new
-        return seen - self._awaited.keys()
+        idle = {*sessions} - self._leading_to_work()
+        return (idle | _reached(idle, self._awaited)) - self._awaited.keys()
 
     def working_among(self, sessions: Collection[str]) -> set[str]:
         """Return those that lead to work. No work ends a deadlock, so an actor that awaits itself does not count."""
         callers = self._callers()
-        return {one for one in self._leading_to_work().intersection(sessions) if one not in _above([one], callers)}
+        return {one for one in self._leading_to_work().intersection(sessions) if one not in _reached([one], callers)}
 
     def cyclic_among(self, sessions: Collection[str]) -> set[str]:
         """Return those that await themselves through other actors."""
         callers = self._callers()
-        return {one for one in sessions if one in _above([one], callers)}
+        return {one for one in sessions if one in _reached([one], callers)}
 
     def _leading_to_work(self) -> set[str]:
-        return self._working | _above(self._working, self._callers())
+        return self._working | _reached(self._working, self._callers())
 
     def _callers(self) -> dict[str, list[str]]:
         callers: dict[str, list[str]] = {}
@@ -49,11 +44,11 @@ class WaitGraph:
         return callers
 
 
-def _above(sessions: Collection[str], callers: dict[str, list[str]]) -> set[str]:
-    """Return the actors that await any of these, directly or not."""
+def _reached(sessions: Collection[str], edges: Mapping[str, Collection[str]]) -> set[str]:
+    """Return the actors to which the edges lead from any of these, directly or not."""
     found, pending = set[str](), [*sessions]
     while pending:
-        new = {*callers.get(pending.pop(), ())} - found
+        new = {*edges.get(pending.pop(), ())} - found
         found |= new
         pending += new
     return found

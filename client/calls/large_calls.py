@@ -30,7 +30,7 @@ from trilogue.actors.protocol.errors import (
     Unavailable,
     VersionMismatch,
 )
-from trilogue.actors.protocol.format.headers import Content, HeadedBody, content_of
+from trilogue.actors.protocol.format.headers import Content, HeadedBody, body_in, content_of
 from trilogue.actors.protocol.format.wire_messages import LARGE_VALUES_SINCE, MessageType
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks
@@ -98,11 +98,6 @@ def whole_body(body: bytes, value: LargeValue) -> LargeValue:
 def whole_call(body: bytes) -> CallMessage | None:
     """Like `unpack_call`, also for a `DetachedBody`."""
     return unpack_call(b"".join(whole_body(body, body.value).parts) if isinstance(body, DetachedBody) else body)
-
-
-def body_in(content: Content) -> bytes:
-    """Return a message's body without its headers."""
-    return content.body if isinstance(content, HeadedBody) else content
 
 
 class LargeCalls:

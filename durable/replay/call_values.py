@@ -16,10 +16,9 @@ from operator import itemgetter
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
-from trilogue.actors.protocol.format.headers import Content, HeadedBody
+from trilogue.actors.protocol.format.headers import Content, HeadedBody, body_in
 from trilogue.client.calls.call_messages import Arguments, CallMessage, pack_call, unpack_call
 from trilogue.client.calls.continuations import CONTINUED, continuing, without_continuation
-from trilogue.client.calls.large_calls import body_in
 from trilogue.client.calls.large_values import (
     LARGE_ARGUMENTS,
     LargeValue,

@@ -112,6 +112,11 @@ def check_packed(column: list[Any]) -> None:
         raise ProtocolError(f"a submitted run has invalid headers: {error}") from None
 
 
+def body_in(content: Content) -> bytes:
+    """Return a message's body without its headers."""
+    return content.body if isinstance(content, HeadedBody) else content
+
+
 def content_of(body: bytes, packed: bytes) -> Content:
     """Return a body together with its packed headers, which may be empty."""
     return HeadedBody(body, packed) if packed else body

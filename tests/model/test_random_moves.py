@@ -24,7 +24,7 @@ TIMES_OF_NEW_MESSAGES = {"sent_at_us", "sent_at"}
 
 def exceptions() -> list[str]:
     [page] = [text for text in map(type(PAGES[0]).read_text, PAGES) if "## What does not carry over" in text]
-    table = page.partition("## What does not carry over")[2].partition("\n## ")[0]
+    table = page.partition("## What does not carry over")[2].partition("\n#")[0]
     return [row.strip("`") for row in re.findall(r"^\| ([^|]+?) \|", table, re.MULTILINE)[1:]]
 
 

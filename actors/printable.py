@@ -6,6 +6,7 @@ lines through ``log_records``.
 
 from __future__ import annotations
 
+import base64
 import re
 import unicodedata
 from collections.abc import Callable
@@ -43,6 +44,14 @@ def printable_text(text: str, escape: Callable[[str], str] = _python_escape) -> 
 def printable_block(text: str) -> str:
     """Escape text of several lines, such as a traceback. Later lines are marked, so that none can pass for other output."""
     return _CONTINUATION.join(map(printable_text, text.split("\n")))
+
+
+def text_or_base64(data: bytes, base64_key: str = "base64") -> dict[str, str]:
+    """Return bytes as a member of a JSON object: `text` if they are UTF-8, and otherwise `base64_key`."""
+    try:
+        return {"text": data.decode()}
+    except UnicodeDecodeError:
+        return {base64_key: base64.b64encode(data).decode()}
 
 
 def _takes_joiner(character: str) -> bool:

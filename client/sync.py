@@ -20,7 +20,7 @@ import threading
 import time
 from collections import OrderedDict, deque
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import CancelledError, Future, InvalidStateError
+from concurrent.futures import CancelledError, Future
 from functools import partial
 from time import monotonic, time_ns
 from types import TracebackType
@@ -33,6 +33,7 @@ from trilogue.actors.protocol.limits import ABANDONED_OPENING_S, DEFAULT_LIMITS,
 from trilogue.actors.protocol.messages import Ack, Edit, Message, SessionInfo
 from trilogue.actors.protocol.retention_policy import RetentionPolicy
 from trilogue.actors.runtime.green_threads import are_threads_green, green_runner
+from trilogue.actors.runtime.tasks import settle
 from trilogue.client import ownership
 from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import ActorId
@@ -461,7 +462,7 @@ class SyncClient:
         except BaseException:
             self._closed = True
             if self._thread is None or self._thread.ident is None:  # Interrupted before the thread started.
-                _settle(self._ended, None)
+                settle(self._ended, None)
             self._stop()
             with contextlib.suppress(TimeoutError):
                 self._ended.exception(ABANDONED_OPENING_S)  # Wait for the thread to release the outbox file.
@@ -510,10 +511,10 @@ class SyncClient:
                 runner.run(self._live())
         except (Exception, asyncio.CancelledError) as raised:
             error = raised
-        _settle(self._opened, error or ClientClosed(CLOSED))
-        _settle(self._ended, error if isinstance(error, Exception) else None)
+        settle(self._opened, error or ClientClosed(CLOSED))
+        settle(self._ended, error if isinstance(error, Exception) else None)
         for call in list(self._calls):
-            _settle(call, ClientClosed(CLOSED))  # The loop has stopped, so nothing else can complete the call.
+            settle(call, ClientClosed(CLOSED))  # The loop has stopped, so nothing else can complete the call.
 
     async def _live(self) -> None:
         self._main = asyncio.current_task()
@@ -593,9 +594,9 @@ class SyncClient:
                 call.cancel()
                 raise
             except BaseException as error:
-                _settle(call, error)
+                settle(call, error)
             else:
-                _settle(call, None, result)
+                settle(call, None, result)
 
         def begin() -> None:  # Runs in the client's loop, so it cannot be interrupted.
             if not call.done():
@@ -612,7 +613,7 @@ class SyncClient:
         except RuntimeError:  # The loop is already closed.
             raise ClientClosed(CLOSED) from None
         if self._ended.done():
-            _settle(call, ClientClosed(CLOSED))
+            settle(call, ClientClosed(CLOSED))
 
     def _take(self) -> None:
         """Move the queued posts into the outbox. Runs in the client's loop."""
@@ -658,7 +659,7 @@ async def with_client_async(client: SyncClient, work: Callable[[Client], Corouti
     def finish(_: object) -> None:
         client._calls.discard(call)
         error = ClientClosed(CLOSED) if call.cancelled() else call.exception()
-        _settle(outcome, error, call.result() if error is None else None)
+        settle(outcome, error, call.result() if error is None else None)
 
     call.add_done_callback(finish)
     try:
@@ -667,14 +668,6 @@ async def with_client_async(client: SyncClient, work: Callable[[Client], Corouti
         call.cancel()
         raise
     return await asyncio.wrap_future(outcome)
-
-
-def _settle(future: Future[Any], error: BaseException | None, result: object = None) -> None:
-    with contextlib.suppress(InvalidStateError):
-        if error is None:
-            future.set_result(result)
-        else:
-            future.set_exception(error)
 
 
 class _ChangeNotifier:

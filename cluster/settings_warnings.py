@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import inspect
-import warnings
+from trilogue.actors.protocol.deprecation import warn_caller
 
 
 class SettingsWarning(UserWarning):
@@ -16,9 +15,4 @@ class UnitWarning(SettingsWarning):
 
 def warn(message: str, category: type[SettingsWarning] = UnitWarning) -> None:
     """Issue a warning, attributed to the first caller outside this package."""
-    # The public way, `skip_file_prefixes`, needs Python 3.12.
-    frame = inspect.currentframe()
-    level = 1
-    while frame is not None and str(frame.f_globals.get("__name__")).startswith("trilogue."):
-        frame, level = frame.f_back, level + 1
-    warnings.warn(message, category, stacklevel=level)
+    warn_caller(message, category)

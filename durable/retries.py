@@ -5,10 +5,11 @@ from __future__ import annotations
 import json
 import math
 import re
-from base64 import b64decode, b64encode
+from base64 import b64decode
 from dataclasses import KW_ONLY, asdict, dataclass, field
 from typing import Final
 
+from trilogue.actors.printable import text_or_base64
 from trilogue.actors.protocol.errors import InvalidArguments, InvalidRange, TerminalError, UsageError
 from trilogue.actors.protocol.format.grants import GRANTS
 from trilogue.actors.protocol.ids import check_writable
@@ -150,10 +151,8 @@ class DeadLetter:
         if not self.headers:
             del fields["headers"]
         if self.body is not None:
-            try:
-                fields["body"] = self.body.decode()
-            except UnicodeDecodeError:
-                fields |= {"body": None, "body_base64": b64encode(self.body).decode()}
+            shown = text_or_base64(self.body, "body_base64")
+            fields |= {"body": shown.pop("text", None), **shown}
         return json.dumps(fields, ensure_ascii=False).encode()
 
     @classmethod

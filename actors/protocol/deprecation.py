@@ -7,16 +7,22 @@ import warnings
 
 
 def warn_deprecated(what: str, advice: str) -> None:
-    """Emit a one-line warning that is attributed to the first caller outside this package.
+    """Emit a one-line warning.
 
     The category is `FutureWarning`, because Python hides a `DeprecationWarning` everywhere except in `__main__`.
     """
+    warn_caller(f"{what} is deprecated: {advice}", FutureWarning)
+
+
+def warn_caller(message: str, category: type[Warning]) -> None:
+    """Issue a warning that is attributed to the first caller outside this package."""
+    # The public way, `skip_file_prefixes`, needs Python 3.12.
     frame = inspect.currentframe()
     level = 1
     while frame is not None and _is_internal(str(frame.f_globals.get("__name__"))):
         frame = frame.f_back
         level += 1
-    warnings.warn(f"{what} is deprecated: {advice}", FutureWarning, stacklevel=level)
+    warnings.warn(message, category, stacklevel=level)
 
 
 def _is_internal(module: str) -> bool:

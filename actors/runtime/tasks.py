@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterable
+from concurrent.futures import Future, InvalidStateError
+from contextlib import suppress
 from typing import Any, TypeVar
 
 from trilogue.actors.protocol.errors import TrilogueError
@@ -39,6 +41,15 @@ async def cancel_and_wait(tasks: Collection[asyncio.Future[Any]]) -> None:
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
+
+
+def settle(future: Future[Any] | asyncio.Future[Any], error: BaseException | None, result: object = None) -> None:
+    """Give a future its error, or else its result, unless it is done."""
+    with suppress(InvalidStateError, asyncio.InvalidStateError):
+        if error is None:
+            future.set_result(result)
+        else:
+            future.set_exception(error)
 
 
 class Tasks:

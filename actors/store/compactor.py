@@ -158,21 +158,18 @@ class Compactor:
         """Remove all frames of this log from the journal, beginning now. They lie in `segments`."""
         self.dropped.add(log)
         self.forget_counts(log)
-        self._erase_now(segments)
+        self.release(segments)
 
     def release(self, segments: Iterable[int]) -> None:
         """Remove the frames that a log had before its release, beginning now. They lie in `segments`."""
-        self._erase_now(segments)
+        for segment in segments:
+            self.reclaimable.flag_erased(segment)
+            self._erase_at_s = 0.0
 
     def forget_counts(self, log: int) -> None:
         """Forget how far the log's trims were counted, because its index is deleted."""
         self.reclaimable.forget(log)
         self._folded_in.pop(log, None)
-
-    def _erase_now(self, segments: Iterable[int]) -> None:
-        for segment in segments:
-            self.reclaimable.flag_erased(segment)
-            self._erase_at_s = 0.0
 
     def reset(self) -> None:
         """Reset after the indexes were discarded: clear all counts and cancel the running job, which uses the old indexes."""

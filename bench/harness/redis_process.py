@@ -140,12 +140,6 @@ class RedisServer:
         """Shut the server down gracefully with SIGTERM. Send SIGKILL if it does not exit in time."""
         self._end(signal.SIGTERM)
 
-    def restart(self, settings: Mapping[str, str] | None = None) -> None:
-        """Kill the server if it is running, and start it with the same data and port. `settings` override earlier ones."""
-        self.kill()
-        self.settings.update(settings or {})
-        self.start()
-
     def _end(self, by: signal.Signals) -> None:
         process, self._process = self._process, None
         if process is None:

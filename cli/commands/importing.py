@@ -11,10 +11,10 @@ from typing import Annotated, Any, Final
 
 import typer
 
-from trilogue.actors.protocol.errors import UsageError, counted
+from trilogue.actors.protocol.errors import counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cli.commands.declaring import Commands
-from trilogue.cli.commands.options import Address, Data, Json, option
+from trilogue.cli.commands.options import Address, Data, Json, by_name, option
 from trilogue.cli.commands.output import end_with, long_work, print_lines
 from trilogue.cluster.running.locate import check_system_responds, locate
 from trilogue.cluster.terminal import run
@@ -65,8 +65,8 @@ def import_(
     from trilogue.cluster.importing.job import ImportJob, ImportOptions
     from trilogue.cluster.importing.meter import Meter
 
-    columns = _by_field("--column", column, "FIELD=NAME", "body=message")
-    defaults = _by_field("--default", default, "FIELD=VALUE", "session=general")
+    columns = by_name("--column", column, "FIELD=NAME", "body=message")
+    defaults = by_name("--default", default, "FIELD=VALUE", "session=general")
     options = ImportOptions(
         source, columns, defaults, exclude or (), revive or (), encoding, dialect, time_format, dry_run, time_zone
     )
@@ -78,16 +78,6 @@ def import_(
         run(check_system_responds(system))
         report = job.run(partial(Client, address=",".join(system.addresses), token=token, tls=system.tls))
     end_with({"ok": True, **asdict(report), "dry_run": dry_run}, json, partial(_print_imported, warned=meter.warnings))
-
-
-def _by_field(flag: str, texts: list[str] | None, form: str, example: str) -> dict[str, str]:
-    values: dict[str, str] = {}
-    for text in texts or ():
-        field, separator, value = text.partition("=")
-        if not separator or field in values:
-            raise UsageError(f"{flag} {text}: write {form}, once for each field, as in {flag} {example}")
-        values[field] = value
-    return values
 
 
 def _print_imported(report: dict[str, Any], warned: list[str]) -> None:

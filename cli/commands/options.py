@@ -42,6 +42,17 @@ def named_by(address: str | None, data: Path | None) -> tuple[object, ...]:
     return ("--address", address) if address is not None else ("--data", data) if data is not None else ()
 
 
+def by_name(flag: str, texts: list[str] | None, form: str, example: str) -> dict[str, str]:
+    """Parse the values of a repeated option that have the form NAME=VALUE. Raises `UsageError`."""
+    values: dict[str, str] = {}
+    for text in texts or ():
+        name, equals, value = text.partition("=")
+        if not equals or name in values:
+            raise UsageError(f"{flag} {text!r:.80}: write {form}, and give each name once, as in {flag} {example}")
+        values[name] = value
+    return values
+
+
 def read_standard_input() -> bytes:
     """Return all of standard input, unchanged. Raises `UsageError` if it is empty or too large for one message."""
     most = DEFAULT_LIMITS.body_bytes_max

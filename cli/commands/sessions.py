@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import codecs
 import os
 import sys
@@ -12,7 +11,7 @@ from typing import Annotated, Any
 
 import typer
 
-from trilogue.actors.printable import printable_text
+from trilogue.actors.printable import printable_text, text_or_base64
 from trilogue.actors.protocol.errors import HistoryTrimmed, UsageError, counted
 from trilogue.actors.protocol.format.headers import pack_headers
 from trilogue.actors.protocol.messages import Message, SessionInfo
@@ -23,6 +22,7 @@ from trilogue.cli.commands.options import (
     Data,
     Json,
     Session,
+    by_name,
     flag,
     named_path,
     option,
@@ -251,12 +251,7 @@ def forget(session: Session, json: Json = False, address: Address = None, data: 
 
 def _headers_of(options: list[str]) -> dict[str, str]:
     """Parse the values of --header. Raises `UsageError`."""
-    headers: dict[str, str] = {}
-    for text in options:
-        name, equals, value = text.partition("=")
-        if not equals or name in headers:
-            raise UsageError(f"--header {text!r:.80}: write NAME=VALUE, and give each name once")
-        headers[name] = value
+    headers = by_name("--header", options, "NAME=VALUE", "lang=en")
     pack_headers(headers)
     return headers
 
@@ -308,11 +303,7 @@ def print_json(message: Message, **more: object) -> None:
     body = value.pop("body")
     if headers := message.headers:
         value["headers"] = headers
-    try:
-        value["text"] = body.decode()
-    except UnicodeDecodeError:
-        value["body_base64"] = base64.b64encode(body).decode()
-    write_lines(json_text(value | more), flush=False)
+    write_lines(json_text(value | text_or_base64(body, "body_base64") | more), flush=False)
 
 
 def printable(body: bytes) -> str:

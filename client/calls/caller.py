@@ -26,7 +26,7 @@ from typing import Any, Final, Protocol, cast
 from trilogue.actors.net.pending_requests import SCAN_GAP_S_EACH
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import CallTimeout, ConflictingKey, Forbidden, NoResult, TrilogueError, Unavailable
-from trilogue.actors.protocol.format.headers import Content, HeadedBody
+from trilogue.actors.protocol.format.headers import Content, HeadedBody, body_in
 from trilogue.actors.protocol.format.wire_messages import AWAIT_AGAIN_SINCE, SINCE, WRITTEN_CALLS_SINCE, MessageType
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Ack
@@ -492,9 +492,7 @@ class Caller:
         if type(body) is not bytes or len(body) > self._bytes_max:
             body, attachment = self.large.split(group, session, body, self._is_restricted)
         if self.acts_for_members:
-            body = (
-                HeadedBody(body.body, marked(body.headers)) if isinstance(body, HeadedBody) else HeadedBody(body, marked(b""))
-            )
+            body = HeadedBody(body_in(body), marked(body.headers if isinstance(body, HeadedBody) else b""))
         wait = _Wait(self, group, session, timeout_s, waits)
         if key is None:
             if attachment is None:
@@ -502,7 +500,7 @@ class Caller:
             else:
                 wait.queue = self._outbox.enqueue_attached(attachment, session, body, sender, wait, time_ns() // 1000, None)
             return wait
-        identity = CallIdentity(group, session, sender, key, body.body if isinstance(body, HeadedBody) else body)
+        identity = CallIdentity(group, session, sender, key, body_in(body))
         original = self.originals.find(identity)
         has_joined = original is not None
         if original is None:

@@ -20,7 +20,7 @@ from opentelemetry.trace import Span, SpanKind, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from trilogue.actors.protocol.errors import InvalidHeaders
-from trilogue.actors.protocol.format.headers import Content, HeadedBody, content_of, pack_headers, unpack_headers
+from trilogue.actors.protocol.format.headers import Content, HeadedBody, body_in, content_of, pack_headers, unpack_headers
 from trilogue.actors.protocol.messages import Ack
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage, pack_call, unpack_call
 from trilogue.client.calls.outcomes import MESSAGE_CHARACTERS_MAX, Failure, failure_behind, failure_in
@@ -75,7 +75,7 @@ class Spans:
 
     def begin_call(self, session: str, content: Content, bytes_max: int) -> tuple[Span, Content]:
         """Like `begin_send`, for a message that is a call to an actor."""
-        call = unpack_call(content.body if isinstance(content, HeadedBody) else content)
+        call = unpack_call(body_in(content))
         operation, method = ("send", "") if call is None else (_OPERATIONS[call.kind], call.method)
         span = self._start(operation, "send", session, method, _parent_of(content))
         return span, self.with_trace(span, content, bytes_max)
@@ -122,12 +122,10 @@ class Spans:
     def with_trace(self, span: Span, content: Content, bytes_max: int) -> Content:
         """Return the message with the span's headers, if they fit (rule 3)."""
         if own := _headers_of(span):
-            body, headers = (
-                (content.body, unpack_headers(content.headers)) if isinstance(content, HeadedBody) else (content, {})
-            )
+            headers = unpack_headers(content.headers) if isinstance(content, HeadedBody) else {}
             others = {key: value for key, value in headers.items() if key not in _W3C.fields}
             with suppress(InvalidHeaders):
-                if len(traced := content_of(body, pack_headers(others | own))) <= bytes_max:
+                if len(traced := content_of(body_in(content), pack_headers(others | own))) <= bytes_max:
                     return traced
         return content
 

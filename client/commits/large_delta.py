@@ -11,7 +11,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from trilogue.client.commits.byte_delta import ANCHOR_BYTES, ByteMatch, Delta, delta_from
-from trilogue.client.commits.table_delta import matches_with_tables
+from trilogue.client.commits.table_delta import matches_with_tables, sample_of
 from trilogue.client.values.large.large_fields import large_fields_of
 
 TWINS_COMPARED_MAX: Final = 4
@@ -39,14 +39,13 @@ def _pairs(old: bytes, new: bytes) -> Iterator[tuple[range, range]]:
     by_path = dict(fields)
     by_sample: dict[tuple[int, bytes], list[range]] = {}
     for _, span in fields:
-        by_sample.setdefault(_sample_of(old, span), []).append(span)
+        by_sample.setdefault(sample_of(old, span, ANCHOR_BYTES), []).append(span)
     gap_ends = dict(zip([0, *(span.stop for _, span in fields)], [*(span.start for _, span in fields), len(old)], strict=True))
     done = old_done = new_fields = 0
     for path, span in large_fields_of(new):
         yield range(old_done, gap_ends[old_done]), range(done, span.start)
-        source = _source_of(
-            old, memoryview(new)[span.start : span.stop], by_path.get(path), by_sample.get(_sample_of(new, span), ())
-        )
+        similar = by_sample.get(sample_of(new, span, ANCHOR_BYTES), ())
+        source = _source_of(old, memoryview(new)[span.start : span.stop], by_path.get(path), similar)
         if source is None:
             new_fields += 1
             source = range(len(old) if new_fields <= NEW_FIELDS_SEARCHED_MAX else 0)
@@ -55,10 +54,6 @@ def _pairs(old: bytes, new: bytes) -> Iterator[tuple[range, range]]:
         yield source, span
         done = span.stop
     yield range(old_done, len(old)), range(done, len(new))
-
-
-def _sample_of(packed: bytes, span: range) -> tuple[int, bytes]:
-    return len(span), packed[span.start : span.stop : len(span) // ANCHOR_BYTES | 1]
 
 
 def _source_of(old: bytes, field: memoryview, former: range | None, similar: Sequence[range]) -> range | None:

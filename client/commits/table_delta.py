@@ -79,11 +79,11 @@ class _TableMatcher:
 
     def _paired(self, former: Sequence[range], streams: Sequence[range]) -> Iterator[tuple[int, range]]:
         """Yield each stream after the index of an equal former one, or else of the one that follows the last pair."""
-        by_sample = {_sample_of(self._old, one): index for index, one in enumerate(former)}
+        by_sample = {sample_of(self._old, one): index for index, one in enumerate(former)}
         index = -1
         for stream in streams:
             index = min(index + 1, len(former) - 1)
-            twin = by_sample.get(_sample_of(self._new, stream), index)
+            twin = by_sample.get(sample_of(self._new, stream), index)
             if twin != index and not self._is_equal(former[index], stream) and self._is_equal(former[twin], stream):
                 index = twin
             yield index, stream
@@ -163,8 +163,9 @@ class _TableMatcher:
                 yield ByteMatch(span.start + match.at, source.start + match.start, match.length, match.shift)
 
 
-def _sample_of(packed: bytes, span: range) -> tuple[int, bytes]:
-    return len(span), packed[span.start : span.stop : len(span) // 256 | 1]
+def sample_of(packed: bytes, span: range, size_bytes: int = 256) -> tuple[int, bytes]:
+    """Return a span's length, and about `size_bytes` of its bytes. Equal spans have equal samples."""
+    return len(span), packed[span.start : span.stop : len(span) // size_bytes | 1]
 
 
 def _widths_of(buffer: ColumnBuffer) -> list[int]:

@@ -63,7 +63,7 @@ from trilogue.actors.runtime import system_calls
 from trilogue.actors.runtime.green_threads import require_running_threads
 from trilogue.actors.runtime.locks import holder_of
 from trilogue.actors.runtime.sqlite import FileKind, OlderFormat, OtherFile, open_sqlite
-from trilogue.actors.runtime.tasks import Timer
+from trilogue.actors.runtime.tasks import Timer, settle
 from trilogue.client.outbox.attachment_table import (
     ATTACHMENTS_FORMAT,
     delete_settled_attachments,
@@ -527,16 +527,7 @@ class OutboxOnDisk:
     async def _in_thread(self, work: Callable[[], Result]) -> Result:
         """Run `work` in the I/O thread after all earlier jobs, and return its result or raise its exception."""
         future: asyncio.Future[Result] = self._loop.create_future()
-
-        def finished(result: Result | None, error: BaseException | None) -> None:
-            if future.done():
-                return
-            if error is None:
-                future.set_result(result)  # type: ignore[arg-type]
-            else:
-                future.set_exception(error)
-
-        self._submit(work, finished)
+        self._submit(work, lambda result, error: settle(future, error, result))
         return await future
 
     def _submit(self, work: Callable[[], Result], finished: Callable[[Result | None, BaseException | None], None]) -> None:
@@ -575,10 +566,6 @@ class OutboxOnDisk:
 
 
 def _settle(future: asyncio.Future[None], error: TrilogueError | None) -> None:
-    if future.done():
-        return
-    if error is None:
-        future.set_result(None)
-    else:
-        future.set_exception(type(error)(*error.args))
+    if not future.done():
+        settle(future, None if error is None else type(error)(*error.args))
         future.exception()  # Mark the exception as retrieved, since awaiting the future is optional.

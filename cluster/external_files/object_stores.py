@@ -3,7 +3,7 @@
 1. A request that fails for a passing reason is repeated with back-off for `OUTAGE_S`, and standard error says so. A store that
    has never responded is probably misnamed, so it gets only `FIRST_RESPONSE_S`.
 2. Arrow's calls cannot be interrupted. So each runs in a thread of its own, which a stop signal abandons.
-3. Arrow cannot abort a multipart upload. So a file below `SINGLE_REQUEST_BYTES` is sent to S3 in one request, which leaves
+3. Arrow cannot abort a multipart upload. So a file below its part size of 10 MiB is sent to S3 in one request, which leaves
    nothing behind if it fails.
 """
 
@@ -32,8 +32,6 @@ PAUSE_S_MIN: Final = 0.5
 PAUSE_S_MAX: Final = 20.0
 SLOW_REQUEST_S: Final = 15.0
 STOP_POLL_S: Final = 0.1
-SINGLE_REQUEST_BYTES: Final = 10 << 20
-"""Arrow's size of a part."""
 _S3_OPTIONS: Final = {"allow_delayed_open": True, "connect_timeout": 5.0, "request_timeout": 30.0}
 """The first applies rule 3. On Linux, `request_timeout` limits the seconds without any progress, not the whole request."""
 # Arrow raises plain `OSError`s, so only their text tells the reason.

@@ -6,7 +6,6 @@ import errno
 import os
 import sqlite3
 import time
-from base64 import b64encode
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager
@@ -15,6 +14,7 @@ from fnmatch import fnmatchcase
 from functools import partial
 from typing import Any, Final
 
+from trilogue.actors.printable import text_or_base64
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError, counted
 from trilogue.actors.protocol.format.headers import unpack_headers
 from trilogue.actors.protocol.ids import POSITIONS
@@ -360,7 +360,4 @@ def _previewed(session: str, message: StagedMessage) -> dict[str, Any]:
         row["headers"] = unpack_headers(message.headers)
     if message.body is None:
         return row | {"edit": "erased"}
-    try:
-        return row | {"text": message.body.decode()}
-    except UnicodeDecodeError:
-        return row | {"body_base64": b64encode(message.body).decode()}
+    return row | text_or_base64(message.body, "body_base64")

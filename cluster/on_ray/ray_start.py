@@ -42,20 +42,25 @@ DASHBOARD_AGENT_PORTS: Final = ("metrics_agent_port", "metrics_export_port", "da
 
 
 @contextlib.contextmanager
+def _replaced(owner: object, found: dict[str, Any], replacement: object) -> Iterator[None]:
+    """Replace the attributes in `found` within the block, except those that are None, because this Ray lacks them."""
+    with contextlib.ExitStack() as restoring:
+        for name, value in found.items():
+            if value is not None:
+                setattr(owner, name, replacement)
+                restoring.callback(setattr, owner, name, value)
+        yield
+
+
+@contextlib.contextmanager
 def without_unused_processes() -> Iterator[None]:
     """Leave the unused processes out of a node that starts within the block. Ray must have been imported."""
     # `Node` is private, but Ray has no public way to omit all of these processes: see the module's docstring.
     loss = "it starts processes that trilogue does not use, which may open ports"
     node_class = private_name("ray._private.node", "Node", loss)
     found = {name: node_class and private_name("ray._private.node", f"Node.{name}", loss) for name in UNUSED_STARTS}
-    methods = {name: method for name, method in found.items() if method is not None}
-    for name in methods:
-        setattr(node_class, name, lambda *_, **__: None)
-    try:
+    with _replaced(node_class, found, lambda *_, **__: None):
         yield
-    finally:
-        for name, method in methods.items():
-            setattr(node_class, name, method)
 
 
 @contextlib.contextmanager
@@ -86,11 +91,8 @@ def with_chosen_agent_ports() -> Iterator[None]:
             warn_of_missing(f"known way to set the ports of its agents ({error})", SLOW_AGENTS)
         start_raylet(node, *arguments, **options)
 
-    node_class.start_raylet = start
-    try:
+    with _replaced(node_class, {"start_raylet": start_raylet}, start):
         yield
-    finally:
-        node_class.start_raylet = start_raylet
 
 
 def _has_dashboard_dependencies() -> bool:
@@ -118,14 +120,8 @@ def with_own_switches() -> Iterator[None]:
     # The public switches are environment variables, which Ray reads only on import.
     constants = sys.modules.get("ray._private.ray_constants")
     found = {name: private_name("ray._private.ray_constants", name, loss) for name, loss in SWITCHED_OFF.items()}
-    before = {name: value for name, value in found.items() if value is not None}
-    for name in before:
-        setattr(constants, name, False)
-    try:
+    with _replaced(constants, found, False):
         yield
-    finally:
-        for name, value in before.items():
-            setattr(constants, name, value)
 
 
 def main() -> None:

@@ -7,12 +7,12 @@ A dict becomes an array of pairs if two of its keys would be equal in JSON.
 
 from __future__ import annotations
 
-import base64
 import json
 import math
 from datetime import UTC, datetime
 from typing import Any, Final
 
+from trilogue.actors.printable import text_or_base64
 from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage, unpack_call
@@ -136,10 +136,8 @@ def _readable(data: Any, mark: Mark, shortens: bool) -> Any:
         by_position = [None, dict(enumerate(map(marks.get, data)))] if type(marks) is dict else marks
         return _mapping([*data], [*data.values()], by_position, shortens)
     if kind is bytes:
-        try:
-            return data.decode()
-        except UnicodeDecodeError:
-            return {"base64": base64.b64encode(data).decode()}
+        shown = text_or_base64(data)
+        return shown.get("text", shown)
     if kind is str and tag == "int":
         return int(data, 16) if len(data) < 3_500 else data  # Python refuses to print more than 4,300 decimal digits.
     if kind is float and not math.isfinite(data):

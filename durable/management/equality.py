@@ -5,15 +5,16 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections import deque
 from collections.abc import Iterable, Mapping
 from itertools import repeat
 from typing import Any
 
 from trilogue.client.values.collections.durable_list import DurableList
+from trilogue.client.values.comparing.equality import fields_of
 from trilogue.client.values.libraries.arrays import are_equal_objects, has_objects, is_array
 from trilogue.client.values.tables.kinds import kind_of
+from trilogue.client.values.type_hints.hints import is_record
 
 
 def are_equal(old: Any, new: Any, stored: Any = None) -> bool:
@@ -29,7 +30,7 @@ def are_equal(old: Any, new: Any, stored: Any = None) -> bool:
         return are_equal_tables(old, new, are_equal)
     if is_array(type(old)) and is_array(type(new)) and has_objects(old):
         return are_equal_objects(old, new, are_equal)
-    if _is_record(old) or _is_record(new):
+    if is_record(type(old)) or is_record(type(new)):
         return type(old) is type(new) and not different_fields(old, new, stored)
     if isinstance(old, Mapping) and isinstance(new, Mapping):
         items = _stored_items([*stored.values()] if type(stored) is dict else None, len(old))
@@ -47,24 +48,14 @@ def are_equal(old: Any, new: Any, stored: Any = None) -> bool:
 
 def different_fields(old: Any, new: Any, stored: Any = None) -> list[str]:
     """Return the names of the fields in which two instances of a dataclass or a model differ. See `are_equal`."""
-    old_fields = _fields_of(old)
-    new_fields = _fields_of(new)
+    old_fields = fields_of(old, every=True) or {}
+    new_fields = fields_of(new, every=True) or {}
     names = [*(old_fields | new_fields)]
     if type(stored) is dict and stored.keys() <= {*names}:  # Otherwise a field that seems new may have been renamed.
         names = [*stored]
     else:
         stored = {}
     return [name for name in names if not are_equal(old_fields.get(name), new_fields.get(name), stored.get(name))]
-
-
-def _is_record(value: Any) -> bool:
-    return dataclasses.is_dataclass(value) or hasattr(type(value), "__pydantic_fields_set__")
-
-
-def _fields_of(value: Any) -> dict[str, Any]:
-    if dataclasses.is_dataclass(value):
-        return {one.name: getattr(value, one.name, None) for one in dataclasses.fields(value)}
-    return {name: getattr(value, name, None) for name in type(value).model_fields} | (value.__pydantic_extra__ or {})
 
 
 def _stored_items(stored: Any, count: int) -> Iterable[Any]:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import Any, Final, NamedTuple
 
-from trilogue.actors.protocol.format.headers import HeadedBody
+from trilogue.actors.protocol.format.headers import body_in
 from trilogue.actors.protocol.ids import is_handler_id
 from trilogue.client.calls.call_messages import SEND, CallMessage, unpack_call
 from trilogue.client.calls.continuations import CONTINUED
@@ -95,7 +95,7 @@ class ReplayedAnswers:
 
     async def replayed(self, message: PendingRun | None, result: CallResult) -> None:
         """Note an event that took effect, and compare its result. `message` is None for a timer."""
-        sends = [(target, one.body if isinstance(one, HeadedBody) else one) for target, one in result.sends]
+        sends = [(target, body_in(one)) for target, one in result.sends]
         self._outputs.update(pack((sends, result.results)))
         self.has_sent = self.has_sent or bool(sends)
         call = unpack_call(message.bodies[0]) if message else None

@@ -13,12 +13,12 @@
 from __future__ import annotations
 
 import asyncio
-import base64
 import contextlib
 import glob
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, Final, NamedTuple
 
+from trilogue.actors.printable import text_or_base64
 from trilogue.actors.protocol.delivery.fan_out import cost_of_messages
 from trilogue.actors.protocol.delivery.pattern_pages import MESSAGE_OVERHEAD_BYTES, is_large, is_too_large
 from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError
@@ -69,10 +69,7 @@ def follow_query_of(request: Request, limits: Limits) -> FollowQuery:
 
 def _row_of(message: Message) -> dict[str, Any]:
     row = {"session": message.session, "seq": message.seq, "sender": message.sender, **times_of(message)}
-    try:
-        row["text"] = message.body.decode()
-    except UnicodeDecodeError:
-        row["base64"] = base64.b64encode(message.body).decode()
+    row |= text_or_base64(message.body)
     if message.headers:
         row["headers"] = dict(message.headers)
     return {**row, "edit": message.edit} if message.edit else row

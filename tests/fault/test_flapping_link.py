@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
+from connection_attempts import attempts_max
 from local_system.bare import TOKEN, BareSystem
 from local_system.proxy import BadNetwork
-from trilogue.actors.protocol.timing.backoff import attempts_max
 from trilogue.client import Client, ClientState
 
 SESSIONS = [f"room-{k}" for k in range(5)]

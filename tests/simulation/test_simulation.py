@@ -22,10 +22,10 @@ from simulated.seeded_run import PartitionRun, play
 from simulated.shrink import anomalies_of, shrunk
 from soak import failures_of, play_until_covered
 
+from connection_attempts import attempts_max
 from sizes import sizes
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.format.records import pack_records
-from trilogue.actors.protocol.timing.backoff import attempts_max
 
 SEEDS, SEEDS_MAX = 100, 600
 REPLAY = Path(__file__).with_name("replay.py")

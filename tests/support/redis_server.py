@@ -25,7 +25,16 @@ from trilogue.bench.harness.redis_process import RedisServer, find_server
 SERVERS = ("redis-server", "valkey-server")
 """Redis 7.0, which lacks WAITAOF, and Valkey 7.2 or newer, which supports it."""
 
-NewServer = Callable[..., RedisServer]
+
+class RestartableServer(RedisServer):
+    def restart(self, settings=None):
+        """Kill the server if it is running, and start it with the same data and port. `settings` override earlier ones."""
+        self.kill()
+        self.settings.update(settings or {})
+        self.start()
+
+
+NewServer = Callable[..., RestartableServer]
 """Starts a server that is stopped after the test. In setting names, `_` stands for `-`. Settings that are None are omitted."""
 
 
@@ -59,7 +68,7 @@ def new_server(redis_binary: Path, tmp_path: Path) -> Iterator[NewServer]:
 
     def start(**settings: str | None) -> RedisServer:
         lines = {name.replace("_", "-"): value for name, value in settings.items() if value is not None}
-        servers.append(RedisServer(redis_binary, tmp_path / f"redis-{len(servers) + 1}", lines))
+        servers.append(RestartableServer(redis_binary, tmp_path / f"redis-{len(servers) + 1}", lines))
         servers[-1].start()
         return servers[-1]
 

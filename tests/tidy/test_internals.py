@@ -60,7 +60,6 @@ ALLOWED = {
     "actors/protocol/deprecation.py": {FRAMES},
     "cli/operations/source_watch.py": {PATHS},
     "cli/operations/user_code.py": {FRAMES, CODE, PATHS},
-    "cluster/settings_warnings.py": {FRAMES},
     "durable/handlers/tracebacks.py": {FRAMES, BYTECODE},
     "testing/system.py": {FRAMES},
     # The replay, and its virtual time in tests

@@ -46,17 +46,6 @@ def _step_s(steps_ms: tuple[int, ...], failures: int) -> float:
     return (steps_ms[failures] if failures < len(steps_ms) else steps_ms[-1]) / 1000
 
 
-def attempts_max(unanswered_s: float) -> int:
-    """Return the maximum number of connection attempts that one client makes in `unanswered_s` seconds without a response."""
-    attempts = 1
-    at = 0.0
-    while True:
-        at += reconnect_after_s(attempts, 1.0)
-        if at > unanswered_s + 1e-9:
-            return attempts
-        attempts += 1
-
-
 class ReconnectPacer:
     """Rate-limits a client's connection attempts: the delay after the k-th unanswered attempt is `reconnect_after_s(k)`."""
 

@@ -16,7 +16,7 @@ from types import MemberDescriptorType
 from typing import Any, Final
 from weakref import WeakSet, WeakValueDictionary
 
-from trilogue.client.values.type_hints.annotations import is_importable
+from trilogue.client.values.type_hints.annotations import globals_of, is_importable
 from trilogue.client.values.value_format import BadValue
 
 logger = logging.getLogger("trilogue.client.client")
@@ -57,7 +57,7 @@ def warn_if_transient(cls: type) -> None:
     is_generic = bool(getattr(cls, "__pydantic_generic_metadata__", {}).get("origin"))
     if is_importable(cls) or is_generic or not (is_at_home or "<locals>" in cls.__qualname__):
         return
-    if not any(one is cls for module in [*sys.modules] for one in [*_names_in(module).values()]):
+    if not any(one is cls for module in [*sys.modules] for one in [*globals_of(module).values()]):
         text = "a stored value has the class %s.%s, which a function has made. After a restart, the value cannot be loaded"
         advice = "define the class at the top level of a module, or convert the value"
         logger.warning(f"{text} until that function has run again: {advice}", cls.__module__, cls.__qualname__)
@@ -127,7 +127,7 @@ def why_lost(name: str) -> str | None:
     """Return why an exception class of the user's own code cannot be found. Libraries and functions may create theirs later."""
     module, _, qualname = name.partition(":")
     package = module.partition(".")[0]
-    is_single = package in sys.modules and package not in sys.stdlib_module_names and "__path__" not in _names_in(package)
+    is_single = package in sys.modules and package not in sys.stdlib_module_names and "__path__" not in globals_of(package)
     if (package in _handler_packages or is_single) and qualname.isidentifier() and not _is_only_unimported(module):
         try:
             class_named(name, lambda cls: issubclass(cls, BaseException))
@@ -183,14 +183,10 @@ def _may_have_left(cls: type, former_module: str) -> bool:
     former, package = former_module.partition(".")[0], str(cls.__module__).partition(".")[0]
     if "trilogue" in (former, package) or {former, package} & sys.stdlib_module_names:
         return False
-    if package == former or package in _handler_packages or "__path__" not in _names_in(package):
+    if package == former or package in _handler_packages or "__path__" not in globals_of(package):
         return True
     own = (module for module in [*sys.modules] if module.partition(".")[0] in _handler_packages)
-    return any(one is cls for module in own for one in [*_names_in(module).values()])
-
-
-def _names_in(module: str) -> dict[str, Any]:
-    return getattr(sys.modules.get(module), "__dict__", {})
+    return any(one is cls for module in own for one in [*globals_of(module).values()])
 
 
 def _is_only_unimported(module: str) -> bool:
@@ -199,7 +195,7 @@ def _is_only_unimported(module: str) -> bool:
         return False
     spec, path, parts = None, None, module.split(".")
     for count, part in enumerate(parts, 1):
-        if (loaded := _names_in(".".join(parts[:count])).get("__path__")) is not None:
+        if (loaded := globals_of(".".join(parts[:count])).get("__path__")) is not None:
             path = [*loaded]
         elif part.isidentifier() and (spec := PathFinder.find_spec(part, path)) is not None:
             path = [*(spec.submodule_search_locations or ())]

@@ -30,7 +30,7 @@ def are_equal(one: Any, other: Any) -> bool:
         if (
             one is other
             or one == other
-            or (one != one and other != other and not hasattr(one, "__len__") and not _fields_of(one))
+            or (one != one and other != other and not hasattr(one, "__len__") and not fields_of(one))
         ):
             return True
     if type(one) is not type(other):
@@ -43,12 +43,13 @@ def are_equal(one: Any, other: Any) -> bool:
         return are_equal([*one.items()], [*other.items()])
     if isinstance(one, dict):
         return one.keys() == other.keys() and all(are_equal(item, other[key]) for key, item in one.items())
-    return (fields := _fields_of(one)) is not None and are_equal(fields, _fields_of(other))
+    return (fields := fields_of(one)) is not None and are_equal(fields, fields_of(other))
 
 
-def _fields_of(value: Any) -> dict[str, Any] | None:
+def fields_of(value: Any, *, every: bool = False) -> dict[str, Any] | None:
+    """Return the fields that a model or a dataclass compares, or `every` field. Return None for other values."""
     if isinstance(value, pydantic.BaseModel):
         return {name: getattr(value, name, None) for name in type(value).model_fields} | (value.__pydantic_extra__ or {})
     if dataclasses.is_dataclass(value):
-        return {one.name: getattr(value, one.name, None) for one in dataclasses.fields(value) if one.compare}
+        return {one.name: getattr(value, one.name, None) for one in dataclasses.fields(value) if every or one.compare}
     return None

@@ -6,7 +6,6 @@ unless it only numbers the rows. Missing values and NaN become null, and times b
 
 from __future__ import annotations
 
-import base64
 import contextlib
 import json
 import math
@@ -15,6 +14,7 @@ from typing import Any, Final
 import numpy as np
 import pyarrow as pa
 
+from trilogue.actors.printable import text_or_base64
 from trilogue.client.values.libraries.pandas_scalars import duration_json
 from trilogue.client.values.libraries.shortening import ITEMS_SHOWN_MAX, more, shortened
 from trilogue.client.values.tables.ipc import read_ipc, table_of
@@ -133,10 +133,8 @@ def _plain(cell: Any) -> Any:
     if isinstance(cell, float | np.floating):
         return float(cell) if math.isfinite(cell) else None if cell != cell else json.dumps(float(cell))
     if type(cell) is bytes:
-        try:
-            return cell.decode()
-        except UnicodeDecodeError:
-            return {"base64": base64.b64encode(cell).decode()}
+        shown = text_or_base64(cell)
+        return shown.get("text", shown)
     return cell if cell is None or type(cell) in (bool, int, str) else str(cell)
 
 

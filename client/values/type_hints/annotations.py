@@ -66,7 +66,7 @@ def unresolved_in(cls: type) -> set[str]:
 
 
 def _own_hints(cls: type, default: Any = Any) -> dict[str, Any]:
-    found, module = dict[str, Any](), _globals_of(cls)
+    found, module = dict[str, Any](), globals_of(cls.__module__)
     classes = {cls.__name__: cls, **{name: one for name, one in vars(cls).items() if isinstance(one, type)}}
     for name, written in written_hints(cls).items():
         with contextlib.suppress(*UNRESOLVED):
@@ -83,7 +83,7 @@ def _own_hints(cls: type, default: Any = Any) -> dict[str, Any]:
 def _warn_if_lost(cls: type, name: str) -> None:
     """Warn about an unresolved hint if the class has left its module, because other processes may then resolve that hint."""
     functions = (one for one in vars(cls).values() if inspect.isfunction(one))
-    is_at_home = is_importable(cls) or any(one.__globals__ is _globals_of(cls) for one in functions)
+    is_at_home = is_importable(cls) or any(one.__globals__ is globals_of(cls.__module__) for one in functions)
     if not is_at_home and "<locals>" not in cls.__qualname__ and cls not in _warned:
         _warned.add(cls)
         text = "the type hint of %s.%s cannot be resolved in this process, so its stored values may arrive as plain data"
@@ -117,7 +117,7 @@ def written_bases(cls: type) -> tuple[Any, ...]:
     """Return the bases of a class with their type arguments, as in ``Box[int]``. The result is empty if none has any."""
     bases: tuple[Any, ...] = vars(cls).get("__orig_bases__", ())
     with contextlib.suppress(*UNRESOLVED):
-        return tuple(_resolved(one, _globals_of(cls), {}) for one in bases)
+        return tuple(_resolved(one, globals_of(cls.__module__), {}) for one in bases)
     return bases
 
 
@@ -195,5 +195,6 @@ def _inherited_variables(cls: type) -> dict[Any, Variables]:
     return found
 
 
-def _globals_of(cls: type) -> dict[str, Any]:
-    return getattr(sys.modules.get(cls.__module__), "__dict__", {})
+def globals_of(module: str) -> dict[str, Any]:
+    """Return the names of a module, or none if it is not loaded."""
+    return getattr(sys.modules.get(module), "__dict__", {})

@@ -14,7 +14,7 @@ from typing import Final
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.format.handler_sessions import class_of
-from trilogue.actors.protocol.format.headers import HeadedBody
+from trilogue.actors.protocol.format.headers import HeadedBody, body_in
 from trilogue.client.calls.call_messages import OutgoingCall, pack_call, unpack_call
 from trilogue.client.calls.continuations import continuing
 from trilogue.client.calls.large_values import LARGE_ARGUMENTS
@@ -201,7 +201,7 @@ class CallIssuer:
         if (argument := self._void.take_one_way(record_of(self._attempt, send))) is None:
             return send
         session, content = send
-        call = unpack_call(content.body if isinstance(content, HeadedBody) else content)
+        call = unpack_call(body_in(content))
         assert call is not None
         body = pack_call(*continuing(call, argument))
         return session, HeadedBody(body, content.headers) if isinstance(content, HeadedBody) else body

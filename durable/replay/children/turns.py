@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
-from trilogue.actors.protocol.format.headers import Content, HeadedBody
+from trilogue.actors.protocol.format.headers import Content, HeadedBody, body_in
 from trilogue.client.calls.call_messages import CALL, OutgoingCall, pack_call, unpack_call
 from trilogue.client.calls.continuations import continuing
 from trilogue.client.calls.early_results import Listening
@@ -197,7 +197,7 @@ def origin_of(attempt: Attempt, send: object) -> SendOrigin:
 def record_of(attempt: Attempt, send: Send) -> CallRecord:
     """Describe a one-way send. Its method is "" if it is not a call."""
     session, content = send
-    body = content.body if isinstance(content, HeadedBody) else content
+    body = body_in(content)
     branch, passed, _ = origin_of(attempt, send)
     if (call := unpack_call(body)) is None:
         return CallRecord(session, "", digest_of(body), branch, digest_of(body), after=passed.subject)

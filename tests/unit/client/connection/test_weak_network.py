@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from connection_attempts import attempts_max
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop, until
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.timing.backoff import attempts_max
 from trilogue.client import DEFAULT_LIMITS, Client, ClientState, SyncClient, Unavailable, Unsent
 from trilogue.client.connection.routes import Dialer
 from trilogue.client.connection.state import ClientStateTracker, States

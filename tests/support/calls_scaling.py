@@ -19,7 +19,6 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from figures import report_figures
 from trilogue import App, Client, Context
 
 app = App("shop")
@@ -102,7 +101,6 @@ async def main() -> bool:
     print(
         f"{1000 * small_s:.1f} ms among {few:,} actors, {1000 * large_s:.1f} ms among {many:,}: {large_s / small_s:.2f} times"
     )
-    report_figures(counts=(few, many), ms=(1000 * small_s, 1000 * large_s))
     return large_s > 2 * small_s
 
 

@@ -22,7 +22,6 @@ from pathlib import Path
 
 import httpx
 
-from figures import report_figures
 from trilogue.client import Client, DurableList
 from trilogue.cluster import App, TerminalError
 
@@ -124,7 +123,6 @@ def main() -> None:
             small_s, large_s = map(statistics.median, zip(*rounds, strict=True))
             views_ms[view] = 1000 * small_s, 1000 * large_s
             print(f"{view:18}{1000 * small_s:>10.1f}{1000 * large_s:>10.1f}{large_s / small_s:>8.2f}", flush=True)
-    report_figures(counts=counts, views_ms=views_ms)
     sys.exit(any(large_ms > 2 * small_ms for small_ms, large_ms in views_ms.values()))
 
 

@@ -24,7 +24,6 @@ from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
 
-from figures import report_figures
 from local_system.bare import NEW, BareSystem
 from local_system.working import working
 from trilogue import App, Client, Context
@@ -81,11 +80,10 @@ async def listing(systems: list[BareSystem], counts: list[int], rounds: int) -> 
                 calls = await app.calls(client, status="failed")
                 times.append(1000 * (time.perf_counter() - began_s))
                 assert len(calls) == FAILED
-    small_ms, large_ms = medians_ms = [*map(statistics.median, times_ms)]
+    small_ms, large_ms = map(statistics.median, times_ms)
     for count, times in zip(counts, times_ms, strict=True):
         print(f"{count:>7,} actors: median {statistics.median(times):.1f} ms, from {min(times):.1f} to {max(times):.1f}")
     print(f"ratio: {large_ms / small_ms:.2f}")
-    report_figures(counts=counts, medians_ms=medians_ms)
     return large_ms <= 2 * small_ms
 
 
@@ -122,8 +120,7 @@ async def disk(systems: list[BareSystem], seconds: int, rate: int) -> bool:
     means_mb = [[statistics.mean(one[at * part : (at + 1) * part]) for at in range(6)] for one in sizes_mb]
     for at, (failing, succeeding) in enumerate(zip(*means_mb, strict=True), 1):
         print(f"{at * part:>12} s{failing:>10.1f}{succeeding:>12.1f}{at * part * rate * STEP_BYTES / 1e6:>12.1f}")
-    failing_mb, succeeding_mb = means_mb
-    report_figures(failing_mb=failing_mb, succeeding_mb=succeeding_mb)
+    failing_mb = means_mb[0]
     return sum(failing_mb[4:]) <= 1.25 * sum(failing_mb[2:4])
 
 

@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 
-from figures import report_figures
 from trilogue.client import SyncClient
 from trilogue.cluster import App, Context, launch
 
@@ -146,7 +145,6 @@ def main():
         print(
             "{title}: {mb:.1f} MB ({mb_ratio:.1f} x), {seconds:.2f} s ({seconds_ratio:.1f} x)".format_map(rows[-1]), flush=True
         )
-    report_figures(workloads=rows)
     return int(any(max(row["mb_ratio"], row["seconds_ratio"]) > RATIO_MAX for row in rows))
 
 

@@ -55,7 +55,6 @@ def _script(command: str, small: str = "") -> Run:
 RUNS = {
     "peers": _bench("peers", "--seconds 1 --warm-up 1 --rounds 1"),
     "calls": _bench("calls", "--seconds 1 --rounds 1"),
-    "growing-chat": _bench("calls --workloads growing-chat --turns 20000", "--turns 100 --seconds 1"),
     "chat": _bench("chat --workloads open-loop --seconds 3", "--seconds 1"),
     "throughput": _bench("throughput", "--messages 5000"),
     "throughput-bulk": _bench("throughput --bulk", "--messages 5000"),
@@ -65,7 +64,6 @@ RUNS = {
     "failover-store": _bench("failover --kills 10 --kill store", "--kills 1"),
     "neighbours": _bench("chat --workloads neighbours --seconds 4", "--seconds 1"),
     "scale": _bench("scale --control", "--machines 1,2 --seconds 1 --rounds 1", has_plot=True),
-    "partitions": _bench("scale --nodes 3", "--partitions 1,2 --messages 5000 --rounds 1"),
     "divide": _bench("divide --messages 100000", "--messages 1000"),
     "divide-large": _bench("divide --messages 1000000", "--messages 2000"),
     "sessions": _bench("sessions", "--sessions 100"),
@@ -80,10 +78,7 @@ RUNS = {
     "messenger": _bench("gateway --messenger --members 1000", "--members 100"),
     "recipe": _bench("redis-recipe --compare", "--messages 2000 --crashes 2"),
     "starting": _script("figures/starting.py"),
-    "long-calls": _script("long_call_costs.py", "--count 100"),
     "sleeping-calls": _script("sleeping_calls.py --calls 50000 --sleep-s 240", "--calls 500 --sleep-s 85"),
-    "unfinished-calls": _script("calls_scaling.py --count 20000", "--count 1000 --rounds 3"),
-    "console": _script("console_scaling.py --count 20000 --rounds 9", "--count 2000 --rounds 1"),
     "folding": _script("folding_scaling.py --calls 10000 --journal-kib 512", "--calls 400"),
     "backups": Run("pytest -s tests/fault/test_backup_size.py"),
     "large-values": _script("large_value_costs.py", "--callers 2 --routes argument"),
@@ -99,7 +94,7 @@ def planned(restate: Path | None, *, is_small: bool) -> dict[str, Run]:
     if restate is None:
         missing["Restate"] = ["give the path of restate-server as --restate"]
     else:
-        runs |= {name: replace(runs[name], added=("--restate", str(restate.absolute()))) for name in ("calls", "growing-chat")}
+        runs["calls"] = replace(runs["calls"], added=("--restate", str(restate.absolute())))
     if find_server() is None:
         missing["The Redis recipe"] = ["`make servers` fetches redis-server"]
         del runs["recipe"]

@@ -107,18 +107,28 @@ def beside(systems: Sequence[Json]) -> str:
 @block
 def setup(results: Results) -> Paragraphs:
     results.require(*results.runs)  # The sentence is about all figures.
+    yield f"Unless a section says otherwise, the figures are of {build_and_machine(results)}."
+
+
+def build_and_machine(results: Results) -> str:
     machine = "{cpu}, {cores} cores, {memory_gib} GiB, {filesystem} and Python {python}".format_map(results.machine)
-    yield f"Unless a section says otherwise, the figures are of trilogue {RELEASE}, on one machine: {machine}."
+    return f"trilogue {RELEASE}, on one machine: {machine}"
+
+
+def origin(results: Results) -> str:
+    """Return the sentence for a section that a release may measure without the others."""
+    return f"These figures are of {build_and_machine(results)}."
 
 
 def ranged(value: Json | None) -> str:
     return "–" if value is None else ratio_in(value).text
 
 
-def steadiness(result: Json) -> str:
+def steadiness(results: Results, name: str) -> str:
+    result = results[name]
     remark = ", so **the machine was unsteady**" if result["unsteady"] else ""
     varied = f"the same work typically varied by a factor of {result['spread']:.1f}{remark}"
-    return f"These figures are of trilogue {RELEASE}.\nAmong the {result['rounds']} rounds, {varied}."
+    return f"{origin(results)}\nAmong the {result['rounds']} rounds, {varied}."
 
 
 @block
@@ -140,7 +150,7 @@ def peers(results: Results) -> Paragraphs:
     rows = ([name(one), *(ranged(one["trilogue_ratios"].get(workload)) for workload in PEER_COLUMNS)] for one in others)
     yield table(("trilogue's rate ÷ that of", *PEER_COLUMNS.values()), rows)
     yield table(("trilogue", "Latency, p50 / p99", SEND_CPU), map(costs, PEER_COLUMNS))
-    yield steadiness(results["peers"])
+    yield steadiness(results, "peers")
 
 
 def calls_table(result: Json, plain: Json | None, names: Sequence[str]) -> str:
@@ -168,19 +178,7 @@ def calls(results: Results) -> Paragraphs:
     result = results["calls"]
     yield commands(results, "calls", more=beside(result["systems"]))
     yield calls_table(result, result["ray_actor"], COUNTER_WORKLOADS)
-    yield steadiness(result)
-
-
-@block
-def growing_chat(results: Results) -> Paragraphs:
-    chats = results["growing-chat"]["growing_chat"]
-    rows = [
-        ("A call to an empty chat, p50 / p99", *(percentiles(one["empty_latency_ms"]) for one in chats)),
-        (f"A call at {chats[0]['turns']:,} turns, p50 / p99", *(percentiles(one["grown_latency_ms"]) for one in chats)),
-        ("Loading those after a kill, p50", *(number((one["load_ms"] or {}).get("p50"), "ms") for one in chats)),
-    ]
-    yield commands(results, "growing-chat")
-    yield table(("Measure", *(one["system"] for one in chats)), rows)
+    yield steadiness(results, "calls")
 
 
 @block
@@ -188,21 +186,7 @@ def workflows(results: Results) -> Paragraphs:
     result = results["calls"]
     yield commands(results, "calls", more=beside(result["systems"]))
     yield calls_table(result, result["ray_tasks"], WORKFLOW_WORKLOADS)
-    yield steadiness(result)
-
-
-@block
-def long_calls(results: Results) -> Paragraphs:
-    rows = [
-        (
-            one["title"],
-            f"{number(one['mb'])} ({one['mb_ratio']:.1f}×)",
-            f"{number(one['seconds'])} ({one['seconds_ratio']:.1f}×)",
-        )
-        for one in results["long-calls"]["workloads"]
-    ]
-    yield commands(results, "long-calls")
-    yield table(("Workload", "Written MB (× a tenth of the size)", "Processor seconds (× a tenth of the size)"), rows)
+    yield steadiness(results, "calls")
 
 
 @block
@@ -235,6 +219,7 @@ def pipelining(results: Results) -> Paragraphs:
 
     rows = map(row, ("throughput", "throughput-bulk", "throughput-wide"))
     yield table(("`trilogue bench …`", "Messages/s", SEND_CPU, "Median latency"), rows)
+    yield origin(results)
 
 
 @block
@@ -255,6 +240,7 @@ def neighbours(results: Results) -> Paragraphs:
         ("Heavy user", "Send, p50 / p99 in ms", "Read, p50 / p99 in ms", "Call, p50 / p99 in ms", "Heavy operations/s"),
         map(row, results["neighbours"]["neighbours"]),
     )
+    yield origin(results)
 
 
 @block
@@ -272,7 +258,7 @@ def scale(results: Results) -> Paragraphs:
     yield commands(results, "scale", more=f", with {cap}, and {'unknown' if None in failovers else sum(failovers)} failovers")
     yield table(("Machines", *(f"{title}/s" for title in SCALED.values())), rates)
     yield table(("Machines", *SCALED_COSTS), costs)
-    yield steadiness(result)
+    yield steadiness(results, "scale")
 
 
 @block
@@ -280,13 +266,6 @@ def ceilings(results: Results) -> Paragraphs:
     costs_us = [results["scale"]["scaling"][name][-1]["cpu_us_per_operation"] for name in SCALED]
     rows = [(title, *(number(1e6 / one[role] if one[role] else None) for one in costs_us)) for role, title in ROLES.items()]
     yield table(("One process", *(f"{title}/s" for title in SCALED.values())), rows)
-
-
-@block
-def partitions(results: Results) -> Paragraphs:
-    first, *_, last = results["partitions"]["rows"]
-    counts = f"with {last['partitions']} partitions instead of {first['partitions']}"
-    yield f"{commands(results, 'partitions')} {counts},\nthe ratio of the processor times is {ranged(last['cpu_ratio'])}."
 
 
 @block
@@ -406,26 +385,6 @@ def disk_use(results: Results) -> Paragraphs:
         f"take {folding['disk']:.1f} × the disk space, and {folding['start_up']:.1f} × the start-up time. "
         f"Without reserves and write-ahead logs, the space is {folding['growing']:.1f} ×."
     )
-
-
-@block
-def console(results: Results) -> Paragraphs:
-    result = results["console"]
-    views_ms, counts = result["views_ms"], listed(f"{count:,}" for count in result["counts"])
-    system_ms = views_ms.pop("system")
-    slowest_ms = map(max, zip(*views_ms.values(), strict=True))
-    yield (
-        f"{commands(results, 'console')} with {counts} actors,\n"
-        f"the system's view takes {numbers(system_ms)} ms, and the slowest other view {numbers(slowest_ms)} ms."
-    )
-
-
-@block
-def unfinished_calls(results: Results) -> Paragraphs:
-    result = results["unfinished-calls"]
-    times = (f"{number(ms, 'ms')} among {count:,}" for count, ms in zip(result["counts"], result["ms"], strict=True))
-    command = commands(results, "unfinished-calls")
-    yield f"{command} listing 100 waiting calls takes {' and '.join(times)} actors with schedules."
 
 
 @block

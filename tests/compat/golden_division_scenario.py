@@ -23,6 +23,12 @@ from trilogue.cluster import launch
 
 ROOMS = [f"room-{k}" for k in range(8)]
 IDS = [str(k) for k in range(8)]
+ON_THE_FIXED_CLOCK = """
+import runpy, time
+time.time = lambda: time.time_ns() / 1e9
+runpy.run_module("trilogue.cluster", run_name="__main__")
+"""
+"""Runs a command. The log of a restored system continues after its backup's time, so that must not be the real one."""
 
 
 def command(data, *arguments):
@@ -70,7 +76,7 @@ def replace_by_its_backup(data):
     """Return the id of the restore, which the first start chooses."""
     backup = data.with_name("divided-backup")
     with running(data):
-        command(data, "backup", "--to", backup)
+        python("-c", ON_THE_FIXED_CLOCK, "backup", "--to", backup, "--data", data)
     shutil.rmtree(data)
     command(data, "restore", backup)
     with running(data):

@@ -35,6 +35,7 @@ HAS_LIMITS = HAS_HANDLERS and hasattr(trilogue.cluster.App, "limit")
 HAS_BUNDLES = (Path(trilogue.client.__file__).parents[1] / "actors/index/bundles.py").exists()
 HAS_LARGE_VALUES = (Path(trilogue.client.__file__).parent / "calls/large_calls.py").exists()
 HAS_KEPT_FAILURES = hasattr(SyncClient, "badges")
+HAS_CHOICES = hasattr(SyncClient, "post_many")
 FOLDED_WRITES = 2_000
 POSITION_UPDATES = 260
 SMALL_SESSIONS = 120
@@ -318,6 +319,22 @@ class Scenario:
             self.client.history("~read/hal", after=1)
             raise AssertionError("there is no snapshot")
 
+    def sales(self):
+        """Operators' choices, closed failures and keys with stamps. Later, an import places states and a trimmed session."""
+        self.facts["charges"] = {}
+        for part in ("run_workers", "export_states"):
+            output = python(Path(__file__).with_name("golden_sale_scenario.py"), part, self.root, GOLDEN_WRITING="1")
+            self.facts["charges"] |= json.loads(output.splitlines()[-1])
+        command(self.root, "import", self.root / "states-export")
+
+    def edit_forms(self):
+        """Both edits have the same body. Python's is a text, and the one from HTTP is JSON."""
+        with through_a_gateway(self.root) as http:
+            http.put("stream/prices").raise_for_status()
+            http.post("batch/prices", content=b"[1,2]").raise_for_status()
+            http.put("message/prices/2", content=b"3.10").raise_for_status()
+        self.client.replace("prices", 1, b"3.10", sender="erin")
+
     def earlier_state(self):
         """The place keeps this state when `backup` adds to it."""
         self.facts["earlier state"] = json.loads(self.backup("--json"))["states"][-1]
@@ -443,6 +460,8 @@ def store(root):
                 scenario.add("reports")
             if HAS_KEPT_FAILURES:
                 scenario.add("orders", "imported_grants", "imported_text", "changes_cursor", "left_position")
+            if HAS_CHOICES:
+                scenario.add("sales", "edit_forms")
             if HAS_BUNDLES:
                 scenario.until_bundled()
             if HAS_HANDLERS:

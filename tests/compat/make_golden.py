@@ -17,7 +17,7 @@ import releases
 from local_system.system import directory_on_disk
 from ray_home import quiet_home
 
-PARTS = ("data", "outbox", "export", "backup", "divided", "divided-export", "grants-export")
+PARTS = ("data", "outbox", "export", "backup", "divided", "divided-export", "grants-export", "states-export")
 
 
 def run_scenario(commit, scratch):

@@ -25,6 +25,7 @@ import golden_app
 import golden_library
 import golden_orders
 import golden_reports
+import golden_sales
 import golden_travels
 import golden_values
 import releases
@@ -34,13 +35,15 @@ from golden_library import Card, Desk, Errand, Guestbook, Index, Shelf, Tally, V
 from golden_orders import Cart, Declined, Order, Stage, Stock, named, samples, window
 from golden_payments import Payment
 from golden_reports import Report, large, tables
+from golden_sales import Sale
 from golden_system import started
 from golden_travels import CROWD, LEGS, Calendar, Flight, Party, Passenger, Trip
 from golden_values import DECLARED, UNDECLARED, Line, ValueBox, exactly
 from local_system.gateway import LocalGateway
 from local_system.system import COMMAND_TIMEOUT_S
 from local_system.waiting import eventually
-from trilogue.actors.protocol.provenance import json_values
+from trilogue.actors.protocol.format.body_forms import BodyForm
+from trilogue.actors.protocol.provenance import form_of_message, json_values
 from trilogue.cli.operations.verifying import verify_directory
 from trilogue.client import (
     CallFailed,
@@ -1051,3 +1054,86 @@ def test_a_member_who_joins_again_has_the_position_at_which_it_left(opened):
     assert [*opened.client.unread("hal")] == ["room-0"]
     opened.client.read("chat", 0, member="hal")
     assert opened.client.unread("hal")["chat"] == opened.client.heads(["chat"])["chat"] - 4
+
+
+# ------------------------------------------------------------------ choices, stamps, moved states and the forms of edits
+
+
+@pytest.fixture
+def sales(opened):
+    opened.keep_running("golden_sales:app")
+    return opened
+
+
+def sale(client, id):
+    return client.actor(Sale, id).place.options(timeout_s=COMMAND_TIMEOUT_S).handle(1)
+
+
+def charged_last(files, id):
+    """Return the result of a sale that has kept the release's last charge, and that charge's key."""
+    key = files.facts["charges"][id][-1]
+    return [key, RELEASE, key]
+
+
+@stored("sales")
+@pytest.mark.parametrize(("id", "keys"), [("anyway", 1), ("afresh", 2)])
+def test_a_call_keeps_an_operators_choice_and_its_key_with_a_stamp(sales, id, keys):
+    charges = sales.files.facts["charges"][id]
+    assert (len({*charges}), len(charges), charges[0].startswith(f"sales/Sale/{id}/1.")) == (keys, keys, True)
+    assert sale(sales.client, id).signal("go")
+    assert sale(sales.client, id).resume().result() == charged_last(sales.files, id)
+
+
+@stored("sales")
+def test_a_call_that_needs_a_choice_stays_parked_until_it_gets_one(sales):
+    [parked] = golden_sales.app.calls(sales.client, status="parked")
+    assert (parked.id, parked.needs_choice) == ("parked", True)
+    golden_sales.app.resume(sales.client, [parked], anyway=True)
+    assert sale(sales.client, "parked").signal("go")
+    assert result(sales, Sale, "parked", "place", 2) == charged_last(sales.files, "parked")
+
+
+@stored("sales")
+def test_the_first_seq_of_a_resumed_call_leads_to_its_continuation(sales):
+    with pytest.raises(KeyError) as raised:
+        sale(sales.client, "settled").result()
+    assert (raised.value.resumed_as, sale(sales.client, "settled").done()) == (2, True)
+
+
+@stored("sales")
+def test_a_closed_failure_is_resumed_only_explicitly(sales):
+    sales.command("handlers", "retry", "sales", "Sale/closed", "--status", "failed", "--yes")
+    assert sales.client.heads(["Sale/closed"]) == {"Sale/closed": 1}
+    assert sale(sales.client, "closed").resume().result() == charged_last(sales.files, "closed")
+
+
+def assert_the_move_is_whole(opened):
+    client, files = opened.client, opened.files
+    assert client.actor(Sale, "moved-visited").visit.options(timeout_s=COMMAND_TIMEOUT_S)() == 3
+    assert sale(client, "moved-failed").resume().result() == charged_last(files, "moved-failed")
+    assert sale(client, "moved-suspended").signal("go")
+    assert sale(client, "moved-suspended").result() == charged_last(files, "moved-suspended")
+    kept = [(one.seq, one.body, one.edit) for one in client.history("moved-trimmed", after=1)]
+    assert kept == [(2, b"second", ""), (3, b"3.10", "replaced")]
+    with pytest.raises(HistoryTrimmed):
+        client.history("moved-trimmed", after=0)
+    assert client.send("moved-deleted", b"today").seq == 4
+
+
+@stored("sales")
+def test_the_states_and_sessions_that_an_import_has_placed_continue(sales):
+    assert_the_move_is_whole(sales)
+
+
+@pytest.mark.parametrize("release", golden.releases_with("sales"))
+def test_an_export_with_states_moves_to_another_system(release):
+    with started(release, "divided", "states-export", in_process=True) as other:
+        assert other.report("import", other.files.root / "states-export")["states"] == 3
+        other.keep_running("golden_sales:app")
+        assert_the_move_is_whole(other)
+
+
+@stored("edit_forms")
+def test_an_edit_keeps_the_form_in_which_it_was_sent(opened):
+    found = opened.client.history("prices")
+    assert [(one.body, form_of_message(one)) for one in found] == [(b"3.10", BodyForm.WRITTEN), (b"3.10", BodyForm.POSTED)]

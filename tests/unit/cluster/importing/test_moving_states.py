@@ -95,7 +95,7 @@ class Till:
 
     def plan(self, ctx: Context, count: int) -> None:
         for k in range(count):
-            ctx.actor(self).add.schedule(after=timedelta(hours=1, seconds=k), name=f"{k:0120}")(1)
+            ctx.actor(self).add.schedule(after=timedelta(hours=1 if k < 100 else 10, seconds=k), name=f"{k:0120}")(1)
 
 
 @desk.actor
@@ -221,11 +221,11 @@ def test_schedules_and_collections_continue(old, new, tmp_path, monkeypatch) -> 
     old.client.actor(Order, "list").extend(300)
     first_round(old, new, tmp_path)
     for system in old, new:
-        system.advance(hours=1, seconds=99.5)
+        system.advance(hours=2)
     size = old.client.actor(Order, "list").extend(400)
     schedules, done = old.client.actor(Till, "many").add.schedules(), total_of(old, "many")
     switch(old, new, tmp_path)
-    assert (new.client.actor(Till, "many").add.schedules(), 0 < done < 300) == (schedules, True)
+    assert (new.client.actor(Till, "many").add.schedules(), done) == (schedules, 100)
     assert new.client.actor(Order, "list").extend(1) == size + 1000
     new.advance(days=2)
     assert (total_of(new, "many"), total_of(new, "daily"), runs["add"]) == (300, 14, 302)

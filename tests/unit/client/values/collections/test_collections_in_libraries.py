@@ -233,7 +233,8 @@ def outcome(use, sample, list_class, dict_class):
 
 def is_kept_as_objects(found, expected):
     """Polars gives a cell with a durable list the type `Object`, as the manual says. Its items must all be there."""
-    rows = [re.fullmatch(r"\(Schema\(.*?\]\), (\[.*)", one) for one in (found, expected)]
+    # A schema is an `OrderedDict`, which has braces in its `repr` from Python 3.12 on.
+    rows = [re.fullmatch(r"\(Schema\(.*?[\]}]\), (\[.*)", one) for one in (found, expected)]
     return "Object" in found and all(rows) and rows[0][1] == rows[1][1]
 
 

@@ -28,7 +28,9 @@ V0_6 = "e8dc598"
 """Version 0.6.0."""
 V0_7 = "04bdfd5"
 """The ancestor of version 0.7.0 (e8dfdb2) that wrote its golden files. It has the same source and the same surface."""
-UPGRADABLE = (PREVIOUS, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7)
+V0_8 = "504c80e"
+"""Version 0.8.0."""
+UPGRADABLE = (PREVIOUS, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8)
 """The releases that can run beside the current code, the oldest first."""
 MIDDLE = (*UPGRADABLE[2:-2], V0_4_GOLDEN, V0_5_WITHOUT_BUNDLES)
 """All but the three oldest and the two newest releases. The gate omits most of their cases, to keep its length."""
@@ -76,6 +78,7 @@ PROGRAMS = {
 PROGRAMS[V0_5] = PROGRAMS[V0_5_WITHOUT_BUNDLES] = (*PROGRAMS[V0_4], "golden_payments")
 PROGRAMS[V0_6] = (*PROGRAMS[V0_5], "golden_report_scenario")
 PROGRAMS[V0_7] = (*PROGRAMS[V0_6], "golden_order_scenario")
+PROGRAMS[V0_8] = (*PROGRAMS[V0_7], "golden_sale_scenario")
 
 
 def since(first: str) -> tuple[str, ...]:

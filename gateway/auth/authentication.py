@@ -119,7 +119,7 @@ class Members:
         }
         claims: dict[str, Any] = jwt.decode(
             token,
-            key.value,
+            jwt.PyJWK(jwt.get_algorithm_by_name(key.algorithm).to_jwk(key.value, as_dict=True), key.algorithm),
             [key.algorithm],
             options,
             audience=[*audiences] or None,

@@ -50,7 +50,8 @@ def issue_token(secret: str, member: str, rights: Mapping[str, object]) -> str:
     """Return a token that outlasts the benchmark."""
     import jwt
 
-    return jwt.encode({"sub": member, "exp": time.time() + ENDLESS, "trilogue": rights}, secret)
+    key = jwt.PyJWK(jwt.get_algorithm_by_name("HS256").to_jwk(secret, as_dict=True))
+    return jwt.encode({"sub": member, "exp": time.time() + ENDLESS, "trilogue": rights}, key)
 
 
 def allow_many_connections() -> None:

@@ -117,14 +117,13 @@ class StateRecordReader:
         self._large_turns = asyncio.Semaphore(LARGE_READS_AT_ONCE)
 
     async def listed_failures(self) -> dict[str, list[tuple[str, bytes]]]:
-        """Return the entries of the group's lists of failures, by the actors that still have notes."""
+        """Return the entries of the group's lists of failures, by their actors."""
         names, found = self._names, defaultdict[str, dict[tuple[str, bytes], None]](dict)
         prefix = all_lists(names)
         for name, first_seq, last_seq in (one for one in self._internal.values() if one.session.startswith(prefix)):
             shelf = shelf_of(names, name)
             for _, _, failure in await entries_in(self._access, SeqRange(name, first_seq - 1, last_seq)):
-                if notes_of(names, failure.session, shelf) in self._internal:
-                    found[failure.session][shelf.value, pack(failure)] = None
+                found[failure.session][shelf.value, pack(failure)] = None
         return {session: [*entries] for session, entries in found.items()}
 
     async def record(self, session: str, commit: HandlerCommit) -> tuple[StateRecord, bool]:

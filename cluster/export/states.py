@@ -65,6 +65,7 @@ class _ReadState(NamedTuple):
     is_waiting: bool  # It is parked or suspended, so that a worker would not continue with its messages.
     is_claimed: bool
     earlier: Arrivals  # Those of an earlier move.
+    has_notes: bool = False  # Of failures. The only one may still be in the commit.
     is_empty: bool = False  # `forget` leaves such a commit in every group, even in one that does not handle the session.
 
 
@@ -119,7 +120,7 @@ class StateExport:
                     found = await retry_until(self._deadline(), partial(self._read_page, access, names, reader, page))
                     for state, _ in found:
                         session = state.entry.session
-                        entry = state.entry._replace(failures=failures.get(session, []))
+                        entry = state.entry._replace(failures=failures.get(session, []) if state.has_notes else [])
                         self._read[names.group, session] = state._replace(entry=entry, listed=heads[names.commits(session)])
                     await asyncio.to_thread(self._data.add, [packed for _, packed in found])
 
@@ -178,7 +179,8 @@ class StateExport:
             entry = _entry_of(names.group, session, number, commit)._replace(digest=digest_of(packed))
             earlier = () if commit.moved is None else commit.moved.arrivals
             is_empty = not any(stored._replace(cursor=0, moved=None))
-            found[session] = _ReadState(entry, number, unsent, is_waiting, commit.claim is not None, earlier, is_empty), packed
+            is_claimed, has_notes = commit.claim is not None, bool(record.notes or commit.failure_note)
+            found[session] = _ReadState(entry, number, unsent, is_waiting, is_claimed, earlier, has_notes, is_empty), packed
             return is_whole
 
         for _ in range(READ_ATTEMPTS_MAX):

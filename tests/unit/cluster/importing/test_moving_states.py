@@ -32,6 +32,7 @@ from trilogue.cluster.export.states import StateExport
 from trilogue.cluster.export.target import ExportTarget
 from trilogue.cluster.importing.state_writing import RecordWriter
 from trilogue.durable.management.operator_commands import order
+from trilogue.durable.workers.failures import failure_keeper
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock
@@ -311,6 +312,20 @@ def test_the_sends_of_a_last_commit_are_stored_once(old, new, tmp_path, monkeypa
     new.client.actor(Till, "ann").pay("bob", 4)
     assert new.client.actor(Order, "1").collect.result(collecting.seq) >= 100
     assert (total_of(new, "bob"), len(bodies(new, "receipts"))) == (107, 3)
+
+
+def test_a_failure_that_is_only_in_its_actors_commit_is_listed_after_the_move(old, new, tmp_path, monkeypatch) -> None:
+    async def never(*_: object) -> None:
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(failure_keeper, "publish", never)
+    old.allow_failures()
+    broken.add("ship")
+    with pytest.raises(CallFailed):
+        old.client.actor(Order, "1").charge(b"receipt")
+    export_to(old, tmp_path)
+    load(new, tmp_path)
+    assert [(call.id, call.seq) for call in desk.calls(new.client, status="failed")] == [("1", 1)]
 
 
 @pytest.mark.part("programs")

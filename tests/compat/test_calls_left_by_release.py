@@ -1,4 +1,4 @@
-"""The failed and the waiting calls that a release's worker has left continue under this code, without an operator's choice."""
+"""The failed and the waiting calls that a release's worker has left continue under this code."""
 
 import pytest
 
@@ -112,10 +112,13 @@ class Stay:
 def listed(status):
     return sorted(one.id for one in app.calls(client, Stay, status=status))
 
-def ending(handle):
+def parked(id, *cls):
+    return [one for one in app.calls(client, *cls, status="parked") if one.id == id]
+
+def ending(id, handle):
     while not handle.done():
-        if parked := [one.error for one in app.calls(client, status="parked") if one.id == handle.session.split("/")[1]]:
-            return parked
+        if calls := parked(id):
+            return [one.class_name for one in calls]
         time.sleep(0.05)
     return handle.result()
 
@@ -136,10 +139,15 @@ PARENTS = ["plain", "plain-visited", "stamped", "stamped-visited"]
 
 
 @pytest.fixture(scope="module", params=releases.since(releases.V0_7))
-def new(request, tmp_path_factory):
+def release(request):
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def new(release, tmp_path_factory):
     """Let the release make all calls. Return a program of this code, whose worker has replaced the release's."""
     folder = tmp_path_factory.mktemp("left")
-    released = releases.install(request.param, folder / "code")
+    released = releases.install(release, folder / "code")
     record = NEW._replace(copies=1, min_copies=1)
     with BareSystem(folder, stores=1, sessions=1, record=record) as system, pytest.MonkeyPatch.context() as patch:
         system.start("store-1", "session-0")
@@ -173,22 +181,32 @@ def leave_calls(old):
 @pytest.mark.parametrize("method", WAITING)
 def test_a_waiting_call_takes_the_same_path_and_repeats_nothing(new, method):
     handle = f"stay({method!r}).{method}.handle(1)"
-    assert new(f"{handle}.signal('go', 'thanks'), ending({handle})") == [True, "thanks"]
+    assert new(f"{handle}.signal('go', 'thanks'), ending({method!r}, {handle})") == [True, "thanks"]
     assert new(f"effects[{method!r}]") == ["bill"]
 
 
 def test_a_waiting_call_draws_the_same_values_and_then_further_ones(new):
     assert new("stay('waiting-draw').draw.handle(1).signal('go', '')") is True
-    assert new("ending(stay('waiting-draw').draw.handle(1))") == [True, True]
+    assert new("ending('waiting-draw', stay('waiting-draw').draw.handle(1))") == [True, True]
 
 
 def test_a_resumed_call_draws_the_same_values_and_then_further_ones(new):
-    assert new("ending(stay('failed-draw').draw.handle(1).resume())") == [True, True]
+    assert new("ending('failed-draw', stay('failed-draw').draw.handle(1).resume())") == [True, True]
 
 
 @pytest.mark.parametrize("id", PARENTS)
-def test_a_resumed_parent_continues_its_failed_child_under_the_same_keys(new, id):
+def test_a_resumed_parent_continues_its_failed_child_under_the_same_keys(new, release, id):
     keys = [f"hotel/Room/{id}/1", f"hotel/Room/{id}/2", f"hotel/Stay/{id}/1"]
-    assert new(f"ending(stay({id!r}).prepare.handle(1).resume())") == keys
+    ending = new(f"ending({id!r}, resumed := stay({id!r}).prepare.handle(1).resume())")
+    # Other arguments after a change of the state are a doubt, unless the records have no marks to check that by.
+    if id == "stamped-visited" and release != releases.V0_7:
+        assert ending == ["Stay"]
+        for cls in ("Stay", "Room"):
+            until(new, f"[one.needs_choice for one in parked({id!r}, {cls})] == [True]")
+            assert new(f"effects[{id!r}]") == []
+            new(f"app.resume(client, parked({id!r}, {cls}), anyway=True)")
+        until(new, "resumed.done()")
+        ending = new("resumed.result()")
+    assert ending == keys
     assert new(f"effects[{id!r}]") == ["inspect"]
     until(new, f"{id!r} not in [one.id for one in app.calls(client, status='failed')]")

@@ -154,12 +154,16 @@ def test_a_full_disk_lists_failures_refuses_to_resume_them_and_is_freed_by_their
         for partition in await all_partitions(parts_of(client), "shop"):
             await failure_review.review_failures(*partition)
 
+    def is_noticed():
+        # A compaction may still free several MiB, before the store has looked at its disk.
+        if shutil.disk_usage(data).free > 2 * MIB:
+            with suppress(OSError), (data / "other").open("ab", buffering=0) as file:
+                while True:
+                    file.write(bytes(MIB))
+        return " is full " in client.state.trouble
+
     def fill():
-        with suppress(OSError), (data / "other").open("ab", buffering=0) as file:
-            while True:
-                file.write(bytes(MIB))
-        assert shutil.disk_usage(data).free < MIB
-        eventually(lambda: " is full " in client.state.trouble, PATIENCE_S, "the store notices")
+        eventually(is_noticed, PATIENCE_S, "the store notices")
 
     data = tmp_path / "data"
     with (

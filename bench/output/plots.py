@@ -83,7 +83,7 @@ def save(outcome: BenchOutcome, path: Path) -> None:
         figure = Figure(figsize=(11, height), layout=layout)
         summary, _, verdict = outcome.headline.partition(" · ")
         colour = RED if outcome.failed else INK
-        figure.text(0.018, 1 - 0.14 / height, summary, va="top", fontsize=14, weight="bold", color=colour)
+        title = figure.text(0.018, 1 - 0.14 / height, summary, va="top", fontsize=14, weight="bold", color=colour)
         figure.text(0.018, 1 - 0.48 / height, verdict, va="top", fontsize=9.5, color=QUIET)
         columns = [panel if isinstance(panel, list) else [panel] for panel in outcome.panels]
         grid = figure.add_gridspec(1, len(columns), width_ratios=outcome.widths[: len(columns)])
@@ -98,6 +98,8 @@ def save(outcome: BenchOutcome, path: Path) -> None:
         with warnings.catch_warnings():
             # Session names may contain characters that the font lacks. They are drawn as boxes, which needs no warning.
             warnings.filterwarnings("ignore", message="Glyph .* missing", category=UserWarning)
+            # A long headline gets a smaller font, so that it is not cut off.
+            title.set_fontsize(14 / max(1, title.get_window_extent().width / (0.94 * figure.bbox.width)))
             try:
                 figure.savefig(path, dpi=160)
             except OSError as error:

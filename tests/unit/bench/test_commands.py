@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from matplotlib.image import imread
 from rich.console import Console
 from typer.main import get_group
 
@@ -304,3 +305,11 @@ def test_each_chart_shows_the_headline_and_the_anomaly_counts(
     assert drawn in text
     assert "100 messages/s" in text
     assert "lost 0" in text
+
+
+@pytest.mark.parametrize("words", [0, 30, 60])
+def test_a_plot_shows_its_whole_headline(words, tmp_path):
+    outcome = BenchOutcome(result=result(), summary=" ".join(["mmm"] * words), panels=[lambda axes: None])
+    plots.save(outcome, tmp_path / "picture.png")
+    right_edge = imread(tmp_path / "picture.png")[:, -10:]
+    assert (right_edge == 1).all()

@@ -28,7 +28,7 @@ V0_6 = "e8dc598"
 """Version 0.6.0."""
 V0_7 = "04bdfd5"
 """The ancestor of version 0.7.0 (e8dfdb2) that wrote its golden files. It has the same source and the same surface."""
-V0_8 = "6dfafa8"
+V0_8 = "e16404c"
 """Version 0.8.0."""
 UPGRADABLE = (PREVIOUS, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8)
 """The releases that can run beside the current code, the oldest first."""

@@ -1,5 +1,7 @@
 """A call that this code cannot read or continue waits for other code, and no caller can use that to park an actor."""
 
+from unittest import mock
+
 import pytest
 
 from trilogue.client import CallFailed, InvalidArguments
@@ -88,6 +90,12 @@ def begun(shop, caller="client"):
     return outer, order
 
 
+def signal_and_park(handle, *signal):
+    """A call that parks neither accepts nor refuses the signal, so the client would wait in real time for as long as it may."""
+    with mock.patch("trilogue.client.commits.signalling.VERDICT_S_MAX", 0.05):
+        assert handle.signal(*signal)
+
+
 def edited(name):
     old, new, _ = EDITS[name]
     return ORDER.replace(old, new)
@@ -99,7 +107,7 @@ def edited(name):
 def test_a_begun_call_that_the_code_cannot_read_is_parked_until_a_rollback(shop, edit, caller):
     outer, order = begun(shop, caller)
     shop.deploy(edited(edit))
-    order.signal("approval")
+    signal_and_park(order, "approval")
     shop.system.advance(hours=3)
     assert EDITS[edit][2] in (reason := shop.reason())
     assert "A fix or a rollback continues the call" in reason
@@ -125,7 +133,7 @@ def test_a_method_cannot_catch_its_way_past_what_it_cannot_read(shop):
 def test_a_stop_ends_a_parked_call_and_says_that_it_could_not_compensate(shop, edit, recwarn):
     outer, order = begun(shop)
     shop.deploy(edited(edit))
-    order.signal("approval")
+    signal_and_park(order, "approval")
     shop.reason()
     assert order.cancel(running=True)
     shop.system.settle()
@@ -189,7 +197,7 @@ def test_a_caught_failure_of_a_child_parks_its_parent_if_its_class_is_renamed(sh
     handle = shop.order().place.start("tea")
     shop.system.settle()
     shop.deploy(source.replace("OfferDeclined", "OfferRefused"))
-    handle.signal("size", "large")
+    signal_and_park(handle, "size", "large")
     assert "failure of the call of price" in shop.reason()
 
 

@@ -241,8 +241,10 @@ for path in sys.argv[1:]:
 """
 
 
-def test_memory_does_not_grow_with_the_size_that_an_encoding_hides(tmp_path) -> None:
+def test_memory_does_not_grow_with_the_size_that_an_encoding_hides(tmp_path, monkeypatch) -> None:
     """Each file has 200 MB in consecutive rows, after many small ones."""
+    # Arrow's own allocator keeps freed pages for a time, so with it the peak would depend on how the threads are scheduled.
+    monkeypatch.setenv("ARROW_DEFAULT_MEMORY_POOL", "system")
     texts = pa.chunked_array([pa.array(["x"] * 3000), *[pa.array(["x" * 200_000])] * 1000])
     rows = table("room", texts).combine_chunks()
     nested = table("room", pa.ListArray.from_arrays(range(4001), in_struct(rows["body"].chunk(0))))

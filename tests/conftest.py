@@ -72,6 +72,13 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+@pytest.fixture(scope="module", autouse=True)
+def short_collections() -> None:
+    """Exempt what earlier files have left alive, such as late imports. Each full collection would scan it for half a second."""
+    gc.collect()
+    gc.freeze()
+
+
 def group_of(item: pytest.Item) -> str:
     """Each file's tests run in one process, and so do all tests that share the Ray instance of `integration`."""
     return SHARED_RAY if "users_ray" in getattr(item, "fixturenames", ()) else f"{item.path.parent.name}/{item.path.stem}"

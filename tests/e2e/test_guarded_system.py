@@ -162,6 +162,7 @@ def running(system: LocalSystem, line: str) -> Iterator[str]:
             process.terminate()
 
 
+@pytest.mark.part("programs")
 def test_every_metric_in_the_dashboard_and_alerts_is_exported_with_and_without_ray(system: LocalSystem, trilogue: Any) -> None:
     trilogue("metrics --grafana grafana")
     trilogue("send room-1 hello")

@@ -32,7 +32,7 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.runtime.clocks import wall_us
 
-VERSION: Final = 15
+VERSION: Final = 16
 """The newest wire protocol version (``protocol.format.wire_messages``) that this release supports."""
 OLDEST: Final = 4
 """The oldest wire protocol version that this release supports."""

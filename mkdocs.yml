@@ -129,6 +129,7 @@ nav:
           - Recovery: operate/recovery.md
           - Exports: operate/exports.md
           - Importing: operate/importing.md
+          - Moving to a new system: operate/moving.md
   - Reference:
       - Guarantees: reference/guarantees.md
       - Glossary: reference/glossary.md

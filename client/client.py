@@ -423,13 +423,16 @@ class Client:
 
     # ------------------------------------------------------------------ reading
 
-    async def sessions(self, pattern: str = "*", *, prefix: str = "", after: str = "", limit: int = 100) -> list[SessionInfo]:
-        """Return up to `limit` sessions that match `pattern` and whose names sort after `after`, in code point order.
+    async def sessions(
+        self, pattern: str = "*", *, prefix: str = "", after: str = "", limit: int | None = None
+    ) -> list[SessionInfo]:
+        """Return the sessions that match `pattern` and whose names sort after `after`, in code point order.
 
-        A shorter result means that there are no more. For the next page, pass ``after=page[-1].session``. `pattern` is a
-        case-sensitive shell glob. `prefix` is literal text that the names must start with, even if it contains `*`, `?` or `[`.
-        A page's cost depends on how many names are scanned to fill it. Only names that begin with the text before the pattern's
-        first wildcard are scanned.
+        Without `limit` it returns all of them, or raises `InvalidRange` beyond 1,000,000 sessions. With `limit`, a shorter
+        result means that there are no more. For the next page, pass ``after=page[-1].session``.
+
+        `pattern` is a case-sensitive shell glob. `prefix` is literal text that the names must start with, even if it contains
+        `*`, `?` or `[`. Only names that begin with the text before the pattern's first wildcard are scanned.
 
         If this client got an ack for a session before the call, that session is listed, even if all its messages are trimmed.
         Deleted and internal sessions, and those that the token may not read, are omitted. Raises `InvalidSession`,
@@ -438,11 +441,13 @@ class Client:
         return await list_sessions(parts_of(self).links, NameFilter(pattern, prefix), after, limit)
 
     async def history(
-        self, session: str, after: int = START, limit: int = 100, last: int | None = None, *, since: Since | None = None
+        self, session: str, after: int = START, limit: int | None = None, last: int | None = None, *, since: Since | None = None
     ) -> list[Message]:
-        """Return up to `limit` messages after seq `after`, in order and without gaps. `last=50` returns the newest 50 instead.
+        """Return the messages after seq `after`, in order and without gaps. `last=50` returns the newest 50 instead.
 
-        A shorter result means that there are no more messages. Everything acked to this client before the call is visible.
+        Without `limit` or `last` it returns all of them, or raises `InvalidRange` beyond 1,000,000 messages or 256 MiB of bodies.
+        With `limit`, a shorter result means that there are no more. Everything acked to this client before the call is visible.
+
         Raises `InvalidSession`, `InvalidRange`, or `Unavailable` if the system does not respond in time.
 
         Raises `HistoryTrimmed` if a requested message was trimmed, before or during the read. Pass
@@ -461,7 +466,7 @@ class Client:
         Columns: session, seq, sender, sender_id, n, sent_at and stored_at (timestamps, µs, UTC), body (binary; null if erased)
         and headers (a map). Names are dictionary-encoded. The table ends at the session's last message at the time of the call.
         It is read in pages of about 1 MiB, so it needs little memory beyond the table itself. Deleted messages and errors are
-        as for `history`.
+        as for `history`, but its size has no bound.
         """
         return await parts_of(self).tables.table(session, after, limit)
 

@@ -296,12 +296,12 @@ class SyncClient:
 
     # ------------------------------------------------------------------ reading
 
-    def sessions(self, pattern: str = "*", *, prefix: str = "", after: str = "", limit: int = 100) -> list[SessionInfo]:
-        """Return a page of the sessions that match `pattern`, ordered by name. See `Client.sessions`."""
+    def sessions(self, pattern: str = "*", *, prefix: str = "", after: str = "", limit: int | None = None) -> list[SessionInfo]:
+        """Return the sessions that match `pattern`, ordered by name. See `Client.sessions`."""
         return self._call(lambda: self._client.sessions(pattern, prefix=prefix, after=after, limit=limit))
 
     def history(
-        self, session: str, after: int = START, limit: int = 100, last: int | None = None, *, since: Since | None = None
+        self, session: str, after: int = START, limit: int | None = None, last: int | None = None, *, since: Since | None = None
     ) -> list[Message]:
         """Return the session's messages after a seq, from a time on, or its `last` messages. See `Client.history`."""
         return self._call(lambda: self._client.history(session, after, limit, last, since=since))

@@ -500,8 +500,8 @@ class ProbedPartition(_PartitionWorker):
     async def is_newest(self, handled: HandledSession) -> bool:
         return await _job(super().is_newest(handled))
 
-    async def history(self, session: str, after: int, upto: int) -> list[Message]:
-        return await _job(super().history(session, after, upto))
+    async def history(self, session: str, upto: int, last: int | None) -> list[Message]:
+        return await _job(super().history(session, upto, last))
 
 
 async def _job(work: Awaitable[T]) -> T:

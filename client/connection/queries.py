@@ -11,6 +11,7 @@
 5. A read without a position (`START`) begins after the session's deleted messages, so that a deleted session reads like a new
    one. Trimmed messages still raise `HistoryTrimmed`.
 6. While the client yields to light users (``bulk_work``), it reads small pages, and few at a time.
+7. A read without a limit returns all messages up to the head that its first page reports, or raises. It never returns a part.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ from trilogue.client.connection.bulk_work import BULK_MESSAGES
 from trilogue.client.connection.links import Links, runs_of
 
 LIMIT_MAX = 1_000_000
+WHOLE_BYTES_MAX = 256 << 20  # Of the bodies that a read without a limit returns.
 SEQ_MAX = 2**62
 _body_of = attrgetter("body")
 
@@ -132,12 +134,13 @@ class History:
         self._messages_max = links.limits.history_messages_max
 
     async def history(
-        self, session: str, after: int, limit: int, last: int | None, since: Since | None = None
+        self, session: str, after: int, limit: int | None, last: int | None, since: Since | None = None
     ) -> list[Message]:
         """Implement `Client.history`."""
         check_session(session)
         after = check_after(after)
-        limit = check_count("limit", limit, 1, LIMIT_MAX)
+        if limit is not None:
+            limit = check_count("limit", limit, 1, LIMIT_MAX)
         if last is None and since is not None:
             return await self._since(session, int(after), limit, since)
         if last is None:
@@ -160,7 +163,7 @@ class History:
             return newest
         return await self.left(session, after, head)
 
-    async def _first(self, session: str, limit: int) -> list[Message]:
+    async def _first(self, session: str, limit: int | None) -> list[Message]:
         """Read from the session's start (rule 5). Most sessions were never deleted, so ask about that only after a gap."""
         after = 0
         while True:
@@ -171,11 +174,11 @@ class History:
                     raise
                 after = deleted_upto
 
-    async def _since(self, session: str, after: int, limit: int, since: Since) -> list[Message]:
+    async def _since(self, session: str, after: int, limit: int | None, since: Since) -> list[Message]:
         position = (await self.seek([session], since))[session]
         while (start := position.start(after)) < position.last_seq:
             try:
-                return await self._pages(session, start, min(limit, position.last_seq - start))
+                return await self._pages(session, start, limit and min(limit, position.last_seq - start))
             except HistoryTrimmed:  # The messages may have been trimmed since the seek, so seek again.
                 position = (await self.seek([session], since))[session]
                 if position.start(after) == start:
@@ -314,7 +317,26 @@ class History:
             self.links.heads.note(session, head)
         return response
 
-    async def _pages(self, session: str, after: int, limit: int) -> list[Message]:
+    async def _whole(self, session: str, after: int, upto: int = SEQ_MAX) -> list[Message]:
+        """Return all messages with `after` < seq <= `upto` (rule 7)."""
+        messages: list[Message] = []
+        size_bytes = 0
+        while (at := after + len(messages)) < upto:
+            page, head = await self._paced_page(session, at, upto - at, bool(messages))
+            upto = min(upto, head)
+            messages += page[: upto - at]
+            size_bytes += sum(map(len, map(_body_of, page)))
+            if upto - after > LIMIT_MAX or size_bytes > WHOLE_BYTES_MAX:
+                raise InvalidRange(
+                    f"the {upto - after:,} messages of session {session!r} are too much for one call of history, which returns "
+                    f"at most {LIMIT_MAX:,} messages and {WHOLE_BYTES_MAX >> 20} MiB: pass last= for the newest, "
+                    "or read in pages with a client's history(after=, limit=), sync or table"
+                )
+        return messages
+
+    async def _pages(self, session: str, after: int, limit: int | None) -> list[Message]:
+        if limit is None:
+            return await self._whole(session, after)
         messages: list[Message] = []
         while len(messages) < limit:
             page, head = await self._paced_page(session, after + len(messages), limit - len(messages), bool(messages))
@@ -338,11 +360,15 @@ class History:
             bulk.has_read(len(page), sum(map(len, map(_body_of, page))))
         return page, head
 
-    async def left(self, session: str, after: int, upto: int) -> list[Message]:
-        """Return the untrimmed messages with `after` < seq <= `upto`."""
+    async def newest(self, session: str, upto: int, last: int | None) -> list[Message]:
+        """Return the untrimmed ones of the `last` messages up to seq `upto`, or of all (rule 7)."""
+        return await self.left(session, max(0, upto - (last or upto)), upto, is_whole=last is None)
+
+    async def left(self, session: str, after: int, upto: int, *, is_whole: bool = False) -> list[Message]:
+        """Return the untrimmed messages with `after` < seq <= `upto`. `is_whole` applies the bounds of rule 7."""
         while after < upto:
             try:
-                return await self._pages(session, after, upto - after)
+                return await (self._whole(session, after, upto) if is_whole else self._pages(session, after, upto - after))
             except HistoryTrimmed as trimmed:
                 after = trimmed.first_available - 1
         return []

@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from trilogue.actors.protocol.errors import InvalidRange
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import SessionInfo
@@ -33,12 +34,15 @@ class _PartitionScan:
 
 
 async def list_sessions(
-    links: Links, wanted: NameFilter, after: str, limit: int, on_long_scan: Callable[[], None] = lambda: None
+    links: Links, wanted: NameFilter, after: str, limit: int | None, on_long_scan: Callable[[], None] = lambda: None
 ) -> list[SessionInfo]:
     """Implement `Client.sessions`. `on_long_scan` is called whenever a store cuts a response short at its work limit."""
     check_listing(wanted.pattern, wanted.prefix, after)
-    limit = check_count("limit", limit, 1, LIMIT_MAX)
-    return await links.across(partial(_listed, links, wanted, after, limit, on_long_scan))
+    most = LIMIT_MAX + 1 if limit is None else check_count("limit", limit, 1, LIMIT_MAX)
+    found = await links.across(partial(_listed, links, wanted, after, most, on_long_scan))
+    if len(found) > LIMIT_MAX:
+        raise InvalidRange(f"more than {LIMIT_MAX:,} sessions match: list them in pages, with after= and limit=")
+    return found
 
 
 async def _listed(
@@ -46,7 +50,7 @@ async def _listed(
 ) -> list[SessionInfo]:
     scans = [_PartitionScan(log, after) for log in layout.logs]
     share = limit / len(scans)
-    count = min(limit, math.ceil(share + 2 * math.sqrt(share)))
+    count = min(limit, LIMIT_MAX, math.ceil(share + 2 * math.sqrt(share)))
     found: list[SessionInfo] = []
     while scans := [one for one in scans if one.ticket is not None and (len(found) < limit or one.after < found[-1].session)]:
         for page in await asyncio.gather(*(_next_page(links, wanted, scan, count) for scan in scans)):

@@ -319,10 +319,13 @@ class Context:
             raise UsageError(f"ctx.{what} in a step would repeat the step's work after the wait: call it outside `ctx.once`")
         return self._call.waits()
 
-    def history(self, last: int = 100) -> Awaitable[list[Message]]:
-        """Return the session's `last` untrimmed messages up to this event, oldest first: ``await ctx.history(last=40)``."""
+    def history(self, last: int | None = None) -> Awaitable[list[Message]]:
+        """Return the session's untrimmed messages up to this event, oldest first. `last=40` returns only the newest 40.
+
+        Without `last`, it raises `InvalidRange` beyond 1,000,000 messages or 256 MiB of bodies.
+        """
         self._check_async("history")
-        return self._call.history(check_count("last", last, 1, LIMIT_MAX))
+        return self._call.history(None if last is None else check_count("last", last, 1, LIMIT_MAX))
 
     def _send_call(self, session: str, kind: int, method: str, arguments: Arguments, detail: Any) -> tuple[object, Arguments]:
         """See `OneWaySender`."""

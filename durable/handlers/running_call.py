@@ -158,5 +158,5 @@ class RunningCall(Protocol):
     def drawing_branch(self) -> Branch:
         """Return the branch whose random series the running code uses."""
 
-    def history(self, last: int) -> Awaitable[list[Message]]:
-        """Return the session's `last` untrimmed messages up to the current event."""
+    def history(self, last: int | None) -> Awaitable[list[Message]]:
+        """Return the session's untrimmed messages up to the current event: all, or the `last` ones."""

@@ -281,9 +281,9 @@ class Replay:
         self._needs_steps = True
         self._refuse("needs the outcome of a sleep or a signal, which is not stored any more, or never came")
 
-    async def history(self, session: str, after: int, upto: int) -> list[Message]:
+    async def history(self, session: str, upto: int, last: int | None) -> list[Message]:
         try:
-            return await self._access.parts.history.left(session, after, upto)
+            return await self._access.parts.history.newest(session, upto, last)
         except Unavailable as error:
             self._refuse(f"reads the history, which failed: {error}")
 

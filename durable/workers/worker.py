@@ -1023,8 +1023,8 @@ class _PartitionWorker:
             self._now().call_reported(handled, result)
         return stored
 
-    async def history(self, session: str, after: int, upto: int) -> list[Message]:
-        return await retry_forever(partial(self._access.parts.history.left, session, after, upto))
+    async def history(self, session: str, upto: int, last: int | None) -> list[Message]:
+        return await retry_forever(partial(self._access.parts.history.newest, session, upto, last))
 
 
 def _resume_call(effect: ResumeCallEffect) -> None:

@@ -109,7 +109,7 @@ class TestWhileTheSystemIsUp:
         assert "alice  who wants tea?" in output["tail"]
         assert "bob  me, please" in output["tail"]
         program = user.run(sys.executable, "-c", in_readme('outbox="alice.db"'))
-        assert "stored as number 3, on 3 disks" in program
+        assert "stored as number 3, in 3 copies" in program
         assert "1 alice who wants tea?" in program
 
     def test_the_bank_keeps_its_balances_between_runs(self, user: Newcomer) -> None:

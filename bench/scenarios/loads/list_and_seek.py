@@ -69,7 +69,7 @@ async def probe(parent: Parent, target: LoadTarget, size: int, seed: int) -> Fin
     sends, pages, seeks = (list[tuple[int, int]]() for _ in range(3))
     async with target.client() as client:
         await client.send("plain", BODY)
-        await client.sessions()
+        await client.sessions(limit=PAGE_SESSIONS)
         parent.enter(f"finding among {size:,}", PROBES)
         for _ in range(PROBES):
             await _timed(client.send("plain", BODY), sends)
@@ -96,7 +96,7 @@ async def _list_page(client: Client, first: int, times: list[tuple[int, int]], v
         (name_of(first + k), 1, 1) for k in range(PAGE_SESSIONS)
     ]:
         verdict.found("lost", f"{pattern} gave {len(page)} sessions, starting with {page[:2]}")
-    elif page[-1].last_stored_at_us != (await client.history(page[-1].session))[0].stored_at_us:
+    elif page[-1].last_stored_at_us != (await client.history(page[-1].session, limit=1))[0].stored_at_us:
         verdict.found("reordered", f"{page[-1]} is listed with a different time than its last message has")
 
 

@@ -52,7 +52,7 @@ async def access_cold_sessions(
         for session in to_read:
             expected = ledger.session(session)
             began_ns = time.monotonic_ns()
-            page = await client.history(expected.name)
+            page = await client.history(expected.name, limit=100)
             pages_ns.append(time.monotonic_ns() - began_ns)
             reading = ReadChecker(expected, verdict)
             reading.take(rows(page))

@@ -132,10 +132,9 @@ class CallServices(CommitDraft):
         later = (run for run in reversed(self.handled.waiting) if run.first_seq + len(run.bodies) - 1 > seq)
         return any(sender_of(run.sender_id) != self.own_sender for run in later)
 
-    def history(self, last: int) -> Awaitable[list[Message]]:
+    def history(self, last: int | None) -> Awaitable[list[Message]]:
         """See `RunningCall`."""
-        upto = self.event.seq or self.cursor
-        return self.host.history(self.session, max(0, upto - last), upto)
+        return self.host.history(self.session, self.event.seq or self.cursor, last)
 
     @property
     def attempt(self) -> int:

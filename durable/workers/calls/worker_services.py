@@ -70,5 +70,5 @@ class Host(Protocol):
     async def read_value(self, handled: HandledSession, wanted: ValueRead[T]) -> T | None:
         """Return a large value, or None if it is not stored."""
 
-    async def history(self, session: str, after: int, upto: int) -> list[Message]:
-        """Return the untrimmed messages with `after` < seq <= `upto`, retrying until the system responds."""
+    async def history(self, session: str, upto: int, last: int | None) -> list[Message]:
+        """See `History.newest`. Retries until the system responds."""

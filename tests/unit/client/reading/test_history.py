@@ -53,6 +53,29 @@ async def test_history_fetches_pages_until_the_limit_or_the_end() -> None:
 
 
 @in_loop
+async def test_history_without_a_limit_returns_everything_up_to_the_head_at_the_call() -> None:
+    async with system(1_500) as (client, actor):
+        actor.page_messages = 400
+        assert numbers(await client.history("room")) == list(range(1, 1_501))
+        assert numbers(await client.history("room", after=1_200)) == list(range(1_201, 1_501))
+        assert await client.history("room", after=2_000) == []
+
+
+@in_loop
+@pytest.mark.parametrize(("bound", "value"), [("LIMIT_MAX", 20), ("WHOLE_BYTES_MAX", 40)])
+async def test_history_without_a_limit_raises_beyond_its_bounds(
+    monkeypatch: pytest.MonkeyPatch, bound: str, value: int
+) -> None:
+    monkeypatch.setattr(f"trilogue.client.connection.queries.{bound}", value)
+    async with system(25) as (client, actor):
+        actor.page_messages = 7
+        with pytest.raises(InvalidRange, match=r"25 messages of session 'room'.*last=.*limit="):
+            await client.history("room")
+        assert numbers(await client.history("room", after=5)) == list(range(6, 26))
+        assert numbers(await client.history("room", limit=20)) == list(range(1, 21))
+
+
+@in_loop
 @pytest.mark.guarantee("G7")
 async def test_a_page_with_a_gap_is_requested_again_and_never_returned() -> None:
     async with system(5) as (client, actor):

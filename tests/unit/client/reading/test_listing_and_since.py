@@ -71,6 +71,18 @@ async def http(system, **rights):
     await gateway.close()
 
 
+@in_system
+async def test_a_listing_without_a_limit_is_whole_or_raises(system):
+    rooms = [f"room-{k:03}" for k in range(250)]
+    await fill(system, rooms)
+    assert names(await system.client.sessions()) == rooms
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("trilogue.client.reading.listing.LIMIT_MAX", 200)
+        assert names(await system.client.sessions(after=rooms[49])) == rooms[50:]
+        with pytest.raises(InvalidRange, match=r"more than 200 sessions.*limit="):
+            await system.client.sessions(after=rooms[48])
+
+
 @pytest.mark.guarantee("G15")
 @in_system
 async def test_paging_returns_each_session_once_in_order_while_sessions_are_added(system: System):

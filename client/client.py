@@ -445,7 +445,7 @@ class Client:
     ) -> list[Message]:
         """Return the messages after seq `after`, in order and without gaps. `last=50` returns the newest 50 instead.
 
-        Without `limit` or `last` it returns all of them, or raises `InvalidRange` beyond 1,000,000 messages or 256 MiB of bodies.
+        Without `limit` or `last` it returns all of them, or raises `InvalidRange` beyond 1,000,000 messages or 256 MiB.
         With `limit`, a shorter result means that there are no more. Everything acked to this client before the call is visible.
 
         Raises `InvalidSession`, `InvalidRange`, or `Unavailable` if the system does not respond in time.

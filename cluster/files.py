@@ -46,6 +46,7 @@ from trilogue.actors.protocol.retention_policy import GracePeriod, RetentionPoli
 from trilogue.actors.release import RELEASE
 from trilogue.actors.runtime import system_calls
 from trilogue.actors.runtime.clocks import wall_us
+from trilogue.actors.runtime.private_files import create_folder, private
 from trilogue.actors.runtime.system_calls import sync_path
 from trilogue.actors.text_files import TextFileError, read_text
 from trilogue.client.connection.discovery import SUPERVISORS, namespace_of
@@ -403,7 +404,7 @@ def _hide_from_uploads(data: Path) -> None:
         with contextlib.suppress(OSError, DirectoryUnusable):
             lines = path.read_bytes().splitlines() if path.exists() else []
             if missing := [pattern for pattern in map(str.encode, PRIVATE_FILES) if pattern not in lines]:
-                write_whole(path, b"\n".join([*lines, *missing, b""]))
+                write_whole(path, b"\n".join([*lines, *missing, b""]), is_public=True)
 
 
 def data_home() -> Path:
@@ -482,7 +483,7 @@ class RunFile:
         """Write the run file to `path`, readable only by this user."""
         read_by_clients = {"addresses": self.addresses, "ray_address": self.ray.address}
         make_directory(path.parent)
-        _write_json(path, {"format": RUN_FORMAT, **asdict(self), **read_by_clients}, mode=0o600)
+        _write_json(path, {"format": RUN_FORMAT, **asdict(self), **read_by_clients})
 
     def token(self) -> str:
         """Read the system's token. Raises `NotAuthorized` if the token file is missing."""
@@ -550,12 +551,16 @@ def remove_run_files(run: RunFile) -> None:
 # ---------------------------------------------------------------------- reading and writing
 
 
-def write_whole(path: Path, content: bytes, mode: int = 0o644, *, keeps_owner: bool = False) -> None:
-    """Write `content` to `path` atomically and durably. See `hand_over` for `keeps_owner`. Raises `DirectoryUnusable`."""
+def write_whole(path: Path, content: bytes, *, keeps_owner: bool = False, is_public: bool = False) -> None:
+    """Write `content` to `path` atomically and durably. Raises `DirectoryUnusable`.
+
+    The file is private, unless it `is_public`, for other users' programs. See `hand_over` for `keeps_owner`.
+    """
     temporary = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
+    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
     make_room_in(path.parent)
     try:
-        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
+        descriptor = os.open(temporary, flags, 0o644) if is_public else private(temporary, flags)
         try:
             with open(descriptor, "wb") as file:
                 if keeps_owner:
@@ -574,15 +579,15 @@ def write_whole(path: Path, content: bytes, mode: int = 0o644, *, keeps_owner: b
 
 
 def make_directory(path: Path) -> None:
-    """Create the directory with mode 0700 unless it exists. Raises `DirectoryUnusable`."""
+    """Create a private directory unless it exists. Raises `DirectoryUnusable`."""
     try:
-        path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        create_folder(path)
     except OSError as error:
         raise DirectoryUnusable(f"cannot create {path}: {error.strerror}; choose another directory") from None
 
 
-def _write_json(path: Path, fields: dict[str, Any], mode: int = 0o644) -> None:
-    write_whole(path, (json.dumps(fields, indent=1) + "\n").encode(), mode)
+def _write_json(path: Path, fields: dict[str, Any]) -> None:
+    write_whole(path, (json.dumps(fields, indent=1) + "\n").encode())
 
 
 def _read_json(path: Path, newest: int) -> tuple[int, dict[str, Any]] | None:

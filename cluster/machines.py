@@ -35,6 +35,7 @@ from trilogue.actors.protocol.errors import (
     Unavailable,
 )
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.runtime.private_files import create_file
 from trilogue.actors.text_files import read_text
 from trilogue.client.connection.ray_calls import call_ray
 from trilogue.cluster.backups import first_start
@@ -338,7 +339,7 @@ def keep(data: str, system: System) -> None:
                 ray_moves=max(own.record.ray_moves, system.record.ray_moves),
             )
             system = System(record, own.token if own.record.token_changes > system.record.token_changes else system.token)
-    write_whole(Path(data) / "token", system.token.encode() + b"\n", mode=0o600)
+    write_whole(Path(data) / "token", system.token.encode() + b"\n")
     write_record(Path(data), system.record)
 
 
@@ -426,7 +427,7 @@ def find_stores(record: ClusterRecord, data: Path, nodes: Sequence[RayNode]) -> 
 def sharing(directory: Path, nodes: Iterable[RayNode]) -> set[str]:
     """Return the machines that see this machine's `directory` at the same path, as on a network file system. Blocks."""
     with contextlib.suppress(OSError), tempfile.TemporaryDirectory(prefix=".shared-", dir=directory) as probe:
-        Path(probe, "mark").touch()
+        create_file(Path(probe, "mark"))
         return {host for host, seen in on_each(nodes, stores_in, {"probe": probe}, "").items() if seen}
     return set()
 

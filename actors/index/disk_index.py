@@ -37,7 +37,6 @@ The modules ``bundles`` and ``folds`` have further tables, and ``disk_writer`` c
 from __future__ import annotations
 
 import contextlib
-import os
 import sqlite3
 from collections.abc import Iterator
 from heapq import merge
@@ -241,8 +240,6 @@ class DiskIndex:
         database = open_sqlite(path, _KIND, ("INSERT INTO identity VALUES (?)", (mark,)))
         try:
             disk_index = cls(path, database)
-            if path is not None:
-                os.chmod(path, 0o600)
             disk_index._load(mark)
             return disk_index
         except BaseException:

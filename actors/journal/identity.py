@@ -26,6 +26,7 @@ from trilogue.actors.journal.medium import Identity, JournalFull, Medium, Segmen
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, NewerFormat, ProtocolError, WrongCluster
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, check_payload, decode_header, payload_of
 from trilogue.actors.runtime.locks import DirectoryLock, filesystem_of, lock_directory
+from trilogue.actors.runtime.private_files import create_folder, private
 
 FORMAT = 3
 _MEMORY_FILESYSTEMS = frozenset({"tmpfs", "ramfs", "devtmpfs", "rootfs"})
@@ -38,7 +39,7 @@ def try_lock(directory: Path, *, allow_tmpfs: bool = False) -> DirectoryLock:
     Raises `DirectoryUnusable`, or `DirectoryInUse` with the id of the process that holds the lock.
     """
     try:
-        directory.mkdir(parents=True, exist_ok=True)
+        create_folder(directory)
         kind = filesystem_of(directory)
         if kind in _MEMORY_FILESYSTEMS and not allow_tmpfs:
             raise DirectoryUnusable(
@@ -180,7 +181,7 @@ def _try_to_write(directory: Path) -> None:
     """
     probe = directory / "probe.tmp"
     try:
-        os.close(os.open(probe, os.O_WRONLY | os.O_CREAT, 0o600))
+        os.close(private(probe, os.O_WRONLY | os.O_CREAT))
         os.unlink(probe)
     except OSError as error:
         if error.errno not in _FULL:

@@ -42,6 +42,7 @@ from trilogue.actors.protocol.format.frames import (
     decode_header,
     payload_of,
 )
+from trilogue.actors.runtime.private_files import private
 
 MAGIC_BYTES: Final = MAGIC.to_bytes(4, "little")
 FORMAT: Final = 3
@@ -211,7 +212,8 @@ def summarise(medium: Medium, number: int, identity: Identity) -> Iterator[None]
     packed = msgpack.packb([*head_fields, making.records, making.done()], use_bin_type=True)
     path = summary_path(medium.directory, number)
     temporary = path.with_name(path.name + ".tmp")
-    temporary.write_bytes(crc32(packed).to_bytes(4, "little") + packed)
+    with open(temporary, "wb", opener=private) as summary:
+        summary.write(crc32(packed).to_bytes(4, "little") + packed)
     os.rename(temporary, path)
 
 

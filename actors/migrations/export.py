@@ -40,6 +40,7 @@ from pyarrow import fs
 from trilogue.actors.migrations.steps import MigrationStep, steps_between
 from trilogue.actors.protocol.errors import DirectoryInUse, TrilogueError, UsageError
 from trilogue.actors.runtime import system_calls
+from trilogue.actors.runtime.private_files import private
 
 logger = logging.getLogger(__name__)
 
@@ -194,7 +195,7 @@ def _lock_file_held(location: Location) -> Iterator[None]:
     if not location.is_local or not os.path.isdir(f"{location.root}/{FOLDER}"):
         yield
         return
-    with open(f"{location.root}/{LOCK}", "ab") as lock:
+    with open(f"{location.root}/{LOCK}", "ab", opener=private) as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:

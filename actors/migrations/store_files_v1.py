@@ -49,6 +49,7 @@ from trilogue.actors.migrations.journal_copy import JUMP_BITS, JournalCopy, Prog
 from trilogue.actors.protocol.errors import Corrupt, DirectoryUnusable, ProtocolError
 from trilogue.actors.protocol.format.frames import Header
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.runtime.private_files import create_folder
 from trilogue.actors.runtime.system_calls import sync_path
 
 BUILDING: Final = "migration.tmp"
@@ -63,7 +64,7 @@ def recover(directory: Path) -> None:
     for repaired in sorted(directory.glob("repair-[0-9]*")):
         stamp = repaired.name.removeprefix("repair-")
         damaged = directory / f"damaged-{stamp}"
-        damaged.mkdir(mode=0o700, exist_ok=True)
+        create_folder(damaged)
         for number in segments_in(directory):
             segment_path(directory, number).rename(segment_path(damaged, number))
         sync_path(damaged)
@@ -104,7 +105,7 @@ def check_space(store: StoreLocation, identity: Identity) -> None:
 def migrate(store: StoreLocation, identity: Identity, progress: Progress) -> None:
     """Replace the store's journal and identity. The caller holds the directory's lock, and has called `recover`."""
     building = store.directory / BUILDING
-    building.mkdir(mode=0o700)
+    create_folder(building)
     medium = FilesMedium(building)
     try:
         if segments_in(store.directory):

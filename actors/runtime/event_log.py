@@ -15,6 +15,7 @@ import logging
 import os
 from collections.abc import Iterator, Mapping
 from datetime import UTC, datetime
+from io import TextIOWrapper
 from itertools import islice, takewhile
 from logging.handlers import RotatingFileHandler
 from pathlib import Path
@@ -25,6 +26,7 @@ from trilogue.actors.log_records import original_message
 from trilogue.actors.printable import printable_text
 from trilogue.actors.protocol.limits import LOG_EVENTS_MAX, LOG_FILE_BYTES, LOG_TEXT_MAX, MIB
 from trilogue.actors.runtime.log_repeats import LogRepeats
+from trilogue.actors.runtime.private_files import create_folder, private
 
 Event = dict[str, Any]
 LEVELS: Final = {"INFO": logging.INFO, "WARNING": logging.WARNING, "ERROR": logging.ERROR}
@@ -42,6 +44,9 @@ class EventLog(RotatingFileHandler):
         self.directory = directory
         self._repeats = LogRepeats()
         self._stderr_bytes = 0
+
+    def _open(self) -> TextIOWrapper:
+        return open(self.baseFilename, "a", encoding="utf-8", opener=private)
 
     def emit(self, record: logging.LogRecord) -> None:
         if (suffix := self._repeats.suffix_of((record.pathname, record.lineno), monotonic())) is None:
@@ -73,7 +78,7 @@ def begin_logs(data: str, system: str, actor: str) -> None:
     directory = Path(data, "logs")
     logger = logging.getLogger("trilogue")
     with contextlib.suppress(OSError):
-        directory.mkdir(mode=0o700, exist_ok=True)
+        create_folder(directory, parents=False)
     about.update(system=system, actor=actor)
     logger.handlers = [EventLog(directory, actor)]
     logger.propagate = False

@@ -15,6 +15,7 @@ from pathlib import Path
 from weakref import WeakSet
 
 from trilogue.actors.protocol.errors import DirectoryInUse
+from trilogue.actors.runtime.private_files import private
 
 _NETWORK_FILESYSTEMS = frozenset(
     ("9p", "afs", "beegfs", "ceph", "cifs", "gfs2", "lustre", "nfs", "nfs4", "ocfs2", "smb3", "smbfs", "vboxsf", "virtiofs")
@@ -57,7 +58,7 @@ def lock_directory(directory: str | os.PathLike[str]) -> DirectoryLock:
                 continue  # the directory was replaced after it was opened
             kind = filesystem_of(directory)
             if kind in _NETWORK_FILESYSTEMS or kind.startswith("fuse."):
-                descriptors.append(os.open(os.path.join(directory, ".lock"), os.O_RDWR | os.O_CREAT, 0o666))
+                descriptors.append(private(os.path.join(directory, ".lock"), os.O_RDWR | os.O_CREAT))
                 fcntl.flock(descriptors[-1], fcntl.LOCK_EX | fcntl.LOCK_NB)
             lock = DirectoryLock(descriptors.copy())
             descriptors.clear()

@@ -6,11 +6,14 @@ tables, its initial rows, its application id and its format version in one trans
 
 from __future__ import annotations
 
+import contextlib
+import os
 import sqlite3
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.errors import NewerFormat
+from trilogue.actors.runtime.private_files import create_file, make_private
 
 
 class FileKind(NamedTuple):
@@ -46,6 +49,9 @@ def open_sqlite(
     `rows` are statements that insert the initial rows into a new file. Raises `OtherFile` or `NewerFormat`, which leave the
     file unchanged, or `sqlite3.Error`.
     """
+    if path:
+        with contextlib.suppress(OSError):  # SQLite reports an unusable path. It gives the WAL the mode of this file.
+            create_file(path)
     database = sqlite3.connect(
         path or ":memory:", timeout=timeout_s, isolation_level=None, check_same_thread=False, cached_statements=64
     )
@@ -54,6 +60,8 @@ def open_sqlite(
         for setting in ("fullfsync = ON", *kind.settings):
             database.execute(f"PRAGMA {setting}").fetchall()
         found = _format_of(database, kind, path)
+        if path:
+            make_private(*(os.path.realpath(path) + suffix for suffix in ("", "-wal", "-shm")))
         if not kind.keeps_journal_mode:
             database.execute("PRAGMA journal_mode = WAL").fetchall()
         if found != kind.format:

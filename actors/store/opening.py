@@ -29,6 +29,7 @@ from trilogue.actors.protocol.errors import DirectoryInUse, DirectoryUnusable, S
 from trilogue.actors.protocol.replication.disk_space import segment_bytes_on
 from trilogue.actors.runtime.locks import DirectoryLock
 from trilogue.actors.runtime.platforms import platform_problem
+from trilogue.actors.runtime.private_files import make_private
 from trilogue.actors.store.contents import StoreContents
 
 if TYPE_CHECKING:  # The Redis client is slow to import, and a store in files does not need it.
@@ -72,7 +73,10 @@ def check_identity(config: StoreConfig) -> Identity | None:
     """Return the identity of the store in the configured directory, or None for a Redis store. Raises `DataError`."""
     if config.url:
         return None
-    return _identity(config, FilesMedium(Path(config.directory)))
+    directory = Path(config.directory)
+    identity = _identity(config, FilesMedium(directory))
+    make_private(directory, *directory.iterdir())
+    return identity
 
 
 def _identity(config: StoreConfig, medium: FilesMedium | RedisMedium) -> Identity:

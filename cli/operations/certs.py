@@ -96,7 +96,7 @@ def _key(path: Path) -> Key:
     if not path.exists():
         make_directory(path.parent)
         new = ec.generate_private_key(ec.SECP256R1())
-        write_whole(path, new.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()), mode=0o600)
+        write_whole(path, new.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
     key = load_pem_private_key(read_pem(path), None)
     if not isinstance(key, Key):
         raise ValueError(f"{path} was not made by this command")

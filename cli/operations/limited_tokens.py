@@ -18,7 +18,7 @@ def write_limited_token(address: str | None, data: Path | None, rights: Rights, 
     own = read_token(directory / "token") if directory is not None else locate(address, data).token
     if to.is_file() and _holds_any(to, own):
         raise UsageError(f"{to} holds the token that this command uses and must not be overwritten: name another file")
-    write_whole(to, f"{new_token(own, rights)}\n".encode(), mode=0o600, keeps_owner=True)
+    write_whole(to, f"{new_token(own, rights)}\n".encode(), keeps_owner=True)
 
 
 def _holds_any(path: Path, tokens: str) -> bool:

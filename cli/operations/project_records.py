@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Final
 
 from trilogue.actors.protocol.errors import TrilogueError
+from trilogue.actors.runtime.private_files import private
 from trilogue.client.connection.projects import all_projects, enclosing, records_directory
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import data_home, make_directory, read_record
@@ -82,7 +83,7 @@ def _claim(data: Path, project: Path) -> bool:
     refuse_root(data)
     make_directory(data)
     try:
-        with (data / OWNER_FILE).open("xb") as file:
+        with open(data / OWNER_FILE, "xb", opener=private) as file:
             file.write(os.fsencode(project))
     except FileExistsError:
         return False
@@ -108,7 +109,7 @@ def _write_locked(records: Path, project: Path, data: Path, stack: contextlib.Ex
         if not old.is_running and (old.directory == project or not os.path.exists(old.directory)):
             old.record.unlink(missing_ok=True)
     temporary = records / secrets.token_hex(8)
-    file = stack.enter_context(temporary.open("x"))
+    file = stack.enter_context(open(temporary, "x", opener=private))  # noqa: SIM115
     fcntl.flock(file, fcntl.LOCK_EX)
     json.dump({"directory": str(project), "data": str(data)}, file)
     file.flush()

@@ -10,13 +10,13 @@ frame may also be missing from every index. The module `accept_loss` then writes
 from __future__ import annotations
 
 import contextlib
-import shutil
 import tempfile
 import time
 from pathlib import Path
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import LaunchError
+from trilogue.actors.runtime.private_files import copy_file
 from trilogue.actors.status import StoreStatus
 from trilogue.cli.operations.verifying import verify_directory
 from trilogue.cluster.config.settings import settings_of
@@ -106,7 +106,7 @@ def _keep_copies(data: Path, store: str, files: list[str]) -> Path:
     """Copy a store's damaged files into a new directory, because the store may truncate or compact the originals at startup."""
     kept = Path(tempfile.mkdtemp(prefix=f"damaged-{store}-", dir=data))
     for file in filter(Path.is_file, map(Path, files)):
-        shutil.copy2(file, kept)
+        copy_file(file, kept / file.name)
     return kept
 
 

@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from trilogue.actors.runtime.private_files import create_folder, private
 from trilogue.actors.text_files import read_text
 from trilogue.client import ownership
 from trilogue.client.connection.projects import RUN_FILE, is_locked, run_file
@@ -38,13 +39,13 @@ def ray_job() -> str:
 @contextlib.contextmanager
 def recorded_program(folder: Path, data: Path) -> Iterator[None]:
     """Keep this program's record in the folder during the block (rule 1). Raises `OSError`."""
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    create_folder(folder)
     for old in folder.glob("*.json"):
         with contextlib.suppress(OSError):
             if not is_locked(old):
                 old.unlink()
     temporary = folder / secrets.token_hex(8)
-    with temporary.open("x") as file:
+    with open(temporary, "x", opener=private) as file:
         fcntl.flock(file, fcntl.LOCK_EX)
         json.dump({"pid": os.getpid(), "job": ray_job(), "data": str(data)}, file)
         file.flush()

@@ -62,6 +62,7 @@ from trilogue.actors.protocol.timing.backoff import retry_after_s
 from trilogue.actors.runtime import system_calls
 from trilogue.actors.runtime.green_threads import require_running_threads
 from trilogue.actors.runtime.locks import holder_of
+from trilogue.actors.runtime.private_files import create_file
 from trilogue.actors.runtime.sqlite import FileKind, OlderFormat, OtherFile, open_sqlite
 from trilogue.actors.runtime.tasks import Timer, settle
 from trilogue.client.outbox.attachment_table import (
@@ -239,6 +240,7 @@ class OutboxFile:
         for rest in (copy, self._log):  # Otherwise SQLite would apply the old WAL to the new file.
             with contextlib.suppress(FileNotFoundError):
                 os.unlink(rest)
+        create_file(copy)
         self._database.execute("VACUUM INTO ?", (copy,))
         with open(copy, "rb") as file:
             system_calls.sync_file(file.fileno())

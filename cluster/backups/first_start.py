@@ -26,6 +26,7 @@ from trilogue.actors.journal.media.redis_address import parse_redis_url
 from trilogue.actors.journal.medium import JournalBroken, JournalFull
 from trilogue.actors.protocol.errors import DirectoryInUse, DirectoryUnusable, ServerUnusable, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.runtime.private_files import copy_file
 from trilogue.actors.runtime.system_calls import sync_path
 from trilogue.cluster.backups.manifest import FOLDER
 from trilogue.cluster.config.placement import own_directory
@@ -114,13 +115,14 @@ def copy_restored_store(data: str, record: ClusterRecord, credentials: Credentia
 def _copy_files(restored: Path, directory: Path) -> None:
     # The identity comes first, and atomically, because it marks the other files as a copy.
     temporary = directory / f"{IDENTITY}.tmp"
-    shutil.copy(restored / IDENTITY, temporary)
+    copy_file(restored / IDENTITY, temporary)
     sync_path(temporary)
     temporary.rename(directory / IDENTITY)
     sync_path(directory)
     for path in restored.iterdir():
         if path.is_file() and path.name != IDENTITY and not path.name.startswith("."):
-            sync_path(shutil.copy(path, directory))
+            copy_file(path, directory / path.name)
+            sync_path(directory / path.name)
     sync_path(directory)
     sync_path(directory.parent)
 

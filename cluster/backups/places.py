@@ -82,7 +82,7 @@ class Directory:
 
     def write(self, path: str, content: bytes) -> None:
         make_directory((self.path / path).parent)
-        write_whole(self.path / path, content, mode=0o600)
+        write_whole(self.path / path, content)
 
     def remove(self, path: str) -> None:
         with self._reporting("remove", path):

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import os
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import Corrupt, DataError, DirectoryInUse, DirectoryUnusable, UsageError
 from trilogue.actors.runtime import system_calls
+from trilogue.actors.runtime.private_files import private
 from trilogue.actors.runtime.system_calls import sync_path
 from trilogue.cluster.backups.checking import verify_backup
 from trilogue.cluster.backups.first_start import retention_warning
@@ -203,7 +203,7 @@ def _copy_earlier(place: BackupPlace, files: dict[str, int], data: Path, bars: B
 
 
 def _copy_file(place: BackupPlace, path: str, data: Path) -> None:
-    with open(os.open(data / path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
+    with open(data / path, "xb", opener=private) as file:
         file.writelines(place.blocks(path))
         file.flush()
         system_calls.sync_file(file.fileno())

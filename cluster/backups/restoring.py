@@ -157,7 +157,7 @@ def unpack(place: BackupPlace, manifest: BackupManifest, data: Path, on_bytes: O
     run(_create_register(directory, manifest, Replica(FOLDER, identity.store, journal.incarnation)))
     for name in (RECORD, TOKEN, APPS):
         if name in manifest.files:
-            write_whole(data / name, manifest.files[name].encode(), mode=0o600 if name == TOKEN else 0o644)
+            write_whole(data / name, manifest.files[name].encode())
 
 
 async def _create_register(directory: Path, manifest: BackupManifest, replica: Replica) -> None:

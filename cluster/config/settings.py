@@ -334,7 +334,7 @@ def _token(data: Path) -> str:
         token = read_text(path).strip()
     except FileNotFoundError:
         token = secrets.token_hex(32)
-        write_whole(path, token.encode() + b"\n", mode=0o600)
+        write_whole(path, token.encode() + b"\n")
     except OSError as error:
         raise DirectoryUnusable(f"cannot read {path}: {error.strerror}") from None
     if not token:

@@ -10,6 +10,7 @@ import contextlib
 import errno
 from base64 import b64decode, b64encode
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Final
 
 import pyarrow as pa
@@ -18,6 +19,7 @@ from pyarrow import fs
 
 from trilogue.actors.protocol.errors import DirectoryInUse
 from trilogue.actors.runtime.locks import lock_directory
+from trilogue.actors.runtime.private_files import create_folder, make_private
 from trilogue.cluster.export.columns import FILE_SCHEMA
 from trilogue.cluster.export.manifest import is_ours, is_read
 from trilogue.cluster.external_files.file_trees import FileTree
@@ -38,7 +40,8 @@ class ExportTarget(FileTree):
         """Lock the destination, and yield whether it supports locks. Raises `DirectoryInUse` while another export writes."""
         lock = None
         if self.is_local:
-            self.system.create_dir(self.root, recursive=True)
+            create_folder(self.root)
+            make_private(*(one for one in Path(self.root).iterdir() if one.match(MARKER) or is_ours(one.name)))
             try:
                 lock = lock_directory(self.root)
             except DirectoryInUse:

@@ -28,6 +28,7 @@ from pyarrow import fs
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.runtime import system_calls
+from trilogue.actors.runtime.private_files import create_folder, private
 from trilogue.actors.runtime.system_calls import sync_path
 from trilogue.cluster.external_files.destinations import local_path
 from trilogue.cluster.external_files.object_stores import ObjectStoreRequests, file_system_at
@@ -120,6 +121,7 @@ class FileTree:
             return
         if (descriptor := _open_unnamed(self._at(folder))) is None:
             with self._renaming(temporary, path, verify):
+                os.close(private(self._at(temporary), os.O_WRONLY | os.O_CREAT | os.O_TRUNC))
                 with self.system.open_output_stream(self._at(temporary)) as stream:
                     yield stream
                 sync_path(self._at(temporary))
@@ -173,14 +175,13 @@ class FileTree:
         return (path, False) in self._list(path.rpartition("/")[0])
 
     def _create_folder(self, folder: str) -> None:
-        try:
+        if self.is_local:
+            create_folder(self._at(folder))
+            return
+        # An object store needs no folders. Creating one would access the bucket and every parent folder, which fails if the
+        # credentials are limited to one prefix. A real problem also makes the next write fail.
+        with contextlib.suppress(OSError):
             self.request(lambda: self.system.create_dir(self._at(folder), recursive=True))
-        except OSError:
-            # An object store needs no folders. Creating one would access the bucket and every parent folder, which fails if the
-            # credentials are limited to one prefix. The error can be ignored, because a real problem also makes the next write
-            # fail.
-            if self.is_local:
-                raise
 
     def _list(self, folder: str, *, recursive: bool = False) -> list[tuple[str, bool]]:
         """Return the folder's entries as (name, is_folder)."""
@@ -206,7 +207,7 @@ def _open_unnamed(folder: str) -> int | None:
     if not hasattr(os, "O_TMPFILE"):
         return None
     try:
-        return os.open(folder, os.O_TMPFILE | os.O_RDWR, 0o666)
+        return private(folder, os.O_TMPFILE | os.O_RDWR)
     except OSError as error:
         if error.errno in (errno.EOPNOTSUPP, errno.EISDIR, errno.ENOENT, errno.EINVAL):
             return None

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from trilogue.actors.runtime.event_log import Event, EventLog
+from trilogue.actors.runtime.private_files import create_folder
 from trilogue.cluster.in_process.actor_thread import has_exited
 
 NAME: Final = "in-process"
@@ -39,7 +40,7 @@ def embedded_logs(data: str, system: str) -> Iterator[None]:
     """Write the actors' events to DATA/logs during the block."""
     directory = Path(data, "logs")
     with contextlib.suppress(OSError):
-        directory.mkdir(mode=0o700, exist_ok=True)
+        create_folder(directory, parents=False)
     log, loggers = _QuietLog(directory, system), [*map(logging.getLogger, LOGGERS)]
     for logger in loggers:
         logger.addHandler(log)

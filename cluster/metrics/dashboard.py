@@ -174,6 +174,6 @@ def write_files(directory: Path) -> dict[str, str]:
         refuse_root(directory)
     directory.mkdir(parents=True, exist_ok=True)
     board, alerts = directory / "trilogue-dashboard.json", directory / "trilogue-alerts.yml"
-    write_whole(board, json.dumps(dashboard(), indent=1).encode() + b"\n", keeps_owner=True)
-    write_whole(alerts, yaml.safe_dump(alert_rules(), sort_keys=False, width=200).encode(), keeps_owner=True)
+    write_whole(board, json.dumps(dashboard(), indent=1).encode() + b"\n", keeps_owner=True, is_public=True)
+    write_whole(alerts, yaml.safe_dump(alert_rules(), sort_keys=False, width=200).encode(), keeps_owner=True, is_public=True)
     return {"dashboard": str(board), "alerts": str(alerts)}

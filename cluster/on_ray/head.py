@@ -32,6 +32,7 @@ import psutil
 
 from trilogue.actors.protocol.errors import LaunchError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.runtime.private_files import FOLDER_MODE, copy_file, create_folder, private
 from trilogue.client import ownership
 from trilogue.client.connection.discovery import RAY_NAMESPACE
 from trilogue.cluster.config.hosts import is_own_name, network_address
@@ -118,14 +119,14 @@ def ensure_ray_token(data: Path) -> Path:
     """Return the path of our head's token file, and create the file if needed. It is in `data`, so ~/.ray is untouched."""
     path = data / "ray_token"
     if not path.exists():
-        write_whole(path, secrets.token_hex(32).encode(), mode=0o600)
+        write_whole(path, secrets.token_hex(32).encode())
     return path
 
 
 def short_temp_dir() -> Path:
     """Create a temporary directory with a short path. Raises the same errors as `_temp_dir_name`."""
     path = _temp_dir_name()
-    path.mkdir(mode=0o700)
+    path.mkdir(FOLDER_MODE)
     return path
 
 
@@ -175,7 +176,7 @@ def start_head(
     if (os.cpu_count() or 1) > PRESTARTED_WORKERS_MAX:  # Ray would start an idle process for each core.
         environment.setdefault("RAY_enable_worker_prestart", "0")
         environment.setdefault("RAY_prestart_worker_first_driver", "0")
-    with output.open("wb") as sink:
+    with open(output, "wb", opener=private) as sink:
         process = subprocess.Popen(
             [*WAIT_THEN_EXEC, *command],
             env={**environment, **head_environment(token_file)},
@@ -188,7 +189,7 @@ def start_head(
     ray_run = RayRun(f"127.0.0.1:{port}", str(temp_dir), process.pid, boot_mark(), str(token_file))
     try:
         on_created(ray_run)
-        temp_dir.mkdir(mode=0o700)
+        temp_dir.mkdir(FOLDER_MODE)
         deadline = time.monotonic() + timeout_s
         assert process.stdin is not None
         # A broken pipe means that the process has exited. Its exit code is checked below.
@@ -262,7 +263,7 @@ def _provide_token() -> None:
     path = Path(os.environ.get("HOME") or "nowhere") / ".ray" / "auth_token"
     with contextlib.suppress(OSError):
         if path.is_absolute() and not path.exists():
-            path.parent.mkdir(mode=0o700, exist_ok=True)
+            create_folder(path.parent, parents=False)
             with tempfile.NamedTemporaryFile("wb", buffering=0, dir=path.parent) as file:  # Only its owner can read it.
                 file.write(secrets.token_hex(32).encode())
                 os.link(file.name, path)  # This fails if another program has just created the file.
@@ -415,9 +416,13 @@ def keep_logs(temp_dir: str, data: Path) -> None:
     if not temp_dir or not directory.name.startswith("trilogue-") or not directory.is_dir():
         return
     kept = data / "logs" / "ray"
-    with contextlib.suppress(OSError, shutil.Error):
-        shutil.rmtree(kept, ignore_errors=True)
-        shutil.copytree(directory / "session_latest" / "logs", kept, ignore_dangling_symlinks=True)
+    shutil.rmtree(kept, ignore_errors=True)
+    logs = directory / "session_latest" / "logs"
+    for folder, _, names in os.walk(logs):
+        for name in names:
+            with contextlib.suppress(OSError):
+                create_folder(copies := kept / os.path.relpath(folder, logs))
+                copy_file(Path(folder, name), copies / name)
     shutil.rmtree(directory, ignore_errors=True)
 
 

@@ -30,6 +30,7 @@ from trilogue.actors.protocol.replication.disk_space import lacks_inodes
 from trilogue.actors.runtime import system_calls
 from trilogue.actors.runtime.locks import filesystem_of
 from trilogue.actors.runtime.platforms import check_platform
+from trilogue.actors.runtime.private_files import private
 from trilogue.actors.runtime.system_calls import sync_path
 from trilogue.actors.status import MediumStatus
 
@@ -94,7 +95,7 @@ class FilesMedium:
         """Durably replace `store.json`."""
         temporary = self.directory / f"{IDENTITY}.tmp"
         try:
-            with open(temporary, "wb") as file:
+            with open(temporary, "wb", opener=private) as file:
                 file.write(encode_identity(identity) + b"\n")
                 file.flush()
                 system_calls.sync_file(file.fileno())
@@ -254,7 +255,7 @@ class FilesMedium:
         if self.reserve is not None:
             self.reserve.release_inodes()
         try:
-            fd = os.open(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
+            fd = private(temporary, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
             capacity = self._preallocate(fd, needed_bytes)
             _write_all(fd, buffers, total, 0)
             system_calls.sync_file(fd)
@@ -318,8 +319,7 @@ class FileDraft:
         self._temporary = self._path.with_name(self._path.name + ".tmp")
         if reserve is not None:
             reserve.release_inodes()
-        self._file = self._temporary.open("w+b")
-        os.fchmod(self._file.fileno(), 0o600)
+        self._file = open(self._temporary, "w+b", opener=private)  # noqa: SIM115
 
     def write(self, data: bytes) -> None:
         if self._reserve is not None and (missing := self._file.tell() + len(data) - self._allocated_bytes) > 0:

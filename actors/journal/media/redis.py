@@ -54,6 +54,7 @@ from trilogue.actors.journal.medium import Buffer, Identity, JournalBroken, Jour
 from trilogue.actors.protocol.errors import Corrupt, ServerUnusable, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.runtime import system_calls
+from trilogue.actors.runtime.private_files import private
 from trilogue.actors.runtime.system_calls import sync_path
 from trilogue.actors.status import MediumStatus
 
@@ -157,7 +158,7 @@ def write_witness(directory: Path, witness: Witness, *, durably: bool) -> None:
     """Atomically replace the witness file, syncing it if `durably` is set. Raises `OSError`."""
     line = json.dumps({"format": WITNESS_FORMAT, **witness._asdict()}).encode()
     temporary = directory / f"{WITNESS}.tmp"
-    with open(temporary, "wb") as file:
+    with open(temporary, "wb", opener=private) as file:
         file.write(b"%b\n%08x" % (line, crc32(line)))
         if durably:
             file.flush()

@@ -22,6 +22,7 @@ from typing import Final
 from trilogue.actors.protocol.limits import KIB, MIB
 from trilogue.actors.protocol.replication.disk_space import METADATA_BYTES, RESERVE_INODES, DiskUsage, reserve_bytes
 from trilogue.actors.runtime import system_calls
+from trilogue.actors.runtime.private_files import create_file, private
 
 FILE: Final = "reserve"
 NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
@@ -88,7 +89,7 @@ class ReserveFile:
             free = free_inodes(self._directory)
             if free is not None and not self._holds_inodes and free >= RESERVE_INODES + SLACK_INODES:
                 for path in self._inode_files():
-                    path.touch(0o600)
+                    create_file(path)
                 self._holds_inodes = True
                 free = free_inodes(self._directory)
         return free
@@ -159,7 +160,7 @@ class ReserveFile:
         """Return False if there was no space. Other errors are left to the journal, which meets them too."""
         if size > 0:
             try:
-                fd = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600)
+                fd = private(self._path, os.O_WRONLY | os.O_CREAT)
                 try:
                     system_calls.allocate(fd, self._held_bytes(), size)
                 finally:

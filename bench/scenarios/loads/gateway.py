@@ -67,7 +67,7 @@ def running(target: LoadTarget, scratch: Path) -> Iterator[RunningGateway]:
     key = scratch / "gateway.key"
     token_file = scratch / "gateway.token"
     for file, text in ((key, secret), (token_file, target.token or "")):
-        write_whole(file, text.encode(), mode=0o600)
+        write_whole(file, text.encode())
     parse_gateway_options("0", [key], None)
     rates = dict.fromkeys(("requests_per_s", "bytes_per_s", "connections_max"), ENDLESS)
     token = issue_token(secret, "bench", {"read": ["*"], "write": ["*"], "grant": ["*"], **rates})

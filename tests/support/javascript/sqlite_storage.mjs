@@ -1,6 +1,8 @@
+import { appendFileSync } from "node:fs"
 import { DatabaseSync } from "node:sqlite"
 
 export function sqliteStorage(path) {
+  if (path !== ":memory:") appendFileSync(path, "", { mode: 0o600 })  // Only this user may read the messages.
   const db = new DatabaseSync(path)
   db.exec("PRAGMA secure_delete = ON")  // Erased text leaves the file too.
   db.exec("CREATE TABLE IF NOT EXISTS records (key TEXT PRIMARY KEY, value TEXT)")

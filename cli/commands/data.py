@@ -49,7 +49,6 @@ def export(
     session: Annotated[list[str] | None, option("S", "Export only this session or pattern; repeatable.")] = None,
     partition: Annotated[int | None, option("P", "Export only this partition.")] = None,
     everything: Annotated[bool, flag("Export everything (the default).", "--all")] = False,
-    after: Annotated[int, option("SEQ", "In each session, export only the messages after this seq.")] = 0,
     address: Address = None,
     data: Data = None,
     json: Json = False,
@@ -58,7 +57,7 @@ def export(
 
     if (session is not None) + (partition is not None) + everything > 1:
         raise UsageError("pass only one of --session, --partition and --all")
-    chosen = selection.ExportSelection(session or [], partition, after)
+    chosen = selection.ExportSelection(session or [], partition)
     state = f"the files in {shown_url(to)} are intact: repeat the command to add the rest"
     with long_work("exporting", state) as bars:
         report = run(exporting.export(locate(address, data), to, chosen, bars.show_step, on_fraction=bars.show_share))

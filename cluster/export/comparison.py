@@ -6,8 +6,8 @@ Every message of every file in the manifest is compared with the stores, column 
    Rows may be wrong, missing or duplicated. An exported message may be absent from the stores although it was never trimmed.
    The export may have messages that were deleted since, or that a restore has taken back.
 2. Messages trimmed after the export or during the comparison are not a problem. To recognize them, each session's range of
-   stored seqs is fetched again after a difference is found. Messages that are newer than the export, or were skipped by
-   `--after`, are only counted in the notes.
+   stored seqs is fetched again after a difference is found. Messages that are newer than the export, or were trimmed between
+   two runs, are only counted in the notes. After an unfinished run, no missing message counts as newer.
 3. Column names and types are checked before the values. Equivalent Arrow types are accepted, such as plain strings instead of
    dictionary-encoded ones, because other software may write them. A damaged file is reported, and never aborts the comparison.
 4. Memory holds one page from the stores, a few row groups, and the seq ranges of one partition.
@@ -92,6 +92,8 @@ async def compare(system: LocatedSystem, where: str, bars: Bars) -> dict[str, An
 
         comparison = await parts.links.across(compared_in)
     findings = comparison.findings
+    if comparison.missed:
+        findings.notes.append(f"{counted(comparison.missed, 'message')} were trimmed between two runs, and are in no file")
     await asyncio.to_thread(_check_notes, target, manifest, findings)
     await asyncio.to_thread(_report_unlisted_files, target, findings)
     return findings.report(
@@ -169,7 +171,7 @@ class _Comparison:
         self._tables = tables
         self._bars = bars
         self.findings = Findings()
-        self.trimmed = self.newer = 0
+        self.trimmed = self.newer = self.missed = 0
         self._partition = 0  # The one that is being compared.
         self._unreadable: set[str] = set()  # The paths of the missing and damaged files.
         self._rows_total = sum(file.rows for file in manifest.files)
@@ -218,14 +220,13 @@ class _Comparison:
         ours = next(covered, None)
         newer = 0
         sessions = 0
-        left_out = 0
         async for session, first_seq, last_seq in self._tables.sessions(stores):
             while ours is not None and ours.session < session:
                 ours = self._covered(ours, partition, covered)
             until = 0
             if ours is not None and ours.session == session:
                 until = ours.last_seq
-                left_out += self._holes(ours, first_seq)
+                self._holes(ours, first_seq)
                 ours = self._covered(ours, partition, covered)
             if (more := last_seq - max(until, first_seq - 1)) > 0:
                 newer, sessions = newer + more, sessions + 1
@@ -234,10 +235,10 @@ class _Comparison:
         self.newer += newer
         if newer:
             text = f"partition {partition}: {counted(newer, 'message')} of {counted(sessions, 'session')}"
-            self.findings.notes.append(f"{text} are not exported (yet)")
-        if left_out:
-            text = f"partition {partition}: {counted(left_out, 'message')} were left out by --after {self._manifest.after}"
-            self.findings.notes.append(f"{text}; no later export into this place adds them")
+            if self._manifest.is_unfinished:
+                self.findings.add("hole", self._target.name, f"{text} are missing, as the last run is incomplete: export again")
+            else:
+                self.findings.notes.append(f"{text} are not exported (yet)")
 
     def _covered(self, ours: Coverage, partition: int, others: Iterator[Coverage]) -> Coverage | None:
         """Finish checking one session, `ours`: report a seq that was exported twice. Return the next session from `others`."""
@@ -246,17 +247,14 @@ class _Comparison:
             self.findings.add("twice", f"partition {partition}", text)
         return next(others, None)
 
-    def _holes(self, ours: Coverage, first_seq: int) -> int:
-        """Report gaps in a session's exported messages, and return how many messages `--after` skipped on purpose."""
-        left_out = 0
+    def _holes(self, ours: Coverage, first_seq: int) -> None:
+        """Report the gaps in a session's exported messages. The stores have those from `first_seq` on."""
         for first, last in ours.holes:
-            first = max(first, first_seq)  # Messages before `first_seq` were trimmed.
-            left_out += max(0, min(last, self._manifest.after) - first + 1)
-            first = max(first, self._manifest.after + 1)
-            if first <= last:
+            if first > 1:
+                self.missed += max(0, min(last + 1, first_seq) - first)
+            if (first := max(first, first_seq)) <= last:
                 text = f"{counted(last - first + 1, 'message')} from seq {first} on are in no file, though later ones are"
-                self.findings.add("hole", f"session {ours.session!r}", f"{text}: export into another place")
-        return left_out
+                self.findings.add("hole", f"session {ours.session!r}", f"{text}: export again")
 
     async def _file(self, stores: PartitionStores, file: DataFile, ranges: pa.Table) -> None:
         bounds = await self._bounds(stores, file, ranges)

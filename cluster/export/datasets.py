@@ -73,8 +73,8 @@ def read_sessions(
     Ray Data cannot execute a dataset in a program that is connected through `ray://`. Trying raises `UsageError`; pass the
     dataset to a Ray task instead.
 
-    Raises `UsageError`, `InvalidSession`, or `Unavailable` if the system is not found. Raises `InvalidRange` for a bad cursor,
-    and for one that a restore has made invalid.
+    Raises `UsageError` if `sessions` is empty, or names a session that has never had a message. Raises `InvalidSession`, or
+    `Unavailable` if the system is not found. Raises `InvalidRange` for a bad cursor, also after a restore.
     """
     if isinstance(sessions, str) or isinstance(columns, str):
         raise UsageError("read_sessions takes lists: write read_sessions(sessions=[…], columns=[…])")
@@ -82,6 +82,8 @@ def read_sessions(
     if not named or not set(named) <= set(PLAIN.names):
         raise UsageError(f"columns={named}: must be one or more of {', '.join(PLAIN.names)}")
     wanted = None if sessions is None else list(dict.fromkeys(check_session(session) for session in sessions))
+    if wanted == []:
+        raise UsageError("sessions=[] selects nothing: name at least one session, or pass None for all")
     start = None if after in (None, START) else NOW if after == NOW else parse_cursor(after)
     need_ray_data()
     import ray
@@ -117,6 +119,8 @@ async def plan_after(
     """
     found = await find(address, token)
     async with Client(address=",".join(found.addresses), token=found.token, tls=found.tls) as client:
+        if sessions and (unknown := [name for name, head in (await client.heads(sessions)).items() if not head]):
+            raise UsageError(f"no session is named {unknown[0]!r}: read_sessions takes the names of sessions, and no patterns")
         return await parts_of(client).links.across(partial(_plan_in, client, found, sessions, start, skips_trimmed))
 
 

@@ -30,7 +30,7 @@ import contextlib
 import random
 import secrets
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import replace
 from functools import partial
 from itertools import count
@@ -76,6 +76,7 @@ from trilogue.cluster.export.manifest import (
     ExportScope,
     Survey,
     deleted_among,
+    deletions_in,
     is_ours,
     messages_in,
     read_positions_among,
@@ -113,8 +114,6 @@ async def export(
     """
     for session in chosen.sessions:
         check_session(session)
-    if chosen.after < 0:
-        raise InvalidRange(f"--after {chosen.after}: a seq must be 0 or more")
     started = time.monotonic()
     target = ExportTarget.open(where)
     if target.is_local:
@@ -126,10 +125,10 @@ async def export(
         if chosen.partition is not None and not 0 <= chosen.partition < layout.partitions:
             raise UsageError(f"there is no partition {chosen.partition}: the partitions are 0 to {layout.partitions - 1}")
         warnings = _check_directory(target, tables.cluster, system.data)
-        await asyncio.to_thread(_check, target, tables.cluster, layout)
+        earlier, _ = await asyncio.to_thread(_check, target, tables.cluster, layout)
         selector = Selector(parts, tables, chosen, layout)
-        await selector.resolve()
-        work = _ExportRun(target, chosen.after, progress)
+        await selector.resolve(partial(_exported_sessions, target, earlier))
+        work = _ExportRun(target, progress)
 
         async def export_in(layout: Layout) -> None:
             checks = HistoryChecks(parts, tables, target, layout)
@@ -152,7 +151,8 @@ async def export(
 
         with target.lock() as is_alone:
             await parts.links.across(export_in)
-    warnings += selector.warnings + work.warnings
+            await asyncio.to_thread(work.write_manifest, replace(work.manifest, is_unfinished=False))
+    warnings += work.warnings
     return work.report() | {"warnings": warnings, "seconds": round(time.monotonic() - started, 3)}
 
 
@@ -163,6 +163,14 @@ def _check_directory(target: ExportTarget, cluster: str, data: Path | None) -> l
     with contextlib.suppress(DataError, OSError):  # The user of a restricted token may not be allowed to read it.
         record = read_record(data) if data is not None else None
     return check_destination(Path(target.root), cluster, record)
+
+
+def _exported_sessions(target: ExportTarget, manifest: ExportManifest) -> Iterator[str]:
+    """Yield the sessions that have or have had rows, with repetitions."""
+    for file in manifest.files:
+        with contextlib.suppress(FileNotFoundError, pa.ArrowInvalid):  # A run that needs these ranges reports the damage.
+            ranges = read_ranges(target, file)
+            yield from (*ranges["session"].to_pylist(), *deletions_in(ranges))
 
 
 def _outage_deadline() -> float:
@@ -228,9 +236,8 @@ class _ExportRun:
 
     manifest: ExportManifest  # Set when the export begins.
 
-    def __init__(self, target: ExportTarget, after: int, progress: Progress) -> None:
+    def __init__(self, target: ExportTarget, progress: Progress) -> None:
         self.target = target
-        self._after = after
         self._progress = progress
         self.messages = 0
         self.sessions = 0
@@ -323,7 +330,7 @@ class _ExportRun:
 
     async def publish(self, file: DataFile, mark: Mark) -> None:
         """Add a new data file to the export."""
-        manifest = self.manifest.with_file(file, self._after).marked(file.partition, mark)
+        manifest = self.manifest.with_file(file).marked(file.partition, mark)
         await asyncio.to_thread(self.list_files, manifest, file.path, file.ranges)
         self.messages += file.rows
         self.files += 1
@@ -347,8 +354,7 @@ class _PartitionExport:
         self._limits = limits
         self._log = checks.layout.logs[partition]
         self._stores = parts.tables.stores_of(self._log)
-        self._sessions = 0  # how many have new messages
-        self._members = 0  # how many of those hold a member's read positions
+        self._last_session = ""  # in the latest new file. The next file may continue it.
         self._numbers = count()  # for the names of new files
 
     async def run(self, selector: Selector, on_share: Callable[[float], None]) -> None:
@@ -363,8 +369,6 @@ class _PartitionExport:
                 if clock() >= deadlines.setdefault(self._work.files, clock() + OUTAGE_RETRIES_S):
                     raise
             await asyncio.sleep(reconnect_after_s(attempt, random.random()))
-        self._work.sessions += self._sessions
-        self._work.read_positions["members"] += self._members
         on_share(1.0)
 
     async def _attempt(self, selector: Selector, on_share: Callable[[float], None]) -> None:
@@ -374,8 +378,6 @@ class _PartitionExport:
             await self._delete()
             await self._edit(upto)
         new = await selector.new_ranges(self._checks.layout, self._log, Exported([await asyncio.to_thread(self._all_ranges)]))
-        self._sessions = max(self._sessions, new.num_rows)
-        self._members = max(self._members, read_positions_among(new).num_rows)
         spans = each(SeqRange(session, first_seq - 1, last_seq) for session, first_seq, last_seq in rows_of(new))
         total = messages_in(new)
         written = 0
@@ -431,7 +433,12 @@ class _PartitionExport:
     async def _publish(self, file: FileWriter, upto: int) -> None:
         mark = await self._next_mark()
         await self._work.publish(replace(await file.close(), upto=upto), mark)
-        self._work.read_positions["rows"] += messages_in(read_positions_among(file.ranges.table))
+        ranges = file.ranges.table
+        positions = read_positions_among(ranges)
+        self._work.sessions += len({*ranges["session"].to_pylist()} - {self._last_session})
+        self._work.read_positions["members"] += len({*positions["session"].to_pylist()} - {self._last_session})
+        self._work.read_positions["rows"] += messages_in(positions)
+        self._last_session = ranges["session"][-1].as_py()
 
     def _forget_unmarked_frames(self) -> None:
         """Without a mark, a file's `upto` may be a frame that a restore has taken back. So all edits are fetched again."""

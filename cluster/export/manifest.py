@@ -4,7 +4,7 @@
    interrupted export.
 2. Each data file `part-….parquet` has a sidecar `_part-….parquet` with its ranges: (session, first_seq, last_seq) in row order,
    as an Arrow file. This keeps the manifest small for any number of sessions.
-3. A later export resumes each session after its last exported seq. Rows are removed only if their session was deleted. The
+3. A later export adds the seqs that no file has. Rows are removed only if their session was deleted. The
    data file then gets a sidecar with a new name, which also records the deletions (`deletions_in`).
 4. Some programs, such as Polars, read every file in a directory as data, regardless of its name. The manifest and the ranges
    are therefore stored as *notes*. A note is a Parquet file with the message columns and no rows. Its content is in the Parquet
@@ -156,8 +156,8 @@ class ExportManifest:
     files: tuple[DataFile, ...] = ()
     run_id: str = ""
     """A random id for the latest `trilogue export`. Unlike the number `run`, it differs between concurrent exports."""
-    after: int = 0
-    """The highest `--after` with which any file was written. Messages up to this seq may have been skipped on purpose."""
+    is_unfinished: bool = False
+    """Whether the latest run has not ended, so that it may have left out messages."""
     marks: dict[int, tuple[int, int]] = field(default_factory=dict)
     """For each partition, a `Mark` that vouches for all messages, edits and deletions in its files."""
     shared_upto: dict[int, int] = field(default_factory=dict)
@@ -177,6 +177,8 @@ class ExportManifest:
                 del file["partitions"]
         if self.survey is None:
             del value["survey"]
+        if not self.is_unfinished:
+            del value["is_unfinished"]
         if not self.setbacks:
             del value["setbacks"]
         if self.states is None:
@@ -192,6 +194,8 @@ class ExportManifest:
             version = value.pop("trilogue_export")
             if version not in range(1, MOVES_FORMAT + 1):
                 raise NewerFormat(f"{where} is an export of format {version}, this program knows {MOVES_FORMAT}: upgrade it")
+            if value.pop("after", 0):  # A run of an earlier release has skipped the first seqs of each session.
+                value["is_unfinished"] = True
             return _SHAPE.validate_python(value)
         except ValidationError as error:
             first = error.errors()[0]
@@ -222,11 +226,11 @@ class ExportManifest:
 
     def next_run(self, run_id: str) -> ExportManifest:
         """Return the manifest with which the next execution of `trilogue export` starts."""
-        return replace(self, run=self.run + 1, run_id=run_id, states=None)
+        return replace(self, run=self.run + 1, run_id=run_id, states=None, is_unfinished=True)
 
-    def with_file(self, file: DataFile, after: int = 0) -> ExportManifest:
-        """Return the manifest with `file` added. `after` is the `--after` value with which the file was written."""
-        return replace(self, files=(*self.files, file), after=max(self.after, after))
+    def with_file(self, file: DataFile) -> ExportManifest:
+        """Return the manifest with `file` added."""
+        return replace(self, files=(*self.files, file))
 
     def edited(self, partition: int, upto: int) -> ExportManifest:
         """Return the manifest with the partition's files marked as including all edits up to frame `upto`."""
@@ -341,22 +345,20 @@ class Ranges:
 
 
 class Exported:
-    """The last exported seq of each session."""
+    """The exported seqs of each session."""
 
     def __init__(self, ranges: Iterable[pa.Table]) -> None:
-        whole = pa.concat_tables([RANGES.empty_table(), *ranges])
-        ends = whole.group_by("session").aggregate([("last_seq", "max")])
-        self._ends = iter(rows_of(ends.select(["session", "last_seq_max"]).sort_by("session")))
-        self._next = next(self._ends, None)
+        self._covered = coverage(ranges)
+        self._next = next(self._covered, None)
 
-    def last_seq(self, session: str) -> int:
-        """Return the session's last exported seq, or 0. Callers must query sessions in ascending name order."""
-        while self._next is not None:
-            name, last_seq = self._next
-            if name >= session:
-                return int(last_seq) if name == session else 0
-            self._next = next(self._ends, None)
-        return 0
+    def missing(self, session: str, first_seq: int, last_seq: int) -> list[tuple[int, int]]:
+        """Return the parts of this inclusive range that no file has. Callers must query sessions in ascending name order."""
+        while self._next is not None and self._next.session < session:
+            self._next = next(self._covered, None)
+        gaps = [(1, last_seq)]
+        if self._next is not None and self._next.session == session:
+            gaps = [*self._next.holes, (self._next.last_seq + 1, last_seq)]
+        return [(low, high) for first, last in gaps if (low := max(first, first_seq)) <= (high := min(last, last_seq))]
 
 
 class Coverage(NamedTuple):

@@ -1,20 +1,24 @@
 """Chooses the sessions and seq ranges that an export adds. Rules:
 
-1. A `--session` text is a pattern if it has wildcards, and no session with that exact name has ever had a message. Patterns
-   never match internal sessions.
+1. A `--session` text is a name if a session has ever had it, and otherwise a pattern, which never matches internal sessions.
+   It is refused if it selects nothing, or if it is a name that also matches other sessions. Sessions that only the export still
+   has count as matches, so that a run can apply their deletion.
 2. A session that several texts select is exported once.
 3. One partition's seq ranges are listed before any is read, so that the progress is known. They are held as an Arrow table.
 """
 
 from __future__ import annotations
 
+import asyncio
 import glob
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Iterable
+from functools import partial
 from typing import Final, NamedTuple
 
 import pyarrow as pa
 
-from trilogue.actors.protocol.errors import Forbidden
+from trilogue.actors.protocol.errors import Forbidden, UsageError
+from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.ids import HIDDEN, partition_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.name_filter import NameFilter
@@ -28,11 +32,10 @@ BATCH_SESSIONS: Final = 8192
 
 
 class ExportSelection(NamedTuple):
-    """What to export: the listed sessions or patterns, one partition, or everything. Seqs up to `after` are left out."""
+    """What to export: the listed sessions or patterns, one partition, or everything."""
 
     sessions: list[str]
     partition: int | None
-    after: int
 
 
 class Selector:
@@ -45,23 +48,46 @@ class Selector:
         self._first_layout = layout  # `chosen.partition` is one of its partitions.
         self._names = set[str]()
         self._patterns = list[str]()
-        self._unmatched = dict.fromkeys(chosen.sessions)
 
-    async def resolve(self) -> None:
-        """Decide which texts are names, and which are patterns (rule 1)."""
-        for text in self._unmatched:
-            if await self._is_pattern(text):
+    async def resolve(self, exported_sessions: Callable[[], Iterable[str]]) -> None:
+        """Decide which texts are names, and which are patterns (rule 1). Raises `UsageError`. `exported_sessions` may block."""
+        texts = [*dict.fromkeys(self._chosen.sessions)]
+        plain = [text for text in texts if glob.escape(text) == text or text.startswith(HIDDEN)]
+        heads = await self._tables.heads(plain)
+        self._names.update(plain)
+        unmatched = [name for name in plain if not heads[name]]
+        for text in (text for text in texts if text not in heads):
+            other = await self._links.across(partial(self._other_match, text))
+            if not await self._is_name(text):
                 self._patterns.append(text)
-            else:
+                unmatched += [text] if other is None else []
+            elif other is None:
                 self._names.add(text)
+            else:
+                raise UsageError(
+                    f"--session {text!r} is the name of a session, and a pattern that matches {other!r}: write "
+                    f"{glob.escape(text)!r} for the name, or spell the pattern differently, as with ** for *"
+                )
+        if unmatched:
+            exported = await asyncio.to_thread(lambda: {*exported_sessions()})
+            for text in unmatched:
+                if text not in exported and not (text in self._patterns and any(matches(one, text) for one in exported)):
+                    problem = f"no session {'matches' if text in self._patterns else 'is named'} {text!r}"
+                    raise UsageError(f"{problem}, so nothing was exported: `trilogue sessions` lists the names")
 
-    async def _is_pattern(self, text: str) -> bool:
-        if glob.escape(text) == text or text.startswith(HIDDEN):
-            return False
+    async def _is_name(self, text: str) -> bool:
         try:
-            return not (await self._tables.heads([text]))[text]
+            return bool((await self._tables.heads([text]))[text])
         except Forbidden:
-            return True
+            return False
+
+    async def _other_match(self, pattern: str, layout: Layout) -> str | None:
+        """Return a session that the pattern matches, and whose name is not the pattern itself."""
+        for log in layout.logs:
+            async for page in sessions_in(self._links, log, NameFilter(pattern)):
+                if others := [one.session for one in page if one.session != pattern]:
+                    return others[0]
+        return None
 
     @property
     def scope(self) -> ExportScope:
@@ -78,19 +104,8 @@ class Selector:
         count = self._first_layout.partitions
         return [one for one in range(layout.partitions) if self._chosen.partition in (None, layout.ancestor(one, count))]
 
-    @property
-    def warnings(self) -> list[str]:
-        """What the user may not expect. This is complete once all partitions are listed."""
-        found = []
-        for text in dict.fromkeys(self._chosen.sessions):
-            if text in self._unmatched:
-                found.append(f"no session {'matches' if text in self._patterns else 'is named'} {text!r}")
-            elif text in self._names and glob.escape(text) != text:
-                found.append(f"a session is named {text!r}, so only that one is exported, and not those that match the pattern")
-        return found
-
     async def new_ranges(self, layout: Layout, log: int, exported: Exported) -> pa.Table:
-        """Return the partition's selected seq ranges that follow the exported ones, sorted by session."""
+        """Return the partition's selected seq ranges that are not exported yet, sorted by session."""
         listed = await _collected(self._selected(layout, log))
         if self._chosen.sessions:
             merged = listed.group_by("session").aggregate([("first_seq", "max"), ("last_seq", "max")])
@@ -98,8 +113,8 @@ class Selector:
 
         async def unexported() -> AsyncIterator[SessionBounds]:
             for session, first_seq, last_seq in rows_of(listed):
-                if (first := max(first_seq, exported.last_seq(session) + 1, self._chosen.after + 1)) <= last_seq:
-                    yield SessionBounds(session, first, last_seq)
+                for first, last in exported.missing(session, first_seq, last_seq):
+                    yield SessionBounds(session, first, last)
 
         return await _collected(unexported())
 
@@ -110,12 +125,10 @@ class Selector:
         names = [name for name in self._names if layout.log_of(name) == log]
         for name, head in (await self._tables.heads(names)).items():
             if head:
-                self._unmatched.pop(name, None)
                 yield SessionBounds(name, 1, head)
         for pattern in self._patterns:
             async for page in sessions_in(self._links, log, NameFilter(pattern)):
                 for one in page:
-                    self._unmatched.pop(pattern, None)
                     yield SessionBounds(one.session, one.first_seq, one.last_seq)
 
 

@@ -38,7 +38,7 @@ def test_export_is_complete_after_a_failover(tmp_path: Path, fault: str) -> None
     async def export_all() -> None:
         async with asyncio.timeout(PATIENCE_S):
             known, small = LocatedSystem(system.addresses, TOKEN, None), Limits(part_rows_max=1000, export_file_rows_max=1000)
-            await export(known, str(tmp_path / "export"), ExportSelection([], None, 0), progress, small)
+            await export(known, str(tmp_path / "export"), ExportSelection([], None), progress, small)
             [failover] = failovers
             await failover
 

@@ -27,7 +27,7 @@ print("in tasks:", ray.get(write.remote()), ray.get(count.remote()), ray.get(cou
 for work in (
     lambda: read_sessions().take_all(),
     lambda: read_sessions().map(dict).materialize(),
-    lambda: read_sessions(sessions=[]).take_all(),
+    lambda: read_sessions(after="now").take_all(),
     lambda: write_sessions(read_sessions(), key="seq"),
 ):
     try:

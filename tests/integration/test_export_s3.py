@@ -24,7 +24,7 @@ def seqs_in(s3):
 
 
 async def run_export(known, s3):
-    await export(known, s3.url, ExportSelection([], None, 0), lambda _: None)
+    await export(known, s3.url, ExportSelection([], None), lambda _: None)
 
 
 @pytest.mark.parametrize("dies_at", [("PUT", "/part-"), ("DELETE", "_writing-part-"), ("PUT", "_writing-_part-")], ids=str)

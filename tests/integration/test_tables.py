@@ -98,11 +98,11 @@ def test_ray_dataset_has_each_message_of_a_session_once_and_in_order(system: Any
     for row in dataset.iter_rows():
         found.setdefault(row["session"], []).append((row["seq"], row["body"]))
     assert {name: found[name] for name in NAMES} == said
-    rows = read_sessions(sessions=[*NAMES[:2], "nobody was here"]).take_all()
+    rows = read_sessions(sessions=NAMES[:2]).take_all()
     assert sorted((row["session"], row["seq"]) for row in rows) == [(name, seq) for name in NAMES[:2] for seq in range(1, 41)]
     assert [*rows[0]] == ["session", "seq", "sender", "sender_id", "n", "sent_at", "stored_at", "body", "headers"]
     assert read_sessions(after=dataset.cursor).count() == 0
-    assert read_sessions(sessions=[]).schema().names == [*rows[0]]
+    assert read_sessions(after="now").schema().names == [*rows[0]]
     for wrong in ({"columns": ["text"]}, {"columns": []}, {"sessions": "a"}):
         with pytest.raises(UsageError):
             read_sessions(**wrong)
@@ -166,7 +166,7 @@ def test_export_of_a_running_system_is_read_by_ray_data_and_by_duckdb(system: An
         async with Client(sender="ann") as client:
             await asyncio.gather(*(client.send(f"exported-{k % 7}", b"%d" % k) for k in range(300)))
         known = LocatedSystem(system.addresses, system.token, None)
-        report = await export(known, str(tmp_path), ExportSelection([], None, 0), lambda said: None)
+        report = await export(known, str(tmp_path), ExportSelection([], None), lambda said: None)
         assert report["messages"] >= 300
         assert (await compare(known, str(tmp_path), NoBars()))["ok"]
 

@@ -157,5 +157,5 @@ class System:
         return plain(pa.concat_tables(tables) if tables else []), later
 
     def export(self, place: Path) -> list[tuple]:
-        asyncio.run(export(self.located, str(place), ExportSelection([], None, 0), lambda _: None))
+        asyncio.run(export(self.located, str(place), ExportSelection([], None), lambda _: None))
         return plain(pq.read_table(place).sort_by("seq") if any(place.glob("*/part-*")) else [])

@@ -252,7 +252,7 @@ def test_after_a_move_imported_messages_keep_their_keys_and_no_other_gets_one_th
         where = f"{source} export"
         with running(source, monkeypatch) as client, app.start():
             app.state(client, "invoices", after=client.send("invoices", f"moved from {source.name}".encode()))
-            run(export(locate(None, source), where, ExportSelection(["invoices"], None, 0), Mock()))
+            run(export(locate(None, source), where, ExportSelection(["invoices"], None), Mock()))
             client.actor(Account, "ann").pay(f"payment in {source.name}")
             client.send("invoices", f"left in {source.name}".encode())
             until(lambda: provider.keys[f"left in {source.name}"])
@@ -271,7 +271,7 @@ def test_after_a_move_imported_messages_keep_their_keys_and_no_other_gets_one_th
 def test_calls_that_fail_or_wait_between_two_rounds_of_a_move_keep_their_keys(tmp_path, monkeypatch):
     def move() -> None:
         with running(tmp_path / "old", monkeypatch):
-            run(export(locate(None, tmp_path / "old"), str(tmp_path / "export"), ExportSelection([], None, 0), Mock()))
+            run(export(locate(None, tmp_path / "old"), str(tmp_path / "export"), ExportSelection([], None), Mock()))
         with running(tmp_path / "new", monkeypatch):
             import_messages(tmp_path / "export")
 

@@ -12,7 +12,7 @@ def located(system, token=None):
 
 
 def export_to(system, place, *sessions, token=None):
-    return asyncio.run(export(located(system, token), str(place), ExportSelection([*sessions], None, 0), lambda _: None))
+    return asyncio.run(export(located(system, token), str(place), ExportSelection([*sessions], None), lambda _: None))
 
 
 def load(system, place, **options):

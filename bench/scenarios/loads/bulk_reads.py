@@ -60,7 +60,7 @@ async def read_tables(parent: Parent, target: LoadTarget, workload: Workload) ->
 async def export_all(parent: Parent, target: LoadTarget, workload: Workload, directory: str, *, by_name: bool) -> ExportReport:
     """Time and verify an export. With `by_name`, export only the workload's sessions, since the system may have others."""
     known = LocatedSystem(target.address.split(","), target.token or "", None, tls=target.tls)
-    chosen = ExportSelection(workload.names.tolist() if by_name else [], None, 0)
+    chosen = ExportSelection(workload.names.tolist() if by_name else [], None)
 
     def moved(_: object) -> None:
         parent.done += 1

@@ -222,7 +222,7 @@ async def test_tables_and_exports_have_the_headers_until_they_are_erased(
     directory = tmp_path_factory.mktemp("export")
     await post_all(system.client, "s", keyed=True)
     for expected in (SENT, [*SENT[:2], {}, *SENT[3:]]):
-        await export(system.known, str(directory), ExportSelection([], None, 0), lambda _: None)
+        await export(system.known, str(directory), ExportSelection([], None), lambda _: None)
         for table in (await system.client.table("s"), pq.read_table(directory)):
             assert [*map(dict, table["headers"].to_pylist())] == expected
         assert (await compare(system.known, str(directory), Mock()))["ok"]

@@ -65,7 +65,7 @@ async def system():
 
 
 async def continue_export(known, folder, progress=lambda _: None):
-    return await export(known, str(folder), ExportSelection([], None, 0), progress)
+    return await export(known, str(folder), ExportSelection([], None), progress)
 
 
 def contents(folder):
@@ -117,7 +117,7 @@ async def test_continuing_a_json_export_gives_all_its_files_the_same_schema(old,
 @in_loop
 async def test_export_with_a_format_1_parquet_manifest_can_be_continued(old):
     async with system() as known:
-        await export(known, str(old), ExportSelection(["b"], None, 0), lambda _: None)
+        await export(known, str(old), ExportSelection(["b"], None), lambda _: None)
         ExportTarget.open(str(old)).write(MANIFEST, json.dumps(stored_manifest(old) | {"trilogue_export": 1}).encode())
         before = contents(old)
         assert (await compare(known, str(old), NoBars()))["ok"]
@@ -165,11 +165,12 @@ async def test_migration_resumes_after_a_kill_at_any_file_operation(old, any_fil
     async with system() as known:
         with monkeypatch.context() as patch:
             patch.setattr(ExportTarget, "open", lambda _: target)
-            await export(known, str(old), ExportSelection(["b"], None, 0), lambda _: None)
+            await export(known, str(old), ExportSelection(["b"], None), lambda _: None)
         assert any((folder / MANIFEST).exists() and (folder / JSON_MANIFEST).exists() for _, folder in snapshots)
         for _, folder in snapshots:
             report = await compare(known, str(folder), NoBars())
-            assert (report["problems"], report["messages"]) == ([], 8), folder.name
+            damage = [one for one in report["problems"] if "the last run is incomplete" not in one["text"]]
+            assert (damage, report["messages"]) == ([], 8), folder.name
             assert (await continue_export(known, folder))["messages"] == 4
             await assert_complete(known, folder)
 
@@ -178,7 +179,7 @@ async def test_migration_resumes_after_a_kill_at_any_file_operation(old, any_fil
 async def test_earlier_release_may_continue_an_export_whose_migration_was_interrupted(old):
     first = old.with_name("first")
     async with system() as known:
-        await export(known, str(first), ExportSelection(["ü"], None, 0), lambda _: None)
+        await export(known, str(first), ExportSelection(["ü"], None), lambda _: None)
         shutil.copytree(old, first, dirs_exist_ok=True)
         assert (await continue_export(known, first))["messages"] == 4
         await assert_complete(known, first)

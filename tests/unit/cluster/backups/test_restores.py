@@ -240,7 +240,7 @@ async def test_a_saved_subscription_cursor_notices_a_restore(system: System, fol
 
 
 async def export_to(system: System, place: Path, *, keeps_marks: bool = True) -> list[bytes]:
-    await export(system.known, str(place), ExportSelection([], None, 0), lambda _: None)
+    await export(system.known, str(place), ExportSelection([], None), lambda _: None)
     if not keeps_marks:
         target = ExportTarget.open(str(place))
         target.write(MANIFEST, replace(read_manifest(target), marks={}).as_json())

@@ -61,7 +61,7 @@ def located(system: TestSystem, read: list[str] | None = None) -> LocatedSystem:
 
 
 def export_to(system: TestSystem, place: Path, *sessions: str, read: list[str] | None = None, **more: Any) -> dict[str, Any]:
-    chosen = ExportSelection([*sessions], None, 0)
+    chosen = ExportSelection([*sessions], None)
     return asyncio.run(export(located(system, read), str(place), chosen, lambda _: None, SMALL, **more))
 
 
@@ -212,15 +212,25 @@ def test_patterns_select_each_matching_session_once(system, tmp_path) -> None:
     assert rows(tmp_path / "b") == [("chat-0", 1), ("chat-3", 1)]
 
 
-def test_the_command_warns_of_texts_that_select_nothing_or_are_taken_literally(system, tmp_path, capsys) -> None:
-    for name in ("a1", "a[1]"):
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [("caht-*", "no session matches 'caht-*'"), ("nobody", "no session is named 'nobody'"), ("a[1]", "write 'a[[]1]'")],
+)
+def test_a_text_that_selects_nothing_or_has_two_readings_is_refused(system, tmp_path, capsys, text, error) -> None:
+    for name in ("a1", "a[1]", "b[1]"):
         system.client.send(name, b"")
-    sessions = ("--session=a[1]", "--session=caht-*", "--session=nobody")
-    assert run_command(system, "export", "--to", tmp_path, *sessions) == 0
-    warnings = [line for line in capsys.readouterr().err.splitlines() if line.startswith("warning: ")]
-    assert "a session is named 'a[1]'" in warnings[0]
-    assert warnings[1:] == ["warning: no session matches 'caht-*'", "warning: no session is named 'nobody'"]
-    assert rows(tmp_path) == [("a[1]", 1)]
+    assert run_command(system, "export", "--to", tmp_path / "out", "--session=a1", f"--session={text}") == 2
+    assert error in capsys.readouterr().err
+    assert not (tmp_path / "out").exists()
+    export_to(system, tmp_path / "out", "a[[]1]", "b[1]")
+    assert rows(tmp_path / "out") == [("a[1]", 1), ("b[1]", 1)]
+
+
+def test_a_pattern_whose_sessions_are_all_deleted_still_continues_its_export(system, tmp_path) -> None:
+    system.client.send("chat-1", b"")
+    export_to(system, tmp_path, "chat-*")
+    system.client.delete("chat-1")
+    assert [export_to(system, tmp_path, "chat-*")["deleted"] for _ in range(2)] == [1, 0]
 
 
 def test_a_terminal_shows_a_bar_that_advances_to_the_end(system, tmp_path, capsys, monkeypatch) -> None:

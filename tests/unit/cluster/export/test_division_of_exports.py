@@ -36,7 +36,7 @@ async def fill(system, count=3, body=b"new"):
 
 
 async def export(system, partition=None):
-    chosen = exporting.ExportSelection([], partition, 0)
+    chosen = exporting.ExportSelection([], partition)
     return await exporting.export(system.known, str(system.root / "export"), chosen, lambda _: None, SMALL)
 
 

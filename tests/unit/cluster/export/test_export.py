@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import errno
 import fcntl
+import json
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +21,7 @@ from hypothesis import strategies as st
 from pyarrow import dataset, fs
 
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop
-from trilogue.actors.protocol.errors import DirectoryInUse, InvalidRange, NewerFormat, TrilogueError, UsageError, WrongCluster
+from trilogue.actors.protocol.errors import DirectoryInUse, NewerFormat, TrilogueError, UsageError, WrongCluster
 from trilogue.actors.protocol.format.records import RUN, Run
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout
@@ -45,7 +45,7 @@ from trilogue.cluster.export.manifest import (
 from trilogue.cluster.export.target import ExportTarget
 from trilogue.cluster.running.locate import LocatedSystem
 
-EVERYTHING = ExportSelection([], None, 0)
+EVERYTHING = ExportSelection([], None)
 SMALL = Limits(part_rows_max=20, export_file_rows_max=40)
 """Row groups of about 20 rows, files of about 40."""
 
@@ -215,16 +215,17 @@ async def test_export_replaces_the_leftover_files_of_a_killed_export(tmp_path: P
 @in_loop
 async def test_only_the_chosen_sessions_and_partitions_are_exported(tmp_path: Path) -> None:
     async with system({"a": 9, "b": 9, "c": 9}) as (known, actor):
-        report = await export(known, str(tmp_path), ExportSelection(["b", "none", "b"], None, 4), silent)
-        assert (report["messages"], report["sessions"]) == (5, 1)
-        assert rows(tmp_path) == [row for row in expected(actor) if row[0] == "b" and row[1] > 4]
+        with pytest.raises(UsageError, match="no session is named 'none'"):
+            await export(known, str(tmp_path), ExportSelection(["b", "none"], None), silent)
+        assert not [*tmp_path.iterdir()]
+        report = await export(known, str(tmp_path), ExportSelection(["b", "b"], None), silent)
+        assert (report["messages"], report["sessions"]) == (9, 1)
+        assert rows(tmp_path) == [row for row in expected(actor) if row[0] == "b"]
         assert "partition 0: 18 messages of 2 sessions are not" in (await compare(known, str(tmp_path), NoBars()))["notes"][0]
-        await export(known, str(tmp_path), ExportSelection([], 0, 0), silent)
-        assert rows(tmp_path) == [row for row in expected(actor) if row[0] != "b" or row[1] > 4]
+        await export(known, str(tmp_path), ExportSelection([], 0), silent)
+        assert rows(tmp_path) == expected(actor)
         with pytest.raises(UsageError, match="there is no partition 1"):
-            await export(known, str(tmp_path), ExportSelection([], 1, 0), silent)
-        with pytest.raises(InvalidRange):
-            await export(known, str(tmp_path), ExportSelection([], None, -1), silent)
+            await export(known, str(tmp_path), ExportSelection([], 1), silent)
 
 
 @in_loop
@@ -365,9 +366,7 @@ RANGE_LISTS = st.lists(st.tuples(st.sampled_from("abcü"), st.integers(1, 9), st
 
 
 @given(RANGE_LISTS, RANGE_LISTS)
-def test_last_exported_seq_is_the_highest_of_all_ranges(
-    former: list[tuple[str, int, int]], later: list[tuple[str, int, int]]
-) -> None:
+def test_the_missing_seqs_are_those_of_no_range(former: list[tuple[str, int, int]], later: list[tuple[str, int, int]]) -> None:
     runs = (former, later)
     tables = [
         pa.table([list(c) for c in zip(*((s, first, first + more) for s, first, more in one), strict=True)] or [[], [], []],
@@ -375,9 +374,11 @@ def test_last_exported_seq_is_the_highest_of_all_ranges(
         for one in runs
     ]  # fmt: skip
     exported = Exported(tables)
-    ends = {s: max((first + more for one in runs for name, first, more in one if name == s), default=0) for s in "abcdü"}
-    assert {s: exported.last_seq(s) for s in sorted("abcdü")} == ends
     seqs = [(s, seq) for one in runs for s, first, more in one for seq in range(first, first + more + 1)]
+    for name in sorted("abcdü"):
+        missing = [seq for first, last in exported.missing(name, 3, 40) for seq in range(first, last + 1)]
+        assert missing == [seq for seq in range(3, 41) if (name, seq) not in seqs]
+    ends = {s: max((seq for name, seq in seqs if name == s), default=0) for s in "abcdü"}
     twice = {s for s, seq in seqs if seqs.count((s, seq)) > 1}
     covered = {one.session: one for one in coverage(tables)}
     assert {s for s, one in covered.items() if one.twice} == twice
@@ -646,23 +647,32 @@ def test_invalid_destinations_and_manifests_are_refused_in_one_line(tmp_path: Pa
 
 
 @in_loop
-async def test_verifying_an_export_accepts_missing_messages_only_if_the_after_option_skipped_them(tmp_path: Path) -> None:
+async def test_an_export_without_the_first_seqs_does_not_verify_until_a_run_has_added_them(tmp_path: Path) -> None:
     async with system({"a": 30, "b": 5}) as (known, actor):
-        await export(known, str(tmp_path), ExportSelection([], None, 20), silent)
-        await export(known, str(tmp_path), EVERYTHING, silent)
-        report = await compare(known, str(tmp_path), NoBars())
-        assert report["ok"]
-        assert any("20 messages were left out by --after 20" in note for note in report["notes"])
+        with pytest.MonkeyPatch.context() as patch:  # This is what `--after 20` did.
+            patch.setattr(Exported, "missing", lambda _, session, first, last: [(21, last)] if last > 20 else [])
+            await export(known, str(tmp_path), EVERYTHING, silent)
         target = ExportTarget.open(str(tmp_path))
-        manifest = read_manifest(target)
-        assert manifest is not None
-        target.write(MANIFEST, replace(manifest, after=15).as_json())
-        report = await compare(known, str(tmp_path), NoBars())
-        [problem] = report["problems"]
-        assert (problem["kind"], problem["where"]) == ("hole", "session 'a'")
-        assert "5 messages from seq 16 on are in no file" in problem["text"]
-        assert any("15 messages were left out" in note for note in report["notes"])
-        trim(actor, {"a": 21})
-        report = await compare(known, str(tmp_path), NoBars())
-        assert report["ok"]
-        assert not any("left out" in note for note in report["notes"])
+        target.write(MANIFEST, json.dumps(json.loads(target.read(MANIFEST)) | {"after": 20}).encode())
+        gap, absent = (await compare(known, str(tmp_path), NoBars()))["problems"]
+        assert (gap["kind"], gap["where"]) == ("hole", "session 'a'")
+        assert "20 messages from seq 1 on are in no file" in gap["text"]
+        assert "5 messages of 1 session are missing" in absent["text"]
+        assert (await export(known, str(tmp_path), EVERYTHING, silent))["messages"] == 25
+        assert rows(tmp_path) == expected(actor)
+        assert (await compare(known, str(tmp_path), NoBars()))["ok"]
+
+
+@in_loop
+async def test_an_interrupted_export_does_not_verify(tmp_path: Path) -> None:
+    def interrupt(text: str) -> None:
+        if text == "partition 0":
+            raise InterruptedError
+
+    async with system({"a": 50, "b": 50}) as (known, _):
+        with pytest.raises(InterruptedError):
+            await export(known, str(tmp_path), EVERYTHING, interrupt, SMALL)
+        [problem] = (await compare(known, str(tmp_path), NoBars()))["problems"]
+        assert "the last run is incomplete" in problem["text"]
+        await export(known, str(tmp_path), EVERYTHING, silent, SMALL)
+        assert (await compare(known, str(tmp_path), NoBars()))["ok"]

@@ -29,7 +29,7 @@ async def test_an_export_outlasts_an_outage_of_up_to_two_minutes(system: System,
     for _ in range(12):
         await system.client.send("room", bytes(1_000_000))
     small = Limits(part_rows_max=1, export_file_rows_max=1)
-    exporting = export(system.known, str(place), ExportSelection([], None, 0), progress, small)
+    exporting = export(system.known, str(place), ExportSelection([], None), progress, small)
     try:
         if outage_s > 120:
             with pytest.raises(Unavailable, match="down"):

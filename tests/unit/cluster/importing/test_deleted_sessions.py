@@ -124,7 +124,7 @@ def test_a_corrected_file_conflicts_with_messages_that_followed_the_deletion(roo
 def test_an_export_does_not_revive_a_session(room, tmp_path, form) -> None:
     room.client.send("room", b"private")
     located = LocatedSystem(room.system.address.split(","), room.system.token, None)
-    asyncio.run(export(located, str(tmp_path / "export"), ExportSelection([], None, 0), lambda _: None))
+    asyncio.run(export(located, str(tmp_path / "export"), ExportSelection([], None), lambda _: None))
     pq.write_table(room.client.table("room"), tmp_path / "table")
     room.client.forget("room")
     report = import_messages(tmp_path / form)
@@ -136,7 +136,7 @@ def test_reviving_a_session_that_was_only_trimmed_warns(room) -> None:
     for body in (b"a", b"b"):
         room.client.send("room", body)
     located = LocatedSystem(room.system.address.split(","), room.system.token, None)
-    asyncio.run(export(located, str(room.path), ExportSelection([], None, 0), lambda _: None))
+    asyncio.run(export(located, str(room.path), ExportSelection([], None), lambda _: None))
     room.client.trim("room", before=2)
     assert "no trimmed messages" in import_messages(room.path, revive=["room"]).notes[0]
 
@@ -145,7 +145,7 @@ def test_reviving_a_session_that_was_only_trimmed_warns(room) -> None:
 def test_a_second_import_repeats_the_deletions_of_the_source(room, tmp_path, how) -> None:
     def export_source() -> None:
         located = LocatedSystem(room.system.address.split(","), room.system.token, None)
-        asyncio.run(export(located, str(tmp_path / "export"), ExportSelection([], None, 0), lambda _: None))
+        asyncio.run(export(located, str(tmp_path / "export"), ExportSelection([], None), lambda _: None))
 
     for session in ("kept", "only there", "in both"):
         room.client.send(session, b"private")

@@ -53,7 +53,7 @@ def bodies(system: TestSystem, session: str, after: int = 0) -> list[str]:
 
 def export_to(system: TestSystem, directory: Path) -> Path:
     located = LocatedSystem(system.address.split(","), system.token, None)
-    asyncio.run(export(located, str(directory), ExportSelection([], None, 0), lambda _: None))
+    asyncio.run(export(located, str(directory), ExportSelection([], None), lambda _: None))
     return directory
 
 

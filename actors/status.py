@@ -1,7 +1,7 @@
 """The status of a store and of a SessionActor: their responses to `STATUS`.
 
-`trilogue status --json` prints these maps, so their keys are stable. A key is `NotRequired` if it can be absent, for example
-because an earlier release that can still connect omits it. Tuples become lists on the wire, so they are declared as sequences.
+`trilogue status --json` prints these maps, so their keys are stable. A key is `NotRequired` if it can be absent. Tuples become
+lists on the wire, so they are declared as sequences.
 """
 
 from collections.abc import Sequence
@@ -105,13 +105,11 @@ class SessionActorStatus(ProcessStatus):
     subscriptions: int
     workers: dict[str, dict[str, bool]]  # {group: {worker: whether it owns the partition}}
     vacant_slots: NotRequired[dict[str, int]]  # how many workers each group lacks, unless it has none
-    outdated_groups: NotRequired[list[str]]  # those with a worker of an earlier release
     worker_versions: NotRequired[dict[str, int]]  # the lowest wire version, by group
     blocking_calls: NotRequired[dict[str, list[BlockingCall]]]  # by group
     waiting_bytes: int
     refuses_messages: NotRequired[str]  # names a full replica; the partition still serves reads and deletions
     floor: int
-    retention_waits_for: NotRequired[list[str]]  # the stores that must be upgraded first
     retention_behind_s: NotRequired[int]  # how long the deletion of expired messages is overdue
     retention_problem: NotRequired[str]  # the reason, if it is known
     clock_ahead_s: float

@@ -333,7 +333,7 @@ class App:
         is no longer parked. Calls that are closed by now and refusals are left out, with a warning in the log that counts them.
 
         A failure is resumed only once, so repeat this after `Unavailable` or a crash. Raises `UsageError` for any other call,
-        or for both choices at once. Raises `Forbidden` and `VersionMismatch`.
+        or for both choices at once. Raises `Forbidden`.
 
         Args:
             client: An open client.

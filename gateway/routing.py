@@ -45,7 +45,6 @@ from trilogue.actors.protocol.errors import (
     UsageError,
     VersionMismatch,
 )
-from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE
 from trilogue.actors.protocol.format.records import messages_of
 from trilogue.actors.protocol.ids import POSITIONS
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
@@ -58,7 +57,6 @@ from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
 from trilogue.client.badges import BadgeScope, badges_in
 from trilogue.client.client import parts_of
-from trilogue.client.direct.mutation_requests import BATCHES_NEED_UPGRADE
 from trilogue.client.direct.read_positions import QueuedPosition
 from trilogue.client.direct.unread_counts import COUNTED_MESSAGES_MAX
 from trilogue.client.outbox.outbox import check_size
@@ -786,8 +784,6 @@ def _error_response(error: TrilogueError) -> HttpResponse:
         return streams.gone(error.first_available)
     if isinstance(error, MessageTooLarge):
         return problem(413, str(error))
-    if isinstance(error, VersionMismatch) and str(error) in (HEADERS_NEED_UPGRADE, BATCHES_NEED_UPGRADE):
-        return problem(501, str(error), kind=ProblemType.UPGRADE_NEEDED)
     if isinstance(error, InvalidArguments):
         return problem(400, str(error), kind=ProblemType.INVALID_ARGUMENTS)
     if isinstance(error, SessionClosed):

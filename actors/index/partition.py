@@ -63,7 +63,6 @@ from trilogue.actors.protocol.format.records import (
 )
 from trilogue.actors.protocol.format.watermarks import NO_WATERMARKS, Watermarks
 from trilogue.actors.protocol.format.wire_messages import HistoryRange
-from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES, just_after
@@ -289,10 +288,6 @@ class PartitionIndex:
             if last_seq := self.last_seq(name):
                 found.append([name, self.first_available(name), last_seq])
         return [found, ""]
-
-    def has_internal_sessions(self) -> bool:
-        """Return whether the partition has a session with handler data or read positions."""
-        return any(any(self.names_between(prefix, prefix + ABOVE_ALL_NAMES)) for prefix in HIDDEN)
 
     def names_between(self, low: str, high: str) -> Iterator[tuple[str, list[int]]]:
         """Yield the session names from `low` up to, but excluding, `high`, in order.

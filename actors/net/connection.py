@@ -30,7 +30,7 @@ from trilogue.actors.net.pending_requests import PendingRequests
 from trilogue.actors.net.read_buffers import read_buffers
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import Forbidden, NotAuthorized, ProtocolError, TrilogueError, Unavailable
-from trilogue.actors.protocol.format.wire_messages import GOODBYE, REPLY, SINCE, WITHDRAW_SINCE, Code, MessageType
+from trilogue.actors.protocol.format.wire_messages import GOODBYE, REPLY, Code, MessageType
 from trilogue.actors.protocol.limits import KIB, Limits
 from trilogue.actors.protocol.rights import Budget, Rights
 from trilogue.actors.runtime.counters import Counts
@@ -69,7 +69,6 @@ class ConnectionAcceptor(Protocol):
     """The methods of `Server` that are called by the connections it has accepted."""
 
     counts: Counts
-    oldest: int
 
     def accepted(self, connection: Connection) -> None: ...
     def refusal_reason(self, connection: Connection) -> str: ...
@@ -137,8 +136,6 @@ class Connection(asyncio.BufferedProtocol):
         self._reader = FrameReader(self, self._stream, self._writer, limits, self._counts, may_hold_back=acceptor is not None)
         self._requests = PendingRequests()
         handshake = Handshake(self._trust, info, token=token)
-        if acceptor is not None:
-            handshake.require(acceptor.oldest)
         self._authentication = Authentication(handshake, limits.handshake_timeout_ms, self._on_handshake_timeout)
         self._drained: asyncio.Future[None] | None = None
         self._reason = ""  # why the connection was closed, or is about to be
@@ -227,7 +224,7 @@ class Connection(asyncio.BufferedProtocol):
         try:
             return await future
         except asyncio.CancelledError:
-            if message_type == MessageType.QUERY and self.version >= WITHDRAW_SINCE:
+            if message_type == MessageType.QUERY:
                 self.send([MessageType.WITHDRAW, request_id])
             raise
         finally:
@@ -244,8 +241,6 @@ class Connection(asyncio.BufferedProtocol):
     ) -> tuple[int, asyncio.Future[Any]]:
         if self.closed:
             raise Unavailable(f"the connection to {self.peer} is closed: {self._reason or 'try again'}")
-        if self.version < SINCE.get(message_type, 0):
-            raise Unavailable(f"{self.peer} is too old for {message_type.name}: upgrade trilogue there")
         requests = self._requests
         request_id = next(requests.ids)
         packed = pack_large([message_type, request_id, *items])

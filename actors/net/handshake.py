@@ -7,10 +7,10 @@ Rules:
 3. Any unexpected message closes the connection.
 4. Each side sends its newest supported version, and both use the lower one. A side that no longer supports that version closes
    the connection and reports which side to upgrade. The handshake's messages are the same in all versions.
-5. If the connector's token has restricted rights, the connector also sends those rights, as a *grant* (``tokens``; since
-   version 4). The acceptor parses the grant only if the proof is valid.
-6. If the token later expires or is retired, the acceptor resends its challenge (since version 4). The connector must then prove
-   that it has a valid token with the same rights. The acceptor sends no verdict this time.
+5. If the connector's token has restricted rights, the connector also sends those rights, as a *grant* (``tokens``). The
+   acceptor parses the grant only if the proof is valid.
+6. If the token later expires or is retired, the acceptor resends its challenge. The connector must then prove that it has a
+   valid token with the same rights. The acceptor sends no verdict this time.
 
     acceptor    [b"TRLG", newest, nonce]                  challenge
     connector   [b"TRLG", newest, nonce, proof, grant?]   response
@@ -22,7 +22,6 @@ from __future__ import annotations
 import hmac
 import secrets
 from collections.abc import Callable, Sequence
-from itertools import product
 from typing import Any, Final
 
 from trilogue.actors.net.tls import HOW
@@ -34,14 +33,13 @@ from trilogue.actors.runtime.clocks import wall_us
 
 VERSION: Final = 16
 """The newest wire protocol version (``protocol.format.wire_messages``) that this release supports."""
-OLDEST: Final = 4
+OLDEST: Final = 15
 """The oldest wire protocol version that this release supports."""
 NONCE_BYTES: Final = 32
 TLS_ONLY: Final = "this port speaks only TLS"
 WRONG_TOKEN: Final = "the token is wrong, or was retired: use the token file that `trilogue up` wrote, or ask for a new token"
 TOO_OLD: Final = "is too old for the one that it talks to"
-"""A connector recognizes a version mismatch by this text in the rejection, so the text must not change. An error code cannot
-be used instead, because earlier releases accept a rejection only in the form `[1, text]`."""
+"""A connector of any version recognizes a mismatch by this text in the rejection, so the text must not change."""
 _CLIENT_IS_OLDER: Final = " (the client is the older side)"
 _SERVER_IS_OLDER: Final = " (the server is the older side)"
 Send = Callable[[list[Any]], None]
@@ -141,10 +139,8 @@ class Handshake:
         """Verify a response to the challenge. Return the matching system token, the peer's rights and this side's proof."""
         match answer if len(answer) != 4 else [*answer, ""]:
             case [b"TRLG", int(), bytes(nonce), bytes(proof), str(grant)] if len(nonce) == NONCE_BYTES:
-                # Also try the token with a byte order mark. If the token file starts with one, earlier releases treat it as
-                # part of the system token, and derive restricted tokens from that value.
-                for token, mark in product(self._trust.tokens(), ("", "\ufeff")):
-                    secret = secret_of(mark + token, grant)
+                for token in self._trust.tokens():
+                    secret = secret_of(token, grant)
                     if hmac.compare_digest(proof, _proof(secret, b"connector", self._nonce, nonce)):
                         if (rights := rights_in(grant)) is not None and _has_expired(rights):
                             raise NotAuthorized(f"the token of {rights.name} has expired: ask for a new one")
@@ -165,10 +161,6 @@ class Handshake:
                 raise NotAuthorized(text)
             case _:
                 raise ProtocolError("the handshake result has an unknown shape")
-
-    def require(self, version: int) -> None:
-        """Refuse a peer that is older than this version. Call this before the handshake begins."""
-        self._oldest = max(self._oldest, version)
 
     def _too_old(self, peer: str, newest: int) -> str:
         """Return a message that asks the user to upgrade `peer`.

@@ -25,7 +25,6 @@ from trilogue.actors.net import in_memory
 from trilogue.actors.net.addresses import join_address, split_address
 from trilogue.actors.net.connection import Connection, OnClosed, OnMessage, Principal
 from trilogue.actors.net.expiry import expiring_credentials
-from trilogue.actors.net.handshake import OLDEST
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, TrilogueError, UsageError, VersionMismatch
 from trilogue.actors.protocol.format.wire_messages import Code
@@ -58,7 +57,6 @@ class Server:
         self.address = ""
         self.connections: set[Connection] = set()
         self.counts = Counts()
-        self.oldest = OLDEST  # the oldest wire version that is accepted
         self._unauthenticated: dict[str, dict[Connection, None]] = {}  # unauthenticated connections by host, oldest first
         self._unauthenticated_count = 0
         self._failed_upto_s: dict[str, float] = {}  # host -> end of its penalty; each failed handshake adds `failure_ms`
@@ -75,12 +73,6 @@ class Server:
         self._on_closed = on_closed
         self._server: asyncio.Server | in_memory.MemoryListener | None = None
         self._timer = Timer(self._check_tokens)
-
-    def require(self, version: int) -> None:
-        """Disconnect the peers with an older wire version, and refuse them from now on."""
-        self.oldest = max(self.oldest, version)
-        for connection in [one for one in self.connections if one.version < version]:
-            connection.close(f"this system needs wire version {version} now: upgrade trilogue there")
 
     async def listen(self, address: str) -> None:
         """Bind to "host:port" (port 0 selects a free port). Raises `OSError` if the port is in use."""

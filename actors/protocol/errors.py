@@ -149,7 +149,7 @@ class ConflictingKey(TrilogueError):
     sender has already used the key for a different batch, and no message of this batch was stored.
     """
 
-    _original_seq = 0  # The seq of the key's first message. It is meaningless if the SessionActor predates wire version 7.
+    _original_seq = 0  # The seq of the key's first message.
 
 
 class UnexpectedSeq(TrilogueError):

@@ -16,8 +16,6 @@ from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.ids import PARTITIONS_MAX, partition_of
 from trilogue.actors.protocol.invariants import require
 
-DIVISION_SINCE: Final = 9
-"""The first wire version that knows generations. A system that has been divided refuses older peers."""
 GENERATIONS_MAX: Final = 1 << 20
 LAYOUTS_LOG: Final = GENERATIONS_MAX * PARTITIONS_MAX
 """Above all logs. A store keeps the `Layouts` as this number's fence: the step is its epoch, and the numbers its writer."""

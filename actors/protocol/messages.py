@@ -67,7 +67,7 @@ class WithHeaders:
 class MessageWithHeaders(WithHeaders, Message):
     """A `Message` that has headers, or an edit's form. Like any tuple, it is compared and hashed by its nine fields."""
 
-    edit_form = 0  # A `BodyForm` as a plain number, so that earlier releases can unpickle the message.
+    edit_form = 0  # A `BodyForm` as a plain number.
 
     def _replace(self, /, **changes: Any) -> Self:
         made = super()._replace(**changes)

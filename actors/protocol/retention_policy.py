@@ -10,8 +10,6 @@ from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.ids import HIDDEN
 
 RULES_MAX: Final = 32
-RULES_SINCE: Final = 7
-"""The first wire version whose actors know retention rules."""
 GRACE_SINCE: Final = 9
 """The first wire version whose Supervisors keep omitted rules for a grace period."""
 

@@ -78,7 +78,7 @@ class DiskWatch:
         async def ask(store: str) -> None:
             connection = self._links.by_name(store)
             if connection is not None:
-                with contextlib.suppress(Unavailable, Refused):  # This includes a store that is too old for the request.
+                with contextlib.suppress(Unavailable, Refused):
                     report = await connection.request(MessageType.DISK, probe, timeout_ms=REPORT_WAIT_MS)
                     reports[store] = None if report is None else DiskReport(*report)
 

@@ -30,13 +30,12 @@ from typing import Any, Final, Protocol
 from trilogue.actors.config import AddressBook, SessionConfig, preferred_stores
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.framing import pack_append
-from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.request_strategies import first_response
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.inherited_frames import ending_of
-from trilogue.actors.protocol.format.records import KINDS_SINCE, SEALED, Inherited, Sealed, pack_records
+from trilogue.actors.protocol.format.records import SEALED, Inherited, Sealed, pack_records
 from trilogue.actors.protocol.format.wire_messages import HEARTBEAT, STORED, Code, MessageType, StoreView
-from trilogue.actors.protocol.layout import DIVISION_SINCE, Layout, Layouts, generation_of
+from trilogue.actors.protocol.layout import Layout, Layouts, generation_of
 from trilogue.actors.protocol.register.voter_set import FOUNDERS, VoterSet, founders_of
 from trilogue.actors.protocol.replication.disk_space import SpaceReport
 from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
@@ -195,8 +194,6 @@ class ReplicatedLog:
         assert self._attempt is None
         config = self._config
         self.partition = partition
-        if generation_of(partition):
-            self._links.require(DIVISION_SINCE)
         self.writer = uuid.uuid4().hex
         self.took_ms = {}
         self._ordered = time.monotonic()
@@ -290,25 +287,12 @@ class ReplicatedLog:
         """The addresses of the connected stores."""
         return [connection.peer for connection in self._links.by_key.values()]
 
-    @property
-    def stores_version(self) -> int:
-        """The newest protocol version that all connected stores support."""
-        return min((connection.version for connection in self._links.by_key.values()), default=0)
-
     def stores_older_than(self, version: int) -> list[str]:
         """Return the stores below this wire version. A store that is down is judged by its last known version."""
         return self._links.older_than(version)
 
-    def stores_too_old_for(self, kind: int) -> list[str]:
-        """Return the stores that cannot read this kind of record. A store that is down is judged by its last known version."""
-        return self._links.older_than(KINDS_SINCE[kind])
-
-    def allow_record(self, kind: int) -> bool:
-        """Return whether this kind of record may be logged now. If so, stop using any store that is too old to read it."""
-        return self.allow_version(KINDS_SINCE[kind])
-
     def allow_version(self, version: int) -> bool:
-        """Like `allow_record`, for data that a store can read only if it supports protocol version `version`."""
+        """Return whether data that needs this wire version may be logged now. If so, stop using any older store."""
         if self._links.older_than(version) or self.why_waiting():
             return False
         self._links.require(version)
@@ -337,7 +321,6 @@ class ReplicatedLog:
         self.is_ending = True
         if not self.is_idle:
             return None
-        self._links.require(DIVISION_SINCE)
         sealed = Sealed(SEALED, *layout, self.last_index + 1, 0)
         self.propose(pack_records([sealed]), 1)
         return sealed
@@ -611,7 +594,7 @@ class ReplicatedLog:
         links = self._links.by_key
         for store in stores:
             connection = links.get(store)
-            if connection is not None and (connection.version == VERSION or self._links.may_send(connection, [frame])):
+            if connection is not None:
                 connection.send_packed(packed)
 
     def _message(self, connection: Connection, message: list[Any]) -> None:

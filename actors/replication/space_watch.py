@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import SPACE_SINCE, MessageType
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.replication.disk_space import WINDOW_BYTES_MAX, SpaceReport, stores_without_room
 from trilogue.actors.protocol.replication.log_writer import LogWriter
 from trilogue.actors.protocol.replication.writer_events import FullDisksEvent
@@ -93,7 +93,7 @@ class SpaceWatch:
             self._on_change()
 
     async def backlog(self, partition: int) -> BacklogReport:
-        """Ask the replicas about their background work. One that is too old, or does not respond, counts as keeping up."""
+        """Ask the replicas about their background work. One that does not respond counts as keeping up."""
 
         async def ask(store: str) -> BacklogReport:
             if (connection := self._links.by_key.get(store)) is not None:
@@ -114,8 +114,7 @@ class SpaceWatch:
         self._asking = None
 
     async def _ask(self, store: str, connection: Connection) -> None:
-        if connection.version >= SPACE_SINCE:
-            with contextlib.suppress(Unavailable, Refused):
-                disk = await connection.request(MessageType.SPACE, timeout_ms=REPORT_WAIT_MS)
-                if isinstance(disk, str) and store in self._reports:
-                    self._disks[store] = disk
+        with contextlib.suppress(Unavailable, Refused):
+            disk = await connection.request(MessageType.SPACE, timeout_ms=REPORT_WAIT_MS)
+            if isinstance(disk, str) and store in self._reports:
+                self._disks[store] = disk

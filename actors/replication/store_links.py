@@ -18,9 +18,7 @@ from typing import Any
 from trilogue.actors.config import AddressBook, SessionConfig, trust_of
 from trilogue.actors.net.connection import Connection, OnMessage, Refused
 from trilogue.actors.net.dialling import connect
-from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable
-from trilogue.actors.protocol.format.compacted_frame import version_needed
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.replication.partition_record import Replica
 from trilogue.actors.runtime.process import spawn
@@ -94,13 +92,6 @@ class StoreLinks:
         self._version_min = max(version, self._version_min)
         for connection in [one for one in self.by_key.values() if one.version < version]:
             connection.close(TOO_OLD)
-
-    def may_send(self, connection: Connection, frames: Sequence[bytes]) -> bool:
-        """Return whether the store can read these frames. If it cannot, it is disconnected (rule 3)."""
-        if connection.version < VERSION and connection.version < (needed := max(map(version_needed, frames))):
-            self.require(needed)
-            return False
-        return True
 
     async def _keep_connected(self, store: str) -> None:
         limits = self._config.limits

@@ -232,8 +232,6 @@ class StoreRequests:
             self.stuck = ""
             lacked = (index, crc)
             frames = self._with_predecessors(frame, fetched)
-            if not self._links.may_send(target, frames):
-                break
             writer = self._attempt.epoch, self._order.writer
             base, index, crc = await target.request(MessageType.FILL, partition, *writer, frames)
             if (index, crc) == lacked:

@@ -34,7 +34,7 @@ from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.records import Sealed
 from trilogue.actors.protocol.format.setbacks import Setbacks
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
-from trilogue.actors.protocol.layout import DIVISION_SINCE, Layout, Layouts, generation_of, partition_number
+from trilogue.actors.protocol.layout import Layout, Layouts, generation_of, partition_number
 from trilogue.actors.protocol.register.voter_set import voter_set_from
 from trilogue.actors.protocol.replication.writer_events import MoveOrderedEvent, ReleaseOrderedEvent
 from trilogue.actors.protocol.retention_policy import rules_of
@@ -173,13 +173,11 @@ class SessionActor:
             "subscriptions": services.readers.count if services else 0,
             "workers": services.partition.feeds.workers if services else {},
             "vacant_slots": services.partition.feeds.vacant_slots if services else {},
-            "outdated_groups": services.partition.feeds.outdated_groups if services else [],
             "worker_versions": services.partition.feeds.worker_versions if services else {},
             "blocking_calls": blocking_calls_in(services.partition) if services else {},
             "waiting_bytes": services.partition.sequencer.waiting_bytes if services else 0,
             "refuses_messages": log.space.refusal,
             "floor": services.retention.floor if services else 0,
-            "retention_waits_for": services.retention.waits_for if services else [],
             "retention_behind_s": services.retention.behind_s if services else 0,
             "retention_problem": services.retention.problem if services else "",
             "clock_ahead_s": services.partition.time.ahead_s if services else 0.0,
@@ -312,8 +310,6 @@ class SessionActor:
         self._layouts = layouts
         self._log.learn_layouts(layouts)
         log = self._log.partition
-        if layouts.serving.generation:
-            self._server.require(DIVISION_SINCE)
         if log >= 0 and layouts.layout_of(log) is None:
             end_process(f"partition {log}, epoch {self._log.epoch}: this log has been dropped")
         if self._verifying is not None and (layouts.children is None or log not in layouts.children.logs):
@@ -355,12 +351,12 @@ class SessionActor:
     def _greet(self, connection: Connection) -> None:
         partition = self._log.partition
         if self._services is not None and self._accepts_messages and not self._log.space.refusal:
-            body_bytes_max = self._services.partition.sequencer.body_bytes_max
+            body_bytes_max = self._limits.body_bytes_max
             connection.send([MessageType.OPEN, partition, self._log.epoch, self._log.copies, body_bytes_max])
         else:
             reason = self._waiting_text or self._log.space.refusal
             connection.send([MessageType.WAITING, partition, reason, self._services is not None])
-            if self._successors is not None and connection.version >= DIVISION_SINCE:
+            if self._successors is not None:
                 connection.send([MessageType.DIVIDED, *self._successors])
 
     def _on_closed(self, connection: Connection, _reason: str) -> None:
@@ -403,8 +399,6 @@ class SessionActor:
             connection.refuse(request, Code.OVERLOADED, f"{self._config.name} owns partition {self._log.partition}")
             return
         if self._log.partition < 0:
-            if generation_of(partition):
-                self._server.require(DIVISION_SINCE)
             self._log.take(partition)
             self.log_waits(self._log.why_waiting())
         connection.reply(request, None)

@@ -28,7 +28,7 @@ from trilogue.actors.protocol.format.handler_sessions import (
     results_in_commit,
 )
 from trilogue.actors.protocol.format.records import Run, run_of, unpack_runs
-from trilogue.actors.protocol.format.wire_messages import AWAIT_AGAIN_SINCE, RETURNED, HistoryRange, MessageType
+from trilogue.actors.protocol.format.wire_messages import RETURNED, HistoryRange, MessageType
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
 from trilogue.actors.protocol.sequencing.restricted_calls import is_awaited_call
@@ -254,9 +254,7 @@ class CallResults:
 
 
 def _ask_to_repeat(connection: Connection) -> None:
-    """Make a client repeat AWAIT. A client of an earlier release does so periodically."""
-    if connection.version >= AWAIT_AGAIN_SINCE:
-        connection.send([MessageType.AWAIT_AGAIN])
+    connection.send([MessageType.AWAIT_AGAIN])
 
 
 def _merged(lookups: list[ResultLookup]) -> list[ResultLookup]:

@@ -8,14 +8,12 @@ from typing import Any
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.delivery.contests import CONTESTS_MAX, Begun, Contests
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
-from trilogue.actors.protocol.format.wire_messages import SINCE, Code, MessageType
+from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.runtime.process import guarded
 from trilogue.actors.runtime.tasks import Timer
 from trilogue.actors.session.open_partition import OpenPartition
 from trilogue.actors.session.router import UnknownShape
-
-_CONTESTS_SINCE = SINCE[MessageType.CONTEST]
 
 
 class ContestedCommits:
@@ -51,10 +49,8 @@ class ContestedCommits:
         self._respond(dict(answers))
 
     def joined(self, connection: Connection, slot: WorkerSlot) -> None:
-        """Note a worker's FEED request, before it gets a response. A worker of an earlier release cannot be asked."""
-        if connection.version >= _CONTESTS_SINCE and (
-            questions := self._contests.joined(connection, slot.group, slot.worker, self._partition.now_ms())
-        ):
+        """Note a worker's FEED request, before it gets a response."""
+        if questions := self._contests.joined(connection, slot.group, slot.worker, self._partition.now_ms()):
             connection.send([MessageType.CONTESTED, questions])
 
     def lost(self, connection: Connection) -> None:

@@ -4,7 +4,7 @@
 2. The writer asks again only when those are committed. So each fold continues the session's previous one.
 3. Sweeps take at most 1 / `REST_FACTOR` of the time, apart from the pages that have yielded folds. A log that grows fast is
    swept without that rest (`hasten`).
-4. Nothing is folded while a store of an earlier release is in use, or while the disks are full. Folds would use the reserve.
+4. Nothing is folded while the disks are full, because folds would use the reserve.
 5. An unchanged log is swept at intervals that double, up to `IDLE_ROUNDS_MAX` rounds. A store finds a deletion only after it
    has flushed its index and closed a segment, and keys expire.
 """
@@ -17,7 +17,7 @@ from typing import Final
 
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.records import FOLD, Fold
+from trilogue.actors.protocol.format.records import Fold
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.session.open_partition import OpenPartition
 
@@ -49,7 +49,7 @@ class Folding:
                 continue
             idle_rounds += 1
             committed = self._log.committed
-            if (committed > swept_upto or idle_rounds >= due_rounds) and not self._log.stores_too_old_for(FOLD):
+            if committed > swept_upto or idle_rounds >= due_rounds:
                 is_whole = self._start is None
                 with contextlib.suppress(Unavailable, Refused):
                     rest_s = REST_FACTOR * await self._sweep()
@@ -70,7 +70,7 @@ class Folding:
             took_s = self._clock() - began_s
             if not folds:
                 futile_s += took_s
-            elif not log.space.refusal and log.allow_record(FOLD):
+            elif not log.space.refusal and not log.why_waiting():
                 records = (Fold._make(item)._replace(stored_at_us=time.now_us()) for item in folds)
                 await asyncio.gather(*map(self._partition.append, records))
             else:

@@ -27,13 +27,12 @@ from typing import Any
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import respond_later
-from trilogue.actors.protocol.delivery.pattern_changes import CHANGES_SINCE
 from trilogue.actors.protocol.delivery.pattern_index import PatternIndex
-from trilogue.actors.protocol.delivery.pattern_pages import LARGE_FILTERS_SINCE, FilterKey, PageBuilder, PageQuery, is_large
+from trilogue.actors.protocol.delivery.pattern_pages import FilterKey, PageBuilder, PageQuery
 from trilogue.actors.protocol.errors import InvalidRange, Unavailable
 from trilogue.actors.protocol.format.marks import Mark
 from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, KIND, SESSION, TRIM, Run
-from trilogue.actors.protocol.format.wire_messages import SINCE, Code, MessageType
+from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     Effect,
     RecordCommittedEffect,
@@ -108,15 +107,7 @@ class Followers:
         asked = PageQuery.of(item)
         query = asked.bounded(self._limits.history_bytes_max, rights.read if rights is not None else None)
         most = rights.subscriptions_max if rights is not None else self._limits.subscriptions_per_connection_max
-        if 0 < self._log.stores_version < SINCE[MessageType.SCAN]:
-            connection.refuse(request, Code.TOO_OLD, "a store is too old to follow a pattern: upgrade trilogue on all machines")
-        elif any(map(is_large, asked.filters)) and self._log.stores_older_than(LARGE_FILTERS_SINCE):
-            connection.refuse(
-                request, Code.TOO_OLD, "a store is too old for so many patterns: upgrade trilogue on all machines"
-            )
-        elif asked.changes is not None and self._log.stores_older_than(CHANGES_SINCE):
-            connection.refuse(request, Code.TOO_OLD, "a store is too old to report changes: upgrade trilogue on all machines")
-        elif self._requests[asker] >= most:
+        if self._requests[asker] >= most:
             connection.refuse(request, Code.OVERLOADED, f"{most} pattern readers wait already: close some of them")
         else:
             self._requests[asker] += 1
@@ -131,7 +122,7 @@ class Followers:
             case _:
                 raise UnknownShape
 
-    async def _mark(self, frame: int | None, known: Mark) -> tuple[Mark, int] | None:
+    async def _mark(self, frame: int | None, known: Mark) -> tuple[Mark, int]:
         await self._marks.check(known)
         return await self._marks.at(self._partition.last_frame_with_records if frame is None else frame)
 

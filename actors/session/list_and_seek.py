@@ -20,8 +20,8 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import respond_later
-from trilogue.actors.protocol.errors import InvalidRange, ProtocolError, Unavailable, VersionMismatch
-from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
+from trilogue.actors.protocol.errors import InvalidRange, ProtocolError
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.messages import SessionInfo
 from trilogue.actors.protocol.name_filter import check_listing, just_after
@@ -103,9 +103,4 @@ class SessionSearch:
 
     async def _ask(self, message_type: MessageType, *items: Any) -> Any:
         log = self._partition.log
-        try:
-            return await log.ask(message_type, log.partition, log.committed, *items)
-        except Unavailable:
-            if 0 < log.stores_version < SINCE[message_type]:  # Fail permanently, or a subscription would keep retrying.
-                raise VersionMismatch("a store is too old to list sessions or to find a time: upgrade trilogue there") from None
-            raise
+        return await log.ask(message_type, log.partition, log.committed, *items)

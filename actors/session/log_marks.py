@@ -1,7 +1,7 @@
 """Gives out and checks the marks of one partition's log (``protocol.format.marks``). Rules:
 
 1. The stores know the CRC of every frame. Recent marks are cached, so a reader that keeps up causes no request to a store.
-2. While a store is too old, no marks are given out, and only a mark beyond the end of the log is refused.
+2. A mark that the log does not have is refused.
 3. A frame beyond the end of the log may come from a newer writer, so it is refused only after the stores have confirmed this
    writer's epoch.
 4. If a frame's CRC is not known on both sides, or was that of a parent whose copy is now in a span, its epoch decides.
@@ -15,7 +15,7 @@ from typing import Final
 from trilogue.actors.protocol.errors import InvalidRange
 from trilogue.actors.protocol.format.compacted_frame import header_of
 from trilogue.actors.protocol.format.inherited_frames import marker_in
-from trilogue.actors.protocol.format.marks import MARKS_SINCE, Mark
+from trilogue.actors.protocol.format.marks import Mark
 from trilogue.actors.protocol.format.records import Inherited
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import generation_of, partition_number
@@ -33,22 +33,20 @@ class LogMarks:
         self._number = partition_number(log.partition)
         self._cached = OrderedDict[Mark, None]()
 
-    def newest(self) -> Mark | None:
-        """Return the mark of the last committed frame, or None while a store is too old."""
-        return self._given(self._log.committed, self._log.committed_crc) if self._is_supported else None
+    def newest(self) -> Mark:
+        """Return the mark of the last committed frame."""
+        return self._given(self._log.committed, self._log.committed_crc)
 
-    async def at(self, frame: int) -> tuple[Mark, int] | None:
-        """Return a frame's mark and epoch, or None while a store is too old. Raises `InvalidRange` like `check_reached`."""
+    async def at(self, frame: int) -> tuple[Mark, int]:
+        """Return a frame's mark and epoch. Raises `InvalidRange` like `check_reached`."""
         await self.check_reached(frame)
-        if not self._is_supported:
-            return None
         crc, epoch = await self._log.ask(MessageType.FRAME_CRC, self._log.partition, frame) if frame else (0, 0)
         return self._given(frame, crc), epoch
 
     async def check(self, mark: Mark) -> None:
         """Raise `InvalidRange` if the log does not have this mark."""
-        if mark.frame and mark not in self._cached and (found := await self.at(mark.frame)) is not None:
-            own, epoch = found
+        if mark.frame and mark not in self._cached:
+            own, epoch = await self.at(mark.frame)
             if own.header_crc and mark.header_crc:
                 is_ours = own.header_crc == mark.header_crc or await self._has_inherited(mark, epoch)
             else:
@@ -72,10 +70,6 @@ class LogMarks:
         if frame > self._log.committed:
             await self._log.confirm_epoch()
             raise InvalidRange(f"the cursor is ahead of partition {self._number}, {_ADVICE}")
-
-    @property
-    def _is_supported(self) -> bool:
-        return not self._log.stores_older_than(MARKS_SINCE)
 
     def _given(self, frame: int, crc: int | None) -> Mark:
         return self._remember(Mark.given(frame, crc, self._log.epoch))

@@ -30,7 +30,7 @@ from trilogue.actors.net.request_strategies import next_batch_items, retry_until
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey
 from trilogue.actors.protocol.format.records import Properties
-from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.sequencer_events import (
@@ -106,7 +106,7 @@ class Lookups:
             self._unbegun = None
         found = await self._ask_for_all(order.upto, sorted(order.asked))
         new_sessions = sum(not state.last_seq for state in found.values())
-        if self._log.stores_version >= SINCE[MessageType.KNOWN] and (start := names.page_due(new_sessions)) is not None:
+        if (start := names.page_due(new_sessions)) is not None:
             spawn(self._read_names(names, order.upto, start), "inherited names")
         if before is not None:
             await before

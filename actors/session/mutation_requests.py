@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable, UsageError
-from trilogue.actors.protocol.format.records import CLEARED, ERASED, Run, run_of
-from trilogue.actors.protocol.format.wire_messages import SINCE, Code, MessageType
+from trilogue.actors.protocol.format.records import ERASED, Run, run_of
+from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.ids import check_sender_id, check_session, sender_of
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.sequencing.mutations import (
@@ -80,12 +80,6 @@ class MutationRequests:
     def _relay(self, asker: _Asker, mutation: Mutation) -> None:
         if not self._admit(asker, mutation.session, adds_content=mutation.adds_content):
             return
-        if mutation.action == DELETE and mutation.seq:
-            if self._log.stores_too_old_for(CLEARED):  # Such a store would erase the whole run in which the deletion ends.
-                mutation = mutation._replace(seq=0, if_head=mutation.seq)
-            elif not self._log.allow_record(CLEARED):
-                self._respond(asker, mutation, MutationResult(MutationOutcome.UNAVAILABLE))
-                return
         if mutation.action == REPLACE:
             spawn(self._replace(asker, mutation), "an edit")
         elif mutation.action == DELETE and (wait_s := self._partition.lease_left_s()) > 0:
@@ -102,10 +96,7 @@ class MutationRequests:
         asker = _Asker(connection, request)
         if not self._admit(asker, placement.session, adds_content=True):
             return
-        deletes = placement.origin is not None and placement.after > 0 and placement.origin.properties.after > 0
-        if deletes and not self._log.allow_record(CLEARED):
-            self._respond(asker, Mutation(placement.session), MutationResult(MutationOutcome.UNAVAILABLE))
-        elif placement.origin is not None and (wait_s := partition.lease_left_s()) > 0:
+        if placement.origin is not None and (wait_s := partition.lease_left_s()) > 0:
             asyncio.get_running_loop().call_later(wait_s, guarded(self._place), asker, placement)
         else:
             self._place(asker, placement)
@@ -119,8 +110,8 @@ class MutationRequests:
         if not self._partition.owns(session):
             connection.refuse(request, Code.NOT_HERE, f"session {session!r} is not in this partition: look it up again")
             return False
-        if self._log.stores_version < SINCE[MessageType.RELAY]:  # older stores cannot read mutation records
-            connection.refuse(request, Code.UNAVAILABLE, "the stores are down, or one is too old: upgrade all machines first")
+        if not self._log.store_addresses:
+            connection.refuse(request, Code.UNAVAILABLE, "the stores are down")
             return False
         if adds_content and (refusal := self._log.space.refusal):
             self._partition.counts.refusals[Code.FULL.name] += 1

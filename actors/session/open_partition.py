@@ -20,14 +20,12 @@ from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.delivery.feeds import Feeds
 from trilogue.actors.protocol.errors import Unavailable, UsageError
-from trilogue.actors.protocol.format.headers import HEADERS_SINCE
 from trilogue.actors.protocol.format.records import ClockJumps, Numbered, Run, Unnumbered, unpack_record
 from trilogue.actors.protocol.format.setbacks import Setbacks
-from trilogue.actors.protocol.format.wire_messages import LARGE_BODIES_SINCE, SINCE, Code, MessageType
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.protocol.sequencing.message_cache import LEASE_WAIT_S, Tails
-from trilogue.actors.protocol.sequencing.restricted_calls import CALLERS_SINCE
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     Effect,
@@ -94,10 +92,7 @@ class OpenPartition:
             committed=end.upto,
             last_stored_at_us=end.last_us,
             jumps=end.jumps,
-            has_old_stores=self._has_old_stores,
             tails=self.tails,
-            headers_refusal=self._headers_refusal,
-            may_own_keys=lambda: not log.stores_older_than(CALLERS_SINCE),
         )
         self.cutter = FrameCutter(self.sequencer, log, server, limits)
         self.lookups = Lookups(log, limits, self._looked_up, self.time.now_us)
@@ -168,16 +163,6 @@ class OpenPartition:
         self.handle(event)
         self.cutter.cut_soon()
 
-    def _has_old_stores(self) -> bool:
-        return 0 < self.log.stores_version < LARGE_BODIES_SINCE
-
-    def _headers_refusal(self) -> Code:
-        """Return the code with which to refuse a message that has headers, or `Code.OK` to accept it. After `Code.OK`, stores
-        that are too old to read headers are no longer used."""
-        if self.log.allow_version(HEADERS_SINCE):
-            return Code.OK
-        return Code.UNAVAILABLE if self.log.why_waiting() else Code.TOO_OLD
-
     # ------------------------------------------------------------------ reading
 
     @property
@@ -226,7 +211,7 @@ class OpenPartition:
         log = self.log
         try:
             async with asker.turn():
-                if len(wanted) > 1 and log.stores_version >= SINCE[MessageType.RECALLS]:
+                if len(wanted) > 1:
                     pages = await log.ask(MessageType.RECALLS, log.partition, log.committed, wanted)
                 else:
                     pages = [await log.ask(MessageType.RECALL, log.partition, log.committed, *wanted[0])]

@@ -13,13 +13,12 @@ import asyncio
 from typing import Any, Final, NamedTuple, cast
 
 from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.replication.replicated_log import ReplicatedLog, StoresBehind
 from trilogue.actors.runtime.process import spawn
 
 SHORT_PAGE_MESSAGES_MAX: Final = 128
 SHARED_PAGES_MAX: Final = 64  # Larger groups gain little, and keep the SessionActor idle while the store reads them.
-_PAGES_SINCE: Final = SINCE[MessageType.PAGES]
 
 Page = list[Any] | int
 """The runs as arrays, or the first available seq if they were trimmed."""
@@ -57,7 +56,7 @@ class PageReads:
 
     def _send(self) -> None:
         wanted, self._wanted = self._wanted, []
-        if len(wanted) == 1 or self._log.stores_version < _PAGES_SINCE:
+        if len(wanted) == 1:
             _respond(wanted, [None] * len(wanted))
             return
         for at in range(0, len(wanted), SHARED_PAGES_MAX):

@@ -17,10 +17,10 @@ from typing import Any, Final, NamedTuple, cast
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.handler_sessions import COMMITS, name_in_partition, plain_name
-from trilogue.actors.protocol.format.wire_messages import SINCE, WITHDRAW_SINCE, Code, MessageType
+from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.ids import check_sender, check_session
 from trilogue.actors.protocol.rights import caller_name
-from trilogue.actors.protocol.sequencing.restricted_calls import CALLERS_SINCE, name_refusal
+from trilogue.actors.protocol.sequencing.restricted_calls import name_refusal
 from trilogue.actors.runtime.process import guarded, spawn
 from trilogue.actors.runtime.tasks import Timer
 from trilogue.actors.session.open_partition import OpenPartition
@@ -36,7 +36,7 @@ class _Query(NamedTuple):
     group: str
     session: str
     body: bytes
-    sender: str  # "" if an unrestricted client of an earlier release has not named one
+    sender: str  # "" if an unrestricted client has not named one
     is_restricted: bool
 
 
@@ -101,9 +101,8 @@ class ReadOnlyCalls:
 
     def _withdraw(self, ticket: int) -> None:
         worker, _ = self._relayed[ticket]
-        if worker.version >= WITHDRAW_SINCE:  # An older worker keeps the call, which must still count towards the limit.
-            worker.send([MessageType.WITHDRAW, ticket])
-            self._forget(ticket)
+        worker.send([MessageType.WITHDRAW, ticket])
+        self._forget(ticket)
 
     def _forget(self, ticket: int) -> None:
         if (relayed := self._relayed.pop(ticket, None)) is not None:
@@ -148,13 +147,11 @@ class ReadOnlyCalls:
         worker = self._worker_of(query)
         if worker is None:
             return f"{query.group} has no worker"
-        if worker.version < SINCE[MessageType.QUERY]:
-            return f"the worker of {query.group} is too old for read-only calls: upgrade trilogue there"
         if not worker.writable or len(self._relayed) >= RELAYED_CALLS_MAX:
             return f"the worker of {query.group} is overloaded"
         ticket = next(self._tickets)
         self._relayed[ticket] = worker, query._replace(body=b"")
         self._ticket_of[query.caller, query.request] = ticket
-        call = [query.body, query.sender, query.is_restricted] if worker.version >= CALLERS_SINCE else query.body
+        call = [query.body, query.sender, query.is_restricted]
         worker.send([MessageType.ASKED, ticket, query.session, number, call])
         return ""

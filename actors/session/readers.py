@@ -10,8 +10,7 @@ A subscription that is behind catches up by reading stored messages, one *page* 
 3. Runs that go to many readers are serialized only once.
 4. While a socket's send buffer is full, its subscriptions get no live deliveries. Once the buffer drains, they catch up by
    reading pages.
-5. A client that is too old for headers gets the runs without them. The credit that was charged for the headers is refunded.
-6. A signal goes once to each connection that subscribes to its session, unless that socket's send buffer is full. Only gateways
+5. A signal goes once to each connection that subscribes to its session, unless that socket's send buffer is full. Only gateways
    use signals, so connections with a restricted token get none.
 """
 
@@ -42,20 +41,14 @@ from trilogue.actors.protocol.delivery.fan_out import (
     SubscribedEvent,
 )
 from trilogue.actors.protocol.errors import InvalidRange, ProtocolError, Unavailable, UsageError
-from trilogue.actors.protocol.format.body_forms import FORMS_SINCE
-from trilogue.actors.protocol.format.headers import HEADERS_SINCE
 from trilogue.actors.protocol.format.records import (
-    EDIT_FORMS,
-    KIND,
     SESSION,
     Run,
     message_count,
     run_of,
     unpack_record,
-    without_forms,
-    without_headers,
 )
-from trilogue.actors.protocol.format.wire_messages import DELIVER, SIGNAL_BYTES_MAX, SINCE, Code, MessageType
+from trilogue.actors.protocol.format.wire_messages import DELIVER, SIGNAL_BYTES_MAX, Code, MessageType
 from trilogue.actors.protocol.ids import check_sender
 from trilogue.actors.protocol.limits import LAGGING_PLACES_MAX
 from trilogue.actors.runtime.process import spawn
@@ -127,14 +120,14 @@ class Readers:
                 raise UnknownShape
 
     def signal(self, connection: Connection, request: int, arguments: list[Any]) -> None:
-        """Serve SIGNAL (rule 6)."""
+        """Serve SIGNAL (rule 5)."""
         match arguments:
             case [str(session), str(sender), bytes(value)] if len(value) <= SIGNAL_BYTES_MAX:
                 self._partition.check_session(session)
                 packed = pack([MessageType.SIGNALLED, session, check_sender(sender), value])
                 for reader in dict.fromkeys(source for source, _ in self._subscriptions.followers(session)):
                     assert isinstance(reader, Connection)
-                    if reader.writable and reader.rights is None and reader.version >= SINCE[MessageType.SIGNAL]:
+                    if reader.writable and reader.rights is None:
                         reader.send_packed(packed)
                 connection.reply(request, None)
             case _:
@@ -228,25 +221,17 @@ class Readers:
             if not connection.writable:
                 self._subscriptions.forget(connection, number)
                 connection.send([MessageType.ENDED, number, Code.OVERLOADED, f"session {session!r} has changed"])
-            elif connection.version >= SINCE[MessageType.RELAY]:
+            else:
                 connection.send([MessageType.CHANGED, number, session])
 
     def _run(self, effects: Iterable[Effect]) -> None:
         packed = b""
         packed_runs = None  # the runs that `packed` holds, if other readers can share it (rule 3)
-        refunds: list[CreditEvent] = []
         for effect in effects:
             if isinstance(effect, Deliver):
                 connection = effect.source
                 assert isinstance(connection, Connection)
-                if connection.version < HEADERS_SINCE and (size := sum(sum(map(len, run.headers)) for run in effect.runs)):
-                    packed = pack_item(without_headers(without_forms(effect.runs)))
-                    packed_runs = None
-                    refunds += [CreditEvent(connection, number, 0, size) for number in effect.subscriptions]
-                elif connection.version < FORMS_SINCE and any(run[KIND] in EDIT_FORMS for run in effect.runs):
-                    packed = pack_item(without_forms(effect.runs))
-                    packed_runs = None
-                elif effect.runs is not packed_runs:
+                if effect.runs is not packed_runs:
                     packed = pack_item(effect.runs)
                     packed_runs = effect.runs
                 connection.send_packed(pack_items(_DELIVER, pack_item(effect.subscriptions), packed))
@@ -260,8 +245,6 @@ class Readers:
             else:
                 reading = spawn(self._read_page(effect), "page for subscriptions")
                 self._charge(self._subscriptions.first_to_wait(effect.session, effect.after), reading)
-        for refund in refunds:
-            self._run(self._subscriptions.handle(refund))
 
     @staticmethod
     def _charge(asker: Any, reading: asyncio.Task[None]) -> None:

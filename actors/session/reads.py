@@ -15,21 +15,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
-import msgpack
-
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.framing import array_head, pack_item
 from trilogue.actors.net.server import respond_later
 from trilogue.actors.protocol.errors import InvalidRange, ProtocolError
-from trilogue.actors.protocol.format.body_forms import FORMS_SINCE
-from trilogue.actors.protocol.format.headers import HEADERS_SINCE
 from trilogue.actors.protocol.format.records import (
     TRIM,
     TrimRecord,
     message_count,
-    packed_without_forms,
-    without_forms,
-    without_headers,
 )
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.sequencing.message_cache import SessionTail
@@ -98,10 +91,6 @@ class Reads:
         if (hit := partition.tails.read(session, after, limit, size_bytes, partition.time.now_us())) is None:
             return False
         runs, messages, head = hit
-        if connection.version < FORMS_SINCE:
-            runs = [*map(packed_without_forms, runs)]
-        if connection.version < HEADERS_SINCE:
-            runs = [*map(pack_item, without_headers(map(msgpack.unpackb, runs)))]
         partition.counts.lookups += 1
         partition.counts.messages_out += messages
         connection.reply_packed(request, array_head(2), array_head(len(runs)), *runs, pack_item(head))
@@ -127,10 +116,6 @@ class Reads:
             partition.counts.messages_out += message_count(page)
             if tail is not None:
                 partition.tails.fill(session, tail, page)
-            if asker.version < FORMS_SINCE:
-                page = without_forms(page)
-            if asker.version < HEADERS_SINCE:
-                page = without_headers(page)
         return [page, head]
 
     def heads(self, connection: Connection, request: int, arguments: list[Any]) -> None:

@@ -8,15 +8,12 @@ Rules:
 2. Age is measured in log time (``protocol.timing.log_clock``), so a wrong clock cannot expire a recent message.
 3. Retention never removes data that handlers still need from internal sessions. The results of calls are kept for at least
    `key_honoured_ms` (`expiry_rules`).
-4. A store of an earlier release cannot read `Expiry` records. While such a store is in use, the writer logs `LowWatermark`
-   records instead, which apply to every session. That is safe only without `--keep` rules and internal sessions. If there are
-   any, retention pauses, and reports which stores must be upgraded.
-5. Each retention rule has its own watermark, and one `Expiry` record holds them all. The record is logged only if a watermark
+4. Each retention rule has its own watermark, and one `Expiry` record holds them all. The record is logged only if a watermark
    has advanced, so an idle partition stops logging records (``store.retention_search``). If the retention settings change while
    the watermarks are being computed, those watermarks are discarded.
-6. A *round* applies the settings to the frames that were committed when it began. If no store can respond, the round is soon
+5. A *round* applies the settings to the frames that were committed when it began. If no store can respond, the round is soon
    repeated for the same frames. A store whose index lags behind a growing log therefore still gets there.
-7. Retention is *behind* by the time since the last finished round began, less the interval between rounds.
+6. Retention is *behind* by the time since the last finished round began, less the interval between rounds.
 """
 
 from __future__ import annotations
@@ -32,7 +29,7 @@ from typing import Final
 from trilogue.actors.config import SessionConfig
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, Expiry, ExpiryRule, LowWatermark
+from trilogue.actors.protocol.format.records import EXPIRY, Expiry, ExpiryRule
 from trilogue.actors.protocol.format.stored_kinds import STORED_KINDS, Lifetime
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import HIDDEN
@@ -77,7 +74,6 @@ class Retention:
         self._log = partition.log
         self._time = partition.time
         self.floor = 0  # All ordinary messages up to this frame are deleted.
-        self.waits_for: list[str] = []  # The stores that must be upgraded before retention continues (rule 4).
         self.problem = ""  # Why the current round has not finished, if that is known.
         self._clock = asyncio.get_running_loop().time
         self._done_s = self._clock()  # When the last finished round began.
@@ -97,7 +93,7 @@ class Retention:
 
     @property
     def behind_s(self) -> int:
-        """The seconds by which the deletion of expired messages is overdue (rule 7)."""
+        """The seconds by which the deletion of expired messages is overdue (rule 6)."""
         return 0 if self.keeps_all else max(0, int(self._clock() - self._done_s - self._interval_s))
 
     async def run(self) -> None:
@@ -108,8 +104,7 @@ class Retention:
             enforce = partial(self._enforce, self._log.committed)
             await retry_until(math.inf, enforce, self._failed, lambda _: min(self._interval_s, RETRY_S_MAX))
             self.problem = ""
-            if not self.waits_for:
-                self._done_s = began_s
+            self._done_s = began_s
 
     def _failed(self, error: Unavailable) -> None:
         self.problem = str(error)
@@ -117,19 +112,14 @@ class Retention:
     async def _enforce(self, committed: int) -> None:
         """Run one round for the frames up to `committed`. Raises `Unavailable` if it must be repeated."""
         if self.keeps_all:
-            self.waits_for = []
             return
         policy = self._policy
-        if too_old := self._log.stores_too_old_for(EXPIRY):
-            await self._enforce_for_all_sessions(policy, committed, too_old)
-            return
-        self.waits_for = []
         own, rules = await self._watermarks(policy, committed)
         uptos = [one.upto for one in rules]
         has_risen = any(now > before for now, before in zip_longest(uptos, self._logged, fillvalue=0))
         if has_risen and policy == self._policy:
-            if not self._log.allow_record(EXPIRY):
-                raise Unavailable(f"the partition waits for {self._log.why_waiting() or 'an upgrade of a store'}")
+            if awaited := self._log.why_waiting():
+                raise Unavailable(f"the partition waits for {awaited}")
             self._logged = uptos
             await self._partition.append(Expiry(EXPIRY, rules, self._time.now_us()))
             self.floor = max(self.floor, min(0 if one.kept else one.upto for one in (*own, rules[-1])))
@@ -158,38 +148,11 @@ class Retention:
     def _limits_of_others(self, policy: RetentionPolicy) -> tuple[int, int]:
         return self._time.ago(policy.keep_s * 1_000_000) if policy.keep_s else 0, policy.keep_bytes or KEEP_ALL_BYTES
 
-    async def _enforce_for_all_sessions(self, policy: RetentionPolicy, committed: int, too_old: list[str]) -> None:
-        """Log a `LowWatermark` if that is safe (rule 4).
-
-        An internal session that is created meanwhile loses nothing, because its frames lie above the watermark.
-        """
-        if policy.rules or await self._has_internal_sessions(committed):
-            if too_old != self.waits_for:
-                logger.warning("retention waits until these stores are upgraded, or it would delete too much: %s", too_old)
-            self.waits_for = too_old
-            return
-        self.waits_for = []
-        upto = await self._last_expired(committed, self._limits_of_others(policy))
-        if upto > self.floor and policy == self._policy:
-            await self._partition.append(LowWatermark(FLOOR, upto, self._time.now_us()))
-            self.floor = upto
-
-    async def _last_expired(self, upto: int, limits: tuple[int, int], rules: Sequence[ExpiryRule] = ()) -> int:
+    async def _last_expired(self, upto: int, limits: tuple[int, int], rules: Sequence[ExpiryRule]) -> int:
         """Ask a store for the newest frame that has expired under the last rule in `rules`.
-
-        If `rules` is empty, the limits apply to all sessions.
 
         `limits` is (the time in µs before which messages expire, the number of bytes to keep).
         """
-        shape = [[(one.pattern, one.kept) for one in rules]] if rules else []
-        found: int = await self._log.ask(MessageType.OLD, self._log.partition, upto, *limits, *shape)
+        shape = [(one.pattern, one.kept) for one in rules]
+        found: int = await self._log.ask(MessageType.OLD, self._log.partition, upto, *limits, shape)
         return found
-
-    async def _has_internal_sessions(self, upto: int) -> bool:
-        for prefix in HIDDEN:
-            above = prefix
-            while above.startswith(prefix):
-                sessions, above = await self._log.ask(MessageType.SESSIONS, self._log.partition, upto, above)
-                if any(name.startswith(prefix) for name, *_ in sessions):
-                    return True
-        return False

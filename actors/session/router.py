@@ -13,13 +13,12 @@ from typing import Any, Final
 from trilogue.actors.net.connection import Connection, OnMessage
 from trilogue.actors.protocol.delivery.light_users import LightUsers
 from trilogue.actors.protocol.errors import InvalidSession, UsageError
-from trilogue.actors.protocol.format.wire_messages import SINCE, Code, MessageType
+from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 
 OnRequest = Callable[[Connection, int, list[Any]], None]
 
 _USES: Final = frozenset(int(MessageType[name]) for name in ("SUBMIT", "WRITE", "RELAY", "HISTORY", "NEWEST", "QUERY"))
 """The messages that can make a connection a light user."""
-_BULK_SINCE: Final = SINCE[MessageType.BULK]
 
 
 class UnknownShape(Exception):
@@ -64,9 +63,8 @@ class MessageRouter:
         """Handle one message. Raises `ProtocolError` if it is malformed."""
         message_type = message[0]
         if message_type in _USES:
-            if connection.version >= _BULK_SINCE:  # An older client cannot declare bulk work, so it may be a heavy one.
-                for heavy in self._users.used(connection, self._now_s()):
-                    heavy.send([MessageType.LIGHT_USER])
+            for heavy in self._users.used(connection, self._now_s()):
+                heavy.send([MessageType.LIGHT_USER])
         elif message_type == MessageType.FEED:
             self._users.is_worker(connection)
         try:

@@ -11,13 +11,12 @@ from typing import Any
 
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.format.wire_messages import ACKED, SLOW_SYNCS_SINCE, Code, MessageType
+from trilogue.actors.protocol.format.wire_messages import ACKED, Code, MessageType
 from trilogue.actors.protocol.ids import sender_of
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
 from trilogue.actors.protocol.sequencing.refusals import gap_or_closed_refusal
 from trilogue.actors.protocol.sequencing.restricted_calls import (
-    CALLERS_SINCE,
     is_call,
     name_refusal,
     only_calls_text,
@@ -65,12 +64,10 @@ class Submissions:
         """Mark the calls in the runs, and refuse any other message to an actor (``protocol.sequencing.restricted_calls``)."""
         admitted: list[Any] = []
         refusals: list[RunRefusal] = []
-        # After FORBIDDEN, a client sends nothing more to the session. An older client continues only after CLOSED.
-        code = Code.NOT_A_CALL if connection.version >= CALLERS_SINCE else Code.CLOSED
         for run in runs:
             count, text = _admitted(run, self._classes.is_guarded(connection, run[0]))
             if text:
-                refusals += _refusals_after(run, count, code, text)
+                refusals += _refusals_after(run, count, Code.NOT_A_CALL, text)
                 run = [*run[:SUBMITTED_TIMES], *(column[:count] for column in run[SUBMITTED_TIMES:])]
             if count:
                 admitted.append(with_marks(run) if _has_call(run) else run)
@@ -174,7 +171,7 @@ class Submissions:
         if isinstance(source, Connection):
             log = self._partition.log
             message = [ACKED, log.epoch, log.copies, effect.acks, log.machines]
-            if log.pacer.pace_us and source.version >= SLOW_SYNCS_SINCE:
+            if log.pacer.pace_us:
                 message.append(log.pacer.pace_us)
             source.send(message)
         elif isinstance(source, PendingWrite):

@@ -2,27 +2,20 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Sequence
 from typing import Any
 
 from trilogue.actors.net.connection import Connection
-from trilogue.actors.protocol.delivery.feeds import LOWEST_VERSION_SINCE, FeedResponse, WorkerSlot
-from trilogue.actors.protocol.delivery.shares import SHARES_SINCE, pack_shares
+from trilogue.actors.protocol.delivery.feeds import FeedResponse, WorkerSlot
+from trilogue.actors.protocol.delivery.shares import pack_shares
 from trilogue.actors.protocol.format.records import Run
-from trilogue.actors.protocol.format.setbacks import NO_SETBACKS, SETBACKS_SINCE
+from trilogue.actors.protocol.format.setbacks import NO_SETBACKS
 from trilogue.actors.runtime.process import aligned_delay_s, guarded
 from trilogue.actors.runtime.tasks import Timer
 from trilogue.actors.session.open_partition import OpenPartition
 from trilogue.actors.session.router import UnknownShape
 from trilogue.actors.status import BlockingCall
 
-logger = logging.getLogger(__name__)
-
-_UNSTAMPED = (
-    "a worker of an earlier release runs calls, and may give them the ctx.key of calls that this system has lost in a restore, "
-    "a rescue or a move: upgrade the workers"
-)
 _FEED_TYPES = [[above, str, str, int, int, *patterns] for above in (int, type(None)) for patterns in ([bytes], [])]
 
 
@@ -43,7 +36,6 @@ class WorkerFeed:
         self._partition = partition
         self._feeds = partition.feeds
         self._timer = Timer(guarded(self._tick))
-        self._has_warned = False
 
     def feed(self, connection: Connection, request: int, arguments: list[Any]) -> None:
         """Serve FEED."""
@@ -93,17 +85,9 @@ class WorkerFeed:
 
     def _respond(self, responses: list[FeedResponse]) -> None:
         for connection, request, turn, upto, pages, shares, lowest_version in responses:
-            response: list[object] = [turn, upto, pages]
-            if connection.version >= SHARES_SINCE:
-                response += pack_shares(shares), lowest_version < SHARES_SINCE
-            if connection.version >= LOWEST_VERSION_SINCE:
-                response.append(lowest_version)
+            response: list[object] = [turn, upto, pages, pack_shares(shares), False, lowest_version]
             if self._partition.setbacks != NO_SETBACKS:
-                if connection.version >= SETBACKS_SINCE:
-                    response.append(self._partition.setbacks)
-                elif shares and not self._has_warned:
-                    self._has_warned = True
-                    logger.warning(_UNSTAMPED)
+                response.append(self._partition.setbacks)
             connection.reply(request, response)
         if self._feeds.is_kept and not self._timer.is_set:
             self._timer.after(aligned_delay_s(self._partition.limits.feed_tick_ms / 1000))

@@ -42,12 +42,9 @@ from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.server import Server, listen_preferring, respond_later, respond_with_logs
 from trilogue.actors.protocol.errors import Corrupt, DataError, DirectoryInUse, ProtocolError, ServerUnusable, Unavailable
-from trilogue.actors.protocol.format.body_forms import FORMS_SINCE
-from trilogue.actors.protocol.format.headers import HEADERS_SINCE
-from trilogue.actors.protocol.format.spans import SPANS_SINCE
 from trilogue.actors.protocol.format.wire_messages import APPEND, HEARTBEAT, RELEASE_BASE, Code, MessageType
 from trilogue.actors.protocol.ids import HIDDEN
-from trilogue.actors.protocol.layout import DIVISION_SINCE, GENERATIONS_MAX, LAYOUTS_LOG, Layouts, generation_of
+from trilogue.actors.protocol.layout import GENERATIONS_MAX, LAYOUTS_LOG, Layouts, generation_of
 from trilogue.actors.protocol.storage.partition_state import Interval
 from trilogue.actors.protocol.storage.store_state import (
     AppendRequestEvent,
@@ -71,9 +68,6 @@ from trilogue.actors.store.reader import (
     READS,
     StoreReader,
     read_if_awaited,
-    read_without_forms,
-    read_without_headers,
-    read_without_spans,
 )
 from trilogue.actors.store.scrubber import FramesOnDisk, Scrubber
 from trilogue.actors.store.space_keeper import SpaceKeeper
@@ -269,8 +263,6 @@ class StoreActor:
 
     def _adopt(self, layouts: Layouts) -> None:
         self._layouts, self._logs = layouts, frozenset(layouts.logs)
-        if layouts.serving.generation:
-            self._server.require(DIVISION_SINCE)
 
     def _accepts(self, log: int) -> bool:
         """Return whether the log is in use. A writer may learn of a new generation before this store does."""
@@ -424,12 +416,6 @@ class StoreActor:
             self._report_frame(connection, request, *arguments)
         elif message_type in READS and (reader := self._reader) is not None:
             read = reader.reading(message_type, arguments, connection.rights.read if connection.rights is not None else None)
-            if connection.version < FORMS_SINCE:
-                read = partial(read_without_forms, read, message_type)
-            if connection.version < HEADERS_SINCE:
-                read = partial(read_without_headers, read, message_type)
-            if connection.version < SPANS_SINCE and message_type == MessageType.FRAMES:
-                read = partial(read_without_spans, read, *arguments[1:])
             if connection.principal is not None:
                 partition, upto, *_ = arguments
                 read = partial(self._read_for_principal, read, message_type, partition, upto)
@@ -451,8 +437,7 @@ class StoreActor:
     def _report_frame(self, connection: Connection, request: int, partition: int, index: int) -> None:
         state = self._held.state.partitions.get(partition)
         if state is not None and (found := state.crc_and_epoch_at(index)) is not None:
-            crc, epoch = found
-            connection.reply(request, [crc or 0 if connection.version < SPANS_SINCE else crc, epoch])
+            connection.reply(request, [*found])
         else:
             connection.refuse(request, Code.UNAVAILABLE, f"{self._config.name} lacks frame {index} of partition {partition}")
 
@@ -538,7 +523,7 @@ class StoreActor:
     def _decide(self, event: Event) -> None:
         queue = self._queue
         space = self._space
-        if queue is None or self._full or (space is not None and space.is_full and space.refuses(event)):
+        if queue is None or self._full or (space is not None and space.is_full and isinstance(event, BackfillRequestEvent)):
             self._refuse(event)
             return
         if queue.execute(event.source, self._held.state.handle(event)):

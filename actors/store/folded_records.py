@@ -7,7 +7,7 @@
 3. The first run of a session with a long name stays. A division needs that name before it meets the internal sessions that have
    only its digest (``protocol.format.inherited_frames``).
 4. A fold is removed once another supersedes it, and a watermark once a later one removes as much.
-5. Nothing changes in a log without folds, because a store of an earlier release may still hold a copy.
+5. Nothing changes in a log without folds.
 """
 
 from __future__ import annotations

@@ -37,8 +37,6 @@ from itertools import count
 from time import monotonic
 from typing import Any, TypeVar
 
-import msgpack
-
 from trilogue.actors.index.call_keys import CallKeys
 from trilogue.actors.index.disk_index import DiskIndexDamaged
 from trilogue.actors.index.entries import RecordLocation, sender_crc
@@ -48,20 +46,14 @@ from trilogue.actors.index.partition import SEQ_END, PartitionIndex, ReadRecord
 from trilogue.actors.index.search import find_times, list_sessions
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.net.connection import Connection
-from trilogue.actors.protocol.delivery.pattern_changes import PageChange
 from trilogue.actors.protocol.delivery.pattern_pages import PageBuilder, PageQuery
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, Unavailable
-from trilogue.actors.protocol.format.compacted_frame import find_record, header_of
+from trilogue.actors.protocol.format.compacted_frame import find_record
 from trilogue.actors.protocol.format.records import (
-    EDIT,
     Numbered,
     Run,
-    headers_of,
-    packed_without_forms,
-    without_forms,
-    without_headers,
 )
-from trilogue.actors.protocol.format.spans import Link, expanded, last_index_of, span_of
+from trilogue.actors.protocol.format.spans import Link, last_index_of
 from trilogue.actors.protocol.format.wire_messages import HistoryRange, MessageType
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.name_filter import NameFilter
@@ -111,7 +103,6 @@ STATES_SLICE_S = 0.05
 response is cut short."""
 FOLDS_SLICE_S = 0.02
 COMPACTS_EVERY_SLICES = 16
-EXPANDED_FRAMES_MAX = 4096
 READ_AHEAD_BYTES = 256 * 1024
 RECALLS_BYTES_TARGET = 256 * 1024
 PAGES_BYTES_TARGET = 512 * 1024
@@ -149,7 +140,6 @@ class StoreReader:
         self._turns: dict[int, int] = {}  # partition -> the turn in which it was last indexed; the lowest goes next
         self._ahead: dict[int, ReadAhead] = {}
         self._expired: dict[tuple[int, int], RetentionSearch] = {}  # by (partition, position of the retention rule)
-        self._protected: set[int] = set()  # Partitions where an outdated writer's retention is blocked, to protect states.
         self._summary: Iterator[None] | None = None  # The job that is summarising segment `_summarised`.
         self._summarised = 0  # All segments before this one have a summary.
         self.compactor = Compactor(journal, held, indexes, limits, self._invalidate_summary, found_bad, self._merged)
@@ -196,8 +186,6 @@ class StoreReader:
                 return lambda: self._ask(
                     partition, upto, lambda index, read: index.runs(session, after, limit, page_bytes, read)
                 )
-            case MessageType.OLD, [int(), int(), int(), int()]:
-                return self.reading(message_type, [*arguments, []])
             case MessageType.OLD, [int(partition), int(upto), int(before_us), int(size), list(shape)] if all(
                 type(one) is list for one in shape
             ):
@@ -565,18 +553,9 @@ class StoreReader:
         return response
 
     def _old(self, index: PartitionIndex, upto: int, before_us: int, bytes_max: int, shape: list[Any]) -> int:
-        """Build the OLD response: the last frame that retention may remove.
-
-        `shape` identifies the retention rule. If `shape` is empty, the writer will trim all sessions up to the result (a FLOOR
-        record). That would delete handlers' states, so a partition that holds any gets its current watermark back.
-        """
+        """Build the OLD response: the last frame that the retention rule identified by `shape` may remove."""
         partition = index.partition
         floor = index.watermarks.upto_of(shape)
-        if not shape and (partition in self._protected or index.has_internal_sessions()):
-            if partition not in self._protected:
-                logger.warning("retention in partition %d waits until its SessionActor is upgraded, to keep states", partition)
-            self._protected.add(partition)
-            return floor
         if upto <= floor:  # This includes a partition that has no frames yet.
             return floor
         expired = self._expired.get((partition, len(shape)))
@@ -632,57 +611,6 @@ def read_if_awaited(read: Callable[[], Any], asker: Connection, timeout_s: float
         return read()
 
     return checked
-
-
-def read_without_spans(read: Callable[[], list[bytes]], first: int, last: int) -> list[bytes]:
-    """Serve FRAMES for an older peer, which counts the frames. It gets a frame without messages for each one in a span."""
-    frames: list[bytes] = []
-    for frame in read():
-        if not header_of(frame, len(frame)).is_span or (span := span_of(frame)) is None:
-            frames.append(frame)
-            continue
-        indexes = range(max(first, span.link.first), min(last, span.link.last) + 1)
-        frames += (expanded(span, index) for index in indexes[:EXPANDED_FRAMES_MAX])
-        if len(frames) >= EXPANDED_FRAMES_MAX:
-            break
-    return frames
-
-
-def read_without_forms(read: Callable[[], Any], message_type: int) -> Any:
-    """Serve a read for an older peer, which does not know the kinds that tell the forms of edits."""
-    response = read()
-    match message_type, response:
-        case MessageType.RUNS, list():
-            return without_forms(response)
-        case MessageType.PAGES, _:
-            return [without_forms(page) if type(page) is list else page for page in response]
-        case MessageType.RECORDS, [records, trimmed]:
-            return [packed_without_forms(records), trimmed]
-        case MessageType.EDITS, [edits, following]:
-            return [without_forms(edits, EDIT), following]
-        case MessageType.SCAN, [entries, *end]:
-            return [[(frame, passed, _entry_without_form(item)) for frame, passed, item in entries], *end]
-    return response
-
-
-def _entry_without_form(item: Any) -> Any:
-    return item._replace(item=_entry_without_form(item.item)) if isinstance(item, PageChange) else without_forms([item])[0]
-
-
-def read_without_headers(read: Callable[[], Any], message_type: int) -> Any:
-    """Serve a read for an older peer, and strip the message headers from the response.
-
-    Whole frames are immutable, so they keep their message headers. The peer ignores those.
-    """
-    response = read()
-    if message_type == MessageType.RUNS and type(response) is list:
-        return without_headers(response)
-    if message_type == MessageType.RECORDS:
-        records, trimmed = response
-        unpacker = msgpack.Unpacker(max_buffer_size=max(len(records), 1))
-        unpacker.feed(records)
-        return [b"".join(msgpack.packb(item[:-1] if headers_of(item) else item) for item in unpacker), trimmed]
-    return response
 
 
 class ReadAhead:

@@ -8,9 +8,8 @@ import socket
 from trilogue.actors.config import StoreConfig
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.net.connection import Connection
-from trilogue.actors.protocol.format.wire_messages import SPACE_SINCE, MessageType
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.replication.disk_space import SpaceReport, is_full, lacks_inodes, window_bytes
-from trilogue.actors.protocol.storage.store_state import BackfillRequestEvent, Event
 from trilogue.actors.store.compactor import Compactor
 from trilogue.actors.store.contents import StoreContents
 
@@ -61,11 +60,6 @@ class SpaceKeeper:
         """Ensure that the register can be written."""
         if self._journal.reserve is not None:
             self._journal.reserve.make_room()
-
-    def refuses(self, event: Event) -> bool:
-        """Return whether a full store must refuse the request, to protect its reserve."""
-        # A writer of an earlier release would keep admitting messages. It replaces a store that refuses it.
-        return isinstance(event, BackfillRequestEvent) or event.source.version < SPACE_SINCE
 
     def _measure(self) -> SpaceReport:
         journal = self._journal

@@ -25,7 +25,7 @@ from trilogue.actors.journal.control_records import FenceRecord, FillRecord, Joi
 from trilogue.actors.journal.journal import Journal, Record
 from trilogue.actors.journal.medium import JournalFull
 from trilogue.actors.net.connection import Connection
-from trilogue.actors.protocol.format.wire_messages import SLOW_SYNCS_SINCE, STORED
+from trilogue.actors.protocol.format.wire_messages import STORED
 from trilogue.actors.protocol.storage.store_state import (
     Effect,
     RespondEffect,
@@ -187,7 +187,7 @@ class WriteQueue:
             return
         slow_us = self._gauge.slow_us
         for source, message, _ in batch.responses:
-            reports = slow_us and message[0] == STORED and source.version >= SLOW_SYNCS_SINCE
+            reports = slow_us and message[0] == STORED
             source.send([*message, slow_us] if reports else message)
         # The bookkeeping follows the responses, so that it does not delay them. No read request is handled in between.
         if batch.writes:

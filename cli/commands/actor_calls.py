@@ -12,7 +12,6 @@ from trilogue.actors.printable import printable_block
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.cli.commands.declaring import Commands
 from trilogue.cli.commands.failures.failed_calls import (
-    UNKEPT,
     CallOptions,
     ErrorType,
     Method,
@@ -22,7 +21,7 @@ from trilogue.cli.commands.failures.failed_calls import (
     print_failed_calls,
 )
 from trilogue.cli.commands.options import Address, Data, Json, flag, named_by, option, read_standard_input, seconds_option
-from trilogue.cli.commands.output import FAILURE, end_with, json_lines, print_lines, print_table
+from trilogue.cli.commands.output import FAILURE, end_with, json_lines, print_table
 from trilogue.cli.commands.sessions import local_time
 from trilogue.client.calls.continuations import resumed_text
 from trilogue.cluster.running.locate import locate
@@ -162,10 +161,7 @@ def calls(
         report = run(actor_calls.calls(locate(address, data), class_name, query, limit))
     if status == FAILED:
         show = partial(print_failed_calls, selection=selection, named=named_by(address, data))
-        outdated = report.get("outdated_groups", ())
-        if not json:
-            print_lines(*(f"{group}: {UNKEPT}" for group in outdated), stderr=True)
-        end_with(report, json, show if report["calls"] else f"no {'kept ' if outdated else ''}failed call matches")
+        end_with(report, json, show if report["calls"] else "no failed call matches")
     end_with(report, json, _print_calls if report["calls"] else "no unfinished call matches")
 
 

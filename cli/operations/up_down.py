@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from trilogue.actors.protocol.errors import LaunchError, NotAuthorized, SettingsDiffer, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.retention_policy import GRACE_SINCE, RULES_SINCE
+from trilogue.actors.protocol.retention_policy import GRACE_SINCE
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.cli.operations.project_records import yield_to_up
 from trilogue.cluster.config.descriptions import grace_in_words
@@ -237,8 +237,6 @@ def _request_for(settings: Settings, system: LocatedSystem) -> tuple[dict[str, A
         return requested | ({"confirm_keep": True} if settings.confirm_keep else {}), ""
     if settings.keep_rules is None:
         raise SettingsDiffer("the Supervisor runs an earlier release: give --confirm-keep together with all --keep rules")
-    if supervisor["version"] < RULES_SINCE:
-        raise SettingsDiffer("--keep needs a newer release on every actor: upgrade the running system first")
     record = changed_record(record, requested | {"confirm_keep": settings.confirm_keep})
     if record.keep_grace is None:
         return requested, ""

@@ -4,7 +4,7 @@
 2. Before the client submits a call on a connection, it declares there which actor classes it calls (LISTEN). The SessionActor
    then sends each result without a further request.
 3. On a new connection, the client lists the acked calls that it still waits for (AWAIT). It also lists each call once when that
-   has waited for `REMIND_S`. It repeats the whole list only if the SessionActor has dropped a wait, or is too old to say so.
+   has waited for `REMIND_S`. It repeats the whole list only if the SessionActor has dropped a wait.
 4. A timeout or a cancellation only ends the wait. The call is still stored and run.
 5. A repeat with the same key and body joins its original, so that repeats add no load (``originals``).
 6. After very many calls with keys have timed out together, the next such timeouts are postponed. Otherwise the repeats could
@@ -27,10 +27,10 @@ from trilogue.actors.net.pending_requests import SCAN_GAP_S_EACH
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import CallTimeout, ConflictingKey, Forbidden, NoResult, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, body_in
-from trilogue.actors.protocol.format.wire_messages import AWAIT_AGAIN_SINCE, SINCE, WRITTEN_CALLS_SINCE, MessageType
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Ack
-from trilogue.actors.protocol.sequencing.restricted_calls import CALLERS_SINCE, marked
+from trilogue.actors.protocol.sequencing.restricted_calls import marked
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import unpack_call
@@ -62,7 +62,6 @@ AWAIT_CALLS_MAX: Final = 2_000
 """The maximum number of calls in one AWAIT message."""
 QUERY_MS_MAX: Final = 86_400_000
 ADVICE: Final = "is a worker running, or is the actor blocked? See `trilogue handlers status`"
-_CALLS_SINCE: Final = SINCE[MessageType.QUERY]
 
 
 class StoredCalls(Protocol):
@@ -148,7 +147,7 @@ class _Wait:
 class Caller:
     """Makes one client's calls to durable actors. A `body` is an encoded call, and a timeout of None means no limit.
 
-    Any call can raise `CallTimeout`, `Forbidden`, or `Unavailable` if the SessionActor is too old for calls. If a call reuses
+    Any call can raise `CallTimeout` or `Forbidden`. If a call reuses
     an idempotency key with different bytes, its arguments are compared with the original's (see ``repeats``). The `method`
     argument lets the client compare them itself, instead of asking a worker.
     """
@@ -168,7 +167,6 @@ class Caller:
         self._groups: dict[str, str] = {}  # {actor class: group}, as declared to the SessionActors.
         self._waits: dict[_Wait, None] = {}  # Scanning in the order of allocation is faster than scanning a set.
         self._expected: dict[tuple[str, int], list[_Wait]] = {}  # The acked calls, by (session, seq).
-        self._outdated: set[PartitionLink] = set()  # Links that were opened to a SessionActor that is too old for calls.
         # The calls for the next AWAIT. A SessionActor needs one lookup for all calls to an actor that arrive together.
         self._unannounced: dict[PartitionLink, list[Any]] = {}
         self._early: EarlyResults | None = None  # Only a worker's client has these.
@@ -247,7 +245,6 @@ class Caller:
         self._check_readable(session)
         link = self._links.link((await self._links.layout()).log_of(session))
         self._links.notify(self)
-        self._check_version(session)
         self.expect(wait := _Wait(self, group, session, timeout_s, True), seq)
         self._request(link, wait)
         outcome: bytes = await self._wait(wait, resolves)
@@ -258,7 +255,7 @@ class Caller:
         if self._links.routes.layout is None or self._outbox.rights() is not None:
             return None
         connection = self._links.link_of(session).connection
-        if connection is None or connection.version < WRITTEN_CALLS_SINCE:
+        if connection is None:
             return None
         self._early = self._early or EarlyResults()
         self._declare(group, session)
@@ -312,20 +309,15 @@ class Caller:
         def failed(error: Unavailable) -> None:
             nonlocal problem
             problem = error
-            self._check_version(session)  # The first attempt may have opened the connection.
 
         async def once(body: bytes, layout: Layout) -> bytes:
             link = self._links.link(layout.log_of(session))
-            connection = await link.readable(self.loop.time() + self._links.limits.answer_s)
-            outcome: bytes = await link.poll(
-                QUERY_MS_MAX, MessageType.QUERY, session, group, body, *(caller if connection.version >= CALLERS_SINCE else ())
-            )
+            outcome: bytes = await link.poll(QUERY_MS_MAX, MessageType.QUERY, session, group, body, *caller)
             return outcome
 
         def ask(body: bytes) -> Awaitable[bytes]:
             return retry_until(math.inf, partial(self._links.across, partial(once, body)), failed)
 
-        self._check_version(session)
         try:
             async with asyncio.timeout(timeout_s):
                 response = await ask(body) if type(body) is bytes else b""
@@ -379,7 +371,6 @@ class Caller:
 
     def divided(self) -> None:
         """Open the new links of the awaited calls, which `opened` then declares there."""
-        self._outdated.clear()
         self._relisted_s = self.loop.time()
         for session, _ in self._expected:
             self._links.link_of(session)
@@ -484,8 +475,6 @@ class Caller:
             if rights is not None:
                 self._check_readable(session)
             self._declare(group, session)
-            if self._outdated:
-                self._check_version(session)
         if sender is None and self._sender is None:
             sender = DEFAULT_SENDER if rights is None else rights.name
         attachment = None
@@ -607,9 +596,7 @@ class Caller:
     def _timeout(self, wait: _Wait) -> CallTimeout:
         if wait.seq:
             text = f"call {wait.seq} to {wait.session!r} has not returned within {wait.timeout_s:g} s, and may still run"
-            link = self._links.link_of(wait.session)
-            why = "its SessionActor is too old for calls, so upgrade trilogue there" if link in self._outdated else ADVICE
-            return CallTimeout(f"{text}: {why}", wait.seq)
+            return CallTimeout(f"{text}: {ADVICE}", wait.seq)
         text = f"a call to {wait.session!r} was not acked within {wait.timeout_s:g} s, and may still run"
         trouble = self._links.trouble or self.large.troubles.get(wait.session)
         return CallTimeout(f"{text}: {trouble or 'repeat a call only with the same key, and a longer timeout'}")
@@ -640,17 +627,8 @@ class Caller:
             self._send(link, [MessageType.AWAIT, calls[at : at + AWAIT_CALLS_MAX]])
 
     def _send(self, link: PartitionLink, message: list[Any]) -> None:
-        if link.connection is not None and link.connection.version >= _CALLS_SINCE:
-            self._outdated.discard(link)
+        if link.connection is not None:
             link.connection.send(message)
-        elif link.connection is not None:
-            self._outdated.add(link)
-
-    def _check_version(self, session: str) -> None:
-        if self._links.routes.layout is not None:
-            connection = self._links.link_of(session).connection
-            if connection is not None and connection.version < _CALLS_SINCE:
-                raise Unavailable(f"nothing was stored: {connection.peer} is too old for calls, so upgrade trilogue there")
 
     def _check_readable(self, session: str) -> None:
         if (rights := self._outbox.rights()) is not None and (refusal := rights.refusal([MessageType.HEADS, 0, [session]])):
@@ -658,6 +636,4 @@ class Caller:
 
 
 def _may_have_dropped_waits(link: PartitionLink) -> bool:
-    if (connection := link.connection) is None:
-        return False
-    return link.has_dropped_waits or connection.version < AWAIT_AGAIN_SINCE or not link.flow.is_open
+    return link.connection is not None and (link.has_dropped_waits or not link.flow.is_open)

@@ -13,12 +13,11 @@ from __future__ import annotations
 
 import asyncio
 import math
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
 from weakref import WeakValueDictionary
 
 import msgpack
 
-from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import (
     CallTimeout,
@@ -28,10 +27,8 @@ from trilogue.actors.protocol.errors import (
     ProofOfLoss,
     TrilogueError,
     Unavailable,
-    VersionMismatch,
 )
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, body_in, content_of
-from trilogue.actors.protocol.format.wire_messages import LARGE_VALUES_SINCE, MessageType
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.calls.call_messages import Arguments, CallMessage, pack_call, unpack_call
@@ -183,7 +180,6 @@ class LargeCalls:
         session = queue.session
 
         async def once() -> None:
-            await self._check_versions(attachment.group, session, ref)
             async with self._writing:
                 await self._values.write_arguments(session, LargeValue(ref, attachment.parts))
 
@@ -202,19 +198,3 @@ class LargeCalls:
         attachment.is_being_written = False
         queue.flow.ready(queue)
         self._links.pump()
-
-    async def _check_versions(self, group: str, session: str, ref: ValueRef) -> None:
-        def require(version: int, who: str) -> None:
-            if version < LARGE_VALUES_SINCE:
-                text = (
-                    f"the arguments of a call to {session!r} take {ref.size_bytes:,} bytes, but {who} runs an earlier release"
-                )
-                raise VersionMismatch(f"{text}, which allows {self._bytes_max:,}: nothing was stored; upgrade trilogue there")
-
-        def check(connection: Connection) -> None:
-            require(connection.version, "its SessionActor")
-
-        def read(status: Any) -> int:
-            return int(status.get("worker_versions", {}).get(group, LARGE_VALUES_SINCE))
-
-        require(await self._links.ask(session, read, MessageType.STATUS, check=check), f"a worker of {group}")

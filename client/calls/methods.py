@@ -72,7 +72,7 @@ class ActorMethod(Generic[P, R]):
     `InvalidArguments` before anything is stored. Cancelling a call only ends the wait.
 
     The arguments and the result may each take 64 MiB. Larger arguments raise `MessageTooLarge`, as do those above 2 MiB for a
-    token with rights. Arguments above 2 MiB raise `VersionMismatch` while an earlier release serves the actor.
+    token with rights.
     """
 
     _expression: Expression | None = None  # Set on the result of `options`, until that is used.
@@ -280,8 +280,8 @@ class CallHandle(Generic[R]):
         """Cancel the call unless it has begun, and return whether it is cancelled. No worker is needed.
 
         A cancelled call never takes effect. Its callers at once get a `CallFailed` that is a `TerminalError`, and whose
-        `type_name` is "CallCancelled". Raises `Forbidden` for a token with rights, `UsageError` if there is no such call, and
-        `VersionMismatch` while a worker or the SessionActor runs an earlier release. After `Unavailable`, repeat this call.
+        `type_name` is "CallCancelled". Raises `Forbidden` for a token with rights, and `UsageError` if there is no such call.
+        After `Unavailable`, repeat this call.
 
         With `running`, a call that has begun is stopped: its method gets `asyncio.CancelledError` once, and may compensate.
         This waits up to 10 s for a worker to deliver the stop. If the result is True, the stop takes effect. It is False if the
@@ -314,8 +314,8 @@ class CallHandle(Generic[R]):
         This seq keeps its error. Resuming it again returns the same new call, so repeat this after `Unavailable`.
 
         Raises `NoResult` if the call has not failed, or if its failure has expired. Raises `Forbidden` for a token
-        with rights, and `VersionMismatch` while a worker or the SessionActor runs an earlier release. Raises `UsageError` for
-        both choices at once, and for a choice while the call is parked, which `App.resume` takes instead.
+        with rights. Raises `UsageError` for both choices at once, and for a choice while the call is parked, which
+        `App.resume` takes instead.
 
         Args:
             anyway: Let the call go on, although its recorded past may no longer hold.

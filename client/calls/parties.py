@@ -22,8 +22,6 @@ class Party(NamedTuple):
 
 OWN: Final = Party("", False)
 """The actor itself, as the party that has set a schedule."""
-UNKNOWN: Final = Party("", True)
-"""The caller of a read-only call whose SessionActor is too old to name it."""
 
 
 def pack_timer(call: CallMessage, party: Party, stamp_us: int = 0) -> bytes:

@@ -9,7 +9,7 @@ holds the value in memory under a random *token* (``held_values``). A step is `S
     DROP   frees the body or the outcome            -> `VALUE`
 
 The response to a call with a large outcome is `held_outcome`, or `BUSY`. A worker that lacks the token responds with `LOST`,
-and the caller begins again. An earlier release reads these three responses as an error that asks for an upgrade.
+and the caller begins again. Each of the three has the form of a failure.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ class Transfers:
     ) -> bytes:
         """Return the whole outcome of a call. `response` is the notice that it has got, or empty if it was not sent yet.
 
-        `failed` is told why the call begins again. Raises `VersionMismatch` if the worker is too old for a large body.
+        `failed` is told why the call begins again.
         """
         responses = [response] if response else []
 
@@ -124,11 +124,7 @@ class Transfers:
 
         async def put(offset: int, size_bytes: int = self._piece_bytes) -> None:
             step = TransferStep(PUT, token, offset, body.ref.size_bytes, body.piece(offset, size_bytes))
-            if _checked(await ask(step.pack())) != VALUE:
-                text = (
-                    f"the call takes {body.ref.size_bytes:,} bytes, but its worker accepts only {self._limits.body_bytes_max:,}"
-                )
-                raise VersionMismatch(f"{text}: upgrade trilogue on all machines")
+            _checked(await ask(step.pack()))
 
         with self._dropping(ask, token):
             await put(0, 0)  # An empty piece reserves the room.

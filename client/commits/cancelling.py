@@ -8,7 +8,7 @@ Both concern the call's present run (``failures.chains``), and call off its fail
 failed call with a journal is a note first. The call is then resumed, and its continuation only compensates.
 
 If a stopped call awaits others, the workers of all groups get a *notice*, and hold those back. A notice is a contest of a
-commit number that cannot exist, so each SessionActor relays it, and workers of earlier releases ignore it.
+commit number that cannot exist, so each SessionActor relays it.
 """
 
 from __future__ import annotations
@@ -23,22 +23,22 @@ from typing import Final
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.contests import Begun
-from trilogue.actors.protocol.errors import NoResult, Overloaded, Unavailable, UsageError, VersionMismatch
-from trilogue.actors.protocol.format.wire_messages import CHOICES_SINCE, MessageType
+from trilogue.actors.protocol.errors import NoResult, Overloaded, Unavailable, UsageError
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.client.calls.cancellations import Cancellation, is_cancellation
 from trilogue.client.commits.amending import CommitConflict, NumberedCommit, amend_commit
 from trilogue.client.commits.commits import SIGNALLED, GroupSessionNames, HandlerCommit
 from trilogue.client.commits.failures.chains import PresentRun, present_run
 from trilogue.client.commits.failures.kept import publish
 from trilogue.client.commits.failures.notes import FailureNote, NoteKind
-from trilogue.client.commits.failures.resuming import check_resuming, resume_calls
+from trilogue.client.commits.failures.resuming import resume_calls
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.commits.record_io import with_timers
-from trilogue.client.commits.signalling import POLL_S_MAX, check_workers, poll_commit
+from trilogue.client.commits.signalling import POLL_S_MAX, poll_commit
 from trilogue.client.commits.signals import PASSING_ON, stop_of
 from trilogue.client.commits.timers import without
 from trilogue.client.commits.trails import with_timer
-from trilogue.client.connection.queries import History, needs
+from trilogue.client.connection.queries import History
 from trilogue.client.parts import ClientParts
 
 CANCELLED_CALLS_MAX: Final = 4_096
@@ -150,19 +150,8 @@ def _with_stops(commit: HandlerCommit, seqs: Collection[int]) -> HandlerCommit:
 
 async def _contest(access: PartitionAccess, names: GroupSessionNames, session: str, number: int) -> list[Begun]:
     """Return what the workers have begun. They begin nothing else on commit `number` without writing its successor first."""
-    request = MessageType.CONTEST
-    try:
-        return await access.links.ask(
-            access.log,
-            lambda items: [*starmap(Begun, items)],
-            request,
-            names.group,
-            session,
-            number,
-            check=needs(request, "asking workers"),
-        )
-    except VersionMismatch:  # During an upgrade, the commit alone decides.
-        return []
+    request = MessageType.CONTEST, names.group, session, number
+    return await access.links.ask(access.log, lambda items: [*starmap(Begun, items)], *request)
 
 
 async def check_call_exists(history: History, session: str, seq: int) -> None:
@@ -181,11 +170,9 @@ async def call_off(
     if run.has_failed and not run.has_journal:
         return run, Verdict.CANCELLED
     if run.has_failed and stops:
-        with contextlib.suppress(VersionMismatch):  # An earlier release would not find the stop, and would finish the call.
-            await check_resuming(access, names.group, CHOICES_SINCE)
-            await resume_calls(access.parts, names.group, session, [lambda _: run.failure])
-            if not (run := await present_run(access, names, session, seq)).has_ended:
-                return run, Verdict.STOPPING  # A second stop would end the call at once if the first has parked it.
+        await resume_calls(access.parts, names.group, session, [lambda _: run.failure])
+        if not (run := await present_run(access, names, session, seq)).has_ended:
+            return run, Verdict.STOPPING  # A second stop would end the call at once if the first has parked it.
     is_waiting = run.unfinished and not (run.has_journal or run.commit.has_begun(run.seq))
     cancel = partial(cancel_calls, stops=stops, newest=run.newest, have_begun=_has_begun(seq, run, stops=stops))
     verdicts = await cancel(access, names, session, run.unfinished if is_waiting else [run.seq], Cancellation.REQUESTED)
@@ -216,11 +203,7 @@ async def cancel_call(parts: ClientParts, group: str, session: str, seq: int, *,
 
     async def once(access: PartitionAccess, names: GroupSessionNames) -> bool:
         nonlocal is_first_attempt
-        has_workers = running and await check_workers(access, group)
-        if not running and await access.links.ask(
-            access.log, lambda status: group in status.get("outdated_groups", [group]), MessageType.STATUS
-        ):
-            raise VersionMismatch(f"an earlier release would still run the call: upgrade all machines and {group}'s workers")
+        has_workers = running and bool((await access.workers()).get(group))
         run = await present_run(access, names, session, seq)
         if running and is_first_attempt:  # A later attempt could find its own stop.
             if stop_of(run.seq).token in run.commit.taken:

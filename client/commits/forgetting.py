@@ -66,9 +66,7 @@ async def delete_past(access: PartitionAccess, names: GroupSessionNames, session
 
     The handler's worker then writes the next commit. If it fails to, the session starts again, as any session without a commit.
     """
-    result = await access.delete(session, cursor, cursor)
-    if result.outcome == MutationOutcome.OVERTAKEN:  # Later messages must stay, and an earlier release can only delete all.
-        await access.history.trim(session, cursor + 1)
+    await access.delete(session, cursor, cursor)
     commits = names.commits(session)
     heads = await access.history.heads([*_beside_commits(names, session), *kept_sessions(names, session)])
     # Read the commits' head second. If it is unchanged, nothing in those sessions is newer than the forgetting.

@@ -20,14 +20,14 @@ NEW_FIELDS_SEARCHED_MAX: Final = 2
 PARTS_MAX: Final = 32_768
 
 
-def large_delta_of(old: bytes, new: bytes, may_shift: bool = False) -> Delta:
+def large_delta_of(old: bytes, new: bytes) -> Delta:
     """Return a delta that turns `old` into `new`. Its literal parts are views of `new`."""
     matches: list[ByteMatch] = []
     view, searches = memoryview(new), 2 + SEARCHED_BYTES_MAX // max(len(old), 1 << 20)
     for source, span in _pairs(old, new):
         if not old.startswith(view[span.start : span.stop], source.start):
             parts_max = 16 + PARTS_MAX * len(span) // len(new)
-            matches += matches_with_tables(old, source, new, span, searches, parts_max, may_shift)
+            matches += matches_with_tables(old, source, new, span, searches, parts_max)
         elif span:
             matches.append(ByteMatch(span.start, source.start, len(span)))
     return delta_from(old, new, matches)

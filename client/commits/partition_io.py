@@ -176,7 +176,7 @@ class PartitionAccess:
         return await self.links.ask(self.log, lambda status: dict(status.get("workers", {})), MessageType.STATUS)
 
     async def workers_and_blocking_calls(self, group: str) -> tuple[dict[str, bool], list[BlockingCall]]:
-        """Return the group's part of `workers`, and the calls that block them. An earlier release reports no such calls."""
+        """Return the group's part of `workers`, and the calls that block them."""
 
         def read(status: Any) -> tuple[dict[str, bool], list[BlockingCall]]:
             return status.get("workers", {}).get(group, {}), status.get("blocking_calls", {}).get(group, [])

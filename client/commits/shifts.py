@@ -14,8 +14,6 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-SHIFTS_SINCE: Final = 14
-"""The first wire version whose workers read shifted ranges."""
 BITS: Final = 0
 WIDTHS: Final = 1, 2, 4, 8
 CODES_MAX: Final = 1 << 14

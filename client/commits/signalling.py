@@ -14,11 +14,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.errors import InvalidArguments, MessageTooLarge, Overloaded, VersionMismatch
-from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.errors import InvalidArguments, MessageTooLarge, Overloaded
 from trilogue.actors.protocol.limits import MIB, Limits
 from trilogue.client.commits.amending import NumberedCommit, amend_commit
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
@@ -26,26 +25,13 @@ from trilogue.client.commits.failures.chains import PresentRun, present_run
 from trilogue.client.commits.failures.kept import publish
 from trilogue.client.commits.failures.notes import FailureNote, NoteKind
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
-from trilogue.client.commits.signals import SIGNALS_BYTES_MAX, SIGNALS_MAX, SIGNALS_SINCE, CallSignal, token_of
+from trilogue.client.commits.signals import SIGNALS_BYTES_MAX, SIGNALS_MAX, CallSignal, token_of
 from trilogue.client.parts import ClientParts
 
 VERDICT_S_MAX: Final = 2.0
 POLL_FIRST_S: Final = 0.004
 POLL_S_MAX: Final = 0.25
 BODY_SHARE: Final = 16  # The signals take at most this fraction of a message, so that a full commit still fits beside them.
-
-
-async def check_workers(access: PartitionAccess, group: str) -> bool:
-    """Return whether the group has a worker. Raises `VersionMismatch` if an earlier release would ignore a signal."""
-
-    def read(status: Any) -> tuple[int, bool]:
-        versions = status.get("worker_versions", {group: 0})
-        return versions.get(group, SIGNALS_SINCE), group in versions
-
-    version, has_workers = await access.links.ask(access.log, read, MessageType.STATUS)
-    if version < SIGNALS_SINCE:
-        raise VersionMismatch(f"an earlier release knows no signals and stops: upgrade all machines and {group}'s workers")
-    return has_workers
 
 
 class SignalRequest(NamedTuple):
@@ -79,7 +65,7 @@ async def signal_call(parts: ClientParts, group: str, session: str, request: Sig
         return commit._replace(signals=[*commit.signals, signal])
 
     async def once(access: PartitionAccess, names: GroupSessionNames) -> tuple[HandlerCommit, CallSignal, bool] | None:
-        has_workers = await check_workers(access, group)
+        has_workers = bool((await access.workers()).get(group))
         run = await present_run(access, names, session, request.seq)
         while request.is_from_handler and (note := _note_for(run, signal := request.for_run(run), limits)) is not None:
             if signal in run.notes.signals_since(note):

@@ -13,8 +13,6 @@ from collections.abc import Collection, Hashable, Mapping, Sequence
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
-SIGNALS_SINCE: Final = 10
-"""The first wire version whose workers know signals."""
 SIGNALS_MAX: Final = 256  # For one actor.
 SIGNALS_BYTES_MAX: Final = 128 << 10
 TAKEN_TOKENS_MAX: Final = 64

@@ -5,15 +5,13 @@
 2. A new log begins once the old one is twice as large as the state.
 3. A state without collections stays in the commit if it is small, or if most of it has changed. A *large* root,
    which would take over half of the commit, never does.
-4. A manifest begins with bytes that are no valid value, so an earlier release reports an error instead of misreading it. It is
-   the commit's `state` field, which such a release preserves when it pauses a session or cancels a call.
-5. Release 0.6.0 would misread a shifted range. So in a log that has one, each delta stands between two records that replace the
-   root by `REFUSED_ROOT`, which no release can load as a state. Later releases skip those records.
+4. A manifest is the commit's `state` field. It begins with bytes that are no valid value.
+5. A log may have records that replace the root by `REFUSED_ROOT`. A loader skips them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
@@ -68,16 +66,12 @@ def is_large(state: State, limits: Limits) -> bool:
     return len(root_of(state)) > max(INLINE_BYTES_MAX, limits.commit_bytes_max // 2)
 
 
-def commit_bytes_of(state: State, limits: Limits, may_be_large: Callable[[], bool] = lambda: False) -> int:
-    """Return how much of a commit's room a state counts as taking.
-
-    Unless `may_be_large()`, a root that fits into a commit counts in full, because an earlier release may put it there.
-    """
+def commit_bytes_of(state: State, limits: Limits) -> int:
+    """Return how much of a commit's room a state counts as taking."""
     size_bytes = len(state.root) + _tail_bytes_max(limits) + _FIELDS_BYTES_MAX if type(state) is SplitState else len(state)
     if 2 * size_bytes <= limits.commit_bytes_max or not is_large(state, limits):
         return size_bytes
-    is_logged = len(root_of(state)) > limits.commit_bytes_max or may_be_large()
-    return _tail_bytes_max(limits) + _FIELDS_BYTES_MAX if is_logged else size_bytes
+    return _tail_bytes_max(limits) + _FIELDS_BYTES_MAX
 
 
 def _tail_bytes_max(limits: Limits) -> int:
@@ -91,7 +85,6 @@ class StoredState(NamedTuple):
     state: State
     manifest: ChunkManifest = NO_LOG
     logged_root: bytes = b""
-    has_shifts: bool = False  # Rule 5.
 
     @property
     def size_bytes(self) -> int:
@@ -116,7 +109,6 @@ class StateWrite(NamedTuple):
     logged_root: bytes
     log: ChunkManifest
     append: Append | None = None
-    has_shifts: bool = False
 
     @property
     def appends(self) -> Mapping[LogKind, Append]:
@@ -130,20 +122,17 @@ class StateWrite(NamedTuple):
             # Only a snapshot frees the chunks that no commit lists.
             unlisted = seqs[-1] - (log.last_seq or seqs[0] - 1) - len(seqs) if seqs else 0
             log = self.append.manifest(seqs, log.cost_bytes + len(seqs) * CHUNK_OVERHEAD_BYTES + unlisted * CHUNK_BYTES_MAX)
-        return StoredState(log.packed(), self.state, log, self.logged_root, self.has_shifts)
+        return StoredState(log.packed(), self.state, log, self.logged_root)
 
 
-def next_write(former: StoredState, state: State, limits: Limits, may_shift: bool = False) -> StateWrite | None:
-    """Return how to store `state` in the commit after that of `former`. None means that it goes into the commit (rule 3).
-
-    `may_shift` says whether all workers can read shifted ranges.
-    """
+def next_write(former: StoredState, state: State, limits: Limits) -> StateWrite | None:
+    """Return how to store `state` in the commit after that of `former`. None means that it goes into the commit (rule 3)."""
     root = root_of(state)
     if isinstance(state, bytes) and len(state) <= INLINE_BYTES_MAX:
         return None
     log, has_log = former.manifest, is_manifest(former.packed)
     old_root = former.logged_root if has_log else _as_logged(former.packed)
-    logged_root, delta = _logged_change(old_root, root_of(former.state), root, may_shift)
+    logged_root, delta = _logged_change(old_root, root_of(former.state), root)
     if not delta and isinstance(state, bytes):
         state = root_of(former.state)  # The equal copy can be freed.
     if isinstance(state, bytes) and 2 * delta_bytes(delta) > len(state):
@@ -155,27 +144,26 @@ def next_write(former: StoredState, state: State, limits: Limits, may_shift: boo
     if changes is None:
         return snapshot(state, limits)
     added_bytes = sum([CHANGE_OVERHEAD_BYTES + _size_of(change) for change in changes])
-    has_shifts = former.has_shifts or shifted_bytes(delta) > 0
     if delta:
-        changes += [_REFUSAL, (ROOT, delta), _REFUSAL] if has_shifts else [(ROOT, delta)]
-        added_bytes += delta_bytes(delta) + _copying_cost_bytes(delta, len(logged_root)) + 2 * has_shifts * len(REFUSED_ROOT)
+        changes.append((ROOT, delta))
+        added_bytes += delta_bytes(delta) + _copying_cost_bytes(delta, len(logged_root))
     if not changes:
-        return StateWrite(state, logged_root, log, None, has_shifts)
+        return StateWrite(state, logged_root, log)
     size_bytes = len(logged_root) + (0 if isinstance(state, bytes) else state.size_bytes - len(root))
     log = log._replace(cost_bytes=log.cost_bytes + added_bytes)
     if log.is_worn_out(size_bytes) or (log.has_old_tail and size_bytes <= TAIL_SNAPSHOT_BYTES_MAX):
         return snapshot(state, limits)
     room_bytes = min(_tail_bytes_max(limits), len(state) // 2 if isinstance(state, bytes) else TAIL_BYTES_MAX)
-    return StateWrite(state, logged_root, log, Append(log, _records_of(changes), room_bytes, limits), has_shifts)
+    return StateWrite(state, logged_root, log, Append(log, _records_of(changes), room_bytes, limits))
 
 
-def _logged_change(old_root: bytes, former_root: bytes, root: bytes, may_shift: bool) -> tuple[bytes, Delta]:
+def _logged_change(old_root: bytes, former_root: bytes, root: bytes) -> tuple[bytes, Delta]:
     """Return the root as the log will have it, and its delta from `old_root`, which is the logged form of `former_root`."""
     if len(root) <= COPIED_ROOT_BYTES_MAX and root == former_root:  # For a longer one, the delta is the only comparison.
         return old_root, ()
     logged_root = _as_logged(root)
     compare = large_delta_of if max(len(old_root), len(logged_root)) > COPIED_ROOT_BYTES_MAX else delta_with_tables
-    delta = compare(old_root, logged_root, may_shift)
+    delta = compare(old_root, logged_root)
     return (old_root, ()) if delta == [(0, len(old_root))] else (logged_root, delta)
 
 
@@ -247,7 +235,6 @@ class StateReader(ChunkReader):
         super().__init__(packed, use_list=True)
         self._packed = packed
         self._root = PatchedString()
-        self._has_shifts = False
         self._builders: dict[int, Any] = {}
 
     def stored(self) -> StoredState:
@@ -256,13 +243,13 @@ class StateReader(ChunkReader):
         root = logged if len(logged) > _UNPACKED_ROOT_BYTES_MAX else with_mark_packed(logged, pack_mark)
         collections = {number: builder.finish() for number, builder in self._builders.items()}
         state = SplitState(root, collections) if collections else root
-        return StoredState(self._packed, state, self.manifest, logged, self._has_shifts)
+        return StoredState(self._packed, state, self.manifest, logged)
 
     def _apply(self, record: Any) -> None:
         number, edit = record
         if (number, edit) == _REFUSAL:
-            self._has_shifts = True
-        elif number == ROOT:
+            return
+        if number == ROOT:
             self._root.apply(edit)
         elif len(edit) > 1:
             self._builders[number].apply(edit)

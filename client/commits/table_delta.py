@@ -30,19 +30,17 @@ MISSES_MAX: Final = 16  # After this many times its size without a good match, a
 UNSEARCHED_BYTES_MAX: Final = 256  # What the match of the previous column may leave of a buffer.
 
 
-def delta_with_tables(old: bytes, new: bytes, may_shift: bool = False) -> Delta:
-    """Return a delta that turns `old` into `new`. It has shifted ranges only if `may_shift` is true."""
+def delta_with_tables(old: bytes, new: bytes) -> Delta:
+    """Return a delta that turns `old` into `new`."""
     source, span = range(len(old)), range(len(new))
-    return delta_from(old, new, matches_with_tables(old, source, new, span, SEARCHES_MAX, len(new), may_shift))
+    return delta_from(old, new, matches_with_tables(old, source, new, span, SEARCHES_MAX, len(new)))
 
 
-def matches_with_tables(
-    old: bytes, source: range, new: bytes, span: range, searches: int, parts_max: int, may_shift: bool
-) -> list[ByteMatch]:
+def matches_with_tables(old: bytes, source: range, new: bytes, span: range, searches: int, parts_max: int) -> list[ByteMatch]:
     """Like `matches_within`, for spans that may hold tables."""
     if not (streams := streams_in(new, span)) or not (former := streams_in(old, source)):
         return matches_within(old, source, new, span, searches, parts_max)
-    matches = _TableMatcher(old, new, parts_max / len(span), may_shift).matches(source, span, former, streams)
+    matches = _TableMatcher(old, new, parts_max / len(span)).matches(source, span, former, streams)
     if 8 * (cost_bytes := _cost_bytes(matches, span)) <= len(span):
         return matches
     plain = matches_within(old, source, new, span, searches, parts_max)  # The columns or the tables may be in another order.
@@ -56,12 +54,11 @@ def _cost_bytes(matches: Sequence[ByteMatch], span: range) -> int:
 class _TableMatcher:
     """Compares the tables of two spans."""
 
-    def __init__(self, old: bytes, new: bytes, parts_per_byte: float, may_shift: bool) -> None:
+    def __init__(self, old: bytes, new: bytes, parts_per_byte: float) -> None:
         self._old = old
         self._new = new
         self._view = memoryview(new)
         self._parts_per_byte = parts_per_byte
-        self._may_shift = may_shift
         self._missed_bytes = 0  # Since the last good match.
         self._skips = 0
         self._overlaps: dict[int, ByteMatch] = {}  # Relative to the starts of the last buffers, by the size of the new one.
@@ -134,7 +131,7 @@ class _TableMatcher:
         matches = self._plain(source, span)
         if matches:
             self._remember(source, span, max(matches, key=lambda one: one.length))
-        for width in _widths_of(buffer) if self._may_shift else ():
+        for width in _widths_of(buffer):
             if (cost_bytes := _cost_bytes(matches, span)) < max(SHIFTED_BYTES_MIN, len(span) // 16):
                 break
             if _cost_bytes(shifted := [*self._shifted(source, span, width)], span) + SHIFTED_BYTES_MIN <= cost_bytes:

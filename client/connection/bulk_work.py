@@ -5,7 +5,7 @@
 2. It then declares that to every partition at intervals, and learns whether any has a light user
    (``protocol.delivery.light_users``). If one has, the client's submissions and its pages of history are each limited by a
    `BulkWindow`. Otherwise nothing is limited.
-3. A SessionActor that is too old for the request, or does not respond, counts as having no light user.
+3. A SessionActor that does not respond counts as having no light user.
 4. Heavy clients that start together count as light users until they have declared their work. So the limit ends as soon as
    each partition that reported a light user reports none.
 5. A partition without a light user notifies an open link when one appears. That declaration only needs renewing, every

@@ -35,7 +35,6 @@ from trilogue.actors.net.framing import pack_large
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.fan_out import cost_bytes
 from trilogue.actors.protocol.errors import ProtocolError, TrilogueError, Unavailable
-from trilogue.actors.protocol.format.headers import HEADERS_SINCE
 from trilogue.actors.protocol.format.records import EDITS, Run, messages_of, run_of
 from trilogue.actors.protocol.format.wire_messages import ACKED, RETURNED, SUBMIT, MessageType, error_of, has_moved, is_final
 from trilogue.actors.protocol.layout import Layout, partition_number
@@ -576,7 +575,6 @@ class PartitionLink:
             if self._route is None or epoch > self._route.epoch:  # Trust the epoch that the SessionActor itself reports.
                 self._route = Route(epoch, connection.peer)
                 self._routes.note(log, self._route)
-            self.flow.takes_headers = connection.version >= HEADERS_SINCE
             self.flow.was_restored = bool(self._routes.restores.restore_id)
             self._routes.dialer.answered()
             self._set_trouble("")

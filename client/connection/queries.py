@@ -17,7 +17,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Awaitable, Callable, Iterable
 from datetime import datetime, timedelta
 from functools import partial
@@ -25,10 +24,9 @@ from itertools import compress
 from operator import attrgetter, ne
 from typing import Any, Final, NamedTuple, TypeVar
 
-from trilogue.actors.net.connection import Connection
-from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, Unavailable, UsageError, VersionMismatch
+from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, Unavailable, UsageError
 from trilogue.actors.protocol.format.records import Run, messages_in
-from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Message
@@ -90,16 +88,6 @@ def check_since(since: object) -> tuple[int, bool]:
     if since.utcoffset() is None:
         raise InvalidRange(f"since={since} has no time zone: pass tzinfo=UTC, or call .astimezone() for local time")
     return max(0, (since - EPOCH) // MICROSECOND), False
-
-
-def needs(message_type: MessageType, feature: str) -> Callable[[Connection], None]:
-    """Return a `check` for `Links.ask` that fails at once if the SessionActor does not know this request."""
-
-    def check(connection: Connection) -> None:
-        if connection.version < SINCE[message_type]:
-            raise VersionMismatch(f"{connection.peer} is too old for {feature}: upgrade trilogue there")
-
-    return check
 
 
 class TimePosition(NamedTuple):
@@ -191,14 +179,13 @@ class History:
         A `timedelta` is measured in log time, so this machine's clock does not matter.
         """
         time = check_since(since)
-        check = needs(MessageType.SEEK, "since=")
 
         async def seek_in(names: list[str], layout: Layout) -> list[TimePosition]:
             log = layout.log_of(names[0])
             found: list[TimePosition] = []
             while some := names[len(found) : len(found) + self.links.limits.subscribe_sessions_max]:
                 read = partial(_read_positions, some, self.links.heads.of_all(some))
-                found += await self.links.ask(log, read, MessageType.SEEK, log, some, *time, check=check)
+                found += await self.links.ask(log, read, MessageType.SEEK, log, some, *time)
             return found
 
         return await self._of_each(sessions, seek_in)
@@ -206,7 +193,7 @@ class History:
     async def page(self, session: str, after: int, limit: int, *size: int) -> tuple[list[Run], int]:
         """Return a gapless page of runs after seq `after`, and the session's last seq. At the session's end the page is empty.
 
-        Raises `HistoryTrimmed` if the next message was trimmed. `size` limits the page in bytes, and needs wire version 5.
+        Raises `HistoryTrimmed` if the next message was trimmed. `size` limits the page in bytes.
         """
         return await self._page(_runs_after, session, after, limit, *size)
 
@@ -252,7 +239,7 @@ class History:
         return await self._of_each(sessions, self._heads_chunk)
 
     async def extents(self, sessions: Iterable[str]) -> dict[str, Extent]:
-        """Return each session's `Extent`. A SessionActor of an earlier release reports no deletions."""
+        """Return each session's `Extent`."""
         return await self._of_each(sessions, self._extents_chunk)
 
     async def extent(self, session: str) -> Extent:
@@ -304,10 +291,7 @@ class History:
                 raise Unavailable("the response to EXTENTS is malformed")
             return extents
 
-        with contextlib.suppress(VersionMismatch):
-            check = needs(MessageType.EXTENTS, "EXTENTS")
-            return await self.links.ask(sessions[0], read, MessageType.EXTENTS, sessions, check=check, layout=layout)
-        return [Extent(head, 0) for head in await self._heads_chunk(sessions, layout)]
+        return await self.links.ask(sessions[0], read, MessageType.EXTENTS, sessions, layout=layout)
 
     def _read_heads(self, sessions: list[str], seen: list[int], response: Any) -> list[int]:
         if type(response) is not list or len(response) != len(sessions) or {*map(type, response)} != {int}:

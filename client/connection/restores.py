@@ -4,7 +4,6 @@
    else changes the id. Unlike an epoch, it also tells two restores of one backup apart.
 2. A restored system reuses seqs, frames, epochs and layouts, so all that the client and its program know may be wrong. A client
    therefore serves one restore id. It uses no connection that reports another one, and ends with `ProofOfLoss`.
-3. An actor of an earlier release reports no id. If it is the first one that a client reaches, the id is taken to be empty.
 """
 
 from __future__ import annotations
@@ -16,7 +15,6 @@ from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import ProofOfLoss
 from trilogue.actors.protocol.format.setbacks import NO_SETBACKS, Setbacks
 
-RESTORE_IDS_SINCE: Final = 10
 RESTORED: Final = (
     "the system was restored from a backup, so messages that this client has sent or read may be gone, and their seqs are used "
     "again: open a new client, and do not continue from seqs or call handles that are newer than the backup"
@@ -37,7 +35,7 @@ class RestoreWatch:
         if not self.has_noticed and cluster in (None, connection.peer_info.get("cluster")):
             reported = connection.peer_info.get("restore")
             if self.restore_id is None:
-                self.restore_id = reported if connection.version >= RESTORE_IDS_SINCE else ""
+                self.restore_id = reported
             elif reported not in (None, self.restore_id):
                 self.has_noticed = True
                 for notify in self.listeners:

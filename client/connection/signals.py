@@ -11,14 +11,11 @@ from typing import Final
 
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.client.connection.links import Links, SessionSignal
-from trilogue.client.connection.queries import needs
 
 SIGNAL_WAIT_S: Final = 2.0
 
-_check_version = needs(MessageType.SIGNAL, "signals")
-
 
 async def send_signal(links: Links, signal: SessionSignal) -> None:
-    """Return when the session's SessionActor has passed the signal on. Raises `Unavailable` or `VersionMismatch`."""
+    """Return when the session's SessionActor has passed the signal on. Raises `Unavailable`."""
     deadline = asyncio.get_running_loop().time() + SIGNAL_WAIT_S
-    await links.ask(signal.session, lambda _: None, MessageType.SIGNAL, *signal, check=_check_version, deadline=deadline)
+    await links.ask(signal.session, lambda _: None, MessageType.SIGNAL, *signal, deadline=deadline)

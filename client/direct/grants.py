@@ -23,14 +23,13 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation, MutationOutcome
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.connection.links import Links
-from trilogue.client.connection.queries import History, needs
+from trilogue.client.connection.queries import History
 from trilogue.client.direct.mutation_requests import MutationSender
 
 CHECK_EVERY: Final = 32
 COMPACTION_WAIT_S: Final = 2.0
 TABLES_KEPT_MAX: Final = 16
 SENDER: Final = "grants"
-_check_version = needs(MessageType.GRANTS, "grants")
 
 
 class GrantsResponse(NamedTuple):
@@ -50,7 +49,7 @@ class CurrentGrants(NamedTuple):
 
 
 async def ask_grants(links: Links, log: int, position: list[int] | None, sessions: list[str]) -> GrantsResponse:
-    """Send GRANTS without a wait. Raises `Unavailable`, `VersionMismatch` or `Divided`."""
+    """Send GRANTS without a wait. Raises `Unavailable` or `Divided`."""
 
     def read(item: Any) -> GrantsResponse:
         response = GrantsResponse._make(item)
@@ -58,7 +57,7 @@ async def ask_grants(links: Links, log: int, position: list[int] | None, session
             raise ValueError("it lacks a head")
         return response
 
-    return await links.ask(log, read, MessageType.GRANTS, log, position, 0, sessions, check=_check_version)
+    return await links.ask(log, read, MessageType.GRANTS, log, position, 0, sessions)
 
 
 class Grants:
@@ -147,7 +146,7 @@ class Grants:
     # ------------------------------------------------------------------ confirmed heads (rule 1)
 
     async def confirmed_head(self, session: str) -> int:
-        """Return a seq that no change exceeds which was acked before this call. Raises `Unavailable` or `VersionMismatch`."""
+        """Return a seq that no change exceeds which was acked before this call. Raises `Unavailable`."""
         return await self._links.across(partial(self._confirmed_head, session))
 
     async def _confirmed_head(self, session: str, layout: Layout) -> int:

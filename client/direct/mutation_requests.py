@@ -17,26 +17,20 @@ import secrets
 from time import time_ns
 from typing import Any, Final, NamedTuple
 
-from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import (
     Forbidden,
     InvalidRange,
     MessageTooLarge,
     SessionClosed,
-    Unavailable,
-    VersionMismatch,
 )
-from trilogue.actors.protocol.format.body_forms import FORMS_SINCE, BodyForm
-from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE, HEADERS_SINCE
+from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.records import Properties
-from trilogue.actors.protocol.format.wire_messages import LARGE_BODIES_SINCE, MessageType
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RELAYED, producer_id_of, sender_id_of
 from trilogue.actors.protocol.layout import Layout
-from trilogue.actors.protocol.limits import SMALL_BODY_BYTES_MAX
 from trilogue.actors.protocol.sequencing.mutations import (
     ANY,
     APPEND,
-    BATCHES_SINCE,
     EPOCH_MAX,
     REPLACE,
     Mutation,
@@ -45,12 +39,10 @@ from trilogue.actors.protocol.sequencing.mutations import (
     number_of,
     split_number,
 )
-from trilogue.actors.protocol.sequencing.refusals import too_large_text
 from trilogue.client.connection.queries import History, check_head
 
 _CREATOR: Final = "\N{CROWN} creator"  # Outside Latin-1, so no Producer-Id header can name it. Never change it.
 _CHANNEL_BYTES: Final = (OUTBOX_ID_HEX_DIGITS - len(RELAYED)) // 2
-BATCHES_NEED_UPGRADE: Final = "a batch is refused until trilogue is upgraded on the machine that serves its session"
 _IMPOSSIBLE_HEAD: Final = 2**63 - 1
 _OF_CREATE: Final[dict[int, int]] = {
     MutationOutcome.DUPLICATE: MutationOutcome.DONE,
@@ -160,22 +152,6 @@ class MutationSender:
 
     async def _ask(self, mutation: Mutation, layout: Layout | None = None) -> MutationResult:
         seen = self._links.heads.of(mutation.session)
-        size_bytes = mutation.size_bytes
-        was_sent = False
-        request = [*mutation.item]
-
-        def check_writer(connection: Connection) -> None:
-            nonlocal was_sent
-            if mutation.batch and connection.version < BATCHES_SINCE:
-                raise (Unavailable if was_sent else VersionMismatch)(BATCHES_NEED_UPGRADE)
-            if size_bytes > SMALL_BODY_BYTES_MAX and connection.version < LARGE_BODIES_SINCE:
-                # An earlier attempt at another SessionActor may have stored the body, so do not report a refusal (G8).
-                raise (Unavailable if was_sent else MessageTooLarge)(too_large_text(size_bytes, SMALL_BODY_BYTES_MAX))
-            if mutation.headers and connection.version < HEADERS_SINCE:
-                raise (Unavailable if was_sent else VersionMismatch)(HEADERS_NEED_UPGRADE)
-            if mutation.form:  # An older SessionActor stores the edit without its form.
-                request[:] = (mutation if connection.version >= FORMS_SINCE else mutation._replace(form=BodyForm.UNKNOWN)).item
-            was_sent = True
 
         def read(item: Any) -> MutationResult:
             outcome, seq, head, last_n, properties, *stored_on = item
@@ -183,11 +159,9 @@ class MutationSender:
                 check_head(mutation.session, head, seen)
             return MutationResult(outcome, seq, head, last_n, Properties._make(properties), *stored_on)
 
-        result = await self._links.ask(mutation.session, read, MessageType.RELAY, request, check=check_writer, layout=layout)
-        if result.outcome == MutationOutcome.TOO_OLD:
-            raise VersionMismatch(HEADERS_NEED_UPGRADE)
+        result = await self._links.ask(mutation.session, read, MessageType.RELAY, mutation.item, layout=layout)
         if result.outcome == MutationOutcome.TOO_LARGE:
-            raise MessageTooLarge(too_large_text(size_bytes, SMALL_BODY_BYTES_MAX))
+            raise MessageTooLarge(f"a body of {mutation.size_bytes} bytes exceeds the system's `body_bytes_max`")
         self._links.heads.note(mutation.session, result.head)
         return result
 

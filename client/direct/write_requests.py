@@ -6,7 +6,7 @@ They bypass the outbox. Rules:
 2. Like any request, a WRITE is retried until its deadline. This is safe because each number is stored only once.
 3. If a number is taken by a trimmed message, the SessionActor reports a duplicate even if the new body differs. So after a
    duplicate, `write` reads the stored body and compares it.
-4. Runs with and without headers never share a WRITE, because a WRITE with headers cannot be sent to an older SessionActor.
+4. Runs with and without headers never share a WRITE.
 5. A run is posted for one log. If a division ends that log, the run's outcome is `Divided`.
 """
 
@@ -19,7 +19,6 @@ from functools import partial
 from time import time_ns
 from typing import Any, NamedTuple
 
-from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import (
     ConflictingRetry,
     Forbidden,
@@ -28,7 +27,7 @@ from trilogue.actors.protocol.errors import (
     TrilogueError,
     Unavailable,
 )
-from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE, HEADERS_SINCE, Content, run_columns
+from trilogue.actors.protocol.format.headers import Content, run_columns
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType, error_of, is_final
 from trilogue.actors.protocol.ids import sender_id_of
 from trilogue.actors.protocol.layout import Layout
@@ -93,8 +92,6 @@ class Writes:
             raise type(written)(f"{what} {UNKNOWN}: {written}")
         if written.code == Code.OUT_OF_ORDER:
             raise NumberTooHigh(f"{what} would leave a gap: nothing was stored, and {written.number} is next", written.number)
-        if written.code == Code.TOO_OLD:
-            raise error_of(written.code, f"{what} was not stored: {HEADERS_NEED_UPGRADE}")
         if written.code not in (Code.OK, Code.CONFLICTING_RETRY):
             raise error_of(written.code, f"{what} was refused: {Code(written.code).name}")
         may_be_foreign = written.duplicate and outbox_id == SHARED_ID  # Nobody else writes under any other id.
@@ -171,12 +168,9 @@ class Writes:
     async def _ask(self, write: _Write) -> None:
         log, runs, _, deadline = write
         outcomes: list[RunOutcome | TrilogueError]
-        check = _HeadersCheck() if len(runs[0]) > RUN_ITEMS else None
         try:
-            response = await self._links.ask(log, _read, MessageType.WRITE, runs, check=check, deadline=deadline)
+            response = await self._links.ask(log, _read, MessageType.WRITE, runs, deadline=deadline)
             self._stored_on, outcomes = response
-        except _TooOld:
-            outcomes = [RunOutcome(Code.TOO_OLD, 0, False)] * len(runs)
         except TrilogueError as error:
             outcomes = [error] * len(runs)
         self._in_tasks[log] -= 1
@@ -209,22 +203,6 @@ def _content_bytes(run: list[Any]) -> int:
     _, _, _, _, bodies, *more = run
     _, headers = more or ((), ())
     return MESSAGE_OVERHEAD_BYTES * len(bodies) + sum(map(len, bodies)) + sum(map(len, headers))
-
-
-class _TooOld(Exception):
-    """The SessionActor cannot read a WRITE with headers."""
-
-
-class _HeadersCheck:
-    """Checks that the SessionActor supports headers, before each attempt to send one WRITE with headers."""
-
-    was_sent = False
-
-    def __call__(self, connection: Connection) -> None:
-        if connection.version < HEADERS_SINCE:
-            # An earlier attempt at another SessionActor may have stored the runs, so do not report a refusal (G8).
-            raise Unavailable(HEADERS_NEED_UPGRADE) if self.was_sent else _TooOld
-        self.was_sent = True
 
 
 def _read(response: Any) -> _Response:

@@ -24,8 +24,7 @@ Pure: events are method calls that receive `now`, and `PartitionFlow.take` retur
    buffered. Responses from an older epoch are ignored, and outcomes buffered in that epoch are dropped.
 6. After a transient refusal, the queue waits for its next retry. A permanently refused message is *given up*: the client asks
    the SessionActor to skip the message's number, so that later messages can follow. If the message turns out to be stored, it
-   is acked instead. A message with headers is also given up if the SessionActor is too old to support headers. If the session
-   name or the sender name is refused, the queue stops.
+   is acked instead. If the session name or the sender name is refused, the queue stops.
 7. If a SessionActor expects a number that is already settled, the system has lost messages, and the queue stops. If the
    system was restored, the loss is reported once instead: the messages that have waiters fail, and the queue is renumbered. The
    messages of a previous process have no waiter who could send them again, so they are stored.
@@ -46,10 +45,8 @@ from trilogue.actors.protocol.errors import (
     ProofOfLoss,
     ProtocolError,
     TrilogueError,
-    VersionMismatch,
     counted,
 )
-from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE, HeadedBody
 from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code, error_of, has_moved, is_final
 from trilogue.actors.protocol.limits import ANSWERS_KEPT_MAX, Limits
 from trilogue.actors.protocol.messages import Ack
@@ -110,7 +107,6 @@ class PartitionFlow:
         self.queues: dict[tuple[str, str], SenderQueue] = {}  # By (session, sender_id).
         self.is_open = False
         self._is_paused = False
-        self.takes_headers = True  # False while the SessionActor is too old for headers.
         self.was_restored = False  # True if the system has ever been restored from a backup.
         self.epoch = 0  # The highest epoch seen.
         self.waiting: deque[SenderQueue] = deque()
@@ -261,8 +257,6 @@ class PartitionFlow:
         while waiting and messages_left > 0 and bytes_left > 0 and len(runs) < runs_max:
             queue = waiting.popleft()
             queue.queued = False
-            if queue.has_headers and not self.takes_headers:
-                self._refuse_headers(queue)
             first = queue.sent
             upto = queue.saved
             if queue.conflicted or queue.refusals or queue.held or queue.stopped is not None:
@@ -341,7 +335,7 @@ class PartitionFlow:
         """
         if not self.is_open or queue.conflicted or queue.refusals or queue.held or queue.keys or queue.stopped is not None:
             return None
-        if (queue.has_headers and not self.takes_headers) or not self.pacer.submits_alone(now):
+        if not self.pacer.submits_alone(now):
             return None
         size = queue.size_bytes
         queue.saved = queue.sent = 1
@@ -358,13 +352,6 @@ class PartitionFlow:
         if queue.has_headers:
             return [queue.session, queue.sender_id, n, *queue.columns(0, 1)]
         return [queue.session, queue.sender_id, n, queue.times, queue.bodies]
-
-    def _refuse_headers(self, queue: SenderQueue) -> None:
-        """Give up the queue's next messages with headers, which the SessionActor cannot read (rule 6)."""
-        contents = queue.bodies[queue.sent : min(queue.saved, queue.sent + self._limits.run_messages_max)]
-        for n, content in enumerate(contents, queue.first_n + queue.sent):
-            if type(content) is HeadedBody:
-                queue.refusals.setdefault(n, VersionMismatch(HEADERS_NEED_UPGRADE))
 
     def _mark_sent(self, queue: SenderQueue, messages: int, size: int, now: float) -> None:
         if queue.sent == 0:

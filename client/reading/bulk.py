@@ -34,7 +34,14 @@ import msgpack
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.request_strategies import first_response, next_batch_items, retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, ProtocolError, Unavailable
-from trilogue.actors.protocol.format.records import EDIT, KIND, Run, part_of, unpack_record, unpack_runs, without_forms
+from trilogue.actors.protocol.format.records import (
+    EDIT,
+    EDIT_FORMS,
+    Run,
+    part_of,
+    unpack_record,
+    unpack_runs,
+)
 from trilogue.actors.protocol.format.wire_messages import Code, HistoryRange, MessageType, error_of, is_final
 from trilogue.actors.protocol.ids import RESERVED
 from trilogue.actors.protocol.layout import partition_number
@@ -463,8 +470,8 @@ class BulkReader:
 
 
 def _edits_in(items: list[Any]) -> list[Edit]:
-    records = zip(items, without_forms(items, EDIT), strict=True)
-    return [edit._replace(kind=item[KIND]) for item, plain in records if isinstance(edit := unpack_record([*plain]), Edit)]
+    records = ((kind, unpack_record([EDIT if kind in EDIT_FORMS else kind, *fields])) for kind, *fields in items)
+    return [edit._replace(kind=kind) for kind, edit in records if isinstance(edit, Edit)]
 
 
 def _ask(stores: PartitionStores, windows: list[Window]) -> asyncio.Task[RecordsPage]:

@@ -21,7 +21,7 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import SessionInfo
 from trilogue.actors.protocol.name_filter import NameFilter, check_listing
 from trilogue.client.connection.links import Links
-from trilogue.client.connection.queries import LIMIT_MAX, check_count, needs
+from trilogue.client.connection.queries import LIMIT_MAX, check_count
 
 
 @dataclass(slots=True)
@@ -84,8 +84,7 @@ async def _next_page(links: Links, wanted: NameFilter, scan: _PartitionScan, cou
         return page, ticket
 
     request = scan.log, *wanted, scan.after, scan.ticket, count
-    check = needs(MessageType.LIST, "listing sessions")
-    page, scan.ticket = await links.ask(scan.log, read, MessageType.LIST, *request, check=check)
+    page, scan.ticket = await links.ask(scan.log, read, MessageType.LIST, *request)
     if page:
         scan.after = page[-1].session
     return page

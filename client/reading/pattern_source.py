@@ -11,14 +11,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
-from functools import partial
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from trilogue.actors.net.connection import Connection
-from trilogue.actors.protocol.delivery.pattern_changes import CHANGES_SINCE, ChangePosition, PageChange
+from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition, PageChange
 from trilogue.actors.protocol.delivery.pattern_pages import (
     FILTER_CHARACTERS_MAX,
-    LARGE_FILTERS_SINCE,
     PATTERNS_MAX,
     Filters,
     LogPosition,
@@ -26,8 +23,8 @@ from trilogue.actors.protocol.delivery.pattern_pages import (
     RemovedMessages,
     is_large,
 )
-from trilogue.actors.protocol.errors import InvalidSession, ProtocolError, VersionMismatch
-from trilogue.actors.protocol.format.marks import MARKS_SINCE, NO_MARK, Mark
+from trilogue.actors.protocol.errors import InvalidSession, ProtocolError
+from trilogue.actors.protocol.format.marks import NO_MARK, Mark
 from trilogue.actors.protocol.format.records import EDIT, GONE, Run, messages_of_all, unpack_items, unpack_record
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.globs import literal_parts
@@ -35,12 +32,9 @@ from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.connection.links import Links
-from trilogue.client.connection.queries import needs
 from trilogue.client.reading.bulk import BulkReader
 from trilogue.client.reading.cursors import NOW, START, Cursor, SavedPosition
 from trilogue.client.reading.marks import PartitionMarks
-
-_check_follow = needs(MessageType.FOLLOW, "following a pattern")
 
 Entry = TypeVar("Entry")
 
@@ -156,22 +150,14 @@ class PatternSource:
         self._filters = filters
         self._size_bytes = size_bytes
 
-    def _check_version(self, query: PageQuery, connection: Connection) -> None:
-        _check_follow(connection)
-        if connection.version < CHANGES_SINCE and query.changes is not None:
-            raise VersionMismatch(f"{connection.peer} is too old to report changes: upgrade trilogue there")
-        if connection.version < LARGE_FILTERS_SINCE and any(map(is_large, self._filters)):
-            raise VersionMismatch(f"{connection.peer} is too old for so many patterns: upgrade trilogue there")
-
     async def span(self, start: LogPosition | str, *, changes: bool = False) -> LogSpan:
         """Return the `LogSpan` of a reader that begins at `START`, at `NOW` or at a given position.
 
-        Raises `InvalidRange`, `Forbidden` or `VersionMismatch`.
+        Raises `InvalidRange` or `Forbidden`.
         """
         position = start if isinstance(start, LogPosition) else LogPosition()
         query = PageQuery(position, self._filters, 0, ChangePosition() if changes else None)
-        check = partial(self._check_version, query)
-        last = await self._links.ask(self._log, _last_frame_of, MessageType.FOLLOW, query.item, check=check)
+        last = await self._links.ask(self._log, _last_frame_of, MessageType.FOLLOW, query.item)
         if start == START:
             expired, baseline = await self.origin()
             return LogSpan(LogPosition(expired), last, baseline)
@@ -228,10 +214,9 @@ class PatternSource:
         """Return the page after `position`, whose mark is `known`. If nothing follows yet, wait for at most `feed_wait_ms`."""
         link = self._links.link(self._log)
         query = self._query(position, changes)
-        self._check_version(query, connection := await link.readable(self._links.deadline()))
-        request = (query.item, known) if connection.version >= MARKS_SINCE else (query.item,)
-        last, page, *newest = await link.poll(self._links.limits.feed_wait_ms, MessageType.FOLLOW, *request)
-        last_mark = Mark.of(*newest) if any(newest) else known
+        await link.readable(self._links.deadline())
+        last, page, newest = await link.poll(self._links.limits.feed_wait_ms, MessageType.FOLLOW, query.item, known)
+        last_mark = Mark.of(newest)
         if page is None:
             return await self.marked(await self._scan(query, last, baseline, _as_messages), last_mark)
         return _page_of(page, _as_messages)._replace(mark=last_mark)

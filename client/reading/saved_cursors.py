@@ -2,7 +2,7 @@
 
 1. A cursor has the last confirmed seq of each session. After a restore, other messages get those seqs again.
 2. A confirmation therefore also saves a *witness*: the message's seq and a digest of its time, in one number that grows with
-   the seq. Witnesses are saved like a second cursor, which earlier releases ignore.
+   the seq. Witnesses are saved like a second cursor.
 3. A cursor is refused if a session ends before it, or has another message at the witness's seq. A trimmed witness cannot be
    compared, but then the cursor skips no message that could be read.
 """
@@ -66,7 +66,8 @@ class SavedCursor:
         for session, head in (await history.heads(seqs)).items():
             if head < seqs[session]:  # A replaced writer may report that too.
                 marks = PartitionMarks(history.links, layout.log_of(session))
-                if await marks.confirm_writer() and (await history.heads([session]))[session] < seqs[session]:
+                await marks.confirm_writer()
+                if (await history.heads([session]))[session] < seqs[session]:
                     raise self._refusal(session)
 
     async def _check_witnesses(self, sessions: list[str], witnesses: dict[str, int]) -> None:

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.replication.cuts import HOLD_MS_MAX, HoldEnd, overrun_logs, unconfirmed_logs
@@ -48,7 +48,7 @@ class Cut(NamedTuple):
 async def read_cut(system: LocatedSystem, wait_s: float = CUT_WAIT_S) -> Cut:
     """Return ends that include every frame that was committed before the call, and no effect without its cause.
 
-    The cut has a `doubt` if a writer is too old to hold, or if none can be confirmed because the metadata quorum is lost: such
+    The cut has a `doubt` if no writer can be confirmed because the metadata quorum is lost: such
     a system needs its backup most. Raises `Forbidden` for a restricted token, and `Unavailable` if the system is down or a
     partition is not served for `wait_s` seconds.
     """
@@ -80,8 +80,6 @@ class _CutReader:
                 return writer
 
             writers = await _of_each(partitions, connect)
-            if old := [log for log, writer in writers.items() if writer.version < SINCE[MessageType.HOLD]]:
-                return await _without_holds(record, status, writers, old)
             return await self._with_holds(record, status, writers)
 
     async def _with_holds(self, record: ClusterRecord, status: SystemStatus, writers: Mapping[int, Connection]) -> Cut:
@@ -102,15 +100,6 @@ class _CutReader:
             doubt = f"the metadata quorum is lost, and {problem}, {_MAY_BE_TORN}" if len(ends) > 1 else ""
         holders = {log: addresses for log, (_, addresses) in reports.items()}
         return Cut(record, status, {log: end.committed for log, end in ends.items()}, holders, doubt, time.monotonic())
-
-
-async def _without_holds(record: ClusterRecord, status: SystemStatus, writers: Mapping[int, Connection], old: list[int]) -> Cut:
-    """Read the ends at nearly the same moment. `old` lists the logs whose writers cannot hold."""
-    reports = await _of_each(writers, lambda log: writers[log].request(MessageType.HOLDERS, log))
-    doubt = f"an earlier release serves {_named(old)}, {_MAY_BE_TORN}: make a new backup after the upgrade"
-    ends = {log: end for log, (end, _) in reports.items()}
-    holders = {log: addresses for log, (_, addresses) in reports.items()}
-    return Cut(record, status, ends, holders, doubt if len(ends) > 1 else "", time.monotonic())
 
 
 async def _of_each(logs: Iterable[int], ask: Callable[[int], Awaitable[Any]]) -> dict[int, Any]:

@@ -10,7 +10,7 @@ import time
 from typing import Final
 
 from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.cluster.backups.cut import Cut
 from trilogue.cluster.running.changes import request_supervisor
 from trilogue.cluster.running.locate import LocatedSystem
@@ -23,8 +23,8 @@ _NOT_NOTED: Final = "the backup is complete, but `trilogue status` will not show
 async def note_backup(system: LocatedSystem, cut: Cut) -> str:
     """Record that a complete backup reaches up to `cut`. Return "", or a warning if the system could not record that."""
     supervisor = leading(cut.status["actors"])
-    if supervisor is None or supervisor.get("version", 0) < SINCE[MessageType.BACKED_UP]:
-        return f"{_NOT_NOTED}: the Supervisor runs an earlier release"
+    if supervisor is None:
+        return f"{_NOT_NOTED}: no Supervisor responds"
     system = system._replace(addresses=[*dict.fromkeys([*cut.status["addresses"], *system.addresses])])
     try:
         async with asyncio.timeout(NOTE_WAIT_S):

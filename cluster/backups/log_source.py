@@ -16,7 +16,7 @@ from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.inherited_frames import marker_in
 from trilogue.actors.protocol.format.records import Inherited
-from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import partition_number
 from trilogue.cluster.backups.cut import CUT_WAIT_S, Cut
 from trilogue.cluster.backups.manifest import ChainEnd, LogCopy
@@ -73,8 +73,6 @@ class LogSource:
         """Return whether the log has this frame, as opposed to another one with its index."""
 
         async def compare(store: Connection) -> bool:
-            if store.version < SINCE[MessageType.FRAME_CRC]:
-                return True  # Such a store reports no rewrites either, so all pieces are compared with its frames.
             crc, epoch = await store.request(MessageType.FRAME_CRC, self.log, end.frame)
             return bool(epoch == end.epoch and crc in (end.crc, None))  # A frame inside a span has no CRC.
 
@@ -137,9 +135,8 @@ class LogSource:
         store = await self._stack.enter_async_context(connection_to(address, self._poller.system.trust))
         self.store = self._names.get(address, address)
         self._reported, self._rewritten = "", None
-        if store.version >= SINCE[MessageType.REWRITTEN]:
-            await self._wait_for_erasures(store)
-            self._reported, self._rewritten = await store.request(MessageType.REWRITTEN, self.log, self._previous.rewrites)
+        await self._wait_for_erasures(store)
+        self._reported, self._rewritten = await store.request(MessageType.REWRITTEN, self.log, self._previous.rewrites)
         self._connection = store
         return store
 

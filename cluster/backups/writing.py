@@ -15,7 +15,7 @@ from typing import Any
 
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import partition_number
 from trilogue.cluster.backups import history
 from trilogue.cluster.backups.copying import SPARED_SHARE, LogCopier
@@ -187,8 +187,7 @@ async def _read_apps(system: LocatedSystem, cut: Cut, warnings: list[str]) -> st
         if actor["role"] == "supervisor":
             with contextlib.suppress(Unavailable, Refused):
                 async with connection_to(actor["address"], system.trust) as supervisor:
-                    if supervisor.version >= SINCE[MessageType.APPS]:
-                        return str(await supervisor.request(MessageType.APPS))
+                    return str(await supervisor.request(MessageType.APPS))
     if system.run is not None:
         return (read_file(Directory(Path(system.run.data)), APPS) or b"").decode(errors="replace")
     warnings.append("no Supervisor reports the remembered apps, so the backup has none: pass --app when you start it")

@@ -1,7 +1,7 @@
 """The I/O side of ``balance_schedule``: collects the reports of the writers and stores, and sends the orders.
 
-Nothing is stored: a new Supervisor learns the moves under way from the writers. No order is given during a division, while a
-partition is not open, or while an actor's release is too old for it.
+Nothing is stored: a new Supervisor learns the moves under way from the writers. No order is given during a division, or while a
+partition is not open.
 """
 
 import asyncio
@@ -10,7 +10,7 @@ from typing import Final
 
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.wire_messages import MOVES_SINCE, MessageType
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import generation_of, partition_number
 from trilogue.actors.runtime.process import aligned_delay_s
 from trilogue.cluster.control.balance import Move
@@ -70,8 +70,7 @@ class Balancer:
         state, record = self._state, self._state.desired.record
         is_changing = record.is_adding_copies or state.layouts.beside is not None
         is_informed = self._leadership.leads and state.is_current.is_set() and state.knows_zones
-        is_upgraded = all(one.version >= MOVES_SINCE for one in state.connections(state.watched).values())
-        return is_informed and 1 < record.copies < len(state.stores) and is_upgraded and not is_changing
+        return is_informed and 1 < record.copies < len(state.stores) and not is_changing
 
     async def _poll(self) -> None:
         state = self._state

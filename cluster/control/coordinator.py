@@ -3,8 +3,8 @@
 1. When the connection to a SessionActor is lost, a spare is ordered to take over in the same event loop iteration. This is
    safe, because the spare first checks whether the stores still hear from the old writer.
 2. An order that gets no response counts as refused.
-3. A SessionActor is told to delete nothing if its release does not understand retention rules, or while the Supervisor's
-   settings may be outdated. Without this rule, it might delete messages that a rule keeps.
+3. A SessionActor is told to delete nothing while the Supervisor's settings may be outdated. Otherwise it might delete messages
+   that a rule keeps.
 4. Ray restarts the Supervisor and the SessionActors with the settings of their creation. If those have one copy or fewer than
    three stores, the system may have grown since, and no takeover is ordered until the current settings are published. A writer
    with the old ones could mistake an emptied first store for a new system.
@@ -18,12 +18,10 @@ from typing import Any
 
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.format.setbacks import SETBACKS_SINCE
-from trilogue.actors.protocol.format.wire_messages import MOVES_SINCE, Code, MessageType
-from trilogue.actors.protocol.layout import DIVISION_SINCE, LAYOUTS_LOG, generation_of, partition_number
+from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue.actors.protocol.layout import LAYOUTS_LOG, generation_of, partition_number
 from trilogue.actors.protocol.register.voter_set import FOUNDERS
 from trilogue.actors.protocol.replication.partition_record import births_of, register_keys
-from trilogue.actors.protocol.retention_policy import RULES_SINCE
 from trilogue.actors.runtime.process import aligned_delay_s, spawn
 from trilogue.cluster.control import assignment
 from trilogue.cluster.control.leadership import Leadership
@@ -105,21 +103,21 @@ class Coordinator:
         state, record = self._state, self._state.desired.record
         if (connection := state.connection_to(name)) is None:
             return
-        if state.layouts.step and connection.version >= DIVISION_SINCE:
+        if state.layouts.step:
             connection.send([MessageType.LAYOUTS, state.layouts.numbers])
-        if any(record.setbacks) and connection.version >= SETBACKS_SINCE:
+        if any(record.setbacks):
             connection.send([MessageType.SETBACKS, record.setbacks])
         if self._leadership.leads:
             stores = [store for store in state.stores if store not in self.retired_stores]
             plan = record.changes, state.address, *self.voter_set, stores, sorted(self.leaving_stores)
-            connection.send([MessageType.PLAN, *plan, record.copies, record.min_copies, *self._retention_for(connection)])
-            if state.zones and connection.version >= MOVES_SINCE:
+            connection.send([MessageType.PLAN, *plan, record.copies, record.min_copies, *self._retention()])
+            if state.zones:
                 connection.send([MessageType.ZONES, state.store_zones])
 
-    def _retention_for(self, connection: Connection) -> list[Any]:
+    def _retention(self) -> list[Any]:
         """Return the retention settings for a PLAN message. [0, 0] tells the SessionActor to delete nothing (rule 3)."""
         rules, *limits = self._state.desired.record.retention
-        if not self._state.is_current.is_set() or (rules and connection.version < RULES_SINCE):
+        if not self._state.is_current.is_set():
             return [0, 0]
         return [*limits, rules] if rules else [*limits]
 
@@ -142,7 +140,7 @@ class Coordinator:
     async def _send_layouts(self, connection: Connection) -> bool:
         """Return whether the store now has these layouts or later ones."""
         layouts = self._state.layouts
-        if layouts.step and connection.version >= DIVISION_SINCE:
+        if layouts.step:
             try:
                 await connection.request(MessageType.FENCE, LAYOUTS_LOG, layouts.step, " ".join(map(str, layouts.numbers)), "")
             except (Unavailable, Refused) as error:

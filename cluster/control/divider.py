@@ -17,7 +17,7 @@ import msgpack
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.layout import DIVISION_SINCE, Layouts
+from trilogue.actors.protocol.layout import Layouts
 from trilogue.actors.protocol.register.proposal import ValueWritten
 from trilogue.actors.protocol.replication.partition_record import decision_key
 from trilogue.actors.session.actor import DIVIDED
@@ -79,10 +79,6 @@ class Divider:
         Return {"partitions": [before, wanted]} if that changes anything. Raises `UsageError` or `Unavailable`.
         """
         state = self._state
-        connections = state.connections(state.actors)
-        old = sorted(name for name, connection in connections.items() if connection.version < DIVISION_SINCE)
-        if old and partitions != state.layouts.serving.partitions:
-            raise UsageError(f"more partitions need a newer release on every machine: upgrade {', '.join(old)} first")
         await state.is_current.wait()
         async with self._stepping:
             await self._continue()

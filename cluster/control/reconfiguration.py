@@ -17,13 +17,12 @@ import contextlib
 import logging
 import secrets
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.retention_policy import RULES_SINCE
 from trilogue.actors.protocol.timing.log_clock import SteadyClock
 from trilogue.actors.runtime.clocks import boot_us, wall_us
 from trilogue.actors.runtime.process import aligned_delay_s, spawn
@@ -44,9 +43,6 @@ from trilogue.cluster.terminal import one_line
 
 logger = logging.getLogger(__name__)
 Result = TypeVar("Result")
-
-ADDING_COPIES_SINCE: Final = 9
-"""The wire version from which a SessionActor with outdated settings does no harm to data that has grown from one copy."""
 
 
 class Reconfigurer:
@@ -96,10 +92,6 @@ class Reconfigurer:
         await self._state.is_current.wait()
         async with self._changing:
             before, record = self._state.desired.record._asdict(), change(self._state.desired.record)
-            if record.keep_rules and record.keep_rules != before["keep_rules"]:
-                self._check_releases("--keep", RULES_SINCE)
-            if record.is_adding_copies and not before["is_adding_copies"]:
-                self._check_releases("growing from one copy", ADDING_COPIES_SINCE)
             if changes := {name: [before[name], value] for name, value in record._asdict().items() if value != before[name]}:
                 desired = await _call_ray(self._state.deployment.change, record, token)
                 logger.info("has changed %s", ", ".join(f"{name} to {now}" for name, (_, now) in changes.items()))
@@ -127,11 +119,6 @@ class Reconfigurer:
                 await self.change(lambda now: now._replace(is_adding_copies=False) if now.copies == record.copies else now)
             except TrilogueError as error:
                 logger.info("cannot record that the copies are complete: %s", error)
-
-    def _check_releases(self, feature: str, version: int) -> None:
-        connections = self._state.connections(self._state.watched)
-        if old := sorted(name for name, connection in connections.items() if connection.version < version):
-            raise UsageError(f"{feature} needs a newer release on every actor: upgrade {', '.join(old)} first")
 
     async def drain(self, machine: str, empty: bool) -> dict[str, list[Any]]:
         """Drain the machine or, if `empty` is false, put it back into use. Raises the same errors as `change`."""

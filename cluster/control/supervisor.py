@@ -15,7 +15,6 @@ from trilogue.actors.net.addresses import join_address
 from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.server import Server, listen_preferring
 from trilogue.actors.net.tokens import Trust
-from trilogue.actors.protocol.layout import DIVISION_SINCE
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.process import aligned_delay_s, guarded, settle_process, spawn
@@ -83,8 +82,6 @@ class Supervisor:
         while True:
             await asyncio.sleep(aligned_delay_s(state.limits.supervisor_ping_ms / 2000))
             self._tick()
-            if state.layouts.serving.generation:
-                self._server.require(DIVISION_SINCE)
             # Publish a new voter set promptly: with a stale set, a takeover may wait 2 s for a lost machine.
             if self._coordinator.register.voter_set != self._coordinator.voter_set:
                 self._coordinator.publish()

@@ -190,10 +190,6 @@ MOVE_UNFINISHED: Final = _add(ProblemKind(
     "move_unfinished", "warning", "1h", "a move to another Ray is unfinished",
     "`trilogue up --move --ray-address NEW` continues the move",
 ))
-RETENTION_PAUSED: Final = _add(ProblemKind(
-    "retention_paused", "warning", "1h", "retention is paused until some processes are upgraded",
-    "`trilogue status` names them",
-))
 RETENTION_BEHIND: Final = _add(ProblemKind(
     "retention_behind", "warning", "5m", "partition {partition} keeps expired messages", _SEE_STATUS,
     about="partition", query=f"max by (system, partition) (@retention_behind_seconds) > {RETENTION_BEHIND_S_MAX}",

@@ -8,9 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from trilogue.actors.protocol.errors import counted
-from trilogue.actors.protocol.format.wire_messages import CONTINUATIONS_SINCE
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
-from trilogue.actors.protocol.retention_policy import RULES_SINCE
 from trilogue.cluster.config.placement import machine_of
 from trilogue.cluster.health import kinds
 from trilogue.cluster.health.deadlines import deadline_problems
@@ -46,7 +44,6 @@ def system_problems(found: SystemStatus, named: Sequence[object] = ()) -> Iterat
     yield from _copies_together(found)
     yield from unfinished_move(found)
     yield from saturation(found)
-    yield from paused_retention(actors)
     yield from _overdue_retention(actors)
     yield from clock_problems(found)
     yield from low_priority(actors)
@@ -124,33 +121,15 @@ def saturation(found: SystemStatus) -> Iterator[HealthProblem]:
         yield kinds.SATURATED.problem(f"{which} limited by the one core of its SessionActor", remedy)
 
 
-def paused_retention(actors: Mapping[str, AnyActorStatus]) -> Iterator[HealthProblem]:
-    """Yield a problem if retention is paused until some actors are upgraded."""
-    old = {name for one in session_actors_in(actors).values() for name in one.get("retention_waits_for", ())}
-    at_risk = "states and read positions"
-    if any(map(_knows_of_rules, actors.values())):
-        old |= {name for name, one in actors.items() if one.get("version", 0) < RULES_SINCE}
-        at_risk = "messages that the rules keep"
-    if old:
-        sentence = f"retention is paused, because it would delete {at_risk}"
-        yield kinds.RETENTION_PAUSED.problem(sentence, f"upgrade {', '.join(sorted(old))}")
-
-
 def _overdue_retention(actors: Mapping[str, AnyActorStatus]) -> Iterator[HealthProblem]:
-    """Describe each partition whose retention is behind, unless `paused_retention` explains that."""
+    """Describe each partition whose retention is behind."""
     for one in session_actors_in(actors).values():
-        if (behind_s := one.get("retention_behind_s", 0)) > RETENTION_BEHIND_S_MAX and not one.get("retention_waits_for"):
+        if (behind_s := one.get("retention_behind_s", 0)) > RETENTION_BEHIND_S_MAX:
             why = one.get("retention_problem") or "its stores are slow, or accept no writes"
             sentence = (
                 f"partition {one['partition']}: retention is {_span(behind_s)} behind, so expired messages remain ({why})"
             )
             yield kinds.RETENTION_BEHIND.problem(sentence, kinds.SEE_LOGS, one["partition"])
-
-
-def _knows_of_rules(actor: AnyActorStatus) -> bool:
-    if actor["role"] == "supervisor":  # A Supervisor of an earlier release passes the rules on in its record.
-        return bool(actor.get("keep_rules")) or "keep_rules" in actor.get("record", ())
-    return actor["role"] == "session" and bool(actor.get("keep_rules"))
 
 
 def head_problems(found: RunFacts) -> Iterator[HealthProblem]:
@@ -264,8 +243,7 @@ def _earlier_releases(actors: Mapping[str, AnyActorStatus]) -> Iterator[HealthPr
                 lowest[group] = min(version, lowest.get(group, version))
     for group, version in sorted(lowest.items()):
         sentence = f"workers of {group} run an earlier release (wire version {version}, not {newest})"
-        unkept = ", so its failed calls are not kept" if version < CONTINUATIONS_SINCE else ""
-        yield kinds.WORKERS_OUTDATED.problem(sentence + unkept, subject=group)
+        yield kinds.WORKERS_OUTDATED.problem(sentence, subject=group)
 
 
 def voters_in_words(register: RegisterStatus) -> str:

@@ -30,7 +30,6 @@ from trilogue.cluster.importing.handled import warn_about_workers
 from trilogue.cluster.importing.loading import Loader
 from trilogue.cluster.importing.meter import Meter
 from trilogue.cluster.importing.reading import FileRecords
-from trilogue.cluster.importing.requests import Requests
 from trilogue.cluster.importing.rows import Row, RowParser
 from trilogue.cluster.importing.sources import InputSource
 from trilogue.cluster.importing.staging import StagedMessage, Staging
@@ -43,9 +42,6 @@ from trilogue.cluster.terminal import run
 PREVIEW_ROWS: Final = 10
 UNSEEN_COLUMN_ROWS: Final = 1_000
 """After this many rows, the user is told that none had a named column. Only the end of the input proves that it is wrong."""
-_NEEDS_UPGRADE: Final = (
-    "only rows are imported, without their sessions' trims and deletions, until all machines of this system are upgraded"
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,12 +170,12 @@ class ImportJob:
     def run(self, new_client: Callable[[], Client]) -> ImportReport:
         """Run all steps. Raises the errors of `import_messages`."""
         started_s = time.monotonic()
-        takes_origins = run(_check_access(new_client()))
+        run(_check_access(new_client()))
         try:
             with closing(Staging(self._findings)) as staging, closing(Descriptions()) as descriptions:
                 with _hiding_secrets(self._options.source):
                     self._read(staging)
-                    self._describe(staging, descriptions, takes_origins=takes_origins)
+                    self._describe(staging, descriptions)
                 self._sort(staging)
                 loader = run(self._load(new_client(), staging, descriptions))
                 first_rows = staging.first_rows(PREVIEW_ROWS) if self._options.dry_run else []
@@ -238,15 +234,12 @@ class ImportJob:
                     self._findings.note("the counts of messages and sessions include members' read positions", 1)
                 yield number, row
 
-    def _describe(self, staging: Staging, descriptions: Descriptions, *, takes_origins: bool) -> None:
+    def _describe(self, staging: Staging, descriptions: Descriptions) -> None:
         """Read what an export says about its sessions, unless the options give its rows other sessions or seqs."""
         if (export := self._source.export) is None or self._is_rearranged:
             return
-        if takes_origins:
-            descriptions.read(*export, self._is_moved_whole)
-            staging.drop_before_gaps((one.name, one.first_seq) for one in descriptions.sessions())
-        elif export[1].session_files:
-            self._findings.warn(_NEEDS_UPGRADE)
+        descriptions.read(*export, self._is_moved_whole)
+        staging.drop_before_gaps((one.name, one.first_seq) for one in descriptions.sessions())
 
     @property
     def _is_rearranged(self) -> bool:
@@ -344,14 +337,10 @@ def _share(done: Callable[[], int], total: int, noun: str) -> tuple[Callable[[],
     return lambda: f"{done():,} of {counted(total, noun)}", lambda: done() / max(total, 1)
 
 
-async def _check_access(client: Client) -> bool:
-    """Raise if the system is unreachable or the token is restricted. This runs first, because reading the input may be slow.
-
-    Return `Requests.takes_origins`.
-    """
+async def _check_access(client: Client) -> None:
+    """Raise if the system is unreachable or the token is restricted. This runs first, because reading the input may be slow."""
     async with client:
         parts_of(client).links.routes.trust.need_all_rights("import messages")
-        return await Requests(client).takes_origins()
 
 
 def _previewed(session: str, message: StagedMessage) -> dict[str, Any]:

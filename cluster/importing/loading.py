@@ -15,8 +15,7 @@ from itertools import chain
 from time import time_ns
 from typing import Final, TypeVar
 
-from trilogue.actors.protocol.errors import ImportConflict, MessageTooLarge, VersionMismatch, counted
-from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE
+from trilogue.actors.protocol.errors import ImportConflict, MessageTooLarge, counted
 from trilogue.actors.protocol.ids import IMPORTED_ID, sender_id_of
 from trilogue.actors.protocol.limits import KIB
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
@@ -157,8 +156,6 @@ class Loader:
             if result.outcome == MutationOutcome.TOO_LARGE:
                 seq = max(staged, key=lambda one: len(one.body or b"")).seq
                 raise MessageTooLarge(f"the body of seq {seq} of session {name!r} exceeds the system's `body_bytes_max`")
-            if result.outcome == MutationOutcome.TOO_OLD:
-                raise VersionMismatch(f"session {name!r}: {HEADERS_NEED_UPGRADE}; repeat the import then")
             if result.outcome != MutationOutcome.DONE:
                 what = CLOSED if result.outcome == MutationOutcome.CLOSED else "got a message from another writer"
                 raise Conflict(f"{what}, so its messages from seq {first_seq} on were not imported")

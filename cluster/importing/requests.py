@@ -7,24 +7,20 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import Any, Final, TypeVar
 
-from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.errors import HistoryTrimmed, Unavailable, VersionMismatch
+from trilogue.actors.protocol.errors import HistoryTrimmed
 from trilogue.actors.protocol.format.records import Properties, messages_of
-from trilogue.actors.protocol.format.wire_messages import LARGE_VALUES_SINCE, ORIGINS_SINCE, MessageType
-from trilogue.actors.protocol.layout import Layout
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.messages import Edit, Message
 from trilogue.actors.protocol.sequencing.mutations import APPEND, DELETE, REPLACE, Mutation, MutationOutcome, MutationResult
 from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER, Placement
 from trilogue.client.calls.large_values import LargeValue, ValueRef
 from trilogue.client.client import Client, parts_of
-from trilogue.client.connection.queries import needs
 
 OUTAGE_S_MAX: Final = 120.0
 PAGE_MESSAGES_MAX: Final = 500
 """Many sessions are compared at once, and all their pages must arrive within a request's timeout."""
 T = TypeVar("T")
-_NEEDS_PLACE: Final = needs(MessageType.PLACE, "imports")
 
 
 class Requests:
@@ -36,29 +32,12 @@ class Requests:
 
     async def place(self, placement: Placement) -> MutationResult:
         """Send a placement."""
-        check = _NEEDS_PLACE if placement.origin is None else _needs_origins
-        ask = partial(self._parts.links.ask, placement.session, _read_result, MessageType.PLACE, placement.item, check=check)
-        try:
-            return await patiently(ask)
-        except VersionMismatch as error:  # Waiting would not help.
-            raise Unavailable(str(error)) from None
-
-    async def takes_origins(self) -> bool:
-        """Return whether the SessionActors of all partitions accept placements with an `Origin`."""
-        links = self._parts.links
-
-        async def ask(layout: Layout) -> bool:
-            statuses = [await links.ask(log, dict, MessageType.STATUS) for log in layout.logs]
-            return all(status.get("version", 0) >= ORIGINS_SINCE for status in statuses)
-
-        return await patiently(partial(links.across, ask))
+        return await patiently(
+            partial(self._parts.links.ask, placement.session, _read_result, MessageType.PLACE, placement.item)
+        )
 
     async def write_arguments(self, session: str, value: LargeValue) -> None:
-        """Store the large arguments of a call that is about to be placed. Raises `VersionMismatch`."""
-        links = self._parts.links
-        status = await patiently(partial(links.ask, session, dict, MessageType.STATUS))
-        if status.get("version", 0) < LARGE_VALUES_SINCE:
-            raise VersionMismatch(f"session {session!r} has a call with large arguments: upgrade all machines first")
+        """Store the large arguments of a call that is about to be placed."""
         await patiently(partial(self._parts.values.write_arguments, session, value))
 
     async def note_use(self, session: str, ref: ValueRef, seq: int) -> None:
@@ -136,11 +115,6 @@ class Requests:
 async def patiently(once: Callable[[], Awaitable[T]]) -> T:
     """Repeat a request for as long as a failover can take."""
     return await retry_until(asyncio.get_running_loop().time() + OUTAGE_S_MAX, once)
-
-
-def _needs_origins(connection: Connection) -> None:
-    if connection.version < ORIGINS_SINCE:
-        raise VersionMismatch(f"{connection.peer} is too old to take whole sessions: upgrade trilogue there")
 
 
 def _read_result(item: Any) -> MutationResult:

@@ -10,9 +10,8 @@ from typing import Any, Final
 
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.errors import LaunchError, SettingsDiffer, Unavailable, counted
+from trilogue.actors.protocol.errors import LaunchError, Unavailable, counted
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.layout import DIVISION_SINCE
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.config.descriptions import one_copy_in_words
 from trilogue.cluster.config.settings import REDUNDANCY, Settings, changes, leaves_one_copy
@@ -191,8 +190,6 @@ def grow(system: LocatedSystem, partitions: int, timeout_s: float, progress: Pro
     status = run(gather_running(system))
     if len(status["partitions"]) == partitions and not status.get("division"):
         return None
-    if (supervisor := leading(status["actors"])) is not None and supervisor["version"] < DIVISION_SINCE:
-        raise SettingsDiffer("more partitions need a newer release on every machine: upgrade the running system first")
     if "division" not in status and status["missing"]:  # A restarting actor would make the Supervisor refuse.
         progress(f"waiting for {', '.join(status['missing'])}")
         wait_for(lambda: not run(gather_running(system))["missing"], DEFAULT_LIMITS.come_back_ms)

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Final
 
 from trilogue.actors.protocol.errors import DirectoryUnusable
-from trilogue.actors.protocol.format.setbacks import SETBACKS_SINCE
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.cluster.files import ClusterRecord, write_whole
 from trilogue.cluster.running.changes import request_supervisor
@@ -25,9 +24,8 @@ FINGERPRINT: Final = ".witness-seen"
 async def note_setback(system: LocatedSystem, *, is_move: bool) -> str:
     """Have the running system stamp its keys from now on. Return "", or a warning if it cannot. Raises `Unavailable`."""
     supervisor = leading((await gather(system))["actors"])
-    if supervisor is None or supervisor.get("version", 0) < SETBACKS_SINCE:
-        cause = "no Supervisor responds" if supervisor is None else "the Supervisor runs an earlier release"
-        return f"{cause}, so a new call may get the ctx.key of a call that this system lacks"
+    if supervisor is None:
+        return "no Supervisor responds, so a new call may get the ctx.key of a call that this system lacks"
     await request_supervisor(system, MessageType.SET_BACK, is_move)
     return ""
 

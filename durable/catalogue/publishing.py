@@ -18,12 +18,10 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
-from trilogue.actors.protocol.errors import TrilogueError, UsageError, VersionMismatch
+from trilogue.actors.protocol.errors import TrilogueError, UsageError
 from trilogue.actors.protocol.format.handler_sessions import CLASS_NAMES, class_names_in, name_in_partition
-from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import KIB
-from trilogue.actors.protocol.sequencing.restricted_calls import CALLERS_SINCE
 from trilogue.client.calls.interface import ActorInterface
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commits import pack
@@ -40,20 +38,9 @@ _NO_ROOM: Final = f"the schemas of this system's classes exceed {DESCRIPTIONS_BY
 
 
 async def check_class_names(client: Client, group: Group) -> None:
-    """Raise `UsageError` if another group owns the name of one of this group's classes. Nothing is written.
-
-    Raises `VersionMismatch` if the group has an internal method, and a SessionActor is too old to protect it.
-    """
-    interfaces = _interfaces(group)
-    if interfaces:
+    """Raise `UsageError` if another group owns the name of one of this group's classes. Nothing is written."""
+    if interfaces := _interfaces(group):
         _check_names((await read_catalogue(client)).entries, group.name, [one.name for one in interfaces])
-    if label := next((method.label for one in interfaces for method in one.methods.values() if method.is_internal), ""):
-        links = parts_of(client).links
-        statuses = await links.across(
-            lambda layout: asyncio.gather(*(links.ask(log, dict, MessageType.STATUS) for log in layout.logs))
-        )
-        if any(status.get("version", 0) < CALLERS_SINCE for status in statuses):
-            raise VersionMismatch(f"{group.name} cannot start, because {label} is internal: first upgrade all machines")
 
 
 async def publish_classes(client: Client, group: Group) -> None:

@@ -31,10 +31,7 @@ class _Change(NamedTuple):
 
 
 class TimerTable:
-    """The timers, in the order in which they were set. The current event's changes are kept apart until `finish_event`.
-
-    Unless `may_log` is set, timers that are in the commit stay there.
-    """
+    """The timers, in the order in which they were set. The current event's changes are kept apart until `finish_event`."""
 
     __slots__ = (
         "_changes",
@@ -42,14 +39,12 @@ class TimerTable:
         "_earliest_us",
         "_finished",
         "_is_shared",
-        "_may_log",
         "_size_bytes",
         "_variants",
         "is_used",
     )
 
-    def __init__(self, committed: Timers, may_log: bool = False) -> None:
-        self._may_log = may_log
+    def __init__(self, committed: Timers) -> None:
         self._finished: Any = committed
         self._is_shared = True  # Whether a commit refers to `_finished`, which must then be copied before it changes.
         self._changes: dict[str, _Change] = {}
@@ -127,10 +122,6 @@ class TimerTable:
         """How much of a commit's room the timers take."""
         return 0 if not self.is_used or self._needs_log else self.size_bytes
 
-    def restricted_limits(self, commit_room_bytes: int) -> tuple[int, int]:
-        """Return the count and the size up to which restricted callers may add timers: half of what there is room for."""
-        return TIMERS_MAX // 2, (TIMERS_BYTES_MAX if self._may_log or self._is_indexed else commit_room_bytes) // 2
-
     @property
     def _is_indexed(self) -> bool:
         return type(self._finished) is TimerIndex
@@ -139,7 +130,7 @@ class TimerTable:
     def _needs_log(self) -> bool:
         if self._is_indexed:
             return 2 * self.size_bytes > INLINE_TIMERS_BYTES_MAX
-        return self._may_log and self.size_bytes > INLINE_TIMERS_BYTES_MAX
+        return self.size_bytes > INLINE_TIMERS_BYTES_MAX
 
     def finish_event(self) -> None:
         """Make the current event's changes part of `finished`, in the form that fits their size."""

@@ -89,7 +89,6 @@ class FailedCounts(TypedDict):
     bytes: NotRequired[int]  # What is kept of all failed calls, including closed and resumed ones. Present only if not 0.
     dropped: NotRequired[int]  # The errors that workers have dropped in the last day. Present only if not 0.
     expires_ms: NotRequired[int]  # When the oldest error expires. Present only if that is soon (``failure_expiry``).
-    outdated_workers: NotRequired[bool]  # Present only while a worker of an earlier release keeps new failures from being kept.
     exact: bool
     kinds: list[FailedKind]
 

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Final, Literal
 
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.errors import HistoryTrimmed, SessionParked, Unavailable, UsageError, VersionMismatch
+from trilogue.actors.protocol.errors import HistoryTrimmed, SessionParked, Unavailable, UsageError
 from trilogue.actors.protocol.format.handler_sessions import values_of_class
 from trilogue.actors.protocol.format.stored_kinds import COMMIT_KIND, Eraser, kinds_of_groups
 from trilogue.actors.protocol.ids import check_session
@@ -158,7 +158,7 @@ async def order(
 
     With `seq`, nothing changes unless that message holds up the session, or something other than a message if `seq` is 0.
     A retry applies the `choice` to a parked call, and leaves any other session as it is. Raises `UsageError` if the command
-    cannot be applied, and `VersionMismatch` if a worker would ignore the choice.
+    cannot be applied.
     """
     parts, seen = parts_of(client), list[tuple[object, ...]]()
     await parts.links.layout()
@@ -171,8 +171,7 @@ async def order(
         is_meant = seq is None or _is_next(commit, seq)
         changed = _changed(commit, what, head) if is_same and is_meant else None
         if what == "skip" and changed is not None:
-            with contextlib.suppress(VersionMismatch):  # An earlier release cannot keep the call.
-                changed = await keeping_skipped(client, access, names, session, commit, changed)
+            changed = await keeping_skipped(client, access, names, session, commit, changed)
         if choice is not None and changed is not None:
             return await with_choice(access, names, session, commit, choice)
         return changed

@@ -19,7 +19,7 @@ from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.runtime.tasks import for_each
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.amending import CommitConflict, NumberedCommit, amend_commit
-from trilogue.client.commits.chunked_log import is_manifest, manifest_of, states_of, trimmed_before
+from trilogue.client.commits.chunked_log import manifest_of, states_of, trimmed_before
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for, workers_of
 from trilogue.client.commits.state_io import read_state, write_chunks
@@ -34,7 +34,7 @@ from trilogue.durable.management.listing import Selection, pages
 from trilogue.durable.management.replay import Refusal, Replay
 from trilogue.durable.management.replayed_answers import ReplayedAnswers
 from trilogue.durable.management.sent_replies import SentReplies
-from trilogue.durable.states import are_same, in_full
+from trilogue.durable.states import are_same
 from trilogue.durable.workers.rules.effects import HandledSession
 from trilogue.former_paths import keeps_former_path
 
@@ -159,12 +159,10 @@ class _SessionRebuild:
         return rebuilt
 
     async def _stored_form(self, state: State, commit: HandlerCommit, number: int) -> StoredState:
-        """Write the new state's chunks, if it needs any. Only workers know when they may begin a session's first change log."""
+        """Write the new state's chunks, if it needs any."""
         access, handled = self._access, self._handled
-        if isinstance(state, bytes) and commit_bytes_of(state, access.limits, lambda: is_manifest(commit.state)) == len(state):
+        if isinstance(state, bytes) and commit_bytes_of(state, access.limits) == len(state):
             return inline(state)
-        if not (isinstance(state, bytes) or is_manifest(commit.state)) and state.size_bytes <= access.limits.commit_bytes_max:
-            return inline(in_full(handled.handler.state, state))
         write = snapshot(state, access.limits)
         seqs = await write_chunks(access, self._names, handled.session, number, write.appends)
         if seqs is None:

@@ -162,7 +162,7 @@ class Replay:
         key = self._done.cursor, timer, at_us if timer else 0
         commit, journal = await self._with_steps(self._steps.get(key))
         effect = CallHandlerEffect(self._handled, commit, timer, [run] if run else (), CallMachine(), Claiming.NEVER)
-        effect = effect._replace(state=self._state, splits=True, journal=journal, may_log=True, may_be_large=lambda: True)
+        effect = effect._replace(state=self._state, journal=journal)
         call = HandlerCall(effect, self)
         if (read := first_read_of(effect)) is not None:
             await call.load_arguments(read)

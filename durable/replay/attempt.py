@@ -70,7 +70,6 @@ from trilogue.durable.retries import CannotContinue
 UNSAVED_S_MAX: Final = 1.0
 UNRECORDED_PAUSE_S_MAX: Final = 5.0
 TIMERS_MAX: Final = 100_000
-INLINE_TIMERS_MAX: Final = 256  # Applies while the journal must stay in the commit.
 _UNRECORDED_ON_ARRIVAL: Final = frozenset({*FAILURES, Kind.WOKEN, Kind.HANDED})
 _STOPPING: Final = CallPhase.STOPPING  # A global is faster to read than an enum's attribute.
 _new = tuple.__new__  # Much faster than a `NamedTuple`'s constructor, but it needs all fields.
@@ -310,7 +309,7 @@ class Attempt:
         """Add entries that help later attempts to match. A full journal can do without them."""
         for entry in entries:
             with contextlib.suppress(MessageTooLarge):
-                self.recorder.check_room(len(entry.packed()))
+                self.journal.check_room(len(entry.packed()))
                 self.recorder.add(entry)
 
     def lacks_room(self, what: str, error: MessageTooLarge) -> UsageError:
@@ -601,7 +600,7 @@ class Attempt:
             return
         for failure in caught:
             try:
-                self.recorder.check_room(len(failure.entry.packed()))
+                self.journal.check_room(len(failure.entry.packed()))
             except MessageTooLarge as error:
                 raise self.lacks_room(f"the failure of {failure.subject!r} cannot be recorded", error) from None
             self.failures.discard(failure)
@@ -709,8 +708,7 @@ class Attempt:
     def _record_timers(self) -> None:
         timers = self.branches.new_timers
         if timers and not self.order.recorded and not self.is_closed:
-            most = TIMERS_MAX if self.recorder.may_log else INLINE_TIMERS_MAX
             for id in [timer.id for timer in timers]:
-                if self.journal.timers < most and self.journal.get(Kind.SET, id) is None:
+                if self.journal.timers < TIMERS_MAX and self.journal.get(Kind.SET, id) is None:
                     self.recorder.add(JournalEntry(Kind.SET, id))
             timers.clear()

@@ -4,13 +4,12 @@
 2. If an event would overfill its commit, the largest results and calls are detached until the rest fits. If that
    is not enough, the state moves to its change log.
 3. A value is written before the commit that has its reference. The value of a call that never leaves is not written.
-4. Nothing is detached while a worker or a SessionActor runs an earlier release.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 from operator import itemgetter
 from typing import Final, NamedTuple
@@ -53,14 +52,13 @@ def check_arguments(session: str, method: str, arguments: Arguments) -> None:
 
 
 class CallValues:
-    """The values of a call of the handler of `session`. `may_detach` returns False while rule 4 applies."""
+    """The values of a call of the handler of `session`."""
 
-    def __init__(self, session: str, may_detach: Callable[[], bool]) -> None:
+    def __init__(self, session: str) -> None:
         self.loaded: Arguments | None = None  # Those to which the first event refers, until they are decoded.
         self.argument_names: Sequence[str] = ()  # Those that were in `loaded`.
         self.logs_state = False  # rule 2
         self._session = session
-        self._may_detach = may_detach
         self._unwritten: dict[ValueRef, LargeValue] = {}  # Calls with equal arguments share one copy.
         self._uses = Counter[ValueRef]()
 
@@ -76,9 +74,9 @@ class CallValues:
     # ------------------------------------------------------------------ detaching
 
     def detached(self, session: str, method: str, arguments: Arguments) -> Arguments:
-        """Return a reference to the arguments, or the arguments themselves under rule 4. Raises `MessageTooLarge`."""
+        """Return a reference to the arguments. Raises `MessageTooLarge`."""
         check_arguments(session, method, arguments)
-        return self._detach_arguments(arguments) if self._may_detach() else arguments
+        return self._detach_arguments(arguments)
 
     def detached_send(self, send: Send) -> Send:
         """Return the send with a reference to its arguments, or unchanged if it is no call. Raises `MessageTooLarge`."""
@@ -124,9 +122,6 @@ class CallValues:
     def _check(self, what: str, size_bytes: int) -> None:
         if size_bytes > VALUE_BYTES_MAX:
             raise MessageTooLarge(over_limit_text(what, size_bytes))
-        if not self._may_detach():
-            text = f"the commit has no room for {what} ({size_bytes:,} bytes)"
-            raise MessageTooLarge(f"{text}, and an earlier release is running: upgrade all workers and machines")
 
     def _add(self, value: LargeValue) -> None:
         self._unwritten.setdefault(value.ref, value)

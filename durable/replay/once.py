@@ -27,6 +27,7 @@ from trilogue.client.values.large.size_bounds import FarTooLarge, pack_primitive
 from trilogue.client.values.value_format import (
     MARKED_STARTS,
     SEALED,
+    VALUE_BYTES_MAX,
     BadValue,
     Memory,
     join,
@@ -201,7 +202,7 @@ class Steps:
         elif attempt.has_past:
             attempt.premises.check(request)
         try:
-            attempt.recorder.check_room(0, requests=name not in attempt.journal.requested)
+            attempt.journal.check_room(0, requests=name not in attempt.journal.requested)
         except MessageTooLarge as error:
             raise attempt.lacks_room(f"step {name!r} cannot run", error) from None
         draws, digest = (
@@ -285,16 +286,16 @@ class Steps:
         try:
             plain = pack_primitive(result)
             packed = plain or _results().dump(result, self._memory)
-            if is_large := (size_bytes := len(packed)) > LARGE_RESULT_BYTES:
-                recorder.check_large_result(size_bytes)
-            recorder.check_room(size_bytes)
+            if (size_bytes := len(packed)) > VALUE_BYTES_MAX:
+                raise MessageTooLarge(over_limit_text("it", size_bytes))
+            recorder.journal.check_room(size_bytes)
             loaded = result if plain else _results().load(packed, self._memory)
         except (BadValue, MessageTooLarge) as error:
             if isinstance(error, CallTooLong):
                 self.attempt.lacks_room(_unstorable(name), error)
             reason = over_limit_text("it", error.size_bytes) if isinstance(error, FarTooLarge) else str(error)
             return StepResult(UNSTORABLE + reason[:_REASON_CHARS_MAX].encode(errors="replace")), _NOT_LOADED
-        if is_large:  # It goes to a log, and every reader of logs knows type annotations.
+        if size_bytes > LARGE_RESULT_BYTES:  # It goes to a log, which keeps type annotations.
             return StepResult(packed), _NOT_LOADED
         if packed[:1] in MARKED_STARTS:
             data, mark = split(packed)

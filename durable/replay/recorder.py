@@ -1,6 +1,6 @@
 """Adds entries to a journal, and decides how the next commit stores them. Pure.
 
-A journal moves from the commit to a log once it is large, if the whole group can read a log. It never moves back.
+A journal moves from the commit to a log once it is large. It never moves back.
 """
 
 from __future__ import annotations
@@ -8,15 +8,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
-from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.client.commits.commits import pack
-from trilogue.client.values.value_format import VALUE_BYTES_MAX, over_limit_text
 from trilogue.durable.replay.inline_form import NOTES, InlineForm, journal_of
 from trilogue.durable.replay.journal import RETURNED, JournalEntry, Kind
 
 INLINE_BYTES_MAX: Final = 32 << 10
 INLINE_ENTRIES_MAX: Final = 256
-FORMER_RESULT_BYTES_MAX: Final = 8 << 20
 _INDECISIVE: Final = frozenset({Kind.REQUESTED, Kind.SET, Kind.STORED, Kind.RETRIED, Kind.MESSAGE, Kind.STARTED, Kind.RUN})
 _REPEATED: Final = frozenset({Kind.FAILED, Kind.CALLED})  # The commit's form has these twice.
 LOGGED: Final = {NOTES: pack(({}, {}))}  # A commit's `steps` must not be empty while its event is unfinished.
@@ -25,48 +22,16 @@ LOGGED: Final = {NOTES: pack(({}, {}))}  # A commit's `steps` must not be empty 
 class Recorder:
     """The journal of one attempt. `room_bytes` returns how much the next commit has left for it."""
 
-    def __init__(
-        self,
-        steps: Mapping[str, bytes],
-        logged: Sequence[bytes],
-        may_log: bool,
-        room_bytes: Callable[[], int],
-        may_be_large: Callable[[], bool] = lambda: False,
-    ) -> None:
+    def __init__(self, steps: Mapping[str, bytes], logged: Sequence[bytes], room_bytes: Callable[[], int]) -> None:
         self.journal = journal_of(steps, logged)
         self.is_logged = bool(logged)
-        self.may_log = may_log or self.is_logged
         self.decisive = 0  # This many entries must be committed before further work begins, because it may depend on them.
         self._room_bytes = room_bytes
-        self._may_be_large = may_be_large
         self._steps = steps
         self.count = self._reported = len(self.journal.entries)
         self._inline = InlineForm(self.journal)
         self._logged = self.count if logged else 0  # The number of entries that a log has.
         self._inline_bytes = self.journal.size_bytes  # It also counts what the commit's form has twice.
-
-    @property
-    def commit_bytes(self) -> int:
-        """How much of a commit's room the journal needs."""
-        return 0 if self.may_log else self._inline_bytes
-
-    def check_room(self, size_bytes: int, requests: int = 0) -> None:
-        """Raise `MessageTooLarge` unless this many more bytes and requests can be stored."""
-        self.journal.check_room(size_bytes, requests)
-        if not self.may_log and self._inline_bytes + size_bytes > self._room_bytes():
-            if self._may_be_large():  # The call has begun before all partitions had reported their versions.
-                self.may_log = True
-                return
-            text = f"steps and awaited calls take {self._inline_bytes + size_bytes:,} bytes, which do not fit into a commit"
-            raise MessageTooLarge(f"{text}: upgrade all workers and machines")
-
-    def check_large_result(self, size_bytes: int) -> None:
-        """Raise `MessageTooLarge` unless a step's result may have this size."""
-        if size_bytes > VALUE_BYTES_MAX:
-            raise MessageTooLarge(over_limit_text("it", size_bytes))
-        if size_bytes > FORMER_RESULT_BYTES_MAX and not self._may_be_large():
-            text = f"it takes {size_bytes:,} bytes, but the limit is {FORMER_RESULT_BYTES_MAX:,} while an older release runs"
-            raise MessageTooLarge(f"{text}: upgrade all workers and machines")
 
     def add(self, entry: JournalEntry, *, is_decisive: bool = False) -> JournalEntry:
         """Record the entry, and return it. Most kinds are `decisive` anyway."""
@@ -91,7 +56,7 @@ class Recorder:
         if not self.is_logged:
             size_bytes = self._inline_bytes
             is_small = count <= INLINE_ENTRIES_MAX and size_bytes <= INLINE_BYTES_MAX and size_bytes <= self._room_bytes()
-            if is_small or not self.may_log:
+            if is_small:
                 self._steps = self._inline.steps()
                 return self._steps, ()
             self.is_logged = True

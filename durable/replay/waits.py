@@ -107,7 +107,7 @@ class WaitRunner:
             if attempt.has_past:
                 attempt.premises.check(request)
             try:
-                attempt.recorder.check_room(len(subject), requests=1)
+                attempt.journal.check_room(len(subject), requests=1)
             except MessageTooLarge as error:
                 raise attempt.lacks_room(f"the wait {wait.name!r} cannot begin", error) from None
             due_us = 0 if delay_us is None else max(attempt.host.now_us() + delay_us, until_us)
@@ -162,7 +162,7 @@ class WaitRunner:
             try:
                 value = codec.load_encoded(signal.value)
                 seen = codec.dump_seen(value) if codec.may_vary(is_plain_data=True) else None
-                attempt.recorder.check_room(signal.size_bytes + len(seen or b""))
+                attempt.journal.check_room(signal.size_bytes + len(seen or b""))
             except CallTooLong as error:
                 raise attempt.lacks_room(f"the signal {signal.name!r} cannot be recorded", error) from None
             except Exception as error:  # A type's validators may raise anything.

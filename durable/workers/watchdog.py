@@ -20,7 +20,6 @@ from typing import Final
 
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.dialling import connect
-from trilogue.actors.protocol.delivery.feeds import BUSY_SINCE
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.client.client import parts_of
@@ -100,8 +99,8 @@ class Watchdog:
         with contextlib.suppress(Unavailable, NotAuthorized, ProtocolError, Refused):  # The worker then counts as silent.
             connection = await connect(route.address, routes.trust, limits=limits)
             with contextlib.closing(connection):
-                request = partial(connection.request, timeout_ms=limits.ask_timeout_ms)  # It fails if the peer is too old.
-                if blocking or (blocking is not None and connection.version >= BUSY_SINCE):
+                request = partial(connection.request, timeout_ms=limits.ask_timeout_ms)
+                if blocking is not None:
                     await request(MessageType.BLOCKED, slot.group, slot.worker, blocking)
                 if questions := await request(MessageType.BEGUN, slot.group, slot.worker, []):
                     # The SessionActor cannot tell the workers of one process apart.

@@ -33,10 +33,10 @@ from typing import Any, Final, Generic, TypeVar, get_args
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.delivery.contests import Begun
-from trilogue.actors.protocol.delivery.feed_filters import FEED_FILTERS_SINCE, pack_patterns
+from trilogue.actors.protocol.delivery.feed_filters import pack_patterns
 from trilogue.actors.protocol.delivery.feeds import FeedOwnership, WorkerSlot
 from trilogue.actors.protocol.delivery.named_limits import LimitSettings
-from trilogue.actors.protocol.delivery.shares import ALL_SHARES, SHARES_SINCE
+from trilogue.actors.protocol.delivery.shares import ALL_SHARES, unpack_shares
 from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.grants import GRANTS
 from trilogue.actors.protocol.format.records import Run, unpack_items
@@ -58,7 +58,6 @@ from trilogue.client.commits.failures.notes import NAME_CHARACTERS_MAX
 from trilogue.client.commits.forgetting import delete_past, running_session
 from trilogue.client.commits.partition_io import Partition, PartitionAccess, access_to, retry_forever
 from trilogue.client.commits.record_io import trim_spent
-from trilogue.client.commits.shifts import SHIFTS_SINCE
 from trilogue.client.commits.state_io import write_chunks
 from trilogue.client.connection.routes import Divided
 from trilogue.client.parts import ClientParts
@@ -137,8 +136,6 @@ from trilogue.durable.workers.rules.effects import (
     WriteEffect,
     WriteValuesEffect,
 )
-from trilogue.durable.workers.rules.group_version import FEED_SETBACKS_AT, GroupVersion, shares_and_version
-from trilogue.durable.workers.rules.log_keeper import RECORD_LOGS_SINCE
 from trilogue.durable.workers.rules.partition_progress import NEVER
 from trilogue.durable.workers.values.state_loader import StateLoader
 from trilogue.durable.workers.values.value_transfers import ValueRead, ValueTransfers, first_read_of
@@ -186,7 +183,6 @@ class HandlerWorker:
         self.replaced_resources: Resources = {}  # The values that a test provides instead of setting them up.
         self.states = StateLoader(self.tasks)
         self.failures = FailureKeeper(self.notices.warn)
-        self.version = GroupVersion()
         self.contested = Contested()
         self.inline_session: str | None = None  # The session whose non-async handler is running.
         self.trusts_claims_until_s = 0.0  # After a division, the other workers need time to reach the new partitions.
@@ -274,7 +270,6 @@ class HandlerWorker:
                 pool.close()
 
     def _start_partitions(self, parts: ClientParts, layout: Layout) -> list[_PartitionWorker]:
-        self.version.reset(layout.partitions)
         started = [self._new_partition(PartitionAccess(parts, number, layout)) for number in range(layout.partitions)]
         self._partitions += started
         _live_tokens.add(self.token)
@@ -402,12 +397,7 @@ class _PartitionWorker:
             worker.slot.worker,
             worker.token,
             worker.states.cache,
-            may_log=lambda: worker.version.lowest >= SHARES_SINCE,
-            may_log_records=lambda: worker.version.lowest >= RECORD_LOGS_SINCE,
             contested=worker.contested.numbers,
-            may_be_large=worker.version.takes_large_values,
-            may_continue=worker.version.takes_continuations,
-            may_shift=lambda: worker.version.lowest >= SHIFTS_SINCE,
         )
         self.resources = worker.resources
         self._loop = self.loop = asyncio.get_running_loop()
@@ -518,15 +508,13 @@ class _PartitionWorker:
             if dispatcher.shares and dispatcher.progress.feed_after is None:
                 await self._until(lambda: dispatcher.progress.feed_after is not None, limits.feed_tick_ms)
             above = dispatcher.progress.feed_after
-            ownership, upto, pages, *more = await retry_forever(partial(self._poll_feed, above))
+            ownership, upto, pages, shares, _, _, *setbacks = await retry_forever(partial(self._poll_feed, above))
             if ownership == FeedOwnership.END or self._worker.stopped.is_set():
                 self._worker.stop()
                 return
-            shares, version = shares_and_version(*more)
-            if len(more) > FEED_SETBACKS_AT:
-                self._routes.restores.learn(more[FEED_SETBACKS_AT])
-            self._worker.version.report(self._names.partition, version)
-            self._set_shares(shares if ownership == FeedOwnership.ON else 0, upto)
+            if setbacks:
+                self._routes.restores.learn(*setbacks)
+            self._set_shares(unpack_shares(shares) if ownership == FeedOwnership.ON else 0, upto)
             if tenure != (tenure := (link.connection, dispatcher.shares)) and dispatcher.busy:
                 # Another worker may have had these shares for a moment. Its last claims may still be in flight.
                 dispatcher.doubt_commits()
@@ -575,7 +563,7 @@ class _PartitionWorker:
             # After a failover, let the worker that owned the partition poll first.
             await asyncio.sleep(self.limits.look_ms / 1000)
         request = above, *slot, self._patterns
-        return await link.poll(self.limits.feed_wait_ms, MessageType.FEED, *request, urgent=True, last_since=FEED_FILTERS_SINCE)
+        return await link.poll(self.limits.feed_wait_ms, MessageType.FEED, *request, urgent=True)
 
     # ------------------------------------------------------------------ effects
 

@@ -20,7 +20,7 @@ from typing import Final, Protocol
 
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
 from trilogue.actors.protocol.format.grants import GrantTable, grants_session
-from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.routes import Divided
@@ -216,7 +216,7 @@ class GrantCache:
 
     async def _changes(self, log: int, position: list[int] | None, may_wait: bool) -> GrantsResponse:
         link = self._links.link(log)
-        if not may_wait or link.connection is None or link.connection.version < SINCE[MessageType.GRANTS]:
+        if not may_wait or link.connection is None:
             return await ask_grants(self._links, log, position, [])
         async with asyncio.timeout(POLL_MS / 1000 + POLL_PATIENCE_S):
             return GrantsResponse._make(await link.poll(POLL_MS, MessageType.GRANTS, log, position, POLL_MS, []))

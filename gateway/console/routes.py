@@ -20,7 +20,7 @@ from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.commits.state_io import current_state
 from trilogue.durable.catalogue.entries import Catalogue
-from trilogue.durable.management.failures.failed_calls import groups_without_failures, listing_report, open_failures
+from trilogue.durable.management.failures.failed_calls import listing_report, open_failures
 from trilogue.durable.management.failures.resuming import resume_listed
 from trilogue.durable.management.statuses import HELD_UP
 from trilogue.durable.management.timeline.reading import read_page, read_past
@@ -128,10 +128,7 @@ class ConsoleRoutes:
         wanted = replace(visible, status=FAILED, method=query.get("method"), error_type=query.get("error_type"))
         async with self._listing_turn():
             found = await open_failures(self._client, replace(wanted, limit=failed_calls.COUNTED_CALLS_MAX + 1))
-            outdated = await groups_without_failures(self._client, wanted)
-        return json_response(
-            report(found, partial(access.may_resume, call.rights)) | ({"outdated_groups": outdated} if outdated else {})
-        )
+        return json_response(report(found, partial(access.may_resume, call.rights)))
 
     async def _visible_calls(self, call: AdmittedRequest, class_name: str | None) -> CallQuery:
         catalogue = await self._actors.current_catalogue()

@@ -17,8 +17,6 @@ from trilogue.actors.protocol.format.handler_sessions import alarms_prefix
 from trilogue.actors.protocol.globs import compile_globs
 from trilogue.actors.protocol.ids import HIDDEN
 
-FEED_FILTERS_SINCE: Final = 15
-"""The first wire version in which FEED may have the worker's patterns."""
 FILTERS_CACHED_MAX: Final = 32
 VERDICTS_CACHED_MAX: Final = 4096  # for each filter
 

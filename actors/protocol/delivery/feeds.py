@@ -4,8 +4,7 @@ Pure. In each group, one worker *owns* each of the partition's shares (``shares`
 only decides which worker does the work, so two simultaneous owners duplicate work but cause no harm. Rules:
 
 1. The shares are divided among the responsive workers of the newest wire version, because an older worker may be unable to load
-   what they have stored. If all are older than `SHARES_SINCE`, one of them owns all shares. Each has a numbered slot (`place`),
-   and partition p belongs to slot `p % slots`, or to the next one that has a worker.
+   what they have stored.
 2. After a response, a worker must send its next request within `feed_silent_ms`, or it cannot be the owner. A worker that has
    lost a share is always notified of the loss before it owns that share again, because its in-memory state is stale. A worker
    that reports a blocking call keeps that call's share for another `feed_silent_ms`. Otherwise the call would block each worker
@@ -43,17 +42,12 @@ import msgpack
 
 from trilogue.actors.protocol.delivery.feed_filters import FeedFilter, feed_filter
 from trilogue.actors.protocol.delivery.pattern_pages import Chunk, PageBuilder, chunks_of
-from trilogue.actors.protocol.delivery.shares import ALL_SHARES, SHARES_SINCE, divide, share_of
+from trilogue.actors.protocol.delivery.shares import ALL_SHARES, divide, share_of
 from trilogue.actors.protocol.format.handler_sessions import ALARMS as ALARMS
 from trilogue.actors.protocol.format.records import SESSION, Run, pack_records, unpack_items
 from trilogue.actors.protocol.ids import HIDDEN, RESERVED
 from trilogue.actors.protocol.limits import Limits
 
-BEFORE_SHARES: Final = SHARES_SINCE - 1
-"""Stands for any wire version before `SHARES_SINCE`, and for an unknown one."""
-BUSY_SINCE: Final = 11
-LOWEST_VERSION_SINCE: Final = 10
-"""The first wire version in which a worker learns its group's lowest version."""
 REVIEW_MS: Final = 100
 REGROUP_MS: Final = 1_500
 PAGE_OVERHEAD_BYTES: Final = 128
@@ -94,7 +88,7 @@ class FeedResponse(NamedTuple):
     upto: int
     pages: list[bytes] | None
     shares: int = 0  # Those that the worker owns.
-    lowest_version: int = BEFORE_SHARES  # Among the connections of the group's workers.
+    lowest_version: int = 0  # Among the connections of the group's workers.
 
 
 class _PackedRuns(NamedTuple):
@@ -142,7 +136,7 @@ class _Follower:
     asked_above: int | None = None  # the frame that its request names
     asked_at_bytes: int = 0  # the size of the log at that time
     above: int | None = None  # `asked_above`, or a later frame if all runs between them were skipped
-    version: int = BEFORE_SHARES  # the wire version of its connection
+    version: int = 0  # the wire version of its connection
     assigned: int = 0  # the shares that it should own
     granted: int = 0  # the same, but each blocked share stays with its worker
     shares: int = 0  # the shares that it believes to own
@@ -150,7 +144,7 @@ class _Follower:
     blocked: int = 0  # the share of the call that blocks it
     blocked_ms: int = 0  # the time at which it last reported that call
     blocking: tuple[str, int] | None = None  # that call's session and the time of its first report, until the next request
-    known_version: int = BEFORE_SHARES  # what it believes to be the group's lowest version
+    known_version: int = 0  # what it believes to be the group's lowest version
     ends: bool = False
     preferred_until_ms: int = 0  # rule 7
 
@@ -219,7 +213,7 @@ class Feeds:
         above: int | None,
         committed: int,
         now_ms: int,
-        version: int = BEFORE_SHARES,
+        version: int = 0,
         patterns: bytes | None = None,
     ) -> list[FeedResponse]:
         """Handle a worker's request for the runs after frame `above`. If `above` is None, the worker only awaits ownership.
@@ -402,11 +396,6 @@ class Feeds:
         }
 
     @property
-    def outdated_groups(self) -> list[str]:
-        """Return the groups that have a worker before `SHARES_SINCE`."""
-        return [group for group, followers in self.groups.items() if _lowest_version(followers.values()) < SHARES_SINCE]
-
-    @property
     def worker_versions(self) -> dict[str, int]:
         """Return the lowest wire version among each group's workers."""
         return {group: _lowest_version(followers.values()) for group, followers in self.groups.items()}
@@ -448,9 +437,7 @@ class Feeds:
                 continue
             shares = 0 if one.ends else one.granted & ~one.lost
             upto, pages = self._above(one, shares) if shares else (0, [])
-            has_update = (shares and (one.above is None or pages != [])) or (
-                one.version >= SHARES_SINCE and lowest_version != one.known_version
-            )
+            has_update = (shares and (one.above is None or pages != [])) or lowest_version != one.known_version
             has_skipped = shares and pages == [] and one.asked_above is not None and one.asked_above < self._last_with_runs
             wait_ms = self._limits.feed_wait_ms
             if has_skipped and self._log_bytes - one.asked_at_bytes >= RESCAN_BYTES:
@@ -468,11 +455,11 @@ class Feeds:
 
     def _assign(self, group: str, followers: list[_Follower], now_ms: int) -> None:
         """Set each worker's `assigned` shares (rules 1, 2 and 7)."""
-        newest = max([SHARES_SINCE, *[one.version for one in followers if not one.ends]])
+        newest = max([one.version for one in followers if not one.ends], default=0)
         current = [one for one in followers if one.version == newest and not one.ends]
         silent_ms = now_ms - self._limits.feed_silent_ms
         preferred = [one for one in current if now_ms < one.preferred_until_ms]
-        owners = preferred or current or [self._first(followers, now_ms)]
+        owners = preferred or current or followers[:1]
         responds = {one.source: one.request is not None or one.since_ms > silent_ms for one in owners}
         if responds != self._divided_among.get(group):
             self._divided_among[group] = responds
@@ -483,20 +470,6 @@ class Feeds:
             divided = divide([one.slot.worker for one in owners], self._partition, self._partitions, stalled)
             for one, shares in zip(owners, divided, strict=True):
                 one.assigned = shares
-
-    def _first(self, followers: list[_Follower], now_ms: int) -> _Follower:
-        """Return the worker of an earlier release that should own the partition (rules 1 and 2)."""
-        silent_ms = now_ms - self._limits.feed_silent_ms
-        partition = self._partition
-        ranks = [
-            (one.ends or (one.request is None and one.since_ms <= silent_ms), (one.slot.place - partition) % one.slot.places)
-            for one in followers
-        ]
-        best = min(ranks)
-        if ranks.count(best) == 1:
-            return followers[ranks.index(best)]
-        equal = sorted((one for one, rank in zip(followers, ranks, strict=True) if rank == best), key=lambda one: one.slot)
-        return equal[partition % len(equal)]
 
     def _above(self, one: _Follower, shares: int) -> tuple[int, list[bytes] | None]:
         """Return (last frame, packed runs) for as many of the worker's undelivered runs as fit in one response."""

@@ -15,15 +15,12 @@ from __future__ import annotations
 import hashlib
 import math
 from collections.abc import Callable, Iterable
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.format.records import TrimRecord
 from trilogue.actors.protocol.format.watermarks import Watermarks
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.messages import Edit
-
-CHANGES_SINCE: Final = 14
-"""The first wire version whose pages can have changes."""
 
 ChangeKey = tuple[int, int]
 """A digest of the session's name, and an edit's revision or 0 for a trim."""

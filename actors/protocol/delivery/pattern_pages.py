@@ -42,8 +42,6 @@ PATTERNS_MAX: Final = 256
 """The maximum number of patterns in a filter that is not *large*."""
 FILTER_CHARACTERS_MAX: Final = 8192
 """The maximum total length of such a filter's patterns. This limits the time that a server spends compiling them."""
-LARGE_FILTERS_SINCE: Final = 10
-"""The first wire version with large filters, in which a gateway passes on what its member may read."""
 LARGE_PATTERNS_MAX: Final = 131_072
 LARGE_FILTER_CHARACTERS_MAX: Final = 1 << 20
 LARGE_GLOB_CHARACTERS_MAX: Final = 32_768
@@ -162,7 +160,7 @@ Changed = Callable[[Edit | TrimRecord], Run | RemovedMessages | None]
 
 
 def is_large(patterns: Sequence[str]) -> bool:
-    """Return whether a filter needs `LARGE_FILTERS_SINCE`."""
+    """Return whether a filter is *large*, as when a gateway passes on what its member may read."""
     return len(patterns) > PATTERNS_MAX or sum(map(len, patterns)) > FILTER_CHARACTERS_MAX
 
 

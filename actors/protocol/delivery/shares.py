@@ -17,8 +17,6 @@ from trilogue.actors.protocol.delivery.worker_placement import place_workers
 
 SHARES: Final = 256
 ALL_SHARES: Final = (1 << SHARES) - 1
-SHARES_SINCE: Final = 9
-"""The first wire version whose workers accept a part of a partition, and can load states from change logs."""
 STAND_INS_MIN: Final = 4
 """The shares of a stalled worker go to at least this many others, if there are that many."""
 

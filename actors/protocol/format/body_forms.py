@@ -1,9 +1,9 @@
 """The *form* of a body, and how an edit's form is stored. ``provenance`` decides what a form means for readers. Rules:
 
 1. A new message's form follows from its sender id. An edit leaves that id unchanged, so its form is stored separately.
-2. Earlier releases reject an EDIT record with a further item. So a SKIP record precedes it in the same frame, under the sender
-   id `FORM_SENDER_ID`. Its number encodes the edit's revision and form. Every release keeps and indexes such a record.
-3. An edit without that record has the form UNKNOWN, and so has every edit that an earlier release passes on to a reader.
+2. The form is a SKIP record that precedes the EDIT record in the same frame, under the sender id `FORM_SENDER_ID`. Its number
+   encodes the edit's revision and form.
+3. An edit without that record has the form UNKNOWN.
 """
 
 from __future__ import annotations
@@ -13,8 +13,6 @@ from typing import Final
 
 from trilogue.actors.protocol.ids import EPOCH_NUMBERS, OUTBOX_ID_HEX_DIGITS, RELAYED, sender_id_of
 
-FORMS_SINCE: Final = 15
-"""The first wire version in which a mutation names an edit's form, and in which readers receive it."""
 FORM_SENDER_ID: Final = sender_id_of("$form", RELAYED.ljust(OUTBOX_ID_HEX_DIGITS, "0"))
 _EPOCHS_PER_REVISION: Final = 8
 FORM_REVISION_MAX: Final = 2**31 // _EPOCHS_PER_REVISION - 2
@@ -24,7 +22,7 @@ FORM_REVISION_MAX: Final = 2**31 // _EPOCHS_PER_REVISION - 2
 class BodyForm(IntEnum):
     """How a body was given to the system. The values are stored, so they must never change."""
 
-    UNKNOWN = 0  # Imported, or edited by an earlier release. It may have been posted.
+    UNKNOWN = 0  # Imported, or edited without a form. It may have been posted.
     TEXT = 1  # Imported as text.
     WRITTEN = 2  # Given as bytes by Python or the command line.
     POSTED = 3  # Posted to a gateway, or part of a batch.

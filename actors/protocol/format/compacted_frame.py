@@ -35,7 +35,7 @@ from trilogue.actors.protocol.format.frames import (
     encode_frame,
     payload_bytes_in,
 )
-from trilogue.actors.protocol.format.headers import HEADERS_SINCE, erased_headers
+from trilogue.actors.protocol.format.headers import erased_headers
 from trilogue.actors.protocol.format.idempotency_keys import digest_of
 from trilogue.actors.protocol.format.records import (
     BODIES,
@@ -49,7 +49,6 @@ from trilogue.actors.protocol.format.records import (
     INHERITED,
     KEYED,
     KIND,
-    KINDS_SINCE,
     RUN,
     SENDER_ID,
     SENT_AT_US,
@@ -138,12 +137,6 @@ def last_stored(frame: bytes | memoryview) -> int | None:
 def holds_only_watermarks(frame: bytes | memoryview) -> bool:
     """Return whether an intact frame has no records other than those that retention logs."""
     return all(item[KIND] in (FLOOR, EXPIRY, INHERITED, FOLD) for item, _, _ in items_of(frame))
-
-
-def version_needed(frame: bytes | memoryview) -> int:
-    """Return the lowest wire version of a store that can read an intact frame's records, or 0 if every store can."""
-    items = (item for item, _, _ in items_of(frame))
-    return max((KINDS_SINCE.get(item[KIND], HEADERS_SINCE if headers_of(item) else 0) for item in items), default=0)
 
 
 def compact_frame(

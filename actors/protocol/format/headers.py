@@ -23,9 +23,6 @@ HEADER_NAME_BYTES_MAX: Final = 255
 HEADERS_BYTES_MAX: Final = 8_192
 """The maximum total size of one message's header names and values, in UTF-8."""
 
-HEADERS_SINCE: Final = 7
-"""The first wire version that has headers."""
-HEADERS_NEED_UPGRADE: Final = "a message with headers is refused until trilogue is upgraded on all machines"
 
 _LONG_MAP: Final = b"\xdf"
 

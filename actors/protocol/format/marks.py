@@ -16,8 +16,6 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError
 
-MARKS_SINCE: Final = 9
-"""The wire version that a partition's writer and all its stores need in order to give out marks."""
 EPOCH_STEP: Final = 1 << 20
 """A backup or a rescue of any release adds this margin to the highest known epoch, because higher ones may exist."""
 SET_BACK_EPOCH: Final = 1 << 28

@@ -24,9 +24,7 @@ numbers n = first_n + k and seq = first_seq + k. The kinds are:
                                                         session's deleted messages in those frames (``folds``)
     OMITTED [18, [messages …], known_upto, stored_at_us]   stands for records that a store has removed after a FOLD
 
-If any message of a RUN or KEYED has headers, the record ends with one further item, [packed headers …] (``headers``). A new
-record kind would not work for this: a worker of wire version 5 skips records of unknown kinds, and would miss the messages.
-Such a worker simply ignores an extra item.
+If any message of a RUN or KEYED has headers, the record ends with one further item, [packed headers …] (``headers``).
 
 Readers receive a KEYED as a RUN without the keys. They receive an edited message as a separate run of kind REPLACED or ERASED.
 If the edit's form is known (``body_forms``), the kind is FORMED plus that form instead of REPLACED.
@@ -36,7 +34,6 @@ has an unexpired key, and is empty in all other cases. A message's headers are r
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import count, repeat
 from typing import Any, Final, NamedTuple
@@ -68,8 +65,6 @@ SEALED = 16
 FOLD = 17
 OMITTED = 18
 FORMED = 32
-KINDS_SINCE = {EXPIRY: 7, CLEARED: 9, INHERITED: 9, SEALED: 9, FOLD: 10, OMITTED: 10}
-"""The record kinds that older stores cannot read, with the wire version that introduced each."""
 EDIT_FORMS = {FORMED + form: form for form in BodyForm if form}
 """Maps each kind that tells readers an edit's form to that form. These kinds are never stored."""
 EDITS = {RUN: "", REPLACED: "replaced", ERASED: "erased", **dict.fromkeys(EDIT_FORMS, "replaced")}
@@ -299,7 +294,6 @@ _HEADED_TYPES = [[*_RUN_TYPES, list], [*_KEYED_TYPES, list]]
 _KEYED_GONE_TYPES = [int, str, bytes]
 _PROPERTIES_TYPES = [str, bool, int, int, int]
 _KEY_TYPES = {str, type(None)}
-_FORMED_RUN = re.compile(rb"[\x98\x99][%b]" % re.escape(bytes(EDIT_FORMS.keys())))  # A packed array's length and first item.
 _new = tuple.__new__
 
 pack_records: Callable[[list[Any]], bytes] = msgpack.Packer(use_bin_type=True, autoreset=True).pack
@@ -487,25 +481,6 @@ def readable_run(item: Sequence[Any]) -> Run:
     """Convert the array of a RUN or KEYED record to the run that readers receive, without validation."""
     headers = item[KEYS + 1 :] if item[KIND] == KEYED else item[RUN_FIELDS:]
     return run_of((RUN, *item[SESSION:RUN_FIELDS], *headers))
-
-
-def without_headers(runs: Iterable[Sequence[Any]]) -> list[Any]:
-    """Remove the headers from runs that are sent to readers, for a peer that is older than `HEADERS_SINCE`."""
-    return [run[:RUN_FIELDS] for run in runs]
-
-
-def without_forms(items: Iterable[Any], kind: int = REPLACED) -> list[Any]:
-    """Give `kind` to the runs or edits whose kind tells a form, for a peer that is older than `FORMS_SINCE`."""
-    return [(kind, *item[SESSION:]) if item[KIND] in EDIT_FORMS else item for item in items]
-
-
-def packed_without_forms(runs: bytes) -> bytes:
-    """Like `without_forms`, for concatenated packed runs."""
-    if not _FORMED_RUN.search(runs):
-        return runs
-    unpacker = msgpack.Unpacker(max_buffer_size=len(runs))
-    unpacker.feed(runs)
-    return b"".join(map(msgpack.packb, without_forms(unpacker)))
 
 
 def message_count(runs: Iterable[Sequence[Any]]) -> int:

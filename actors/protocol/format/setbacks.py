@@ -12,9 +12,6 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
-SETBACKS_SINCE: Final = 15
-"""The first wire version whose workers stamp keys, and whose actors know setbacks."""
-
 
 class Setbacks(NamedTuple):
     """Unix times in microseconds, or 0 for what has never happened."""

@@ -6,7 +6,7 @@
    needs. The receiver then compares epochs instead, and *clips* the span with the CRCs of its own neighbouring frames.
 3. A span has one `Omitted` record, with the message counts of its last `COUNTED_FRAMES_MAX` frames. A pattern reader's position
    counts messages across the frames that were committed together, which are fewer.
-4. Both headers have the version `SPAN_VERSION`, so that earlier releases refuse a span instead of taking it for damage.
+4. Both headers have the version `SPAN_VERSION`.
 """
 
 from __future__ import annotations
@@ -23,8 +23,6 @@ from trilogue.actors.protocol.format.records import INHERITED, KIND, OMITTED, In
 COUNTED_FRAMES_MAX: Final = 64
 EMPTIED_BYTES_MAX: Final = 1024
 """A larger frame is not examined for merging."""
-SPANS_SINCE: Final = 10
-"""The first wire version whose peers get spans. An older one gets an empty frame for each index (`expanded`)."""
 
 
 class Link(NamedTuple):

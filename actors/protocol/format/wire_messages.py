@@ -73,25 +73,25 @@ class MessageType(IntEnum):
     # [subscription, code, text]: the subscription has ended. If the code is TRIMMED, two more items follow: the trimmed
     # session, and its first available seq
     ENDED = 16
-    # [subscription, session]: the session has a new revision. Since version 5
+    # [subscription, session]: the session has a new revision
     CHANGED = 17
-    # []: a light user has appeared since the response to BULK. Since version 9
+    # []: a light user has appeared since the response to BULK
     LIGHT_USER = 181
     # [partitions, generation]: this SessionActor's log has ended, and the system now has this ``layout``. It is sent on every
-    # connection, also after the WAITING that greets a new one. Since version 9
+    # connection, also after the WAITING that greets a new one
     DIVIDED = 183
-    # [[number …]]: a Supervisor tells a SessionActor the `Layouts`. Since version 9
+    # [[number …]]: a Supervisor tells a SessionActor the `Layouts`
     LAYOUTS = 184
 
     # ---------------------------------------------------------------- a client to a SessionActor
 
-    # [[session, sender_id, first_n, [sent_at_us …], [body …]] …]: store these runs. A run with keys has a sixth item,
-    # [key or None …]. Since version 7, a seventh item may follow: [packed headers …] (``headers``)
+    # [[session, sender_id, first_n, [sent_at_us …], [body …]] …]: store these runs. A run with keys has a sixth item, [key or
+    # None …]. A seventh item may follow: [packed headers …] (``headers``)
     SUBMIT = 21
     # [[session, sender_id, n] …]: these numbers were abandoned. The log skips them, and each is ACKED with seq 0
     GIVE_UP = 22
-    # [id, session, after, limit] -> [[Run …], last_seq], or [first_available, last_seq] if the first message was trimmed. Since
-    # version 5, the request may end with an approximate size limit in bytes
+    # [id, session, after, limit] -> [[Run …], last_seq], or [first_available, last_seq] if the first message was trimmed. The
+    # request may end with an approximate size limit in bytes
     HISTORY = 23
     # [id, session, last] -> [[Run …], last_seq]: the newest `last` messages
     NEWEST = 24
@@ -108,10 +108,9 @@ class MessageType(IntEnum):
     TRIM = 29
     # [id, partition] -> [committed, [address …]]: the last committed frame, and the stores that hold the whole log
     HOLDERS = 30
-    # [id, [session …]] -> [[last_seq, deleted_upto] …]: like HEADS, with the seq up to which each session was deleted.
-    # Since version 9
+    # [id, [session …]] -> [[last_seq, deleted_upto] …]: like HEADS, with the seq up to which each session was deleted
     EXTENTS = 150
-    # [id] -> bool: the client does bulk work, and asks whether there is a light user (``light_users``). Since version 9
+    # [id] -> bool: the client does bulk work, and asks whether there is a light user (``light_users``)
     BULK = 180
 
     # ---------------------------------------------------------------- a worker or gateway to a SessionActor
@@ -121,75 +120,73 @@ class MessageType(IntEnum):
     WRITE = 91
     # [id, above or None, group, worker, place, places] -> [turn, upto, [packed [Run …] …] or None]: a worker requests the runs
     # that were committed after the frame `above`. It gets them only if it owns the partition, which `turn` reports. `place` is
-    # the worker's slot among its group's `places` slots (``feeds``). Since version 9, the response also has the worker's packed
-    # ``shares`` of the partition, and whether its group has a worker before version 9. Since version 10, it ends with the
-    # lowest version among the group's workers and this SessionActor. Since version 15, the `Setbacks` follow if there are any,
-    # and the request may end with the worker's packed patterns (``feed_filters``)
+    # the worker's slot among its group's `places` slots (``feeds``). The response continues with the worker's packed ``shares``
+    # of the partition, an unused False, the lowest wire version among the group's workers, and the `Setbacks` if there are any.
+    # The request may end with the worker's packed patterns (``feed_filters``)
     FEED = 92
     # [id, group, alone] -> None: instruct the group's workers to exit, or only the requesting worker if `alone` is true
     DISMISS = 93
-    # [id, group, worker, session] -> None: this session's call blocks the worker, which keeps its share. Since version 9.
-    # From version 11, the session "" says that the worker is only busy, and keeps all its shares.
+    # [id, group, worker, session] -> None: this session's call blocks the worker, which keeps its share. The session "" says
+    # that the worker is only busy, and keeps all its shares.
     BLOCKED = 182
-    # [id, `Mutation`] -> `MutationResult`, both as arrays (``mutations``). Since version 5; batches since version 7,
-    # and the forms of edits since version 15
+    # [id, `Mutation`] -> `MutationResult`, both as arrays (``mutations``)
     RELAY = 94
-    # [id, `Placement`] -> `MutationResult`, both as arrays: append imported messages (``placements``). Since version 7
+    # [id, `Placement`] -> `MutationResult`, both as arrays: append imported messages (``placements``)
     PLACE = 130
-    # [id, partition, position or None, wait_ms, [session …]] -> [position, [changed session …] or None, waited_ms,
-    # [last_seq …]]: a gateway asks which grants have changed, or for confirmed heads (``grant_changes``). Since version 10
+    # [id, partition, position or None, wait_ms, [session …]] -> [position, [changed session …] or None, waited_ms, [last_seq
+    # …]]: a gateway asks which grants have changed, or for confirmed heads (``grant_changes``)
     GRANTS = 230
 
-    # ---------------------------------------------------------------- signals, which are not stored. Since version 10
+    # ---------------------------------------------------------------- signals, which are not stored
 
     # [id, session, sender, value] -> None: a gateway asks a SessionActor to pass the value to the session's subscribers
     SIGNAL = 250
     # [session, sender, value]: a SessionActor passes a signal on, once for each connection
     SIGNALLED = 251
 
-    # ---------------------------------------------------------------- calls to durable actors. Since version 7
+    # ---------------------------------------------------------------- calls to durable actors
 
-    # [{actor class: group}]: a client wants the results of its calls to these classes (``result_waiters``). Since version
-    # 13, that includes the awaited calls that it writes with WRITE
+    # [{actor class: group}]: a client wants the results of its calls to these classes (``result_waiters``). That includes the
+    # awaited calls that it writes with WRITE
     LISTEN = 101
     # [[[session, group, seq] …]]: a client wants the results of these calls, which were stored earlier
     AWAIT = 102
     # [[[session, seq, outcome or None] …]]: results for a client. None means that the call has no result, and never will
     RETURNED = 103
-    # [id, session, group, body] -> outcome: a client calls a read-only method. Since version 9, the request may end with
-    # the caller's name, and whether the caller is restricted (``restricted_calls``). Since version 12, a body may instead be
-    # one step in moving a large value, which only the worker interprets (``transfers``)
+    # [id, session, group, body] -> outcome: a client calls a read-only method. The request may end with the caller's name, and
+    # whether the caller is restricted (``restricted_calls``). A body may instead be one step in moving a large value, which
+    # only the worker interprets (``transfers``)
     QUERY = 104
     # [ticket, session, number, body]: a SessionActor forwards a read-only call to a worker. The call must see the state of the
-    # session's commit `number`, or a later state. Since version 9, `body` is [body, the caller's name, is_restricted]
+    # session's commit `number`, or a later state. `body` is [body, the caller's name, is_restricted]
     ASKED = 105
     # [ticket, outcome]: the worker's response to ASKED
     ANSWER = 106
-    # [id or ticket]: nobody awaits this QUERY or ASKED any more, so it needs no response. Since version 11
+    # [id or ticket]: nobody awaits this QUERY or ASKED any more, so it needs no response
     WITHDRAW = 109
     # [name, worker, cap, held, wanted, received]: a worker reports how many permits it holds and wants for the actor class
     # `name` (`Declaration` in ``permits``)
     PERMITS = 107
     # [name, permits]: the worker may start this many more calls of that class
     GRANTED = 108
-    # A worker's uses of a named limit (`UsesDeclaration` in ``named_limits``). Since version 11
+    # A worker's uses of a named limit (`UsesDeclaration` in ``named_limits``)
     USES = 194
-    # The uses that may begin (`UsesGrant`). Since version 11
+    # The uses that may begin (`UsesGrant`)
     USES_GRANTED = 195
-    # [id, group, [session …]] -> [[`LimitStatus` …], {session: `LimitWait`}]. Since version 11
+    # [id, group, [session …]] -> [[`LimitStatus` …], {session: `LimitWait`}]
     LIMITS = 196
-    # []: the SessionActor has dropped some of this client's waits, so the client must repeat AWAIT. Since version 10
+    # []: the SessionActor has dropped some of this client's waits, so the client must repeat AWAIT
     AWAIT_AGAIN = 190
     # [id, group, session, number] -> [`Begun` …]: a client wants to cancel an event after the session's commit `number`, and
-    # asks what the workers have begun (``contests``). Since version 10
+    # asks what the workers have begun (``contests``)
     CONTEST = 191
-    # [[`Question` …]]: a SessionActor passes contests on to a worker. Since version 10
+    # [[`Question` …]]: a SessionActor passes contests on to a worker
     CONTESTED = 192
     # [id, group, worker, [[ticket, *`Begun`] …]] -> [`Question` …]: a worker answers. The watchdog of a blocked worker gets the
-    # open questions in the response. Since version 10
+    # open questions in the response
     BEGUN = 193
 
-    # ---------------------------------------------------------------- finding sessions and times. Since version 7
+    # ---------------------------------------------------------------- finding sessions and times
 
     # [id, partition, pattern, prefix, readable or None, after, ticket, count] -> [[`SessionInfo` …], ticket or None]: a client
     # lists the sessions whose names sort after `after`. `pattern`, `prefix` and `readable` filter the names (`NameFilter`). The
@@ -205,14 +202,14 @@ class MessageType(IntEnum):
     # the first available message that was stored at or after the time, or last_seq + 1
     TIMES = 116
 
-    # ---------------------------------------------------------------- following a pattern. Since version 7
+    # ---------------------------------------------------------------- following a pattern
 
     # [id, `PageQuery`] -> [the last committed frame with records, page or None]: a pattern reader's long poll to a
     # SessionActor. A page is [[[frame, passed, Run or Gap] …], [frame, passed]]. Each frame and `passed` form a position in the
     # log: `passed` messages after that frame (``pattern_pages``). A SessionActor may put several packed runs in place of one
-    # Run. If the page is None, the client must query a store. Since version 9, the request may end with a `Mark` to check. The
-    # response then ends with the mark of the last committed frame, or with None while a store is too old. Since version 14,
-    # a query may end with a `ChangePosition`. Its page then ends with one too, and may have changes (``pattern_changes``)
+    # Run. If the page is None, the client must query a store. The request may end with a `Mark` to check. The response then
+    # ends with the mark of the last committed frame. A query may end with a `ChangePosition`. Its page then ends with one too,
+    # and may have changes (``pattern_changes``)
     FOLLOW = 118
     # [id, partition, upto, `PageQuery`, last, baseline] -> page: a store builds a page from the frames up to `last`
     # (``pattern_scan``)
@@ -221,13 +218,13 @@ class MessageType(IntEnum):
     # records how far retention had advanced at that time, and the reader passes it to SCAN
     ORIGIN = 120
 
-    # ---------------------------------------------------------------- continuing an earlier read. Since version 9
+    # ---------------------------------------------------------------- continuing an earlier read
 
-    # [id, partition, frame or None, `Mark`] -> [`Mark`, epoch], or None while a store is too old: a SessionActor checks the
-    # mark, and describes the frame. The frame None is the last committed one with records (``marks``)
+    # [id, partition, frame or None, `Mark`] -> [`Mark`, epoch]: a SessionActor checks the mark, and describes the frame. The
+    # frame None is the last committed one with records (``marks``)
     MARK = 170
-    # [id, partition, frame] -> [crc, epoch]: a SessionActor queries a store to serve MARK. Since version 10, `crc` is None for
-    # a frame inside a span
+    # [id, partition, frame] -> [crc, epoch]: a SessionActor queries a store to serve MARK. `crc` is None for a frame inside a
+    # span
     FRAME_CRC = 171
     # [id, partition, upto, [session …]] -> [seq …], for as many sessions as fit: a store reports up to which seq each session
     # is deleted
@@ -253,7 +250,7 @@ class MessageType(IntEnum):
     APPEND = 35
     # [id, partition, epoch, writer, address, number, first, prev_crc, [[from, to] …]] -> a `FenceResponse`: become a replica
     # from the frame `first` onward. The [from, to] intervals are the frames that the partition record lists for this store.
-    # Since version 10, `first` and `prev_crc` may be `RELEASE_BASE`
+    # `first` and `prev_crc` may be `RELEASE_BASE`
     JOIN = 36
     # [id, partition] -> [base, index, crc]: `base` is the first frame of the store's contiguous log. `index` and `crc` identify
     # the next frame that must be backfilled, and `index` is 0 if there is none
@@ -267,11 +264,11 @@ class MessageType(IntEnum):
     # [id] -> a `ClockReading` as an array
     CLOCK = 40
     # [id, probe] -> a `DiskReport` as an array, or None (``slow_disks``). If `probe` is true, a store without recent writes
-    # measures its disk with a temporary file. Since version 10
+    # measures its disk with a temporary file
     DISK = 210
-    # [id] -> the disk's name, or None: send SPACE_LEFT before the response, and after each change. Since version 10
+    # [id] -> the disk's name, or None: send SPACE_LEFT before the response, and after each change
     SPACE = 211
-    # [id, partition] -> [is_behind, is_sweep_due]: whether background work keeps up (``store.backlog``). Since version 11
+    # [id, partition] -> [is_behind, is_sweep_due]: whether background work keeps up (``store.backlog``)
     BACKLOG = 213
 
     # ---------------------------------------------------------------- a store to a SessionActor
@@ -283,46 +280,41 @@ class MessageType(IntEnum):
     NOT_STORED = 42
     # [partition]: some frames are corrupted. LACKS identifies them
     BAD_FRAMES = 43
-    # [full_disk, window_bytes, used_bytes, free_bytes or None]: a `SpaceReport` (``disk_space``). Since version 10
+    # [full_disk, window_bytes, used_bytes, free_bytes or None]: a `SpaceReport` (``disk_space``)
     SPACE_LEFT = 212
 
     # ------------------------------------------------ a SessionActor to a store: reading. `upto` is the last committed frame
 
-    # [id, partition, first, last] -> [frame …]: as many frames as fit in one response. Since version 10, an item may be a span,
-    # which can reach beyond both ends (``spans``)
+    # [id, partition, first, last] -> [frame …]: as many frames as fit in one response. An item may be a span, which can reach
+    # beyond both ends (``spans``)
     FRAMES = 51
     # [id, partition, upto, start, keys_from_us] -> [[Fold …], the next start or None]: the folds that are worth logging, for
-    # the sessions from the name `start` on. Keys that were stored since `keys_from_us` are not folded. Since version 10
+    # the sessions from the name `start` on. Keys that were stored since `keys_from_us` are not folded
     FOLDS = 58
-    # [id, partition, upto, before_us, bytes] -> the last frame that retention may remove. A frame qualifies if it is older than
-    # `before_us`, or if the frames after it total more than `bytes`.
-    # Since version 7, the request may end with [[pattern, kept] …], which identifies a retention rule (`Watermarks.upto_of`).
-    # The response is then never below that rule's watermark. Without a rule, the response becomes the low watermark of all
-    # sessions. That watermark does not advance in a log with reserved sessions, because it would remove handlers' states
+    # [id, partition, upto, before_us, bytes, [[pattern, kept] …]] -> the last frame that retention may remove. A frame
+    # qualifies if it is older than `before_us`, or if the frames after it total more than `bytes`. The list identifies a
+    # retention rule (`Watermarks.upto_of`). The response is never below that rule's watermark.
     OLD = 52
     # [id, partition, upto, session, after, limit] or [… bytes] -> [Run …] in seq order, or first_available
     RUNS = 53
-    # [id, partition, upto, [[session, after, limit, bytes] …]] -> [the response to RUNS …], for as many items as fit. Since
-    # version 13
+    # [id, partition, upto, [[session, after, limit, bytes] …]] -> [the response to RUNS …], for as many items as fit
     PAGES = 141
     # [id, partition, upto, session, sender_id, first_n, last_n] -> [Run, Skip, Alias or TrimmedRun …] sorted by n. The list
     # ends early once the total body size reaches `history_bytes_max`
     RECALL = 54
-    # [id, partition, upto, [[session, sender_id, first_n, last_n] …]] -> [the response to RECALL …], for as many items as fit.
-    # Since version 11
+    # [id, partition, upto, [[session, sender_id, first_n, last_n] …]] -> [the response to RECALL …], for as many items as fit
     RECALLS = 59
     # [id] -> [partition …]: the partitions for which the store has frames
     PARTITIONS = 55
     # [id, partition, upto, start, count] -> [[session …], the next start or None]: list the sessions that have any state (see
-    # STATES), from the name `start` on. This includes sessions without messages. Since version 8
+    # STATES), from the name `start` on. This includes sessions without messages
     KNOWN = 140
-    # [id, partition, upto, [[session, [sender_id …], [key …]] …]]
-    # -> [last_stored_at_us, covered_upto, [state …], [[from_us, to_us] …]]: load the states of as many sessions as fit, in
-    # order. The states are as of the frame `covered_upto`. The [from_us, to_us] pairs are the log's clock jumps.
-    # A state is [last_seq, {sender_id: last_n}, whole, {key: [seq, stored_at_us, digest]}, keys_whole]. `whole` is true if the
-    # state has all of the session's senders, not only the requested ones. `keys_whole` says the same of idempotency keys. Keys
-    # are returned only if the request names at least one. Since version 5, a state ends with the session's properties if the
-    # session has any
+    # [id, partition, upto, [[session, [sender_id …], [key …]] …]] -> [last_stored_at_us, covered_upto, [state …], [[from_us,
+    # to_us] …]]: load the states of as many sessions as fit, in order. The states are as of the frame `covered_upto`. The
+    # [from_us, to_us] pairs are the log's clock jumps. A state is [last_seq, {sender_id: last_n}, whole, {key: [seq,
+    # stored_at_us, digest]}, keys_whole]. `whole` is true if the state has all of the session's senders, not only the requested
+    # ones. `keys_whole` says the same of idempotency keys. Keys are returned only if the request names at least one. A state
+    # ends with the session's properties if the session has any
     STATES = 56
 
     # ---------------------------------------------------------------- a client to a store
@@ -339,7 +331,7 @@ class MessageType(IntEnum):
     # [id, partition, upto, session, revision, above] -> [[Edit …], next]: list the session's edits after `revision`, except
     # those that were superseded. `next` is the [session, revision] for the next request, or None on the last page. If `above`
     # is not None, the list also covers all sessions whose names sort after `session`, but omits the edits in frames up to
-    # `above`. Since version 5. Since version 15, an edit whose form is known has the kind of its run (``records``)
+    # `above`. An edit whose form is known has the kind of its run (``records``)
     EDITS = 64
 
     # ---------------------------------------------------------------- anyone to a store, for the register
@@ -361,26 +353,26 @@ class MessageType(IntEnum):
     TAKE = 81
     # [changes, address, voter set number, {name: acceptor}, stores, leaving, copies, min_copies, keep_s, keep_bytes]: the
     # Supervisor's address, the voter set (number 0 if unknown) and the current `SessionConfig`. `changes` counts the changes to
-    # the settings, so the receiver keeps the settings with the highest count. Since version 7, the message ends with the
-    # retention rules if there are any: [[pattern, keep_s, last] …]
+    # the settings, so the receiver keeps the settings with the highest count. The message ends with the retention rules if
+    # there are any: [[pattern, keep_s, last] …]
     PLAN = 82
-    # [partition, source, target]: move the replica from one store to another (``moves``). Since version 10
+    # [partition, source, target]: move the replica from one store to another (``moves``)
     MOVE = 220
-    # [partition, store]: have this former replica delete its frames. The writer ignores an unsafe order. Since version 10
+    # [partition, store]: have this former replica delete its frames. The writer ignores an unsafe order
     RELEASE = 221
-    # [{store: zone}]: the stores' zones, where known. Since version 10
+    # [{store: zone}]: the stores' zones, where known
     ZONES = 222
-    # [`Setbacks` as an array]: when the system went back in time (``setbacks``). Since version 15
+    # [`Setbacks` as an array]: when the system went back in time (``setbacks``)
     SETBACKS = 223
 
-    # ---------------------------------------------------------------- a backup to a SessionActor. Since version 10
+    # ---------------------------------------------------------------- a backup to a SessionActor
 
     # [id, partition, lease_ms] -> the last proposed frame: propose no more records until END_HOLD, or for this long (``cuts``)
     HOLD = 240
     # [id] -> [`HoldEnd` as an array, [address …]]: end this connection's hold. The addresses are as for HOLDERS
     END_HOLD = 241
 
-    # ---------------------------------------------------------------- a backup to a store. Since version 10
+    # ---------------------------------------------------------------- a backup to a store
 
     # [id, partition, upto, [segment …] or None] -> [[segment …] or None, is_full]: remove erased bodies from these segments
     # now, or from all. The response lists those that still have some, or is None until the erasures up to `upto` are located
@@ -397,16 +389,16 @@ class MessageType(IntEnum):
     DRAIN = 84
     # [id, new] -> None: create a second token or, if `new` is false, retire the older token
     ROTATE = 86
-    # [id, age_ms] -> None: a backup is complete, and has the state of that long ago. Since version 10
+    # [id, age_ms] -> None: a backup is complete, and has the state of that long ago
     BACKED_UP = 242
-    # [id] -> the text of the data directory's apps.json, or "" if there is none. Since version 10
+    # [id] -> the text of the data directory's apps.json, or "" if there is none
     APPS = 245
-    # [id, is_move] -> None: the system has gone back in time, and its SessionActors now know that. Since version 15
+    # [id, is_move] -> None: the system has gone back in time, and its SessionActors now know that
     SET_BACK = 246
 
     # ---------------------------------------------------------------- a gateway to each Supervisor
 
-    # [id, {name: value}] -> None: the gateway's status, for `trilogue status` and the metrics. Since version 6
+    # [id, {name: value}] -> None: the gateway's status, for `trilogue status` and the metrics
     GATEWAY = 87
 
     # ---------------------------------------------------------------- one Supervisor to the other one
@@ -428,92 +420,13 @@ FEED: Final = int(MessageType.FEED)
 DELIVER: Final = int(MessageType.DELIVER)
 RETURNED: Final = int(MessageType.RETURNED)
 
-SINCE: Final = {
-    MessageType.RELAY: 5,
-    MessageType.EDITS: 5,
-    MessageType.GATEWAY: 6,
-    MessageType.QUERY: 7,
-    MessageType.PERMITS: 7,
-    MessageType.LIST: 7,
-    MessageType.SEEK: 7,
-    MessageType.NAMES: 7,
-    MessageType.TIMES: 7,
-    MessageType.PLACE: 7,
-    MessageType.FOLLOW: 7,
-    MessageType.SCAN: 7,
-    MessageType.ORIGIN: 7,
-    MessageType.KNOWN: 8,
-    MessageType.EXTENTS: 9,
-    MessageType.BULK: 9,
-    MessageType.BLOCKED: 9,
-    MessageType.MARK: 9,
-    MessageType.FRAME_CRC: 9,
-    MessageType.DISK: 10,
-    MessageType.FOLDS: 10,
-    MessageType.SPACE: 10,
-    MessageType.DELETED: 9,
-    MessageType.HEADS_AT: 9,
-    MessageType.CONTEST: 10,
-    MessageType.BEGUN: 10,
-    MessageType.HOLD: 10,
-    MessageType.END_HOLD: 10,
-    MessageType.BACKED_UP: 10,
-    MessageType.ERASE_NOW: 10,
-    MessageType.REWRITTEN: 10,
-    MessageType.APPS: 10,
-    MessageType.GRANTS: 10,
-    MessageType.SIGNAL: 10,
-    MessageType.BACKLOG: 11,
-    MessageType.RECALLS: 11,
-    MessageType.USES: 11,
-    MessageType.LIMITS: 11,
-    MessageType.PAGES: 13,
-    MessageType.SET_BACK: 15,
-}
-"""Requests that older peers do not support, with the wire version that introduced each."""
-
-AWAIT_AGAIN_SINCE: Final = 10
-"""The first wire version in which a client need not repeat AWAIT periodically."""
-
-WITHDRAW_SINCE: Final = 11
-"""The first wire version with WITHDRAW."""
-
-LARGE_VALUES_SINCE: Final = 12
-"""The first wire version whose processes support arguments and results that are stored in pieces."""
-
-WRITTEN_CALLS_SINCE: Final = 13
-"""The first wire version in which LISTEN also covers the awaited calls in a WRITE."""
-
-CONTINUATIONS_SINCE: Final = 14
-"""The first wire version whose workers continue failed calls, and whose SessionActors erase the kept copies of those."""
-
-CHOICES_SINCE: Final = 15
-"""The first wire version whose workers follow an operator's choice to go on anyway, or to start afresh."""
-
-ORIGINS_SINCE: Final = 15
-"""The first wire version in which a placement may have an `Origin`."""
-
-SLOW_SYNCS_SINCE: Final = 10
-"""The first wire version in which STORED may have `sync_us`, and ACKED `pace_us`."""
-
-SPACE_SINCE: Final = 10
-"""The first wire version whose writers admit no new messages while a replica is full."""
-
-MOVES_SINCE: Final = 10
-"""The first wire version with MOVE, RELEASE, ZONES and `RELEASE_BASE`."""
 
 RELEASE_BASE: Final = (1, 1)
 """The `first` and `prev_crc` of a JOIN by which a store gives up all its frames of a log.
 
-No log has this position, because frame 1 follows the CRC 0. So earlier releases also keep no frame when they replay it.
+No log has this position, because frame 1 follows the CRC 0. So a replay of that JOIN keeps no frame.
 """
 
-LARGE_BODIES_SINCE: Final = 6
-"""The first wire version that accepts bodies above `SMALL_BODY_BYTES_MAX`.
-
-Older stores can handle such bodies, but an older SessionActor cannot. It refuses a run with a large body, and closes the
-connection if a mutation has one.
-"""
 
 SIGNAL_BYTES_MAX: Final = 1024
 """The maximum size of the value in SIGNAL."""
@@ -544,12 +457,12 @@ class Code(IntEnum):
     MALFORMED = 25
     CORRUPT = 26
     PROOF_OF_LOSS = 27
-    CONFLICTING_KEY = 28  # Since wire version 7, `expected_n` is the seq of the message that has used the key.
+    CONFLICTING_KEY = 28  # `expected_n` is the seq of the message that has used the key.
     TRIMMED = 29
     FORBIDDEN = 30
     CLOSED = 31
-    TOO_OLD = 32  # A store of an earlier release cannot hold the message, or serve the request.
-    NOT_A_CALL = 33  # Like FORBIDDEN, but the sender's later messages may be allowed. Since version 9
+    TOO_OLD = 32  # The request needs a newer wire version on some process.
+    NOT_A_CALL = 33  # Like FORBIDDEN, but the sender's later messages may be allowed
 
     @property
     def final(self) -> bool:

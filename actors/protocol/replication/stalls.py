@@ -6,7 +6,7 @@ Pure. ``slow_disks`` detects the replicas that respond, but late. Rules:
 2. `patience_ms` is `member_lag_ms` while commits are fast. Where recent commits were slow, because of overload or slow disks,
    it is `WAITS_TOLERATED` times the longest of them, up to `PATIENCE_FACTOR_MAX` times `member_lag_ms`.
 3. A replica that confirms frames is *trailing* once it has stayed a whole tick behind the others for `TRAILING_MS`. This finds
-   a slow network link, and a slow store that is too old to report on its disk.
+   a slow network link.
 4. Both marks expire. If they were permanent, the partition would run out of spare stores.
 """
 

@@ -19,8 +19,7 @@ Gateways forward HTTP requests as mutations, so a gateway needs no state. Rules,
 8. An APPEND with a `batch` is logged as one ordinary run, which is never split across frames (G19). The batch takes the first
    numbers of a new producer epoch, one for each message.
 9. A DELETE with a `seq` below the last seq is *partial*: it deletes the messages up to `seq`, and ignores `if_head`. The life
-   continues, so that the retries of later messages are still recognized. A SessionActor before wire version 9 ignores `seq`,
-   so the caller sets `if_head` to the same number.
+   continues, so that the retries of later messages are still recognized.
 """
 
 from __future__ import annotations
@@ -57,8 +56,6 @@ EPOCH_MAX: Final = 2**31 - 2
 BATCH_MESSAGES_MAX: Final = 1_000
 BATCH_MESSAGE_BYTES: Final = 16
 """The overhead that is counted for each message of a batch. It is an upper bound for the timestamp and the length fields."""
-BATCHES_SINCE: Final = 7
-"""The first wire version whose SessionActors accept batches. Stores and readers of every version can read batches."""
 
 
 class Mutation(NamedTuple):
@@ -139,8 +136,7 @@ class MutationOutcome(IntEnum):
     OVERTAKEN = 10  # `if_head` is not the session's last seq.
     NOT_OWN = 11  # The message to replace belongs to another sender.
     UNAVAILABLE = 12
-    TOO_LARGE = 13  # The body is too large until the writer and all its stores have wire version 6 or later.
-    TOO_OLD = 14  # A store cannot read headers.
+    TOO_LARGE = 13  # The body exceeds the SessionActor's limit.
 
 
 class MutationResult(NamedTuple):

@@ -84,7 +84,7 @@ class Placement(NamedTuple):
 
     @property
     def item(self) -> Sequence[Any]:
-        """The array to send. SessionActors before `ORIGINS_SINCE` do not know the last field."""
+        """The array to send, which omits an empty last field."""
         return self if self.origin is not None else self[:-1]
 
     @property

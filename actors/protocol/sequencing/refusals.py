@@ -9,10 +9,8 @@ from collections.abc import Callable
 from functools import lru_cache
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.ids import check_sender_id, check_session, partition_of
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS, SMALL_BODY_BYTES_MAX
 from trilogue.actors.protocol.sequencing.sequencer_events import RunRefusal
 
 SENDERS_CHECKED_MAX = 1_024
@@ -39,9 +37,7 @@ def invalid_names_refusal(
 
 def too_large_text(size_bytes: int, body_bytes_max: int) -> str:
     """Explain why a body of this size is refused."""
-    is_temporary = body_bytes_max == SMALL_BODY_BYTES_MAX < size_bytes <= DEFAULT_LIMITS.body_bytes_max
-    until = " until trilogue is upgraded on all machines" if is_temporary else ""
-    return f"a body of {size_bytes} bytes: {body_bytes_max} at most{until}; send it in parts or keep it elsewhere"
+    return f"a body of {size_bytes} bytes: {body_bytes_max} at most; send it in parts or keep it elsewhere"
 
 
 def too_large(
@@ -55,12 +51,6 @@ def too_large(
         text = f"number {first_n + at} was refused and must be given up first"
         refusals.append(RunRefusal(session, sender_id, first_n + at + 1, rest, Code.OUT_OF_ORDER, text, first_n + at))
     return at, refusals
-
-
-def headers_refused(session: str, sender_id: str, n: int, code: Code) -> RunRefusal:
-    """Refuse a message with headers: permanently if a store is too old, or temporarily while a store is missing."""
-    text = HEADERS_NEED_UPGRADE if code.final else "the partition waits for a store: the request will be retried"
-    return RunRefusal(session, sender_id, n, 1, code, text, n)
 
 
 def unavailable(session: str, sender_id: str, n: int, count: int) -> RunRefusal:

@@ -22,8 +22,6 @@ from trilogue.actors.protocol.format.idempotency_keys import KnownKey, is_honour
 from trilogue.actors.protocol.ids import has_epochs, sender_of
 from trilogue.actors.protocol.sequencing.sequencer_events import SUBMITTED_BODIES, SUBMITTED_HEADERS, SUBMITTED_KEYS
 
-CALLERS_SINCE: Final = 9
-"""The first wire version whose SessionActors apply these rules, and tell a worker who makes a read-only call."""
 _MARK_NAME: Final = "trilogue-restricted"
 _MARK: Final = pack_headers({_MARK_NAME: ""})
 _MARK_ENTRY: Final = _MARK[1:]
@@ -103,12 +101,10 @@ def keys_to_use(
     known: Mapping[str, KnownKey],
     over_us: int,
     deleted_upto: int,
-    *,
-    may_own: bool,
 ) -> list[str | None]:
     """Choose between each key of a submitted run and its form in `owned` (rule 5).
 
-    `known`, `over_us` and `deleted_upto` are as for `is_honoured`. Without `may_own`, new keys are stored as they are.
+    `known`, `over_us` and `deleted_upto` are as for `is_honoured`.
     """
 
     def is_used(key: str) -> bool:
@@ -120,6 +116,6 @@ def keys_to_use(
             continue
         key = keys[at]
         has_mark = len(run) > SUBMITTED_HEADERS and _MARK_ENTRY in run[SUBMITTED_HEADERS][at]
-        if is_used(own) or (has_mark and (key.startswith(_OWN_KEY_PREFIX) or (may_own and not is_used(key)))):
+        if is_used(own) or (has_mark and (key.startswith(_OWN_KEY_PREFIX) or not is_used(key))):
             keys[at] = own
     return keys

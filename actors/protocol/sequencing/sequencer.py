@@ -32,11 +32,11 @@ in memory. Rules, in the order in which they are applied:
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import accumulate, groupby
 from typing import Any, Final
 
-from trilogue.actors.protocol.format.headers import HeadedBody, joined, split
+from trilogue.actors.protocol.format.headers import joined, split
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey, digest_of, new_upto
 from trilogue.actors.protocol.format.records import (
     ALIAS,
@@ -69,14 +69,13 @@ from trilogue.actors.protocol.format.records import (
 from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code
 from trilogue.actors.protocol.ids import has_epochs, partition_of
 from trilogue.actors.protocol.invariants import violated
-from trilogue.actors.protocol.limits import KIB, SMALL_BODY_BYTES_MAX, Limits
+from trilogue.actors.protocol.limits import KIB, Limits
 from trilogue.actors.protocol.sequencing.duplicates import resolve_retry
 from trilogue.actors.protocol.sequencing.message_cache import Tails
 from trilogue.actors.protocol.sequencing.mutations import Mutation, MutationOutcome, MutationResult, decide
-from trilogue.actors.protocol.sequencing.placements import Placement, PlacementDecision, decide_placement
+from trilogue.actors.protocol.sequencing.placements import Placement, decide_placement
 from trilogue.actors.protocol.sequencing.refusals import (
     gap_or_closed_refusal,
-    headers_refused,
     invalid_names_refusal,
     too_large,
     unavailable,
@@ -126,8 +125,7 @@ class Sequencer:
     """Sequences all sessions of one partition. Numbered records are queued here until `cut_frame` takes them.
 
     `committed`, `last_stored_at_us` and `jumps` describe the inherited log: its last frame, the time of its last record, and
-    its clock jumps. Every `now_us` is log time. While `has_old_stores()` is true, bodies are limited to `SMALL_BODY_BYTES_MAX`.
-    `headers_refusal()` returns `Code.OK`, or the reason why headers cannot be logged now.
+    its clock jumps. Every `now_us` is log time.
     """
 
     def __init__(
@@ -138,10 +136,7 @@ class Sequencer:
         committed: int = 0,
         last_stored_at_us: int = 0,
         jumps: Times = (),
-        has_old_stores: Callable[[], bool] = bool,
         tails: Tails | None = None,
-        headers_refusal: Callable[[], Code] = lambda: Code.OK,
-        may_own_keys: Callable[[], bool] = lambda: True,
     ) -> None:
         self._tails = Tails() if tails is None else tails
         self._states = SessionStates(limits, committed)
@@ -152,10 +147,6 @@ class Sequencer:
         self._limits = limits
         self._key_honoured_us = limits.key_honoured_ms * 1000
         self._run_bytes_max = limits.submit_bytes_max + limits.body_bytes_max + 64 * KIB
-        self._small_body_bytes_max = min(limits.body_bytes_max, SMALL_BODY_BYTES_MAX)
-        self._has_old_stores = has_old_stores
-        self._headers_refusal = headers_refusal
-        self._may_own_keys = may_own_keys  # False during an upgrade, when the next writer may not find such keys.
         self._waiting: list[tuple[Any, ...]] = []
         self._waiting_from: list[Source] = []
         self._waiting_sizes: list[int] = []  # an upper bound on each record's size in a frame, in bytes
@@ -174,11 +165,6 @@ class Sequencer:
     def waiting(self) -> int:
         """The number of records waiting for a frame."""
         return len(self._waiting)
-
-    @property
-    def body_bytes_max(self) -> int:
-        """The current body size limit."""
-        return self._small_body_bytes_max if self._has_old_stores() else self._limits.body_bytes_max
 
     @property
     def last_cut(self) -> int:
@@ -266,7 +252,7 @@ class Sequencer:
         waiting_from = self._waiting_from
         sizes = self._waiting_sizes
         number = self._cut_records + len(waiting)
-        small_bytes_max = self._small_body_bytes_max
+        body_bytes_max = self._limits.body_bytes_max
         stored_at_us = self._last_stored_at_us
         if now_us > stored_at_us:
             stored_at_us = self._last_stored_at_us = now_us
@@ -292,7 +278,7 @@ class Sequencer:
                 refusals.append(gap_or_closed_refusal(session, sender_id, first_n, count, last_n + 1))
                 continue
             size = len(bodies[0]) if count == 1 else sum(map(len, bodies))
-            if size > small_bytes_max and max(map(len, bodies)) > (body_bytes_max := self.body_bytes_max):
+            if size > body_bytes_max and max(map(len, bodies)) > body_bytes_max:
                 count, refused = too_large(session, sender_id, first_n, bodies, body_bytes_max)
                 refusals += refused
                 if count == 0:
@@ -350,7 +336,7 @@ class Sequencer:
                 return [*states.ask(), *([RefusedEffect(source, refusals)] if refusals else [])]
         effects: list[Effect] = []
         if owned:
-            keys = keys_to_use(run, owned, state.keys or {}, over_us, state.properties.after, may_own=self._may_own_keys())
+            keys = keys_to_use(run, owned, state.keys or {}, over_us, state.properties.after)
         last_n = state.last_n[sender_id]
         if (known := min(len(bodies), last_n - first_n + 1)) > 0:
             effects += self._retry(Retry(source, session, sender_id, first_n, bodies[:known]))
@@ -365,12 +351,6 @@ class Sequencer:
         while at < len(bodies) and first_n + at == expected:
             known_keys = state.keys or {}
             end = new_upto(keys, at, known_keys, over_us, state.properties.after)
-            if end > at and headers and not state.properties.closed and (code := self._headers_refusal()):
-                if type(contents[at]) is HeadedBody:
-                    refusals.append(headers_refused(session, sender_id, expected, code))
-                    at += 1
-                    break
-                end = next((k for k in range(at, end) if type(contents[k]) is HeadedBody), end)
             if end > at:
                 before = len(self._waiting)
                 new = [session, sender_id, expected, sent_at_us[at:end], contents[at:end]]
@@ -405,12 +385,8 @@ class Sequencer:
             return [*states.ask()]
         now_us = self._last_stored_at_us = max(now_us, self._last_stored_at_us)
         answer, records = decide(mutation, state.last_seq, state.last_n.get(sender_id, 0), state.properties, now_us)
-        if records and mutation.size_bytes > self.body_bytes_max:
+        if records and mutation.size_bytes > self._limits.body_bytes_max:
             answer = MutationResult(MutationOutcome.TOO_LARGE, 0, state.last_seq, properties=state.properties)
-            records = []
-        if records and mutation.has_headers and (code := self._headers_refusal()):
-            outcome = MutationOutcome.TOO_OLD if code.final else MutationOutcome.UNAVAILABLE
-            answer = MutationResult(outcome, 0, state.last_seq, properties=state.properties)
             records = []
         if records:
             if sender_id not in state.last_n:
@@ -435,11 +411,9 @@ class Sequencer:
             states.awaited[session].senders.update(dict.fromkeys(unknown))
             return [*states.ask()]
         now_us = self._last_stored_at_us = max(now_us, self._last_stored_at_us)
-        decision = decide_placement(placement, state.last_seq, state.last_n, state.properties, self.body_bytes_max, now_us)
-        has_headers = any(one.headers or one.is_written for one in placement.messages)
-        if decision.records and has_headers and (code := self._headers_refusal()):
-            outcome = MutationOutcome.TOO_OLD if code.final else MutationOutcome.UNAVAILABLE
-            decision = PlacementDecision(MutationResult(outcome, 0, state.last_seq, properties=state.properties), [], {})
+        decision = decide_placement(
+            placement, state.last_seq, state.last_n, state.properties, self._limits.body_bytes_max, now_us
+        )
         for sender_id, n in decision.last_n.items():
             if sender_id not in state.last_n:
                 states.add_sender(session, sender_id)

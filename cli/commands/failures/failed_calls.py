@@ -21,7 +21,6 @@ if TYPE_CHECKING:
     from trilogue.durable.management.group_status import FailedCounts, FailedKind, ParkedSession
 
 MESSAGE_CHARACTERS_SHOWN_MAX: Final = 80
-UNKEPT: Final = "new failed calls are unknown, because none is kept until its workers and all machines are upgraded"
 _CONSEQUENCES: Final = {
     Choice.ANYWAY: "each goes on from its recorded work, even if that has been undone or was based on other values",
     Choice.AFRESH: "each runs from its first line under a new key, and repeats its finished steps",
@@ -128,8 +127,6 @@ def _kinds_with_advice(group: str, counts: FailedCounts | None, named: Sequence[
     if counts is None:
         return [(f"  failed  could not be counted in time; `{calls}` waits longer", None)]
     kinds = counts["kinds"]
-    if not kinds and "outdated_workers" in counts:
-        return [(f"  failed  {UNKEPT}", "yellow")]
     if not kinds and "closed" not in counts:
         return [] if counts["exact"] else [(f"  failed  none among the newest that are kept; `{calls}` checks all", None)]
     lines = [(f"  failed  {_kind_in_words(one)}", None if one["refusal"] else "yellow") for one in kinds[:PROBLEMS_SHOWN]]

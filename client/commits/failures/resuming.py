@@ -8,16 +8,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from hashlib import blake2b
-from typing import Any, Final
+from typing import Final
 
-from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.errors import NoResult, UsageError, VersionMismatch
-from trilogue.actors.protocol.format.wire_messages import CHOICES_SINCE, CONTINUATIONS_SINCE, MessageType
+from trilogue.actors.protocol.errors import NoResult, UsageError
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, partition_of, sender_id_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.client.calls.call_messages import pack_call, unpack_call
@@ -43,36 +40,19 @@ async def resume_calls(
 ) -> list[int | NoResult]:
     """Resume failures of one actor in this order. Return the seq of each continuation, or why it has none.
 
-    Raises `Forbidden`, `VersionMismatch`, or `Unavailable`, after which the call can be repeated.
+    Raises `Forbidden`, or `Unavailable`, after which the call can be repeated.
     """
     await parts.links.layout()
     parts.links.routes.trust.need_all_rights("resume calls")
     results: list[int | NoResult] = []
-    needed = CONTINUATIONS_SINCE if choice is None else CHOICES_SINCE
 
     async def once(access: PartitionAccess, names: GroupSessionNames) -> None:
-        _, actor = await asyncio.gather(check_resuming(access, group, needed), failures_of(access, names, session))
+        actor = await failures_of(access, names, session)
         while len(results) < len(pickers):
             results.append(await _resume(access, names, actor, pickers[len(results)](actor), choice))
 
     await retry_until(parts.links.deadline(), partial(with_partition_for, parts, group, session, once))
     return results
-
-
-async def lowest_worker_version(access: PartitionAccess, group: str) -> int:
-    """Return the lowest wire version among the group's workers in this partition, or the newest if there are none."""
-
-    def read(status: Any) -> int:
-        return int(status.get("worker_versions", {group: 0}).get(group, VERSION))
-
-    return await access.links.ask(access.log, read, MessageType.STATUS)
-
-
-async def check_resuming(access: PartitionAccess, group: str, needed: int) -> None:
-    """Raise `VersionMismatch` unless the workers have this wire version: `CONTINUATIONS_SINCE` or `CHOICES_SINCE`."""
-    if await lowest_worker_version(access, group) < needed:
-        what = "resume calls" if needed == CONTINUATIONS_SINCE else "let a call go on anyway or start afresh"
-        raise VersionMismatch(f"an earlier release cannot {what}: upgrade all machines and {group}'s workers")
 
 
 def _outbox_id(names: GroupSessionNames, continuation: Continuation, cancelled: Collection[int] = ()) -> str:

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from trilogue.actors.protocol.errors import Unavailable, UsageError
-from trilogue.actors.protocol.format.wire_messages import CHOICES_SINCE
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.calls.choices import Choice
 from trilogue.client.commits import record_io
 from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerCommit
-from trilogue.client.commits.failures.resuming import check_resuming
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.commits.record_logs import MISSING_JOURNAL, with_journal
 from trilogue.client.commits.signals import stop_of
@@ -28,7 +26,6 @@ async def with_choice(
         return commit.retried()
     if commit.claim is not None:
         raise UsageError(f"{session!r} is running an attempt at its call: choose once that has ended")
-    await check_resuming(access, names.group, CHOICES_SINCE)
     if (logged := await record_io.journal_of(access, names, session, commit)) is None:
         raise Unavailable(MISSING_JOURNAL)
     journal, retried = journal_of(commit.steps, logged), commit.retried()

@@ -13,9 +13,7 @@ from datetime import datetime, timedelta
 from itertools import chain, islice, zip_longest
 from typing import Any, Final, NamedTuple
 
-from trilogue.actors.protocol.errors import Forbidden
 from trilogue.actors.protocol.format.handler_sessions import class_of
-from trilogue.actors.protocol.format.wire_messages import CONTINUATIONS_SINCE
 from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commits import GroupSessionNames
@@ -31,7 +29,6 @@ from trilogue.client.commits.failures.notes import (
     shelf_of,
     unpack_listed,
 )
-from trilogue.client.commits.failures.resuming import lowest_worker_version
 from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions
 from trilogue.client.reading.bulk import SeqRange, SessionBounds
 from trilogue.durable.management.failures.parents import Parents
@@ -100,25 +97,7 @@ async def listing_report(client: Client, query: CallQuery, limit: int) -> dict[s
         return calls_report(await unfinished_calls(client, query), limit)
     failures = await open_failures(client, query)
     shown = calls_report([one.public() for one in fair_share(failures, limit)], limit)["calls"]
-    report = {"calls": [{**one, "group": query.classes[one["class"]]} for one in shown], "more": len(failures) > limit}
-    if outdated := await groups_without_failures(client, query):
-        report["outdated_groups"] = outdated
-    return report
-
-
-async def groups_without_failures(client: Client, query: CallQuery) -> list[str]:
-    """Return the selected groups whose new failures are unknown, because they are not kept."""
-    groups = dict.fromkeys(query.classes.values())
-    try:
-        return [group for group in groups if not await with_all_partitions(parts_of(client), group, keeps_failures)]
-    except Forbidden:  # Only a token that may watch the system learns the versions.
-        return []
-
-
-async def keeps_failures(partitions: Sequence[Partition]) -> bool:
-    """Return false while a worker or a writer of an earlier release makes the group drop its failed calls."""
-    versions = await asyncio.gather(*(lowest_worker_version(access, names.group) for access, names in partitions))
-    return min(versions) >= CONTINUATIONS_SINCE
+    return {"calls": [{**one, "group": query.classes[one["class"]]} for one in shown], "more": len(failures) > limit}
 
 
 async def open_failures(client: Client, query: CallQuery, *, with_settled: bool = False) -> list[OpenFailedCall]:

@@ -23,7 +23,7 @@ from trilogue.client.commits.failures.notes import ListedFailure, all_lists
 from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions
 from trilogue.durable.catalogue.entries import owner_of, read_catalogue
 from trilogue.durable.management import group_status
-from trilogue.durable.management.failures.failed_calls import OpenFailedCall, PartitionFailures, keeps_failures
+from trilogue.durable.management.failures.failed_calls import OpenFailedCall, PartitionFailures
 from trilogue.durable.management.failures.failure_expiry import first_expiry_us
 from trilogue.durable.management.group_status import FailedCounts, FailedKind, GroupStatus
 from trilogue.durable.management.unfinished_calls import FAILED, CallQuery
@@ -90,8 +90,6 @@ async def _counts(client: Client, partitions: list[Partition]) -> FailedCounts:
         counts["dropped"] = dropped
     if expiries_us := [one.expires_us for one in samples if one.expires_us is not None]:
         counts["expires_ms"] = min(expiries_us) // 1000
-    if not await keeps_failures(partitions):
-        counts["outdated_workers"], counts["exact"] = True, False
     return counts
 
 

@@ -95,8 +95,7 @@ async def resume_listed(
 ) -> list[Result]:
     """Resume calls of `classes`, which maps each to its group. Return the result of each.
 
-    The failed calls of one actor are resumed in the given order. Raises `UsageError`, `Forbidden`, `VersionMismatch` or
-    `Unavailable`.
+    The failed calls of one actor are resumed in the given order. Raises `UsageError`, `Forbidden` or `Unavailable`.
     """
     calls = [*calls]
     by_actor: dict[str, list[int]] = {}

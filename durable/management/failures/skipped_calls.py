@@ -2,12 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-
-from trilogue.actors.protocol.errors import VersionMismatch
 from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.actors.protocol.format.records import headers_of
-from trilogue.actors.protocol.format.wire_messages import CONTINUATIONS_SINCE
 from trilogue.actors.protocol.ids import sender_id_of
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.client.calls.parties import StoredEvent
@@ -15,7 +11,6 @@ from trilogue.client.client import Client
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, Parked, pack
 from trilogue.client.commits.failures.kept import keep_work, log_time_us, publish
 from trilogue.client.commits.failures.notes import SKIPPED, ended_call, error_in, note_in
-from trilogue.client.commits.failures.resuming import check_resuming
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.commits.record_io import journal_of, with_timers
 from trilogue.client.reading.bulk import SeqRange
@@ -44,10 +39,7 @@ async def keeping_skipped(
         await publish(access, names, session, earlier)
     [number] = (await access.heads([names.commits(session)])).values()  # If `last` is older, its successor is refused.
     note, _ = await keep_work(access, names, session, ended, number)
-    with suppress(VersionMismatch):
-        await check_resuming(access, names.group, CONTINUATIONS_SINCE)
-        note = note._replace(may_continue=True)
-    return skipped._replace(failure_note=pack(note))
+    return skipped._replace(failure_note=pack(note._replace(may_continue=True)))
 
 
 async def _event_of(

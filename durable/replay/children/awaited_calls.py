@@ -37,7 +37,6 @@ from trilogue.durable.replay.stopping import Stop
 from trilogue.durable.retries import ASKS_CHOICE, CannotContinue
 
 ORPHANED_CALLS_MAX: Final = 32  # A failure that leaves more calls running gives a warning.
-INLINE_OUTCOMES_BYTES_MAX: Final = 64 * 1024  # While the journal must stay in the commit, it omits outcomes beyond this size.
 _TIMED_OUT: Final = cancelled_outcome(Cancellation.TIMED_OUT)
 
 
@@ -228,8 +227,7 @@ class AwaitedCalls:
         if entry is None:
             if attempt.machine.phase is CallPhase.STOPPING:
                 await self.stops.pause_bystander(request)
-            bytes_max = JOURNAL_BYTES_MAX if recorder.may_log else INLINE_OUTCOMES_BYTES_MAX
-            fits = self._journal.size_bytes + len(outcome) <= bytes_max
+            fits = self._journal.size_bytes + len(outcome) <= JOURNAL_BYTES_MAX
             entry = attempt.arrive(request, Kind.RETURNED, outcome if fits else None)
             attempt.commit_soon()
         if whole.startswith(ERROR) and (whole == _TIMED_OUT or not is_cancellation(whole)):

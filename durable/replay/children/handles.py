@@ -216,7 +216,7 @@ class HandleSteps:
 
     def _check_room(self, name: str, size_bytes: int) -> None:
         try:
-            self._attempt.recorder.check_room(len(name) + size_bytes, requests=not size_bytes)
+            self._attempt.journal.check_room(len(name) + size_bytes, requests=not size_bytes)
         except MessageTooLarge as error:
             raise self._attempt.lacks_room(f"{name!r} cannot be recorded", error) from None
 

@@ -131,7 +131,7 @@ class CallTurns:
 
     def _take_turn(self, *, is_commit_empty: bool) -> None:
         """Add as many of the leaving sends to the next commit as fit. Detach or refuse one that fits into no commit."""
-        recorder, sends, positions = self._attempt.recorder, list[Send](), list[int]()
+        sends, positions = list[Send](), list[int]()
         room_bytes, room_sends = self._host.early_room()
         while self.leaving and len(sends) < room_sends:
             send, wait = self.leaving[0]
@@ -143,16 +143,15 @@ class CallTurns:
             send = send if wait is None else (session, _as_awaited(self._journal, wait, content))
             size = bytes_of_send(send) + len(session.encode()) + CALL_SEQ_BYTES
             record_bytes = len(pack(record))
-            left_bytes = room_bytes - (0 if recorder.may_log else recorder.commit_bytes + 2 * record_bytes)
-            if size > left_bytes and (sends or not is_commit_empty):
+            if size > room_bytes and (sends or not is_commit_empty):
                 break
             try:
                 self._journal.check_room(record_bytes, wait is not None)
-                if size > left_bytes:
+                if size > room_bytes:
                     send = self._host.large_values().detached_send(send)
                     size = bytes_of_send(send) + len(session.encode()) + CALL_SEQ_BYTES
-                if size > left_bytes:
-                    raise _too_large(record, size, left_bytes, may_log=recorder.may_log)
+                if size > room_bytes:
+                    raise _too_large(record, size, room_bytes)
             except MessageTooLarge as error:
                 if wait is None or isinstance(error, CallTooLong):  # No call may overtake a one-way send.
                     self._refuse_all(error)
@@ -221,10 +220,9 @@ def bytes_of_send(send: Send) -> int:
     return len(content) + (len(session.encode()) + SEND_BYTES) * (2 if isinstance(content, HeadedBody) else 1)
 
 
-def _too_large(record: CallRecord, size_bytes: int, room_bytes: int, *, may_log: bool) -> MessageTooLarge:
+def _too_large(record: CallRecord, size_bytes: int, room_bytes: int) -> MessageTooLarge:
     what = f"the call of {record.method}" if record.method else "a message"
     text = (
         f"{what} to {record.session!r} takes {size_bytes:,} bytes, but its sender's commit has room for {max(0, room_bytes):,}"
     )
-    advice = "pass a path or an id in place of a large value"
-    return MessageTooLarge(f"{text}: {advice}" if may_log else f"{text}: {advice}, or upgrade all workers and machines")
+    return MessageTooLarge(f"{text}: pass a path or an id in place of a large value")

@@ -23,7 +23,7 @@ from functools import partial
 from itertools import filterfalse, islice
 from typing import Final, Generic, TypeVar
 
-from trilogue.actors.protocol.errors import NoResult, Unavailable, VersionMismatch
+from trilogue.actors.protocol.errors import NoResult, Unavailable
 from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.runtime.clocks import wall_us
@@ -40,7 +40,6 @@ from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.commits.failures.chains import PresentRun, find_present_run, present_run
 from trilogue.client.commits.partition_io import PartitionAccess, retry_forever, with_partition_for
-from trilogue.client.commits.signalling import check_workers
 from trilogue.client.parts import ClientParts
 from trilogue.durable.bookkeeping.failures.failure_eviction import Warn
 from trilogue.durable.bookkeeping.kept_outcomes import find_kept, of_chain
@@ -143,7 +142,7 @@ class _StoppableCommits:
         self._wanted: dict[tuple[int, str], dict[asyncio.Future[tuple[int, bytes | None]], str]] = {}
 
     def newest(self, access: PartitionAccess, names: GroupSessionNames, session: str) -> Awaitable[tuple[int, bytes | None]]:
-        """Return the number and the body of the newest commit. Raises `VersionMismatch` if a worker knows no stops."""
+        """Return the number and the body of the newest commit."""
         if (place := (access.log, names.group)) not in self._wanted:
             self._wanted[place] = {}
             Context().run(self._tasks.spawn, self._read(access, names.group), "trilogue-stops")
@@ -156,7 +155,6 @@ class _StoppableCommits:
             self._wanted[access.log, group] = {}
             names = sorted({*wanted.values()})
             try:
-                await check_workers(access, group)
                 found = dict(zip(names, await access.newest(names), strict=True))
             except Exception as error:  # Each waiter decides what follows.
                 for read in filterfalse(asyncio.Future.done, wanted):
@@ -326,14 +324,10 @@ class CallOutcomes:
 
         async def once(session: str, access: PartitionAccess, names: GroupSessionNames) -> None:
             async with self._requests:
-                await check_workers(access, call.group)
                 await call_off(access, names, session, seq, await present_run(access, names, session, seq), stops=True)
 
         if call.continued is not None or await self._unwanted.answer(call, seq):
-            with contextlib.suppress(VersionMismatch):
-                await retry_forever(
-                    partial(with_partition_for, self._parts, call.group, call.session, partial(once, call.session))
-                )
+            await retry_forever(partial(with_partition_for, self._parts, call.group, call.session, partial(once, call.session)))
 
     async def _stop(self, group: str, session: str, seqs: Collection[int]) -> Mapping[int, bool]:
         """Stop those of these calls that are unfinished, and return those that may have failed."""
@@ -352,8 +346,7 @@ class CallOutcomes:
                 if left and not await await_room(access, names, session):
                     return
 
-        with contextlib.suppress(VersionMismatch):
-            await retry_forever(partial(with_partition_for, self._parts, group, session, once))
+        await retry_forever(partial(with_partition_for, self._parts, group, session, once))
         return dict.fromkeys(ended, True)
 
     async def _find_kept(self, group: str, session: str, seqs: Collection[int]) -> Mapping[int, bytes]:

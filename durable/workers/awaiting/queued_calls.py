@@ -7,12 +7,11 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.delivery.named_limits import LimitStatus, LimitWait
 from trilogue.actors.protocol.delivery.permits import HOST_PARTITION
-from trilogue.actors.protocol.errors import Forbidden, VersionMismatch
+from trilogue.actors.protocol.errors import Forbidden
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.globs import matches
 from trilogue.client.commits.commits import HandlerCommit
 from trilogue.client.commits.partition_io import PartitionAccess
-from trilogue.client.connection.queries import needs
 from trilogue.durable.bookkeeping.checkpoints import checkpoint_of
 from trilogue.durable.workers.rules.long_calls import is_due
 
@@ -38,8 +37,8 @@ async def read_limits(
 
     log, request = access.layout.logs[HOST_PARTITION], MessageType.LIMITS
     try:
-        return await access.links.ask(log, read, request, group, sessions, check=needs(request, "limits"))
-    except (VersionMismatch, Forbidden):
+        return await access.links.ask(log, read, request, group, sessions)
+    except Forbidden:
         return [], {}
 
 

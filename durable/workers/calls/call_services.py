@@ -171,8 +171,7 @@ class CallServices(CommitDraft):
         return self._requests
 
     def _new_recorder(self) -> Recorder:
-        effect = self._effect
-        return Recorder(self.stored_steps, effect.journal, effect.may_log, self._room_bytes, effect.may_be_large)
+        return Recorder(self.stored_steps, self._effect.journal, self._room_bytes)
 
     @property
     def begun_attempt(self) -> Attempt | None:

@@ -18,6 +18,8 @@ from trilogue.durable.states import long_fields
 from trilogue.durable.workers.calls.worker_services import Host
 from trilogue.durable.workers.rules.effects import CallHandlerEffect
 
+_ADVICE_ON_SIZE = "declare the fields that grow as DurableList or DurableDict"
+
 
 class CommitDraft:
     """The state, timers, sends and results of a call's events. `RunningCall` documents the public attributes."""
@@ -56,7 +58,7 @@ class CommitDraft:
         self.runner: MethodRunner | None = handled.handler.runner
         self.cursor = commit.cursor
         self.sender_id = ""
-        self.timers = TimerTable(commit.timers, effect.may_log)
+        self.timers = TimerTable(commit.timers)
         self.forgets = False
         self.sends: list[tuple[str, Content]] = []
         self.results: dict[int, bytes] = {}
@@ -75,7 +77,7 @@ class CommitDraft:
     def large_values(self) -> CallValues:
         """See `RunningCall`."""
         if self._values is None:
-            self._values = CallValues(self.session, self._effect.may_be_large)
+            self._values = CallValues(self.session)
         return self._values
 
     def _finish_event(self, state: State) -> bool:
@@ -102,20 +104,20 @@ class CommitDraft:
         """Return whether a commit with this state would be half full. Raises `MessageTooLarge`."""
         limits = self.limits
         if type(state) is not bytes or 2 * (state_bytes := len(state)) > limits.commit_bytes_max:
-            state_bytes = commit_bytes_of(state, limits, self._effect.may_be_large)
+            state_bytes = commit_bytes_of(state, limits)
             if 2 * len(state if isinstance(state, bytes) else state.root) > limits.commit_bytes_max:
                 self._check_plain_fields(state)
         size = state_bytes + other_bytes
         sends = len(self._done_sends) + len(self.sends) if self._done_sends or self.sends else 0
         is_full = 2 * size > limits.commit_bytes_max or 2 * sends > limits.commit_sends_max
         if is_full:
-            self._check_room(size, state_bytes, sends)
+            self._check_room(size, sends)
         return is_full
 
     def plain_fields_too_large(self, size_bytes: int) -> MessageTooLarge:
         """Return the error for a state whose plain fields exceed the limit of all values."""
         text = over_limit_text(f"the plain fields of {self.session!r}", size_bytes)
-        return MessageTooLarge(f"{text}, or {self._advice_on_size}")
+        return MessageTooLarge(f"{text}, or {_ADVICE_ON_SIZE}")
 
     def _check_plain_fields(self, state: State) -> None:
         """Refuse plain fields that are too large, and warn when lists or dicts have made them large."""
@@ -123,20 +125,15 @@ class CommitDraft:
         what, commit_bytes = f"the plain fields of {self.session!r}", self.limits.commit_bytes_max
         if size_bytes > VALUE_BYTES_MAX:
             raise self.plain_fields_too_large(size_bytes)
-        if former_bytes <= commit_bytes < size_bytes and not self._effect.may_be_large():
-            text = f"{what} would take {size_bytes:,} bytes, but the limit is {commit_bytes:,} while an older release runs"
-            raise MessageTooLarge(f"{text}: upgrade all workers and machines")
         if 2 * former_bytes <= commit_bytes and (fields := ", ".join(long_fields(state))):
             text = f"every call loads and saves {what}, which take {size_bytes:,} bytes, mostly in {fields}"
-            self.host.warn(f"large state {self.handled.handler.pattern}", f"{text}: {self._advice_on_size}")
+            self.host.warn(f"large state {self.handled.handler.pattern}", f"{text}: {_ADVICE_ON_SIZE}")
 
-    def _check_room(self, size_bytes: int, state_bytes: int, sends: int) -> None:
+    def _check_room(self, size_bytes: int, sends: int) -> None:
         limits = self.limits
         if size_bytes > limits.commit_bytes_max and sends <= limits.commit_sends_max:
             text = f"state, timers, steps, sends and results take {size_bytes:,} bytes"
-            advice = f"{self._advice_on_size}, and keep other large things in a session, or elsewhere"
-            if size_bytes - state_bytes > limits.commit_bytes_max or self._effect.may_be_large():
-                advice = "send less with ctx.send, or pass the data to an actor's method, which takes 64 MiB"
+            advice = "send less with ctx.send, or pass the data to an actor's method, which takes 64 MiB"
             if sends > 1 and 2 * sum(map(bytes_of_send, self.sends)) > size_bytes:
                 advice = "send less in one event, or await the calls with asyncio.gather, which sends them in turns"
             raise MessageTooLarge(f"{text}, but a commit holds {limits.commit_bytes_max:,}: {advice}")
@@ -145,24 +142,19 @@ class CommitDraft:
             advice = "a timer" if self.runner is None else "a scheduled call, or await the calls with asyncio.gather"
             raise MessageTooLarge(f"{text}: send the others from {advice}")
 
-    @property
-    def _advice_on_size(self) -> str:
-        advice = "declare the fields that grow as DurableList or DurableDict"
-        return advice if self._effect.may_be_large() else f"{advice}, and upgrade all workers and machines"
-
     def make_room(self, state: State) -> None:
         """Detach results and arguments until they fit into a commit with this state. Raises `MessageTooLarge`."""
-        values, limits, may_be_large = self.large_values(), self.limits, self._effect.may_be_large
-        state_bytes, moved_bytes = commit_bytes_of(state, limits, may_be_large), 0
+        values, limits = self.large_values(), self.limits
+        state_bytes, moved_bytes = commit_bytes_of(state, limits), 0
         room_bytes = limits.commit_bytes_max - state_bytes - self.timers.commit_bytes
         self.sends_bytes -= values.make_room(self.sends_bytes - room_bytes, self.results, self._done_sends, self.sends)
-        if self.sends_bytes > room_bytes and state_bytes > INLINE_BYTES_MAX and may_be_large():
+        if self.sends_bytes > room_bytes and state_bytes > INLINE_BYTES_MAX:
             moved_bytes = max(0, state_bytes - commit_bytes_of(SplitState(b"", {}), limits))  # Only a manifest remains.
         self.check_size(state, self.sends_bytes + self.timers.commit_bytes - moved_bytes)
         values.logs_state = moved_bytes > 0
 
     def _room_bytes(self) -> int:
-        used_bytes = commit_bytes_of(self._done_state, self.limits, self._effect.may_be_large) + self.sends_bytes
+        used_bytes = commit_bytes_of(self._done_state, self.limits) + self.sends_bytes
         return self.limits.commit_bytes_max - used_bytes - (self.timers.commit_bytes if self.timers.is_used else 0)
 
     def _recount_sends(self) -> None:
@@ -173,6 +165,6 @@ class CommitDraft:
 
     def early_room(self) -> tuple[int, int]:
         """See `AwaitingHost`."""
-        used_bytes = commit_bytes_of(self._done_state, self.limits, self._effect.may_be_large) + self.timers.commit_bytes
+        used_bytes = commit_bytes_of(self._done_state, self.limits) + self.timers.commit_bytes
         used_bytes += sum(map(bytes_of_send, self._done_sends)) + sum(map(len, self.results.values()))
         return self.limits.commit_bytes_max - used_bytes, self.limits.commit_sends_max - len(self._done_sends)

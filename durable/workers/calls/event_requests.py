@@ -140,7 +140,7 @@ class EventRequests:
             arguments = start.arguments
             arguments_bytes = sum(map(len, arguments.values())) + len(pack([*arguments])) if arguments else 1
             try:
-                self.attempt.recorder.check_room(len(start.state) + arguments_bytes)
+                self.attempt.journal.check_room(len(start.state) + arguments_bytes)
             except MessageTooLarge:
                 if start.stamp_us != recorded.stamp_us:  # The key depends on it.
                     self.attempt.recorder.add(JournalEntry(Kind.STARTED, "", 0, recorded._replace(stamp_us=start.stamp_us)))
@@ -164,7 +164,7 @@ class EventRequests:
             return False
         headers = event.packed_headers if type(event) is EventWithHeaders else b""
         with suppress(MessageTooLarge):
-            recorder.check_room(len(event.body) + len(headers))
+            recorder.journal.check_room(len(event.body) + len(headers))
             kept = KeptMessage(self._host.sender_id, event.at_us, event.body, headers, event.sent_at_us)
             recorder.add(JournalEntry(Kind.MESSAGE, "", 0, kept))
             return True

@@ -17,7 +17,7 @@ from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import kind_and_method
 from trilogue.client.calls.outcomes import describe_error
-from trilogue.client.calls.parties import UNKNOWN, Party
+from trilogue.client.calls.parties import Party
 from trilogue.client.calls.transfers import BUSY, LOST, RUN, STEP, TOKEN_BYTES, unpack_step
 from trilogue.client.commits.chunked_log import is_manifest
 from trilogue.client.commits.commit_codec import commit_of
@@ -70,10 +70,9 @@ class ReadOnlyServer:
         self._ticker = Timer(self._tick)
         access.links.link(access.log).on_withdrawn = self._withdrawn
 
-    def asked(self, connection: Connection, ticket: int, session: str, number: int, call: bytes | list[Any]) -> None:
+    def asked(self, connection: Connection, ticket: int, session: str, number: int, call: list[Any]) -> None:
         """Start a read-only call that arrived in an ASKED message. The SessionActor limits how many such calls are pending."""
-        items: list[Any] = [call, *UNKNOWN] if isinstance(call, bytes) else call
-        body, *caller = items
+        body, *caller = call
         party = Party._make(caller)
         step = unpack_step(body) if body[:1] == STEP else None
         if step is not None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from itertools import starmap
 
-from trilogue.actors.protocol.format.records import EXPIRY, KINDS_SINCE
 from trilogue.actors.protocol.pattern_relations import covers, may_overlap
 from trilogue.actors.protocol.retention_policy import policy_in
 from trilogue.actors.runtime.clocks import wall_us
@@ -42,11 +41,9 @@ async def _trim_removed_results(access: PartitionAccess, names: GroupSessionName
 
 
 async def retention_warnings(client: Client, group: Group) -> list[str]:
-    """Describe how the system's retention endangers the group's states or its unhandled messages."""
+    """Describe how the system's retention endangers the group's unhandled messages."""
     status = await parts_of(client).links.status(dict)
-    rules, keep_s, keep_bytes = policy_in(status)
-    if (keep_s or keep_bytes) and status.get("version", 0) < KINDS_SINCE[EXPIRY]:
-        return [f"upgrade this system, or its retention removes the states and timers of {group.name}"]
+    rules = policy_in(status).rules
     return [
         f"retention keeps only the last {rule.last} messages of {rule.pattern}, even if {group.name} has not handled the "
         f"others: a session that falls further behind is parked, or starts late. Allow time with 1h+last:{rule.last}"

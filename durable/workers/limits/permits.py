@@ -21,7 +21,7 @@ from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.delivery.named_limits import LimitSettings, UsesGrant
 from trilogue.actors.protocol.delivery.permits import HOST_PARTITION, Declaration
 from trilogue.actors.protocol.errors import ClientClosed, Unavailable, UsageError
-from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
+from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.calls.call_messages import unpack_call
@@ -197,9 +197,6 @@ class Permits:
         names, self._changed_names = self._changed_names, set()
         if not (changed or names) or (connection := self._link.connection) is None:
             return
-        if connection.version < SINCE[MessageType.PERMITS]:
-            self._warn("permits", f"{connection.peer} is too old for concurrency=, so those calls wait: upgrade trilogue there")
-            return
         if connection is not self._connection:
             self._connection, changed = connection, {*self._by_name.values()}
             for one in changed:
@@ -210,9 +207,6 @@ class Permits:
         for one in changed:
             declaration = Declaration(one.name, self._token, one.cap, one.pool.held, one.pool.queued, one.received)
             connection.send([MessageType.PERMITS, *declaration])
-        if names and connection.version < SINCE[MessageType.USES]:
-            self._warn("limits", f"{connection.peer} is too old for app.limit, so its uses wait: upgrade trilogue there")
-            return
         for name in names:
             for declared in self._named[name].declarations(self._token):
                 connection.send([MessageType.USES, *declared])

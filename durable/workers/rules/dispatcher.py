@@ -191,21 +191,13 @@ class Dispatcher:
         worker: str,
         token: bytes,
         cache: StateCache | None = None,
-        may_log: Callable[[], bool] = lambda: False,
-        may_log_records: Callable[[], bool] = lambda: False,
         contested: Mapping[str, int] = {},
-        may_be_large: Callable[[], bool] = lambda: False,
-        may_continue: Callable[[], bool] = lambda: False,
-        may_shift: Callable[[], bool] = lambda: False,
     ) -> None:
         """`handler_of` returns None for a session that has no handler. `worker` and `token` identify this worker's claims.
 
-        A worker's dispatchers share one `cache`. `may_log` returns whether states may have change logs (rule 29), and
-        `may_log_records` whether record logs may begin (rule 33). `may_be_large` is as in `CallHandlerEffect`.
-        `may_continue` returns whether all of the group's workers know continuations, and `may_shift` shifted ranges.
+        A worker's dispatchers share one `cache`.
         """
         self._is_careful = False
-        self._may_log_records = may_log_records
         self._worker = worker
         self._token = token
         self.now_us = 0
@@ -221,8 +213,8 @@ class Dispatcher:
         self._unseen_after = NEVER  # No worker has seen the frames after this one (rule 7).
         self.scheduler = CallScheduler(limits)
         self.backlog = self.scheduler.backlog
-        self.states = StateKeeper(names, limits, cache or StateCache(), may_log, may_be_large, may_shift)
-        self._failures = Failures(names.group, limits, may_continue)
+        self.states = StateKeeper(names, limits, cache or StateCache())
+        self._failures = Failures(names.group, limits)
         self.progress = PartitionProgress(self, names, patterns, limits)
 
     def validate(self) -> None:
@@ -529,9 +521,8 @@ class Dispatcher:
             self._load_log(handled, commit, LogKind.STATE)
             return
         journal = () if commit.logs is None else commit.logs.entries
-        splits, may_log = self.states.splits(state), self._may_log_records()
         machine = CallMachine()
-        call = handled, commit, timer, runs, machine, _ON_DEMAND, 0, state, splits, journal, may_log, self.states.may_be_large
+        call = handled, commit, timer, runs, machine, _ON_DEMAND, 0, state, journal
         effect = _new(CallHandlerEffect, call)
         if commit.claim is not None or self._is_careful or commit.cursor < handled.claims.singly_upto:
             effect = guarded(effect, self._is_careful)

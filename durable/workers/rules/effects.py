@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Hashable, Mapping, Sequence
+from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
@@ -248,10 +248,7 @@ class CallHandlerEffect(NamedTuple):
     claiming: Claiming = Claiming.ON_DEMAND
     deaths: int = 0  # Number of workers that have died during this event.
     state: State | None = None  # The state, unless the commit itself holds it.
-    splits: bool = False  # True if the call may keep the state's collections apart.
     journal: Sequence[bytes] = ()  # All logged entries of the unfinished event.
-    may_log: bool = False  # True if the call may begin a record log, for its journal or for the timers.
-    may_be_large: Callable[[], bool] = lambda: False  # Returns whether all workers and servers know large values.
 
     @property
     def timer_body(self) -> bytes:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Final, NamedTuple
@@ -10,8 +10,7 @@ from zlib import crc32
 
 from trilogue.actors.protocol.errors import CallFailed
 from trilogue.actors.protocol.format.handler_sessions import Results
-from trilogue.actors.protocol.format.headers import HEADERS_NEED_UPGRADE, Content, unpack_headers
-from trilogue.actors.protocol.format.wire_messages import Code
+from trilogue.actors.protocol.format.headers import Content, unpack_headers
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
@@ -50,9 +49,8 @@ class NextCommit(NamedTuple):
 class Failures:
     """Counts the attempts of one group's sessions, and sets their delays."""
 
-    def __init__(self, group: str, limits: Limits, may_continue: Callable[[], bool]) -> None:
+    def __init__(self, group: str, limits: Limits) -> None:
         self._group = group
-        self._may_continue = may_continue
         self._refusals = RefusalRates()
         self._limits = limits
 
@@ -134,7 +132,7 @@ class Failures:
         commit = commit.skipped()._replace(alarm_us=commit.alarm_us, sends=())
         if answer is not None:
             results = answer.results
-            if ended is not None and ended.note.may_continue and is_handler_id(sender_id):
+            if ended is not None and is_handler_id(sender_id):
                 results = {at: continuable(outcome, ended.note.continuation.packed()) for at, outcome in results.items()}
             commit = _answered(handled, commit, results)
             sends = [*sends, *answer.sends]
@@ -162,7 +160,7 @@ class Failures:
         ended = ended_call(commit, event, at_us, failure, cause or error_in(failure.reason, CallFailed.__name__), now_us)
         if ended is None:
             return None
-        note = ended.note._replace(may_continue=self._may_continue())
+        note = ended.note._replace(may_continue=True)
         return ended._replace(note=note, is_known_method=note.method in runner.interface.methods)
 
     def _is_kept(self, handled: HandledSession, ended: EndedCall, now_us: int) -> bool:
@@ -185,8 +183,6 @@ class Failures:
             return None
         target, *_ = refused[0]
         reason = f"session {target!r} refuses the handler's messages: is it closed, or was a backup restored?"
-        if outcome.code == Code.TOO_OLD:
-            reason = f"session {last_send.session!r} refuses the handler's messages: {HEADERS_NEED_UPGRADE}"
         parked = Parked(reason, now_us, commit.cursor, refused=refused)
         return NextCommit(commit._replace(parked=parked, next_n={}, claim=None))
 

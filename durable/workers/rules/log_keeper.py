@@ -5,20 +5,14 @@
     chunks of the newest are missing, the session is parked.
 31. A commit's new chunks are stored before it is written. If that fails, the commit counts as refused (rule 2).
 32. A session stays busy until its spent chunks are trimmed. So the next worker trims them if this one crashes.
-33. A call begins a record log only if all of the group's workers and SessionActors know that form. It continues any log.
 """
 
 from __future__ import annotations
-
-from typing import Final
 
 from trilogue.client.commits.commits import HandlerCommit, Parked
 from trilogue.client.commits.record_logs import MISSING_JOURNAL, MISSING_TIMERS, with_index
 from trilogue.client.commits.timers import UnreadTimers
 from trilogue.durable.workers.rules.state_cache import StateCache
-
-RECORD_LOGS_SINCE: Final = 10
-"""The first wire version whose workers know record logs."""
 
 
 def with_cached_timers(cache: StateCache, session: str, commit: HandlerCommit) -> HandlerCommit:

@@ -3,19 +3,14 @@
 *States*
 27. If a commit has a manifest, its state is loaded before a call begins. If that commit proves outdated, the newest is loaded.
 28. A result's chunks are stored before its commit is written. If that fails, the commit is outdated (rule 2).
-29. A change log is begun or continued only while `may_log` is true, because an earlier release cannot load it. Otherwise the
-    state returns to the commit, unless it does not fit there. A large root is logged while `may_be_large` is true.
-    A delta has shifted ranges only while `may_shift` is true.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.commits.chunked_log import is_manifest, manifest_of, states_of, trimmed_before
 from trilogue.client.commits.commits import GroupSessionNames
-from trilogue.client.commits.state_log import StoredState, commit_bytes_of, inline, next_write, snapshot
+from trilogue.client.commits.state_log import StoredState, inline, next_write, snapshot
 from trilogue.client.values.collections.references import SplitState, State
 from trilogue.durable.workers.rules.effects import Effect, HandledSession, TrimSessionEffect, WriteChunksEffect
 from trilogue.durable.workers.rules.state_cache import StateCache
@@ -24,19 +19,8 @@ from trilogue.durable.workers.rules.state_cache import StateCache
 class StateKeeper:
     """Keeps `HandledSession.stored` equal to the state of the session's commit."""
 
-    def __init__(
-        self,
-        names: GroupSessionNames,
-        limits: Limits,
-        cache: StateCache,
-        may_log: Callable[[], bool],
-        may_be_large: Callable[[], bool],
-        may_shift: Callable[[], bool],
-    ) -> None:
+    def __init__(self, names: GroupSessionNames, limits: Limits, cache: StateCache) -> None:
         self.cache = cache
-        self.may_log = may_log
-        self.may_be_large = may_be_large
-        self._may_shift = may_shift
         self._names = names
         self._limits = limits
 
@@ -46,10 +30,6 @@ class StateKeeper:
             handled.stored = self.cache.get(handled.session, packed)
         return None if handled.stored is None else handled.stored.state
 
-    def splits(self, state: State) -> bool:
-        """Return whether a call that starts from this state may keep its collections apart (rule 29)."""
-        return self.may_log() or (isinstance(state, SplitState) and 2 * state.size_bytes > self._limits.commit_bytes_max)
-
     def prepare(
         self, handled: HandledSession, packed: bytes, state: State, *, must_log: bool = False
     ) -> StoredState | WriteChunksEffect:
@@ -57,12 +37,7 @@ class StateKeeper:
         former = handled.stored if handled.stored is not None and handled.stored.packed == packed else inline(packed)
         if state is former.state and is_manifest(packed):
             return former
-        stays = (
-            isinstance(state, bytes)
-            and not self.may_log()
-            and commit_bytes_of(state, self._limits, self.may_be_large) == len(state)
-        )
-        write = None if stays else next_write(former, state, self._limits, self._may_shift())
+        write = next_write(former, state, self._limits)
         if write is None and must_log and state:
             write = snapshot(state, self._limits)
         if write is None:

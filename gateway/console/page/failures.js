@@ -3,7 +3,7 @@
 import { h } from "./dom.js"
 import { count, counted } from "./format.js"
 import { Feed, get } from "./network.js"
-import { badge, card, empty, linkTo, linkToCall, loaded, named, shortened, time, warning } from "./parts.js"
+import { badge, card, empty, linkTo, linkToCall, loaded, named, shortened, time } from "./parts.js"
 import { resumeAllButton, resumeButton } from "./resuming.js"
 
 const POLL_MS = 5000
@@ -25,11 +25,10 @@ const kindRow = kind => h("li", { key: JSON.stringify(queryOf(kind)) },
   h("span.faint", "last at ", time(kind.last_ms)),
   resumeAll(kind))
 
-function kindCards({ kinds, kinds_more: more, outdated_groups: outdated = [] }) {
+function kindCards({ kinds, kinds_more: more }) {
   const open = kinds.filter(one => one.count > 0), closed = kinds.filter(one => one.count === 0)
   const errors = open.filter(one => !one.is_refusal), refusals = open.filter(one => one.is_refusal)
   return [
-    outdated.map(app => warning("New failed calls of ", named(app), " are unknown, because none is kept until its workers are upgraded.")),
     card("Errors", null,
       errors.length > 0 ? h("ul.rows.failures", errors.map(kindRow)) : empty("No call that you may read has an open error.")),
     refusals.length > 0 && card("Refusals", h("span.faint", "errors that were meant for the caller"),

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-import releases
 from local_system.bare import NEW, PATIENCE_S, BareSystem
 from local_system.working import working
 from trilogue.actors.protocol.limits import Limits
@@ -15,7 +14,6 @@ from trilogue.client import Client, HistoryTrimmed
 from trilogue.client.client import parts_of
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.cluster import App, Context, Event
-from trilogue.cluster.health.problems import paused_retention
 from trilogue.durable.management import operator_commands
 
 pytestmark = pytest.mark.part("programs")
@@ -92,44 +90,3 @@ def test_retention_keeps_the_newest_handler_state_and_deletes_older_states(tmp_p
         system.start("store-1", "session-0")
         system.take("session-0")
         asyncio.run(work())
-
-
-@pytest.mark.long
-def test_retention_loses_no_state_during_an_upgrade(tmp_path: Path) -> None:
-    """The status reports that retention waits for the store of the previous release."""
-    old = releases.install(releases.PREVIOUS, tmp_path / "old")
-
-    async def expire_and_store_a_position() -> None:
-        async with asyncio.timeout(PATIENCE_S), system.client("ann") as client:
-            await expire_everything(client)
-            await client.read("filler", 1)
-
-    async def position_is_kept() -> bool:
-        async with asyncio.timeout(PATIENCE_S), system.client("ann") as client:
-            await expire_everything(client)
-            return await first_available(client, "~read/ann") == 1
-
-    record = NEW._replace(keep_bytes=1, min_copies=2)
-    with BareSystem(tmp_path, stores=3, sessions=2, record=record, limits=LOOKS_OFTEN) as system:
-        system.start("store-1", "store-2", "session-0")
-        system.start("store-3", code=old)
-        system.take("session-0")
-        system.until("session-0", state="open", whole_copies=3)
-        asyncio.run(expire_and_store_a_position())
-        status = system.until("session-0", retention_waits_for=["store-3"])
-        assert "upgrade store-3" in next(paused_retention({"session-0": status})).text
-        system.restart("store-3")
-        system.until("session-0", retention_waits_for=[], whole_copies=3)
-        assert asyncio.run(position_is_kept())
-
-        # An old store that joins a later writer is refused before it receives the record.
-        system.kill("session-0", "store-3")
-        (tmp_path / "store-3").rename(tmp_path / "lost")
-        system.start("store-3", code=old)
-        system.until("store-3", state="open")
-        system.start("session-1")
-        system.take("session-1", epoch=status["epoch"])
-        system.until("session-1", state="open", members=["store-1", "store-2"], spares=[])
-        assert asyncio.run(position_is_kept())
-        assert not system.has_exited("store-3")
-        assert system.parse_errors() == []

@@ -101,7 +101,7 @@ class LoneCall:
         machine.event_began(1)
         machine.call_seqs = self._commit.call_seqs
         runs = [PendingRun(1, SENDER_ID, BEGIN_US, [pack_call(CALL, "run", {})], 0)]
-        effect = CallHandlerEffect(self._handled, self._commit, "", runs, machine, journal=[*self._log], may_log=True)
+        effect = CallHandlerEffect(self._handled, self._commit, "", runs, machine, journal=[*self._log])
         call = self._call = HandlerCall(effect, self)
         self._ended = loop.create_future()
         for at_s, signal in self._signals:

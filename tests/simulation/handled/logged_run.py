@@ -23,7 +23,6 @@ class LoggedRun(HandlerRun):
 
     def __init__(self, seed: int) -> None:
         super().__init__(seed)
-        self.world.may_log_records = True
         if not self._is_calm:
             self._doings += [b"timer", b"steps"]
 

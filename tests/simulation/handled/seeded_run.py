@@ -13,7 +13,7 @@ import msgpack
 from handled.world import BEGIN_US, Answer, Partition, Worker, World, runs_in
 from recording_handler import DOINGS, HOPELESS, RecordingHandler, anomalies_of
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
-from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, RUN, Expiry, LowWatermark, messages_of
+from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, RUN, Expiry, messages_of
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.session.retention import expiry_rules
@@ -268,9 +268,7 @@ class HandlerRun:
         one = self.dice.choice(self.world.partitions)
         if one.records:
             upto = self.dice.randint(len(one.records) // 2 + 1, len(one.records))
-            is_earlier_release = self._count % 2 == 0 and not self.world.may_log_records
-            record = LowWatermark(FLOOR, upto, 0) if is_earlier_release else Expiry(EXPIRY, expiry_rules(upto, 0), 0)
-            self.world.spawn(one.note(record))
+            self.world.spawn(one.note(Expiry(EXPIRY, expiry_rules(upto, 0), 0)))
 
     # ------------------------------------------------------------------ checking
 

@@ -1,4 +1,4 @@
-"""A seeded run of handlers on several workers that divide each partition, beside some workers of an earlier release."""
+"""A seeded run of handlers on several workers that divide each partition, during an upgrade of the workers."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ class SharedRun(HandlerRun):
     def _start(self, group_in_feed: str) -> None:
         super()._start(group_in_feed)
         if self.dice.random() >= self._outdated_rate:
-            self.world.current.add(self._workers[-1].seat.worker)
+            self.world.upgraded.add(self._workers[-1].seat.worker)
 
     def join(self) -> None:
         if len(self._workers) < WORKERS_MAX:

@@ -77,10 +77,9 @@ class World:
         self.pool: list[tuple[Worker | None, Coroutine[Any, Any, Any]]] = []
         self._all: dict[Coroutine[Any, Any, Any], Context] = {}
         self.covered: Counter[str] = Counter()
-        self.current: set[str] = set()  # The workers that accept a part of a partition. The others are of an earlier release.
+        self.upgraded: set[str] = set()  # The workers with the newer wire version, which take all shares from the others.
         self.alive: dict[str, Worker] = {}
         self.stepping: Worker | None = None
-        self.may_log_records = False
         self.is_reliable = False  # If true, no response is lost.
         self.partitions = [kind(self, number, partitions) for number in range(partitions)]
 
@@ -206,9 +205,8 @@ class Partition(PartitionAccess):
         self._unanswered.append(answer := Answer())
         request = len(self._unanswered) - 1
         now_ms = self._world.now_us // 1000
-        version = 10 if seat.worker in self._world.current else 8
-        named = patterns if seat.worker in self._world.current else None
-        self.tell(self.feeds.ask(seat.worker, request, seat, above, len(self.records), now_ms, version, named))
+        version = 16 if seat.worker in self._world.upgraded else 15
+        self.tell(self.feeds.ask(seat.worker, request, seat, above, len(self.records), now_ms, version, patterns))
         return answer
 
     def tell(self, answers: list[FeedResponse]) -> None:
@@ -259,15 +257,7 @@ class Shell:
         )
         name = worker.seat.worker
         self._patterns = pack_patterns(group.name, group.patterns)
-        self.dispatcher = Dispatcher(
-            self._names,
-            group.patterns,
-            group.handler_of,
-            self.limits,
-            name,
-            name.encode(),
-            may_log_records=lambda: self._world.may_log_records,
-        )
+        self.dispatcher = Dispatcher(self._names, group.patterns, group.handler_of, self.limits, name, name.encode())
         self.dispatcher.set_careful(worker.is_careful)
         self.resources: dict[Any, Any] = {}
         self.step_work = self.called = self

@@ -18,7 +18,7 @@ import pytest
 
 from in_process_system import TOKEN, System, in_system
 from trilogue.actors.net.handshake import Handshake
-from trilogue.actors.protocol.format.compacted_frame import compact_frame, version_needed
+from trilogue.actors.protocol.format.compacted_frame import compact_frame
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.messages import MessageWithHeaders
 from trilogue.cli.commands.sessions import _headers_of, print_json, print_line
@@ -237,7 +237,6 @@ def test_compaction_removes_headers_with_their_bodies(kind: int, keys: list[Any]
     frame, _ = encode_frame(log_id=1, partition=0, epoch=1, index=1, prev_crc=0, count=1, committed_upto=0, payload=payload)
     erased, trimmed = compact_frame(frame, lambda _: False, 0, lambda _: [1]), compact_frame(frame, lambda _: True, 0)
     assert [(b"secret" in one, b"public" in one) for one in (erased, trimmed)] == [(False, True), (False, False)]
-    assert (version_needed(erased), version_needed(trimmed)) == (7, 0)
 
 
 def test_the_command_line_parses_headers_and_prints_them_on_one_line(capsys: pytest.CaptureFixture[str]) -> None:

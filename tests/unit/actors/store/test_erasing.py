@@ -8,7 +8,6 @@ import pytest
 
 from trilogue.actors.index.disk_index import FILE, remove
 from trilogue.actors.protocol.format.body_forms import BodyForm
-from trilogue.actors.protocol.format.compacted_frame import version_needed
 from trilogue.actors.protocol.format.headers import pack_headers
 from trilogue.actors.protocol.format.idempotency_keys import digest_of
 from trilogue.actors.protocol.format.records import CLEARED, EDIT, KEYED, REVISED, RUN, SKIP, TRIM, Properties, messages_of
@@ -157,10 +156,9 @@ def test_a_deletion_that_ends_inside_a_run_erases_only_the_earlier_bodies(tmp_pa
     """The deleted message's key may be used again, and retries of the whole run are still recognized."""
     store = Store(tmp_path)
     store.append((KEYED, "s", ANN, 1, 1, 5, [1] * 3, BODIES, [None, "key", None]))
-    deletion = store.append((TRIM, "s", 3, 5), (CLEARED, "s", Properties(after=2, revision=1), 5))
+    store.append((TRIM, "s", 3, 5), (CLEARED, "s", Properties(after=2, revision=1), 5))
     store.append((KEYED, "s", ANN, 4, 4, 5, [1], [b"again"], ["key"]))
     store.append()
-    assert version_needed(store.frame(deletion)) == 9
     assert b"secret" not in compact(store)
     if index == "lost":
         store.close()

@@ -10,7 +10,6 @@ from trilogue.actors.protocol.format.compacted_frame import header_of, payload_o
 from trilogue.actors.protocol.format.records import FOLD, REVISED, Alias, Run, Skip, unpack_items
 from trilogue.actors.protocol.format.spans import ChainFollower
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.store.reader import read_without_spans
 from trilogue.cluster.verify.log_checker import Findings, PartitionChecker
 from trimmed_store import LOG_ID, SMALL
 
@@ -250,18 +249,6 @@ def test_a_damaged_span_is_repaired_from_a_store_that_has_its_frames(new_store, 
     assert store.held.is_whole(0)
     assert not store.journal.damage
     assert problems_of(log, {"store": store.frames(1, log.last)}) == []
-
-
-def test_an_earlier_release_gets_a_frame_for_each_index_of_a_span(new_store):
-    log = Log([store := new_store()])
-    write(log, 600)
-    fold_everything(log, store)
-    span = max(spans_in(store, log), key=lambda header: header.index - header.first)
-    first, last = span.first + 1, span.index + 3
-    frames = read_without_spans(lambda: store.frames(first, last), first, last)
-    assert [(header.index, header.version) for header in (header_of(one, len(one)) for one in frames)] == [
-        (index, 1) for index in range(first, last + 1)
-    ]
 
 
 def test_a_copy_continues_inside_a_span_and_refuses_another_epoch(new_store):

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 
 from in_process_system import TOKEN, System, in_system
-from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation, mutation_of
 from trilogue.actors.replication.replicated_log import ReplicatedLog
@@ -31,11 +30,9 @@ from trilogue.client import (
     SessionClosed,
     Unavailable,
     UnexpectedSeq,
-    VersionMismatch,
     new_token,
 )
 from trilogue.client.client import parts_of
-from trilogue.client.direct import mutation_requests
 
 pytestmark = pytest.mark.quick
 
@@ -181,15 +178,6 @@ async def test_a_writer_refuses_a_wrong_expected_seq_only_after_checking_that_it
             patch.setattr(ReplicatedLog, "confirm_epoch", unconfirmed)
             with pytest.raises(Unavailable):
                 await client.send_batch("s", ABC, expected_seq=5)
-
-
-@in_system
-async def test_a_batch_is_not_sent_to_an_old_session_actor(system: System) -> None:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(mutation_requests, "BATCHES_SINCE", VERSION + 1)
-        with pytest.raises(VersionMismatch, match="upgraded"):
-            await system.client.send_batch("s", ABC)
-    assert await system.bodies("s") == []
 
 
 @in_system

@@ -18,7 +18,6 @@ from trilogue.actors.protocol.delivery.pattern_pages import LogPosition
 from trilogue.actors.protocol.format.records import EXPIRY, Expiry
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import RELAYED, sender_id_of
-from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.session import followers, retention
 from trilogue.client import (
     Client,
@@ -32,7 +31,6 @@ from trilogue.client import (
     PatternSubscription,
     Rights,
     UsageError,
-    VersionMismatch,
     new_token,
 )
 from trilogue.client.client import parts_of
@@ -303,12 +301,6 @@ async def test_bad_patterns_and_cursors_are_refused_with_their_cause(system: Sys
         with pytest.raises(InvalidRange, match=cause):
             await anext(client.follow("*", cursor_text(cluster, [LogPosition(frame)] * 2)))
     assert await all_of(client.follow("*", f" {cursor}\n", live=False)) == []
-
-
-@in_system
-async def test_following_is_refused_while_a_store_is_too_old(system: System) -> None:
-    with mock.patch.object(ReplicatedLog, "stores_version", 5), pytest.raises(VersionMismatch, match="a store is too old"):
-        await anext(system.client.follow("*"))
 
 
 @in_system

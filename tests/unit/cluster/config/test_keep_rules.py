@@ -14,7 +14,6 @@ from trilogue.client import DirectoryUnusable, InvalidSettings, RetentionPolicy
 from trilogue.cluster.config.descriptions import describe_policy
 from trilogue.cluster.config.settings import open_data, option_text, settings_of
 from trilogue.cluster.files import ClusterRecord, read_record, write_record
-from trilogue.cluster.health.problems import paused_retention
 
 TYPED = ["tokens-*=1h", "chat-*=1y", "order-*=forever", "log-*=last:100", "it's-*= LAST 5 + 90m"]
 RULES = ("tokens-*", 3600, 0), ("chat-*", 365 * 86_400, 0), ("order-*", 0, 0), ("log-*", 0, 100), ("it's-*", 5400, 5)
@@ -82,15 +81,10 @@ def test_omitting_a_keep_forever_rule_from_new_rules_is_refused(tmp_path: Path) 
     assert started(tmp_path, keep="o*=1h").keep_rules == (("o*", 3600, 0),)
 
 
-def test_status_describes_each_rule_and_names_actors_that_are_too_old() -> None:
+def test_status_describes_each_rule() -> None:
     assert describe_policy(RetentionPolicy(settings_of(keep=TYPED[2:]).keep_rules, 86_400)) == [
         "order-*: keeps everything",
         "log-*: keeps the last 100 messages of each session",
         "it's-*: deletes messages older than 90m, except the last 5 messages of that age",
         "other sessions: deletes messages older than 1d",
     ]
-    actors = {
-        "supervisor": {"role": "supervisor", "version": 7, "keep_rules": RULES},
-        "session-1": {"role": "session", "version": 5},
-    }
-    assert next(paused_retention(actors)).text.endswith("messages that the rules keep: upgrade session-1")

@@ -13,7 +13,6 @@ from trilogue.client.direct.value_store import ValueStore
 from trilogue.durable.replay import call_values, journal
 from trilogue.durable.retries import DeadLetter
 from trilogue.durable.workers.rules import dispatcher
-from trilogue.durable.workers.rules.group_version import GroupVersion
 from trilogue.testing import TestSystem, at_every_crash_point
 
 pytestmark = pytest.mark.real_clock
@@ -266,14 +265,6 @@ def assert_all_refused(system, text):
 def test_values_above_the_limit_are_refused_with_their_size(system, monkeypatch):
     monkeypatch.setattr(call_values, "VALUE_BYTES_MAX", LARGE - 1)
     assert_all_refused(system, r"would take 1,100,0\d\d bytes .* the limit is 64 MiB")
-
-
-def test_large_values_are_refused_beside_an_earlier_release(monkeypatch, written):
-    report = GroupVersion.report
-    monkeypatch.setattr(GroupVersion, "report", lambda self, partition, _: report(self, partition, 11))
-    with TestSystem(app) as system:
-        assert_all_refused(system, r"1,100,0\d\d bytes.* upgrade all workers and machines")
-    assert not written
 
 
 @at_every_crash_point

@@ -7,7 +7,6 @@ from zlib import crc32
 import pytest
 
 from trilogue import App, CallFailed, Context
-from trilogue.durable.workers.rules import group_version
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock
@@ -42,24 +41,12 @@ class Drawn:
 
 
 @pytest.mark.parametrize("method", ["keep", "step"])
-def test_a_value_above_the_limit_or_beside_an_older_release_fails_clearly(method, monkeypatch):
+def test_a_value_above_the_limit_fails_clearly(method):
     with TestSystem(app) as system:
         call = getattr(system.client.actor(Model, "a"), method)
         with pytest.raises(CallFailed, match=r"\(65.0 MiB\), but the limit is 64 MiB: split"):
             call(65 << 20)
-        monkeypatch.setattr(group_version, "LARGE_VALUES_SINCE", 1_000)
-        with pytest.raises(CallFailed, match=r"9,000,0\d\d bytes, .* while an older release runs: upgrade"):
-            call(9_000_000)
         assert call(900_000) == 900_000
-
-
-def test_a_partition_that_has_not_reported_does_not_count_as_an_older_release():
-    version = group_version.GroupVersion()
-    version.reset(2)
-    version.report(0, group_version.LARGE_VALUES_SINCE)
-    assert version.takes_large_values()
-    version.report(1, group_version.LARGE_VALUES_SINCE - 1)
-    assert not version.takes_large_values()
 
 
 def test_a_large_default_and_a_large_result_are_equal_in_all_attempts(caplog):

@@ -54,7 +54,7 @@ class Driver:
             def add(self) -> None: ...
 
         names, group = GroupSessionNames("g", 0, 1), app.group
-        self.core = Dispatcher(names, group.patterns, group.handler_of, DEFAULT_LIMITS, "w", b"t", may_log=lambda: True)
+        self.core = Dispatcher(names, group.patterns, group.handler_of, DEFAULT_LIMITS, "w", b"t")
         self.core.set_shares(ALL_SHARES)
         self.core.progress.checkpoint_loaded(self.effect, 0, None)
         self.core.consume_feed(0, 1, [message(seq)])

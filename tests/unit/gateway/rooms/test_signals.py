@@ -18,8 +18,6 @@ from asgi import AsgiRequest
 from in_process_system import TOKEN, System, in_system
 from local_system.gateway import SECRET, token_of
 from trilogue.actors.net.connection import Connection
-from trilogue.actors.net.handshake import VERSION
-from trilogue.actors.protocol.format.wire_messages import SINCE, MessageType
 from trilogue.actors.session import readers
 from trilogue.client import Client, Forbidden, Rights, new_token
 from trilogue.client.client import parts_of
@@ -125,11 +123,3 @@ async def test_a_signal_is_dropped_for_a_slow_or_old_reader(system: System, read
             await post("signal/room", 2)
             await asyncio.sleep(1)
     assert [one.value for one in got] == [b"2"]
-
-
-@in_system
-async def test_a_signal_for_an_older_writer_asks_for_the_upgrade(system: System) -> None:
-    async with posting(system) as post:
-        with mock.patch.dict(SINCE, {MessageType.SIGNAL: VERSION + 1}):
-            response = await post("signal/room", 1)
-    assert (response.status, response.json["type"].endswith("upgrade-needed")) == (501, True)

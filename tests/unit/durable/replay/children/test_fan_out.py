@@ -6,7 +6,6 @@ from dataclasses import dataclass, field
 import pytest
 
 from trilogue import App, CallFailed, Context
-from trilogue.durable.workers.rules.group_version import GroupVersion
 from trilogue.testing import TestSystem, at_every_crash_point
 
 pytestmark = pytest.mark.real_clock
@@ -78,14 +77,6 @@ def test_a_call_that_no_commit_can_hold_keeps_its_place():
     with TestSystem(app) as system:
         assert system.client.actor(Job, "1").run([1, 1_000_000, 2], 1) == [1, 1_000_000, 2]
         assert numbers_on(system, 0) == [0, 1, 2]
-
-
-def test_beside_an_earlier_release_only_the_call_that_no_commit_can_hold_fails(monkeypatch):
-    monkeypatch.setattr(GroupVersion, "takes_large_values", lambda _: False)
-    with TestSystem(app) as system:
-        first, error, last = system.client.actor(Job, "1").run([1, 1_000_000, 2], 1)
-        assert (first, last, numbers_on(system, 0)) == (1, 2, [0, 2])
-        assert "the call of add to 'Shelf/0' (1,000," in error
 
 
 def test_a_call_that_is_cancelled_before_its_turn_never_leaves():

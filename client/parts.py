@@ -37,10 +37,10 @@ class ClientParts:
         self.mutations = MutationSender(self.history)
         self.values = ValueStore(links)
         self.bulk = BulkReader(self.history)
-        self.batches = Batches(links, outbox, self.mutations)
+        self.grants = Grants(self.history, self.mutations, tasks)
+        self.batches = Batches(links, outbox, self.mutations, self.grants)
         self.caller = Caller(links, outbox, sender, self.values, tasks)
         self.positions = Positions(self.history, self.mutations)
-        self.grants = Grants(self.history, self.mutations, tasks)
         self.subscriptions = SubscriptionManager(self.history, tasks, owner, file)
         self.tasks = tasks
         self.owner = owner

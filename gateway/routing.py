@@ -51,7 +51,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.protocol.replication.disk_space import full_disk_in
 from trilogue.actors.protocol.retention_policy import policy_as_json
-from trilogue.actors.protocol.sequencing.mutations import APPEND, CREATE, Mutation, MutationOutcome, MutationResult
+from trilogue.actors.protocol.sequencing.mutations import APPEND, CREATE, DELETE, Mutation, MutationOutcome, MutationResult
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
@@ -519,6 +519,8 @@ class Gateway:
         return streams.changed(mutation, result, producer)
 
     async def _submit(self, mutation: Mutation, sender: str, producer: str) -> MutationResult:
+        if mutation.action == DELETE:
+            return await self._parts.grants.delete_with_grants(mutation, sender)
         mutations = self._parts.mutations
         return await (mutations.of_producer(mutation, sender, producer) if producer else mutations.once(mutation, sender))
 

@@ -104,7 +104,7 @@ class Rights:
                 | [MessageType.AWAIT, [*items]]
             ):
                 return self._refusal("read", (session for session, _ in map(_first_two, items)))
-            case [MessageType.TRIM, _, session, _]:
+            case [MessageType.TRIM, _, session, _] | [MessageType.END_GRANTS, _, _, session]:
                 return self._refusal("trim", [session])
             case [MessageType.WRITE, _, [*runs]]:
                 return next(filter(None, map(self.run_refusal, runs)), "")

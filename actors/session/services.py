@@ -6,6 +6,7 @@ A service takes the `OpenPartition`, and knows no other service.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable
 from functools import partial
 from typing import Any
@@ -67,12 +68,13 @@ class PartitionServices:
         self._reads = Reads(partition)
         self._search = SessionSearch(partition)
         self._followers = Followers(partition)
-        self._contested = ContestedCommits(partition, is_takeover=log.epoch > 1 or layout.generation > 0)
+        is_takeover = log.epoch > 1 or layout.generation > 0
+        self._contested = ContestedCommits(partition, is_takeover=is_takeover)
         self._worker_feed = WorkerFeed(partition, self._contested.joined)
         self._results = CallResults(partition, waiters)
         self._read_only_calls = ReadOnlyCalls(partition)
         self._holds = BackupHolds(partition)
-        self._grants = GrantChanges(partition)
+        self._grants = GrantChanges(partition, is_takeover=is_takeover)
         self._counted_messages = 0
 
     def add_routes(self, router: MessageRouter) -> None:
@@ -121,6 +123,7 @@ class PartitionServices:
                 MessageType.BEGUN: self._contested.begun,
                 MessageType.QUERY: self._read_only_calls.query,
                 MessageType.GRANTS: self._grants.serve,
+                MessageType.END_GRANTS: self._grants.end,
                 MessageType.HOLD: self._holds.hold,
                 MessageType.END_HOLD: self._holds.end_hold,
             },
@@ -169,7 +172,10 @@ class PartitionServices:
             elif isinstance(effect, RefusedEffect):
                 self._submissions.refused(effect)
             elif isinstance(effect, MutationDecidedEffect):
-                self._mutations.decided(effect)
+                if not isinstance(effect.source, asyncio.Future):
+                    self._mutations.decided(effect)
+                elif not effect.source.done():  # The SessionActor's own mutation.
+                    effect.source.set_result(effect.answer)
             elif isinstance(effect, RevisionChangedEffect):
                 self.readers.changed(effect.session)
                 self._results.revised(effect.session)

@@ -13,6 +13,7 @@
    everything is repeated.
 6. A member's grants and read positions have no handlers, but caches, which notice only new messages. So messages first remove
    all entries, and the session is deleted only at a seq at which it has none. A cache that is behind that seq begins again.
+7. The grants of the session end before its messages are deleted, but after the sends of rule 2, which may be grants.
 """
 
 from __future__ import annotations
@@ -66,8 +67,10 @@ async def delete_past(access: PartitionAccess, names: GroupSessionNames, session
 
     The handler's worker then writes the next commit. If it fails to, the session starts again, as any session without a commit.
     """
-    await access.delete(session, cursor, cursor)
     commits = names.commits(session)
+    if (await access.history.heads([commits]))[commits] == number:  # Otherwise a later commit may have granted it anew.
+        await access.parts.grants.end(session)
+    await access.delete(session, cursor, cursor)
     heads = await access.history.heads([*_beside_commits(names, session), *kept_sessions(names, session)])
     # Read the commits' head second. If it is unchanged, nothing in those sessions is newer than the forgetting.
     if (await access.history.heads([commits]))[commits] == number:
@@ -94,6 +97,7 @@ class _Forgetting:
         access, session = self.access, self._session
         # Without messages, no group can have a state. The session may still have properties to delete.
         if not (await access.heads([session]))[session]:
+            await access.parts.grants.end(session)
             await self._delete(session, if_head=0)
             await self._delete_values()
             return 0
@@ -109,6 +113,7 @@ class _Forgetting:
             for group, exists in groups.items()
             if exists
         }
+        await access.parts.grants.end(session)
         upto = await self._delete(session)
         for group, one in names.items():
             growing = [states_of(one, session, kind) for kind in LogKind] if group in holds else []

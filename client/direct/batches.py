@@ -47,6 +47,7 @@ from trilogue.actors.protocol.sequencing.mutations import (
 from trilogue.client.calls import tracer
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.queries import SEQ_MAX, check_count
+from trilogue.client.direct.grants import Grants
 from trilogue.client.direct.mutation_requests import Channel, MutationSender
 from trilogue.client.outbox.outbox import Outbox, as_bytes
 
@@ -83,10 +84,11 @@ def _if_head(expected_seq: int | None) -> int:
 class Batches:
     """Sends the batches and deletions of one client."""
 
-    def __init__(self, links: Links, outbox: Outbox, mutations: MutationSender) -> None:
+    def __init__(self, links: Links, outbox: Outbox, mutations: MutationSender, grants: Grants) -> None:
         self._links = links
         self._outbox = outbox
         self._mutations = mutations
+        self._grants = grants
         self._unanswered = deque[_Unanswered](maxlen=UNANSWERED_BATCHES_MAX)
 
     async def send(
@@ -144,9 +146,9 @@ class Batches:
         mutation = Mutation(session, DELETE, if_head=_if_head(expected_seq))
         await self._await_earlier_posts(session, sender)
         try:
-            result = await self._mutations.once(mutation, sender)
+            result = await self._grants.delete_with_grants(mutation, sender)
         except Unavailable as error:
-            raise Unavailable(f"the session may have been deleted: {error}") from None
+            raise Unavailable(f"the session may have been deleted (repeat the call): {error}") from None
         if result.outcome == MutationOutcome.OVERTAKEN:
             raise UnexpectedSeq(session, mutation.if_head, result.head)
         return result.outcome == MutationOutcome.DONE

@@ -5,6 +5,8 @@
 2. A change is appended without a condition, so writers never conflict.
 3. The writer of every `CHECK_EVERY`th message, or of a large change, compacts the session if most of its entries are obsolete.
    A compaction that fails is harmless, because a later writer repeats it.
+4. A deletion first ends the session's grants in all partitions, so an interruption leaves none behind. A conditional deletion
+   ends them afterwards, because it may be refused. A session that does not exist loses its grants too.
 """
 
 from __future__ import annotations
@@ -16,11 +18,13 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError, Unavailable
-from trilogue.actors.protocol.format.grants import GrantTable, Level, change_bodies, grants_session
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError, Unavailable, VersionMismatch
+from trilogue.actors.protocol.format.grants import ENDINGS_SINCE, SENDER, GrantTable, Level, change_bodies, grants_session
 from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.layout import Layout
-from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation, MutationOutcome
+from trilogue.actors.protocol.sequencing.mutations import ANY, APPEND, Mutation, MutationOutcome, MutationResult
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.queries import History
@@ -29,7 +33,6 @@ from trilogue.client.direct.mutation_requests import MutationSender
 CHECK_EVERY: Final = 32
 COMPACTION_WAIT_S: Final = 2.0
 TABLES_KEPT_MAX: Final = 16
-SENDER: Final = "grants"
 
 
 class GrantsResponse(NamedTuple):
@@ -61,7 +64,7 @@ async def ask_grants(links: Links, log: int, position: list[int] | None, session
 
 
 class Grants:
-    """The access of one client to grants. It needs the system's own token."""
+    """The access of one client to grants. Reading and changing them needs the system's own token."""
 
     def __init__(self, history: History, mutations: MutationSender, tasks: Tasks) -> None:
         self._history = history
@@ -89,6 +92,27 @@ class Grants:
         if is_due:  # Wait, because the program may close the client next. A full system would make that last long.
             await asyncio.wait([self.compact_soon(session)], timeout=COMPACTION_WAIT_S)
 
+    async def delete_with_grants(self, deletion: Mutation, sender: str) -> MutationResult:
+        """Apply a DELETE, and end the grants of its session (rule 4). After `Unavailable`, repeat the call."""
+        if deletion.if_head == ANY:
+            await self.end(deletion.session)
+            return await self._mutations.once(deletion, sender)
+        result = await self._mutations.once(deletion, sender)
+        if result.outcome in (MutationOutcome.DONE, MutationOutcome.MISSING):
+            await self.end(deletion.session)
+        return result
+
+    async def end(self, session: str) -> None:
+        """Revoke every grant of the session, and wait until no gateway honours one. The right to trim the session suffices."""
+
+        async def end_in(log: int) -> None:
+            with contextlib.suppress(VersionMismatch):  # Deletions must work while machines are upgraded one by one.
+                for holder, seq in await self._links.ask(log, list, MessageType.END_GRANTS, log, session, check=_check_endings):
+                    self.written(holder, seq, 1)
+
+        if not session.startswith(HIDDEN):
+            await self._links.across(lambda layout: asyncio.gather(*map(end_in, layout.logs)))
+
     async def read(self, session: str, known: GrantTable, head: int | None = None) -> CurrentGrants:
         """Apply the session's new messages to a copy of the complete table `known`. `head` is a confirmed head, if known."""
         head = await self.confirmed_head(session) if head is None else head
@@ -111,7 +135,7 @@ class Grants:
         return CurrentGrants(table, [one for one in touched if table.levels.get(one) != known.levels.get(one)])
 
     def written(self, session: str, first_seq: int, messages: int) -> None:
-        """Apply rule 3 to changes that a handler has sent."""
+        """Apply rule 3 to changes that a handler or a SessionActor has written."""
         if _is_check_due(first_seq, messages):
             self.compact_soon(session)
 
@@ -170,6 +194,11 @@ class _Batch(NamedTuple):
 
     name: str
     sessions: set[str]
+
+
+def _check_endings(connection: Connection) -> None:
+    if connection.version < ENDINGS_SINCE:
+        raise VersionMismatch(f"{connection.peer} is too old to end grants")
 
 
 def _is_check_due(first_seq: int, messages: int) -> bool:

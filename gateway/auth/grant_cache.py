@@ -7,6 +7,7 @@
 3. A member is *behind* from when its grants may have changed until they have been read again. Meanwhile, the long poll does not
    confirm it. After a takeover or a division, all members of the partition are behind.
 4. A member without requests stays cached for `IDLE_S`, while all such members have at most `IDLE_GRANTS_MAX` grants.
+5. A long poll reports the position up to which all changed members have been read again, because a deletion waits for that.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from collections.abc import Collection
 from typing import Final, Protocol
 
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
-from trilogue.actors.protocol.format.grants import GrantTable, grants_session
+from trilogue.actors.protocol.format.grants import ENDINGS_SINCE, GrantTable, grants_session
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.connection.links import Links
@@ -30,6 +31,7 @@ LEASE_S: Final = 4.5
 TICK_S: Final = 0.25
 """The interval at which leases are checked. Together with `LEASE_S`, it stays within the documented 5 seconds."""
 POLL_MS: Final = 750
+UNAPPLIED_POLL_MS: Final = 50
 POLL_PATIENCE_S: Final = 0.5
 """A long poll that is this late is replaced by an ordinary request, which notices if the partition has moved."""
 POLL_PAUSE_S: Final = 0.02
@@ -52,7 +54,7 @@ class GrantListener(Protocol):
 class MemberGrants:
     """The cached grants of one member."""
 
-    __slots__ = ("confirmed_s", "is_due", "is_reading", "listeners", "next_read", "session", "table", "watch")
+    __slots__ = ("confirmed_s", "is_due", "is_reading", "listeners", "next_read", "reads", "session", "table", "watch")
 
     def __init__(self, session: str) -> None:
         self.session = session
@@ -62,6 +64,7 @@ class MemberGrants:
         self.confirmed_s = -math.inf  # By the member's own last read.
         self.is_due = False  # Whether another read must begin.
         self.is_reading = False
+        self.reads = 0  # How many have begun.
         self.next_read: asyncio.Future[TrilogueError | None] | None = None
 
     def as_of_s(self) -> float:
@@ -78,6 +81,7 @@ class _Watch:
         self.log = log
         self.members: dict[str, MemberGrants] = {}
         self.behind: set[MemberGrants] = set()
+        self.unapplied: dict[MemberGrants, int] = {}  # {member: its `reads` when it last changed}
         self.confirmed_s = -math.inf
 
 
@@ -164,12 +168,16 @@ class GrantCache:
                 return
             self._join(member, layout.log_of(member.session))
         began_s = self._loop.time()
+        member.reads += 1
         head = await self._grants.confirmed_head(member.session)
         async with self._first_reads if head and not member.table.upto else contextlib.nullcontext():
             member.table, changed = await self._grants.read(member.session, member.table, head)
         member.confirmed_s = max(member.confirmed_s, began_s)
-        if member.watch is not None and not member.is_due:
-            member.watch.behind.discard(member)
+        if (watch := member.watch) is not None:
+            if watch.unapplied.get(member, 0) < member.reads:
+                watch.unapplied.pop(member, None)
+            if not member.is_due:
+                watch.behind.discard(member)
         if changed:
             for listener in [*member.listeners]:
                 listener.grants_changed(changed)
@@ -187,15 +195,18 @@ class GrantCache:
     def _fall_behind(self, member: MemberGrants, watch: _Watch) -> None:
         member.confirmed_s = member.as_of_s()
         watch.behind.add(member)
+        watch.unapplied[member] = member.reads
         self._read_soon(member)
 
     async def _watch(self, watch: _Watch) -> None:
         position: list[int] | None = None
+        applied: list[int] | None = None
         may_wait = False
         while watch.members:
             asked_s = self._loop.time()
+            applied = applied if watch.unapplied else position
             try:
-                response = await self._changes(watch.log, position, may_wait)
+                response = await self._changes(watch, position, applied, may_wait)
             except Divided:
                 break
             except (TrilogueError, TimeoutError):
@@ -214,12 +225,16 @@ class GrantCache:
             self._fall_behind(member, watch)
             self._join(member, self._links.known_layout.log_of(member.session))
 
-    async def _changes(self, log: int, position: list[int] | None, may_wait: bool) -> GrantsResponse:
+    async def _changes(
+        self, watch: _Watch, position: list[int] | None, applied: list[int] | None, may_wait: bool
+    ) -> GrantsResponse:
+        log, wait_ms = watch.log, UNAPPLIED_POLL_MS if watch.unapplied else POLL_MS
         link = self._links.link(log)
         if not may_wait or link.connection is None:
             return await ask_grants(self._links, log, position, [])
         async with asyncio.timeout(POLL_MS / 1000 + POLL_PATIENCE_S):
-            return GrantsResponse._make(await link.poll(POLL_MS, MessageType.GRANTS, log, position, POLL_MS, []))
+            request = log, position, wait_ms, list[str](), applied
+            return GrantsResponse._make(await link.poll(wait_ms, MessageType.GRANTS, *request, last_since=ENDINGS_SINCE))
 
     # ------------------------------------------------------------------ leases and eviction
 
@@ -247,4 +262,5 @@ class GrantCache:
             if (watch := member.watch) is not None:
                 del watch.members[member.session]
                 watch.behind.discard(member)
+                watch.unapplied.pop(member, None)
                 member.watch = None

@@ -9,6 +9,8 @@
    other messages between them. Once it is stored, the messages up to that seq are trimmed. So it needs no lock.
 4. A reader that began after a trim takes from a snapshot only the sessions for which it has seen no change. It ignores a
    snapshot that is older than the trim. Any other reader ignores all snapshots.
+5. The deletion of a session revokes its grants (``session.grant_changes``). Such an *ending* has the key "ended" as well, so
+   that a restore which undoes the deletion does not repeat it.
 """
 
 from __future__ import annotations
@@ -27,6 +29,9 @@ MESSAGE_SESSIONS_MAX: Final = 500
 """This many of the longest names fit into a message, even if every character must be escaped."""
 SLACK_ENTRIES: Final = 64
 """A session is compacted when it has this many entries more than twice its live grants."""
+SENDER: Final = "grants"
+ENDINGS_SINCE: Final = 16
+"""The first wire version in which a deletion ends grants."""
 REVOKE: Final = "revoke"
 _REVOCATION: Final = b'{"revoke":'
 
@@ -67,6 +72,23 @@ def change_bodies(changes: Mapping[str, Level | None]) -> list[bytes]:
     for session in changes:
         check_grantable(session)
     return [*_bodies(changes, {})]
+
+
+def ending_body(session: str) -> bytes:
+    """Return the message that revokes a session because it is deleted (rule 5)."""
+    [body] = _bodies({session: None}, {"ended": 1})
+    return body
+
+
+def is_ending(body: bytes) -> bool:
+    """Return whether the message comes from `ending_body`."""
+    return "ended" in _fields_of(body)
+
+
+def changes_in(body: bytes) -> dict[str, Level | None]:
+    """Return the levels in a change or a snapshot. None stands for a revocation."""
+    fields = _fields_of(body)
+    return {session: level for level in (None, *LEVELS) for session in _sessions_in(fields.get(level or REVOKE))}
 
 
 def is_revocation(session: str, body: bytes) -> bool:

@@ -134,8 +134,12 @@ class MessageType(IntEnum):
     # [id, `Placement`] -> `MutationResult`, both as arrays: append imported messages (``placements``)
     PLACE = 130
     # [id, partition, position or None, wait_ms, [session …]] -> [position, [changed session …] or None, waited_ms, [last_seq
-    # …]]: a gateway asks which grants have changed, or for confirmed heads (``grant_changes``)
+    # …]]: a gateway asks which grants have changed, or for confirmed heads (``grant_changes``). Since version 16, a request may
+    # end with the last position whose changes the gateway has applied, or None
     GRANTS = 230
+    # [id, partition, session] -> [[grants session, seq] …]: revoke the grants that this partition's members have of a session
+    # that is deleted, and wait until no gateway honours them. A restricted token gets an empty list. Since version 16
+    END_GRANTS = 231
 
     # ---------------------------------------------------------------- signals, which are not stored
 

@@ -7,24 +7,25 @@ responses, ``links`` and ``routes`` connect to the system, and ``queries``, ``su
 from __future__ import annotations
 
 import asyncio
-import concurrent.futures
 import contextlib
+import copy
 import logging
 import math
 import os
 import secrets
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from datetime import timedelta
 from functools import partial
 from threading import get_ident
 from time import time_ns
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Literal, TypeVar, overload
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import (
     ClientClosed,
     GivenUp,
+    OutboxDiskFull,
     PostsFailed,
     ProofOfLoss,
     TrilogueError,
@@ -43,7 +44,7 @@ from trilogue.actors.protocol.name_filter import NameFilter
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, policy_in
 from trilogue.actors.runtime.tasks import Tasks, Timer
-from trilogue.client import ownership, tracing
+from trilogue.client import ownership, program_end, tracing
 from trilogue.client.badges import badges
 from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import ActorId
@@ -51,7 +52,7 @@ from trilogue.client.calls.references import ActorRef, new_reference
 from trilogue.client.commits.forgetting import forget
 from trilogue.client.commits.stored_calls import CommittedCalls
 from trilogue.client.commits.value_review import freeing_values
-from trilogue.client.connection.discovery import find
+from trilogue.client.connection.discovery import DiscoveredSystem, find
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.queries import SEQ_MAX, START, Since, check_count
 from trilogue.client.connection.restores import RESTORED
@@ -61,11 +62,12 @@ from trilogue.client.direct.batches import bodies_of
 from trilogue.client.direct.unread_counts import Badge
 from trilogue.client.outbox.bulk_input import Keys, read_messages
 from trilogue.client.outbox.deadlines import Deadlines, check_deadline
+from trilogue.client.outbox.failures import AnyFuture, error_in, is_seen, mark_seen
 from trilogue.client.outbox.outbox import ManyMessages, Outbox, as_bytes, check_size, with_headers
 from trilogue.client.outbox.sender_queue import SenderQueue, Waiter
 from trilogue.client.outbox.sqlite_file import OutboxOnDisk
 from trilogue.client.outbox.submit_pacing import Pacer
-from trilogue.client.ownership import CLOSED, NOT_OPEN, ClientOwner
+from trilogue.client.ownership import CLOSED, LOOP_ENDED, NOT_OPEN, ClientOwner, new_loop
 from trilogue.client.parts import ClientParts
 from trilogue.client.paths import absolute_data_path
 from trilogue.client.reading.bulk import PartitionStores
@@ -80,12 +82,16 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 A = TypeVar("A")
 
+SWEEP_AFTER_S = 5.0
+LOOP_RESPONDS_S = 10.0
+"""How much longer than `close_timeout_s` an exiting program waits for a client in another thread's loop."""
+
 
 class Client:
     """Sends messages to sessions and reads them: ``async with Client(sender="alice", outbox="alice.db") as client: …``.
 
     A client belongs to the event loop and process that opened it. Calls from another loop or thread raise `UsageError` and have
-    no effect. The exceptions are `waiting`, `state`, `trouble` and `conflicts`, which any thread may read.
+    no effect. The exceptions are `waiting`, `state` and `trouble`, which any thread may read.
 
     After a fork, every call in the child raises `UsageError`, except `close`, which does nothing. Any call that the token does
     not permit raises `Forbidden`.
@@ -128,8 +134,8 @@ class Client:
         self._close_timeout_s = close_timeout_s
         self._connect_timeout_s = connect_timeout_s
         self._owner = ClientOwner()
-        self._tasks = Tasks(_died)
         self._outbox = Outbox(limits, _fresh_id, lambda: None)  # A placeholder until `open`.
+        self._deadlines = Deadlines(self._outbox)
         self._file: OutboxOnDisk | None = None
         self._due = Timer(self._expire)  # Fires at the next message deadline.
         self._linger = Timer(self._pump)  # Fires when messages that were delayed for batching must be submitted.
@@ -137,7 +143,12 @@ class Client:
         self._tracker = ClientStateTracker(lambda: self._outbox.messages, NOT_OPEN, limits)
         self._parts: ClientParts | None = None
         self._ending: asyncio.Task[None] | None = None  # Closes the client after a restore.
-        self._unsent = 0  # The number of messages that were still unacked at close, until `close` has reported them.
+        self._closing: asyncio.Future[None] | None = None  # Pending while a call closes the client.
+        self._sweeping = Timer(lambda: self._outbox.failures.sweep())  # Lets asyncio log the failures of dropped futures.
+        self._loop_watch: AsyncGenerator[None, None] | None = None
+        # What closing has left for `close` to report: its error, and the futures of the posts without an outcome.
+        self._end_error: TrilogueError | None = None
+        self._left: list[AnyFuture] = []
 
     # ------------------------------------------------------------------ sending
 
@@ -156,7 +167,8 @@ class Client:
         One sender's messages in one session are stored in call order (G4), each exactly once (G5). Cancelling the future only
         stops the waiting. The future fails with `ConflictingRetry` if the message's number is already used, with `ProofOfLoss`
         if the system has lost acked messages, and with `ClientClosed` or `Unsent` if the client closes first. `body` is bytes;
-        a bytearray or memoryview is copied.
+        a bytearray or memoryview is copied. The program need not keep the future: a failure that it has not retrieved is raised
+        by the next `flush` or `close`.
 
         By default a message never times out. With `deadline_s`, a message that is unacked after that many seconds is given up:
         no process sends it again, and the sender's later messages still follow. If the message was never sent, the future fails
@@ -357,31 +369,35 @@ class Client:
         self._owner.check_open()
         if self._file is None:
             raise UsageError("this client's outbox is in memory, so nothing is ever saved: use Client(outbox=FILE)")
-        await self._file.saved()
+        error: Exception | None = None
+        try:
+            await self._file.saved()
+        except OutboxDiskFull as full:
+            error = full
+        if error := self._outbox.failures.take(OutboxDiskFull) or error:  # The disk may have refused messages before this call.
+            raise error
 
     async def flush(self) -> None:
         """Wait until all messages posted so far are acked, including those that a previous process left in the outbox file.
 
-        If a message is permanently refused, `flush` raises its error after all other messages are acked. The message's own
-        future fails too.
+        Then raise the error of a message that has failed meanwhile, or whose earlier failure the program has not retrieved
+        from its future. The error's notes list all unretrieved failures. Later calls do not raise them again, and the client
+        stays usable.
         """
         self._owner.check_open()
-        await self._flush()
+        failures = self._outbox.failures
+        taken_before = failures.last_taken
+        error: Exception | None = await self._flush()
+        if error := failures.take() or error:
+            raise error
+        if failures.last_taken is not None and failures.last_taken is not taken_before:  # A concurrent call has taken it.
+            raise copy.copy(failures.last_taken)
 
     @property
     def waiting(self) -> int:
         """The number of messages without an outcome, including those left by a previous process and those being given up."""
         self._owner.check_process()
         return self._outbox.messages
-
-    @property
-    def conflicts(self) -> list[str]:
-        """Descriptions of the messages that a previous process left in the outbox file and that were permanently refused.
-
-        Each description includes the reason. The last 1000 are kept.
-        """
-        self._owner.check_process()
-        return list(self._outbox.conflicts)
 
     @property
     def state(self) -> ClientState:
@@ -740,7 +756,42 @@ class Client:
         Like ``async with``, this raises `OutboxInUse`, `OutboxUnusable`, `NotAuthorized`, or `Unavailable` if no system is
         reachable. With an outbox file, the system need not be reachable as long as its address is known: messages wait in the
         file until the system responds.
+
+        A client that is still open is closed when `asyncio.run` or the program ends. If posts then fail or remain unsent, the
+        program prints the error, and its exit code is 1.
         """
+        await self.__aenter__()
+        program_end.close_first_at_exit()
+        return self
+
+    async def __aenter__(self) -> Client:
+        await self._open()
+        self._loop_watch = program_end.at_loop_shutdown(self._close_with_loop)
+        await anext(self._loop_watch)
+        program_end.watch(self)
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self._close()
+        if isinstance(error, asyncio.CancelledError | GeneratorExit) and self._has_lost_posts:
+            return  # Nobody sees the notes of these exceptions, so the end of the program reports the loss.
+        if (closing := self._report()) is not None and program_end.passes_on(error, closing):
+            raise closing
+
+    async def close(self) -> None:
+        """Wait up to `close_timeout_s` for outstanding acks, then close the client. Idempotent.
+
+        Raises the failures that nobody has retrieved, as `flush` does. Unacked messages stay in the outbox file; without a
+        file, this raises `Unsent`. If the call is cancelled, the client closes without waiting, and the next call of `close`
+        raises those errors. In a forked child `close` does nothing, because the parent owns the client.
+        """
+        await self._close()
+        if (error := self._report()) is not None:
+            raise error
+
+    async def _open(self) -> None:
         self._owner.check_process()
         if self._owner.is_shut:
             raise ClientClosed(CLOSED)
@@ -755,28 +806,9 @@ class Client:
             await self._end()
             raise
         self._owner.is_open = True
-        return self
 
-    async def __aenter__(self) -> Client:
-        return await self.open()
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        try:
-            await self.close()
-        except TrilogueError as unsent:
-            if error is None:
-                raise
-            error.add_note(f"and when the client closed: {unsent}")
-
-    async def close(self) -> None:
-        """Wait up to `close_timeout_s` for outstanding acks, then close the client. Idempotent.
-
-        Unacked messages stay in the outbox file; without a file, this raises `Unsent`. If the call is cancelled, the client
-        closes without waiting, and the next call of `close` raises `Unsent`. In a forked child `close` does nothing, because
-        the parent owns the client.
-        """
+    async def _close(self) -> None:
+        """Close the client, and keep its errors for `_report`."""
         owner = self._owner
         if owner.is_inherited:
             return
@@ -785,17 +817,96 @@ class Client:
             owner.is_open = False
             owner.is_shut = True
             self._outbox.shut(ClientClosed(CLOSED))
+            self._closing = self._loop.create_future()
             try:
-                with contextlib.suppress(TimeoutError, TrilogueError):
+                with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(self._close_timeout_s):
+                        if self._sentinel.cancelling() and self._outbox.messages:  # Somebody has cancelled all tasks.
+                            await self._connect_again()
                         await self._flush()
             finally:
-                self._unsent = await self._end()
-        elif self._ending is not None and not self._ending.done():
-            await asyncio.shield(self._ending)
-        left, self._unsent = self._unsent, 0
-        if left and not self._outbox.durable:
-            raise Unsent(left)
+                try:
+                    await self._end()
+                finally:
+                    self._closing.set_result(None)
+        elif (closing := self._ending or self._closing) is not None and not closing.done():
+            owner.check_loop()
+            await asyncio.shield(closing)
+
+    @property
+    def _has_lost_posts(self) -> bool:
+        """Whether posts have failed, or were left in memory by closing, and the program has not seen that."""
+        return self._outbox.failures.has_unseen or (not self._outbox.durable and not all(map(is_seen, self._left)))
+
+    def _report(self) -> Exception | None:
+        """Return the closed client's error, once."""
+        if self._owner.is_inherited:
+            return None
+        program_end.release(self)
+        failure = self._outbox.failures.take()
+        error, self._end_error = self._end_error, None
+        while self._left:
+            mark_seen(self._left.pop())
+        if error is not None and failure is not None:
+            for note in failure.__notes__:
+                error.add_note(note)
+        return error or failure
+
+    # ------------------------------------------------------------------ closing a client that the program has left open
+
+    async def _close_with_loop(self) -> None:
+        self._loop_watch = None
+        if self._owner.is_open and not self._owner.is_inherited:
+            await self._close()
+            self._owner.end = UsageError(LOOP_ENDED)
+            if not self._has_lost_posts:
+                self._report()
+
+    def _close_at_exit(self) -> None:
+        if self._owner.is_inherited or not self._has_anything_at_stake:
+            return
+        if not self._loop.is_running():
+            with asyncio.Runner(loop_factory=new_loop) as runner:
+                runner.run(self._close_in_new_loop())
+        else:
+            try:
+                asyncio.run_coroutine_threadsafe(self._close(), self._loop).result(self._close_timeout_s + LOOP_RESPONDS_S)
+            except TimeoutError:
+                raise Unsent(self._outbox.messages) from None
+        self._raise_if_lost()
+
+    def _raise_if_lost(self) -> None:
+        has_lost_posts = self._has_lost_posts
+        if (error := self._report()) is not None and has_lost_posts:
+            raise error
+
+    @property
+    def _has_anything_at_stake(self) -> bool:
+        return self._outbox.has_posts or self._has_lost_posts
+
+    @property
+    def _is_abandoned(self) -> bool:
+        return (self._loop.is_closed() or self._ending is not None) and not self._has_anything_at_stake
+
+    async def _close_in_new_loop(self) -> None:
+        """Close the client although its own loop will not run again. Nothing that belongs to that loop may be touched."""
+        if not self._outbox.has_posts:
+            return
+        self._former_parts = self._parts  # If they were collected, their tasks would disturb the outbox as they end.
+        self._loop = asyncio.get_running_loop()
+        self._owner.begin()
+        self._owner.is_open = True  # The loop may have stopped in the middle of closing.
+        self._tracker = ClientStateTracker(lambda: self._outbox.messages, NOT_OPEN, self._limits)
+        self._outbox.drop_waiters()
+        self._stop_timers()
+        if self._file is not None:
+            self._file.move_to_running_loop()
+        self._connect(self._found).begin()
+        self._expire()
+        self._outbox.save()
+        await self._close()
+
+    # ------------------------------------------------------------------ starting and ending the components
 
     async def _start(self) -> None:
         limits = self._limits
@@ -810,18 +921,37 @@ class Client:
         lingers_s = limits.send_linger_ms / 1000, limits.post_linger_ms / 1000
         self._outbox.new_pacer = partial(Pacer, *lingers_s, self._linger.at, self._poll_soon)
         self._deadlines = Deadlines(self._outbox)
-        found = await self._find()
+        self._outbox.failures.on_added = partial(self._sweeping.after, SWEEP_AFTER_S)
+        self._found = await self._find()
         self._tracker.begin()
-        routes = Routes(found, self._find, limits, self._tasks)
-        self._outbox.rights = lambda: routes.trust.rights
-        links = Links(routes, self._outbox, self._tasks, self._tracker)
-        self._deadlines.trouble = lambda: links.trouble
-        self._parts = ClientParts(links, self._outbox, self._file, sender, self._tasks, self._owner)
-        self._parts.caller.stored = CommittedCalls(self._parts)
+        links = self._connect(self._found)
+        routes = links.routes
         await self._reach(routes)
         routes.restores.check()
         routes.restores.listeners.append(self._on_restored)
         links.begin()
+
+    def _connect(self, found: DiscoveredSystem) -> Links:
+        """Build the components around the outbox. They replace any earlier ones, and keep to the same system."""
+        self._tasks = Tasks(_died)
+        self._sentinel = self._tasks.spawn(_wait_until_cancelled(), "trilogue-client")
+        routes = Routes(found, self._find, self._limits, self._tasks)
+        if self._parts is not None:
+            routes.continue_from(self._parts.links.routes)
+            self._outbox.unroute()
+            self._outbox.window.is_on = False
+            self._polled = []
+        self._outbox.rights = lambda: routes.trust.rights
+        links = Links(routes, self._outbox, self._tasks, self._tracker)
+        self._deadlines.trouble = lambda: links.trouble
+        self._parts = ClientParts(links, self._outbox, self._file, self._sender, self._tasks, self._owner)
+        self._parts.caller.stored = CommittedCalls(self._parts)
+        return links
+
+    async def _connect_again(self) -> None:
+        assert self._parts is not None
+        await self._parts.close()
+        self._connect(self._found).begin()
 
     async def _reach(self, routes: Routes) -> None:
         """Wait until the system responds. With an outbox file, try only once, since messages can wait in the file."""
@@ -852,28 +982,32 @@ class Client:
         owner.is_shut = True
         owner.end = ProofOfLoss(RESTORED)
         self._outbox.shut(owner.end)
+        self._ending = self._loop.create_task(self._end(owner.end), name="trilogue-restored")
 
-        async def end() -> None:
-            self._unsent = await self._end(owner.end)
-
-        self._ending = self._loop.create_task(end(), name="trilogue-restored")
-
-    async def _end(self, cause: TrilogueError | None = None) -> int:
-        """Stop all tasks and connections, and return the number of pending messages. `cause` is as for `Outbox.fail_rest`."""
-        self._due.stop()
-        self._linger.stop()
-        if self._parts is not None:
-            await self._parts.close()
-        self._tracker.end(str(self._owner.end))
+    async def _end(self, cause: TrilogueError | None = None) -> None:
+        """Stop all tasks and connections, and fail the pending messages. `cause` is as for `Outbox.fail_rest`."""
+        self._stop_timers()
+        outbox = self._outbox
         try:
+            if self._loop_watch is not None:
+                await self._loop_watch.aclose()
+            if self._parts is not None:
+                await self._parts.close()
+            self._tracker.end(str(self._owner.end))
             if self._file is not None:
                 await self._file.close()
+        except TrilogueError as error:
+            self._end_error = error
         finally:
-            left = self._outbox.messages - self._outbox.given_up
-            for waiter in self._outbox.fail_rest(cause):
-                if isinstance(waiter, asyncio.Future):
-                    waiter.exception()  # Silence asyncio's warning: `close` raises this error, or the file keeps the message.
-        return left
+            self._deadlines.close()
+            if (left := outbox.messages - outbox.given_up) and not outbox.durable:
+                self._end_error = Unsent(left)
+            self._left = outbox.fail_rest(cause)
+            self._stop_timers()
+
+    def _stop_timers(self) -> None:
+        for timer in (self._due, self._linger, self._sweeping):
+            timer.stop()
 
     # ------------------------------------------------------------------ internal callbacks
 
@@ -905,10 +1039,18 @@ class Client:
         if self._parts is not None:
             self._parts.links.pump()
 
-    async def _flush(self) -> None:
+    async def _flush(self) -> TrilogueError | None:
+        """Wait for the outcomes of the pending messages, and return the first error among them."""
         flushed: asyncio.Future[None] = self._loop.create_future()
         self._outbox.flush(flushed)
-        await flushed
+        error = None
+        try:
+            await flushed
+        except TrilogueError as failure:
+            error = failure
+        if self._outbox.failures.has_unseen:
+            await asyncio.sleep(0)  # Let the tasks that await the failed messages retrieve their errors.
+        return error
 
     def _watch(self, queue: SenderQueue, waiter: Waiter, deadline_s: float, passed_s: float = 0.0) -> None:
         """Give up the sender queue's newest message after `deadline_s` seconds, of which `passed_s` have already elapsed."""
@@ -932,9 +1074,9 @@ class Client:
             self._due.at(due)
         self._outbox.wake()
 
-    def _give_up(self, waiter: asyncio.Future[Any] | concurrent.futures.Future[Any]) -> bool:
+    def _give_up(self, waiter: AnyFuture) -> bool:
         if waiter.done() and not waiter.cancelled():
-            return _is_given_up(waiter.exception())
+            return _is_given_up(error_in(waiter))
         cancelled = self._deadlines.cancel(waiter)
         if cancelled:
             self._outbox.wake()
@@ -971,6 +1113,10 @@ def _is_given_up(error: BaseException | None) -> bool:
     if isinstance(error, PostsFailed):
         return not any(error.acks) and all(map(_is_given_up, error.errors.values()))
     return isinstance(error, GivenUp) and not error.may_be_stored
+
+
+async def _wait_until_cancelled() -> None:
+    await asyncio.Event().wait()
 
 
 def _fresh_id() -> str:

@@ -22,10 +22,22 @@ OTHER_LOOP = (
     "this client belongs to the event loop in which it was opened, and was called from elsewhere: use SyncClient, which may be "
     "called from any thread, or asyncio.run_coroutine_threadsafe(client.send(...), loop)"
 )
+LOOP_ENDED = (
+    "this client was closed with the event loop in which it was opened: open a new one in each asyncio.run, or use SyncClient"
+)
 
 pid = os.getpid()
 ray_is_inherited = False
 """True if this process was forked from a process that was connected to Ray. Any Ray call would then hang."""
+
+
+def new_loop() -> asyncio.AbstractEventLoop:
+    """Create an event loop for a client's own use, using uvloop if it is installed."""
+    try:
+        import uvloop
+    except ImportError:
+        return asyncio.new_event_loop()
+    return uvloop.new_event_loop()
 
 
 def check(owner: int | None) -> None:

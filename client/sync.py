@@ -11,7 +11,6 @@
 from __future__ import annotations
 
 import asyncio
-import atexit
 import contextlib
 import inspect
 import logging
@@ -26,7 +25,7 @@ from time import monotonic, time_ns
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
 
-from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, TrilogueError, UsageError
+from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, UsageError
 from trilogue.actors.protocol.format.headers import BatchHeaders, Content, Headers
 from trilogue.actors.protocol.ids import check_key
 from trilogue.actors.protocol.limits import ABANDONED_OPENING_S, DEFAULT_LIMITS, Limits
@@ -34,7 +33,7 @@ from trilogue.actors.protocol.messages import Ack, Edit, Message, SessionInfo
 from trilogue.actors.protocol.retention_policy import RetentionPolicy
 from trilogue.actors.runtime.green_threads import are_threads_green, green_runner
 from trilogue.actors.runtime.tasks import settle
-from trilogue.client import ownership
+from trilogue.client import ownership, program_end
 from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import ActorId
 from trilogue.client.calls.references import SyncActorRef
@@ -46,9 +45,10 @@ from trilogue.client.direct.batches import bodies_of
 from trilogue.client.direct.unread_counts import Badge
 from trilogue.client.outbox.bulk_input import Keys, read_messages
 from trilogue.client.outbox.deadlines import check_deadline
+from trilogue.client.outbox.failures import PostFuture
 from trilogue.client.outbox.outbox import ManyMessages, with_headers
 from trilogue.client.outbox.submit_pacing import PIPELINE_MESSAGES_MIN
-from trilogue.client.ownership import CLOSED
+from trilogue.client.ownership import CLOSED, new_loop
 from trilogue.client.reading.following import OnTrimmed, PatternSubscription
 from trilogue.client.reading.subscriptions import MissedMessages, OnChange, Sessions, Subscription
 
@@ -66,15 +66,6 @@ CLOSING_LOOK_S = 0.01
 
 _QueuedPost = tuple[str, Content | ManyMessages, str | None, Future[Any], str | None, float | None, float]
 """Session, content, sender, future, key, deadline_s and the time of the call. `ManyMessages` has its own sessions and keys."""
-
-
-def new_loop() -> asyncio.AbstractEventLoop:
-    """Create an event loop for a background thread, using uvloop if it is installed."""
-    try:
-        import uvloop
-    except ImportError:
-        return asyncio.new_event_loop()
-    return uvloop.new_event_loop()
 
 
 class SyncClient:
@@ -116,7 +107,7 @@ class SyncClient:
         self._closed = False  # Set when closing begins; new messages are then refused.
         self._opened: Future[None] = Future()
         self._ended: Future[None] = Future()  # Resolves when the client's thread exits, with any error from closing.
-        self._has_reported = False  # True once `close` has returned, or has raised the error from closing.
+        self._is_left_to_exit = False  # True if no `with` block will close the client.
         self._main: asyncio.Task[None] | None = None  # The main task of the client's thread.
         self._calls: set[Future[Any]] = set()  # Calls that wait for the client's thread.
         self._lock = threading.RLock()  # Reentrant, because a signal handler may call `post` during a `post`.
@@ -145,7 +136,7 @@ class SyncClient:
             check_key(key)
         body = self._client._outbox.check(session, body, sender)
         content = body if headers is None else with_headers(body, headers)
-        future: Future[Ack] = Future()
+        future: Future[Ack] = PostFuture()
         if tracer.spans is None:
             self._queue(loop, session, content, sender, future, key, deadline_s)
         else:
@@ -168,7 +159,7 @@ class SyncClient:
             deadline_s = check_deadline(deadline_s)
         many = read_messages(messages, keys, headers, self._client._limits)
         self._client._outbox.check_sessions(many.sessions, sender)
-        future: Future[Sequence[Ack]] = Future()
+        future: Future[Sequence[Ack]] = PostFuture()
         if tracer.spans is None:
             self._queue(loop, "", many, sender, future, None, deadline_s)
         else:
@@ -257,7 +248,7 @@ class SyncClient:
         self._call(self._client.saved)
 
     def flush(self) -> None:
-        """Wait until all messages posted so far are acked. See `Client.flush`."""
+        """Wait until all messages posted so far are acked, and raise the unretrieved failures. See `Client.flush`."""
         self._call(self._client.flush)
 
     @property
@@ -266,11 +257,6 @@ class SyncClient:
         ownership.check(self._pid)
         with self._lock:
             return self._client.waiting + self._queued_messages
-
-    @property
-    def conflicts(self) -> list[str]:
-        """The messages of a previous process that were permanently refused. See `Client.conflicts`."""
-        return self._client.conflicts
 
     @property
     def state(self) -> ClientState:
@@ -441,10 +427,11 @@ class SyncClient:
         """Open the client and return it, for use without ``with``: ``client = SyncClient(sender="alice").open()``.
 
         Call `close` when you are done. A client that is still open at program exit is closed automatically. That takes at most
-        `close_timeout_s`, and unacked messages are logged as a warning.
+        `close_timeout_s`. If posts then fail or remain unsent, the program prints the error, and its exit code is 1.
         """
         self.__enter__()
-        atexit.register(self._close_at_exit)
+        self._is_left_to_exit = True
+        program_end.close_first_at_exit()
         return self
 
     def __enter__(self) -> SyncClient:
@@ -467,20 +454,25 @@ class SyncClient:
             with contextlib.suppress(TimeoutError):
                 self._ended.exception(ABANDONED_OPENING_S)  # Wait for the thread to release the outbox file.
             raise
+        program_end.watch(self)
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> None:
-        try:
-            self.close()
-        except TrilogueError as unsent:
-            if error is None:
-                raise
-            error.add_note(f"and when the client closed: {unsent}")
+        self._close()
+        if isinstance(error, asyncio.CancelledError | GeneratorExit) and self._client._has_lost_posts:
+            return  # Nobody sees the notes of these exceptions, so the end of the program reports the loss.
+        if (closing := self._report()) is not None and program_end.passes_on(error, closing):
+            raise closing
 
     def close(self) -> None:
         """Close the client; see `Client.close`. After an interrupt, closing continues; call `close` again to wait for it."""
+        self._close()
+        if (error := self._report()) is not None:
+            raise error
+
+    def _close(self) -> None:
         thread = self._thread
-        if thread is None or self._has_reported or self._pid != ownership.pid:
+        if thread is None or self._pid != ownership.pid:
             return
         if threading.current_thread() is thread:
             raise UsageError(OWN_THREAD)
@@ -490,17 +482,26 @@ class SyncClient:
         while self._get_ident is not threading.get_ident and not self._ended.done():
             time.sleep(CLOSING_LOOK_S)  # gevent would report a blocking wait for a real thread as a deadlock.
         error = self._ended.exception()
-        thread.join()
-        atexit.unregister(self._close_at_exit)
-        self._has_reported = True
+        if thread.ident is not None:
+            thread.join()
         if error is not None:
             raise error
 
+    def _report(self) -> Exception | None:
+        if self._pid != ownership.pid:
+            return None
+        with self._lock:
+            program_end.release(self)
+            return self._client._report()
+
     def _close_at_exit(self) -> None:
-        try:
-            self.close()
-        except TrilogueError as error:
-            logger.warning("the program exited with an open client: %s", error)
+        with self._lock:
+            is_needed = self._is_left_to_exit or bool(self._posts) or self._client._has_anything_at_stake
+        if is_needed:
+            self._close()
+            self._client._raise_if_lost()
+
+    _is_abandoned = False  # Any thread can still use it.
 
     # ------------------------------------------------------------------ the client's thread
 
@@ -522,7 +523,7 @@ class SyncClient:
         if self._closed:
             return  # Opening was interrupted.
         try:
-            await self._client.open()
+            await self._client._open()
         except BaseException as error:
             self._opened.set_exception(error)
             return
@@ -532,7 +533,7 @@ class SyncClient:
             await self._stopping.wait()
         finally:
             self._take()
-            await self._client.close()
+            await self._client._close()
 
     def _stop(self) -> None:
         """Stop the client's thread from any thread: cancel the opening, or close the open client."""
@@ -636,7 +637,8 @@ class SyncClient:
                     if deadline_s is not None:
                         self._client._watch(queue, future, deadline_s, monotonic() - at)
                 except Exception as error:
-                    future.set_exception(error)
+                    where = "a call of post_many" if isinstance(body, ManyMessages) else f"a message in session {session!r}"
+                    self._client._outbox.failures.fail_as(where, future, error)
 
 
 def with_client(client: SyncClient, work: Callable[[Client], Coroutine[Any, Any, Result]]) -> Result:

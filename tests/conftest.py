@@ -175,6 +175,15 @@ def own_home(tmp_path_factory: pytest.TempPathFactory) -> Generator[None, None, 
         yield
 
 
+@pytest.fixture(scope="module", autouse=True)
+def forgotten_clients() -> Generator[None, None, None]:
+    """Tests abandon clients with posts on purpose, which must not delay and fail the end of pytest's own process."""
+    yield
+    if (program_end := sys.modules.get("trilogue.client.program_end")) is not None:
+        for client in [*program_end._process.clients]:
+            program_end.release(client)
+
+
 class RayIsRefused:
     """An import hook that takes precedence over all other finders and refuses to import Ray."""
 

@@ -26,7 +26,6 @@ OUTBOX_LOCK_TRIES = 4
 OUTBOX_LOCK_AGAIN_S = 0.05  # maximum delay between attempts to lock an outbox file; random, in case two processes compete
 OUTBOX_DISK_TRIES = 4  # how many times a transaction may fail on a full disk before its messages are refused
 OUTBOX_DELETABLE_MAX = 16_384  # how many acked or refused messages may await deletion from the outbox file
-CONFLICTS_KEPT_MAX = 1_000  # how many conflict errors a client remembers
 HEADS_KEPT_MAX = 131_072  # how many sessions' last seqs a client caches
 ANSWERS_KEPT_MAX = 4_096  # how many response times a client remembers per partition, to schedule retries
 ADDRESSES_MAX = 4_096  # how many actor addresses a client remembers

@@ -24,6 +24,7 @@ from trilogue.actors.protocol.format.headers import Content, HeadedBody, body_in
 from trilogue.actors.protocol.messages import Ack
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage, pack_call, unpack_call
 from trilogue.client.calls.outcomes import MESSAGE_CHARACTERS_MAX, Failure, failure_behind, failure_in
+from trilogue.client.outbox.failures import error_in
 from trilogue.client.outbox.outbox import ManyMessages
 from trilogue.client.values.exceptions import text_of
 
@@ -278,7 +279,7 @@ def _set_error(span: Span, failure: Failure) -> None:
 
 def _end_send(span: Span, future: Any) -> None:
     if not future.cancelled():
-        if (error := future.exception()) is not None:
+        if (error := error_in(future)) is not None:
             _note_error(span, error)
         elif isinstance(ack := future.result(), Ack):
             span.set_attribute(_MESSAGE_ID, str(ack.seq))

@@ -140,6 +140,13 @@ class Routes:
         self._requests = 0  # Number of requests in flight.
         self._idle = Timer(self._close_if_idle)
 
+    def continue_from(self, earlier: Routes) -> None:
+        """Keep to the system that an earlier table of the same client has reached."""
+        self.trust = earlier.trust
+        self.addresses = dict(earlier.addresses)
+        self.cluster = earlier.cluster
+        self.restores = earlier.restores
+
     def note(self, log: int, route: Route) -> None:
         """Record the log's writer, unless a writer with a higher epoch is known."""
         known = self.writers.get(log)

@@ -137,10 +137,3 @@ def future_of(waiter: Waiter) -> Waiter:
 def messages_of(waiter: Waiter) -> int:
     """Return how many messages share the future of this waiter."""
     return len(waiter.post.firsts) if type(waiter) is PositionWaiter else 1
-
-
-def failed_only_with(error: TrilogueError, waiters: Sequence[Waiter]) -> list[Waiter]:
-    """Return the futures of these waiters, which have got `error`, except those that also report another error."""
-    futures = [waiter for waiter in waiters if type(waiter) is not PositionWaiter]
-    posts = {waiter.post for waiter in waiters if type(waiter) is PositionWaiter}
-    return futures + [post.future for post in posts if all(other is error for other in post.errors.values())]

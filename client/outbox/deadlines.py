@@ -4,6 +4,7 @@
    for the outcome. If no outcome arrives, the waiter gets `GivenUp` with `may_be_stored` (G8).
 2. With an outbox file, `GivenUp` is reported only after the file records the message as given up, so that the next process does
    not send it (G10).
+3. The program has asked for a `cancel`, so that is no failure which `flush` would report (``failures``).
 """
 
 from __future__ import annotations
@@ -16,10 +17,12 @@ from math import isfinite
 from trilogue.actors.protocol.errors import GivenUp, InvalidRange, TrilogueError
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.client.outbox.bulk_posts import future_of, messages_of
+from trilogue.client.outbox.failures import mark_seen, post_future_of
 from trilogue.client.outbox.outbox import Outbox
-from trilogue.client.outbox.sender_queue import SenderQueue, Waiter
+from trilogue.client.outbox.sender_queue import GIVEN_UP_BEFORE, SenderQueue, Waiter
 
 DEADLINES_PRUNED_FROM = 1024
+CANCELLED = "was cancelled"
 
 
 def check_deadline(deadline_s: float) -> float:
@@ -50,20 +53,15 @@ class GiveUpRequest:
         return self.place - self.queue.shift
 
     @property
+    def is_queued(self) -> bool:
+        """Whether the message is still in its queue. If it was refused before it was saved, its number may be reused."""
+        queue = self.queue
+        return queue.first_n <= self.n < queue.next_n and queue.futures[self.n - queue.first_n] is self.waiter
+
+    @property
     def has_outcome(self) -> bool:
         """Whether the message's outcome is known."""
-        n = self.n
-        queue = self.queue
-        if not queue.first_n <= n < queue.next_n:
-            return True
-        if queue.futures[n - queue.first_n] is not self.waiter:
-            return True  # The message was refused before it was saved, and its number was reused.
-        return any(first <= n < first + early.messages for first, early in queue.early.items())
-
-    def notify(self, may_be_stored: bool) -> None:
-        """Fail the message's waiter with `GivenUp`, unless it is already done."""
-        if not self.waiter.done():
-            self.waiter.set_exception(self.error(may_be_stored))
+        return not self.is_queued or any(first <= self.n < first + early.messages for first, early in self.queue.early.items())
 
     def error(self, may_be_stored: bool) -> GivenUp:
         """Return the `GivenUp` error for the message's waiter."""
@@ -103,7 +101,7 @@ class Deadlines:
             first = max(queue.submitted_n + 1, queue.first_n)
             for n, waiter in enumerate(queue.futures[first - queue.first_n :], first):
                 if waiter is not None and future_of(waiter) is future:
-                    unsent.append(GiveUpRequest(queue, n + queue.shift, waiter, "was cancelled"))
+                    unsent.append(GiveUpRequest(queue, n + queue.shift, waiter, CANCELLED))
             if unsent and len(unsent) == messages_of(unsent[0].waiter):
                 for request in unsent:
                     if request.n not in request.queue.refusals:
@@ -126,10 +124,30 @@ class Deadlines:
                     self._give_up(request)
                     heappush(self._due, (due + self._settle_s, next(self._order), request))
             elif request.is_durable:
-                request.notify(may_be_stored=True)
+                self._notify(request, may_be_stored=True)
             else:
                 heappush(self._due, (now + self._settle_s, next(self._order), request))
         return None
+
+    def close(self) -> None:
+        """Report the given-up messages that still wait for their outcome, because none will arrive."""
+        for _, _, request in self._due:
+            if request.was_submitted is not None:
+                self._notify(request, may_be_stored=request.was_submitted)
+
+    def _notify(self, request: GiveUpRequest, may_be_stored: bool) -> None:
+        """Fail the message with `GivenUp`, unless it has an outcome."""
+        queue = request.queue
+        if not request.is_queued or queue.refusals.get(request.n) is GIVEN_UP_BEFORE:
+            return
+        queue.refusals[request.n] = GIVEN_UP_BEFORE
+        if request.why != CANCELLED or may_be_stored:
+            queue.fail_flushes(request.n, request.error(may_be_stored))
+            self._outbox.failures.fail(queue, request.waiter, request.error(may_be_stored))
+        elif not request.waiter.done():
+            request.waiter.set_exception(request.error(may_be_stored))
+            if (future := post_future_of(request.waiter)) is not None:
+                mark_seen(future)
 
     def _give_up(self, request: GiveUpRequest) -> None:
         queue = request.queue
@@ -144,6 +162,6 @@ class Deadlines:
             request.is_durable = True
             if failure is not None or not request.was_submitted:
                 # After a disk failure the file may not mark the message as given up, so the next process may send it.
-                request.notify(may_be_stored=failure is not None)
+                self._notify(request, may_be_stored=failure is not None)
 
         self._outbox.give_up(queue, n, saved)

@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.errors import ClientClosed, OutboxDiskFull, OutboxUnusable, TrilogueError, counted
 from trilogue.actors.protocol.limits import OUTBOX_DELETABLE_MAX, OUTBOX_DISK_TRIES, Limits
-from trilogue.client.outbox.outbox import OnDurable, Outbox, logger
+from trilogue.client.outbox.outbox import OnDurable, Outbox
 from trilogue.client.outbox.sender_queue import GIVEN_UP_BEFORE, Attachment, SenderQueue
 
 PIGGYBACK_QUEUES_MAX = 64
@@ -279,8 +279,8 @@ class FileOutbox(Outbox):
     def _restart_numbering(self) -> None:
         """Restart message numbers under a new outbox id, because messages lost with the WAL may have used the next numbers."""
         text = f"the outbox {self.path} was not closed, and its log ({self.path}-wal) is gone"
-        self.conflicts.append(f"{text}: messages that the previous process had accepted may be lost")
-        logger.warning("%s", self.conflicts[-1])
+        error = OutboxUnusable(f"{text}: messages that the previous process had accepted may be lost; this client continues")
+        self.failures.add("the outbox file", error)
         self.forget_idle()
         for queue in self.queues.values():
             queue.conflicted = True  # Queued messages keep their numbers; later messages get a new outbox id.

@@ -16,8 +16,6 @@ partition (``partition_flow``). ``durable`` adds a file, and ``deadlines`` gives
 
 from __future__ import annotations
 
-import logging
-from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from itertools import repeat
@@ -35,13 +33,14 @@ from trilogue.actors.protocol.errors import (
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, Headers, content_of, pack_headers
 from trilogue.actors.protocol.ids import KEY_BYTES_MAX, check_sender, check_session, check_writable
 from trilogue.actors.protocol.layout import Layout
-from trilogue.actors.protocol.limits import CONFLICTS_KEPT_MAX, Limits
+from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.rights import Rights
-from trilogue.client.outbox.bulk_posts import BulkPost, failed_only_with
+from trilogue.client.outbox.bulk_posts import BulkPost
 from trilogue.client.outbox.bulk_window import BulkWindow
+from trilogue.client.outbox.failures import AnyFuture, Failures, post_future_of
 from trilogue.client.outbox.heads import Heads
 from trilogue.client.outbox.partition_flow import PartitionFlow
-from trilogue.client.outbox.sender_queue import MESSAGE_OVERHEAD_BYTES, Attachment, Flush, SenderQueue, Waiter
+from trilogue.client.outbox.sender_queue import GIVEN_UP_BEFORE, MESSAGE_OVERHEAD_BYTES, Attachment, Flush, SenderQueue, Waiter
 from trilogue.client.outbox.submit_pacing import Pacer
 
 __all__ = [
@@ -53,11 +52,8 @@ __all__ = [
     "at_position",
     "check_capacity",
     "check_size",
-    "logger",
     "with_headers",
 ]
-
-logger = logging.getLogger(__name__)
 
 ATTACHED_BYTES_HIGH = 128 << 20
 ATTACHED_BYTES_MAX = 2 << 30
@@ -111,7 +107,7 @@ class Outbox:
         # Returns whether the attachment at this place is in the system. If not, it schedules the queue once that is so.
         self.prepare: Callable[[SenderQueue, int], bool] = lambda _queue, _place: False
         self.window = BulkWindow()
-        self.conflicts: deque[str] = deque(maxlen=CONFLICTS_KEPT_MAX)
+        self.failures = Failures()
         self.drainers: list[Waiter] = []  # `drain` calls that wait until the outbox is half empty.
         # The messages and bytes of a `post_many` that did not fit, until `drain` returns (rule 4).
         self.wanted_room: tuple[int, int] | None = None
@@ -394,14 +390,21 @@ class Outbox:
         """Assign each sender queue to its `PartitionFlow`, once the layout is known, and again after each division."""
         if (layout := Layout(partitions, generation)) == self.layout:
             return
+        self.unroute()
+        self.layout = layout
+        for queue in self.queues.values():
+            self.flow(layout.log_of(queue.session)).add(queue)
+
+    def unroute(self) -> None:
+        """End all flows. The messages in flight are submitted again after the next `route`."""
         for flow in self.flows.values():
             flow.closed()
             flow.waiting.clear()
         self.flows.clear()
-        self.layout = layout
+        self.layout = None
         for queue in self.queues.values():
             queue.queued = False
-            self.flow(layout.log_of(queue.session)).add(queue)
+            queue.flow = None
 
     def flow(self, log: int) -> PartitionFlow:
         """Return the log's `PartitionFlow`, creating it on first use."""
@@ -496,7 +499,7 @@ class Outbox:
     def flush(self, waiter: Waiter, queues: Iterable[SenderQueue] | None = None) -> None:
         """Resolve `waiter` when the messages now in `queues` (default: all) are settled.
 
-        If any of them was refused, `waiter` gets the error.
+        If any of them fails meanwhile, `waiter` gets the error.
         """
         flush = Flush(waiter)
         for queue in self.queues.values() if queues is None else queues:
@@ -519,29 +522,24 @@ class Outbox:
         """The number of given-up messages whose numbers the system has not skipped yet."""
         return sum(len(queue.refusals) for queue in self.queues.values())
 
-    def log_refusal(self, queue: SenderQueue, n: int, error: TrilogueError) -> None:
-        """Log the refusal of a previous process's message, which has no future to report it."""
-        text = f"session {queue.session!r}, sender {queue.sender!r}, number {n}: {error}"
-        self.conflicts.append(text)
-        logger.warning("a message of a previous process was not stored: %s", text)
-
-    def log_loss(self, error: TrilogueError) -> None:
-        """Log that a restore has taken back messages which were acked to a previous process."""
-        self.conflicts.append(str(error))
-        logger.warning("%s", error)
+    @property
+    def has_posts(self) -> bool:
+        """Whether a message of this process's `post` or `send` is pending."""
+        return any(post_future_of(waiter) is not None for queue in [*self.queues.values()] for waiter in queue.futures)
 
     def refuse_unsaved(self, queues: Iterable[SenderQueue], error: TrilogueError) -> int:
         """Fail the unsaved messages of these queues, free their numbers, and return their count."""
         refused = 0
         for queue in queues:
+            reported = {n for n, refusal in queue.refusals.items() if refusal is GIVEN_UP_BEFORE}
             futures, size = queue.drop_unsaved(error)
             queue.dirty = queue.dirty and not futures
             refused += len(futures)
             self.messages -= len(futures)
             self.bytes -= size
-            for future in futures:
-                if future is not None and not future.done():
-                    future.set_exception(type(error)(*error.args))
+            for n, future in enumerate(futures, queue.next_n):
+                if n not in reported:
+                    self.failures.fail(queue, future, error)
         self.wake_drainers()
         return refused
 
@@ -553,25 +551,42 @@ class Outbox:
             if not drainer.done():
                 drainer.set_exception(refusal)
 
-    def fail_rest(self, cause: TrilogueError | None = None) -> list[Waiter]:
+    def drop_waiters(self) -> None:
+        """Stop notifying anybody, because the waiters' event loop will not run again. The messages stay."""
+        self.drainers.clear()
+        for queue in self.queues.values():
+            queue.flushes = None
+            for at, waiter in enumerate(queue.futures):
+                if (future := post_future_of(waiter)) is None:
+                    queue.futures[at] = None
+                else:
+                    with suppress(RuntimeError):  # A closed loop refuses the future's callbacks.
+                        future.cancel()
+
+    def fail_rest(self, cause: TrilogueError | None = None) -> list[AnyFuture]:
         """Fail all pending waiters because the client is closing. `cause` is why it has closed itself.
 
-        Return the futures that report nothing but this failure.
+        Return the futures of the posts that remain without an outcome.
         """
         error = self.left_behind(self.messages)
         if cause is not None:
             error = type(cause)(f"{cause}; {error}")
-        waiters: list[Waiter] = []
+        left: dict[AnyFuture, None] = {}
         for queue in self.queues.values():
-            for _, flush in queue.flushes or ():
-                flush.error = flush.error or error
-            futures, _ = queue.pop(len(queue.bodies))
-            for future in futures:
-                if future is not None and not future.done():
-                    future.set_exception(error)
-                    waiters.append(future)
+            first_n = queue.first_n
+            queue.fail_flushes(first_n, error)
+            waiters, _ = queue.pop(len(queue.bodies))
+            for n, waiter in enumerate(waiters, first_n):
+                refusal = queue.refusals.get(n)
+                if (future := post_future_of(waiter)) is not None:
+                    if refusal is None:
+                        left[future] = None
+                    elif refusal is not GIVEN_UP_BEFORE:
+                        self.failures.fail(queue, waiter, refusal)
+                if waiter is not None and not waiter.done():
+                    waiter.set_exception(error)
         self.messages = self.bytes = 0
-        return failed_only_with(error, waiters)
+        return [*left]
 
 
 def check_size(body_bytes: int, limits: Limits) -> None:

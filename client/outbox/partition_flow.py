@@ -32,7 +32,6 @@ Pure: events are method calls that receive `now`, and `PartitionFlow.take` retur
 
 from __future__ import annotations
 
-import copy
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
@@ -54,6 +53,7 @@ from trilogue.actors.protocol.timing.backoff import retry_after_s
 from trilogue.actors.protocol.timing.response_time import ResponseTime
 from trilogue.client.outbox.bulk_posts import PositionWaiter, ack_run
 from trilogue.client.outbox.bulk_window import BulkWindow, cost_bytes
+from trilogue.client.outbox.failures import Failures
 from trilogue.client.outbox.heads import Heads
 from trilogue.client.outbox.sender_queue import GIVEN_UP_BEFORE, MESSAGE_OVERHEAD_BYTES, SenderQueue, SubmitOutcome, Waiter
 from trilogue.client.outbox.submit_pacing import EXTENDED_MESSAGES_MIN, FLOOD_RUNS_MAX, PIPELINE_MESSAGES_MIN, Pacer
@@ -77,6 +77,7 @@ class FlowOwner(Protocol):
 
     limits: Limits
     heads: Heads
+    failures: Failures
     messages: int
     bytes: int
     messages_settled: int
@@ -91,10 +92,6 @@ class FlowOwner(Protocol):
     def rename(self, queue: SenderQueue) -> None: ...
 
     def abandon(self, queue: SenderQueue) -> None: ...
-
-    def log_refusal(self, queue: SenderQueue, n: int, error: TrilogueError) -> None: ...
-
-    def log_loss(self, error: TrilogueError) -> None: ...
 
     def wake_drainers(self) -> None: ...
 
@@ -547,14 +544,12 @@ class PartitionFlow:
             f"session {queue.session!r} lacks the last {counted(queue.first_n - expected_n, 'message')} that the system had "
             f"acked to sender {queue.sender!r} of this outbox, as after a restore from a backup"
         )
-        loss = ProofOfLoss(f"{text}: later messages follow under a new sender id")
-        self._outbox.log_loss(loss)
-        for _, flush in queue.flushes or ():
-            flush.error = flush.error or loss
         refusal = ProofOfLoss(f"{text}: this message was not stored; send it again to continue without them")
-        for n, waiter in enumerate(queue.futures, queue.first_n):
-            if waiter is not None and not waiter.done():
-                queue.refusals.setdefault(n, refusal)
+        awaited = [n for n, waiter in enumerate(queue.futures, queue.first_n) if waiter is not None and not waiter.done()]
+        for n in awaited:
+            queue.refusals.setdefault(n, refusal)
+        if not awaited:
+            self._outbox.failures.add("earlier messages", ProofOfLoss(f"{text}: later messages follow under a new sender id"))
         self._rewind(queue, queue.first_n)
         self._outbox.rename(queue)
 
@@ -623,17 +618,12 @@ class PartitionFlow:
 
     def _fail(self, queue: SenderQueue, messages: int, error: TrilogueError) -> None:
         """Fail the next `messages` messages, which are not stored and never will be."""
-        n = queue.first_n
-        is_unreported = error is not GIVEN_UP_BEFORE
-        for _, flush in queue.flushes or ():
-            flush.error = flush.error or (error if is_unreported else None)
-        for future in self._pop(queue, messages):
-            queue.refusals.pop(n, None)
-            if future is None and is_unreported:
-                self._outbox.log_refusal(queue, n, error)
-            elif future is not None and not future.done():
-                future.set_exception(copy.copy(error))
-            n += 1
+        first_n = queue.first_n
+        if error is not GIVEN_UP_BEFORE:
+            queue.fail_flushes(first_n, error)
+        for n, waiter in enumerate(self._pop(queue, messages), first_n):
+            if queue.refusals.pop(n, None) is not GIVEN_UP_BEFORE:
+                self._outbox.failures.fail(queue, waiter, error)
 
     def _pop(self, queue: SenderQueue, messages: int) -> list[Waiter | None]:
         """Remove the next `messages` settled messages, update all counters, and return their waiters."""

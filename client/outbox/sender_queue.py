@@ -21,8 +21,8 @@ from trilogue.client.outbox.submit_pacing import Pacer
 MESSAGE_OVERHEAD_BYTES = 16
 RUN_OVERHEAD_BYTES = 48
 
-GIVEN_UP_BEFORE = GivenUp("a previous process gave up this message and already reported it", False)
-"""The entry in `refusals` for a number that the outbox file records as given up."""
+GIVEN_UP_BEFORE = GivenUp("this message was given up, and that was already reported", False)
+"""The entry in `refusals` for a number whose failure this or a previous process has reported."""
 
 
 class Waiter(Protocol):
@@ -85,7 +85,7 @@ class QueueFlow(Protocol):
 
 
 class Flush:
-    """A `flush` call, which waits until all earlier messages are settled, and fails if any of them was refused."""
+    """A `flush` call, which waits until all earlier messages are settled, and fails if one of them fails meanwhile."""
 
     def __init__(self, waiter: Waiter) -> None:
         self.error: TrilogueError | None = None
@@ -332,12 +332,17 @@ class SenderQueue:
         self.size_bytes = self.saved_bytes
         self.attachments = self.attachments_of(0, saved)
         if self.flushes:
+            self.fail_flushes(self.next_n, error)
             last = self.next_n - 1 + self.shift
-            for place, flush in self.flushes:
-                flush.error = flush.error or (error if place > last else None)
             self.flushes = [(min(place, last), flush) for place, flush in self.flushes]
             self._notify_flushes()
         return futures, size
+
+    def fail_flushes(self, n: int, error: TrilogueError) -> None:
+        """Give the error of message number `n` to the flushes that wait for it."""
+        for place, flush in self.flushes or ():
+            if place >= n + self.shift:
+                flush.error = flush.error or error
 
     def _pop_keys(self, start: int, end: int) -> int:
         place = self.first_n + self.shift

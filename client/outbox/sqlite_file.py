@@ -49,6 +49,7 @@ import random
 import sqlite3
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import TypeVar
@@ -430,6 +431,7 @@ class OutboxOnDisk:
         self._has_remains = True  # Whether the WAL may hold deleted messages, including those of a previous process.
         # The class is looked up here, because gevent may replace it after this module is imported.
         self._jobs: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
+        self._finished: deque[Callable[[], object]] = deque()  # The callbacks of finished jobs, for the event loop.
         self._file: OutboxFile | None = None  # Used only in the I/O thread.
         self._closing_commit: asyncio.Future[None] | None = None  # During `close`, resolves when the next commit finishes.
         self._refused_at_end = 0
@@ -447,6 +449,15 @@ class OutboxOnDisk:
                 await self._end_thread()
             raise
         self._scrubbing.after(SCRUB_S)
+
+    def move_to_running_loop(self) -> None:
+        """Continue in the running event loop, because the one that has opened the file will not run again."""
+        self._loop = asyncio.get_running_loop()
+        for timer in (self._tidying, self._retrying, self._scrubbing):
+            if timer.is_set:
+                timer.stop()
+                timer.after(0)
+        self._loop.call_soon(self._run_finished)
 
     async def saved(self) -> None:
         """Wait until all messages enqueued so far are in the file. Raises `OutboxUnusable`."""
@@ -529,7 +540,7 @@ class OutboxOnDisk:
     async def _in_thread(self, work: Callable[[], Result]) -> Result:
         """Run `work` in the I/O thread after all earlier jobs, and return its result or raise its exception."""
         future: asyncio.Future[Result] = self._loop.create_future()
-        self._submit(work, lambda result, error: settle(future, error, result))
+        self._submit(work, partial(_settle_if_awaited, future))
         return await future
 
     def _submit(self, work: Callable[[], Result], finished: Callable[[Result | None, BaseException | None], None]) -> None:
@@ -540,17 +551,22 @@ class OutboxOnDisk:
                 result = work()
             except BaseException as error:
                 failure = error
-            self._loop.call_soon_threadsafe(finished, result, failure)
+            self._finished.append(partial(finished, result, failure))
+            with contextlib.suppress(RuntimeError):  # The loop was closed before the client, so the next one runs the callback.
+                self._loop.call_soon_threadsafe(self._run_finished)
 
         self._jobs.put(job)
+
+    def _run_finished(self) -> None:
+        while self._finished:
+            self._finished.popleft()()
 
     # ------------------------------------------------------------------ called in the I/O thread
 
     def _run(self) -> None:
-        with contextlib.suppress(RuntimeError):  # The loop was closed before the client. Process exit releases the lock.
-            while (job := self._jobs.get()) is not None:
-                job()
-                del job  # It may refer to large attachments.
+        while (job := self._jobs.get()) is not None:
+            job()
+            del job  # It may refer to large attachments.
 
     def _open(self, path: str) -> tuple[str, OutboxContents]:
         self._file = OutboxFile(path, self._fresh_id)
@@ -567,7 +583,12 @@ class OutboxOnDisk:
             file.close()
 
 
+def _settle_if_awaited(future: asyncio.Future[Result], result: Result | None, error: BaseException | None) -> None:
+    with contextlib.suppress(RuntimeError):  # The future's loop was closed.
+        settle(future, error, result)
+
+
 def _settle(future: asyncio.Future[None], error: TrilogueError | None) -> None:
     if not future.done():
-        settle(future, None if error is None else type(error)(*error.args))
+        _settle_if_awaited(future, None, None if error is None else type(error)(*error.args))
         future.exception()  # Mark the exception as retrieved, since awaiting the future is optional.

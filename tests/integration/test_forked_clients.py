@@ -66,7 +66,7 @@ def test_an_inherited_client_refuses_every_call_in_a_forked_child(actor: FakeSes
             lambda: client.send("room", b"x"),
             lambda: client.cancel(asyncio.Future(loop=asyncio.new_event_loop())),  # type: ignore[arg-type]
             client.drain, client.saved, client.flush, client.open, client.states,
-            lambda: client.waiting, lambda: client.conflicts, lambda: client.state, lambda: client.trouble,
+            lambda: client.waiting, lambda: client.state, lambda: client.trouble,
             lambda: client.history("room"), lambda: client.table("room"), lambda: client.heads(["room"]),
             lambda: client.trim("room", before=1), lambda: client.subscribe("room"), lambda: client.sync({"room": 0}),
             lambda: next(messages), lambda: next(missed), lambda: next(states), messages.__enter__,
@@ -120,7 +120,7 @@ async def test_an_inherited_async_client_refuses_every_call_in_a_forked_child() 
             calls: list[Callable[[], object]] = [
                 lambda: client.post("room", b"x"), lambda: client.cancel(None), lambda: client.subscribe("room"),  # type: ignore[arg-type]
                 lambda: client.sync({}), client.states, lambda: messages.confirm(None),  # type: ignore[arg-type]
-                lambda: client.waiting, lambda: client.conflicts, lambda: client.state, lambda: client.trouble,
+                lambda: client.waiting, lambda: client.state, lambda: client.trouble,
                 *(lambda call=call: call().send(None) for call in awaited),  # type: ignore[misc]
             ]  # fmt: skip
             assert in_child(*calls) == [refused_to_child()] * len(calls)

@@ -187,9 +187,8 @@ async def running_outbox_file(site: Site, name: str) -> Party:
     await is_told(lambda: client.send(name, b"pending"))
     await client.close()
     successor = await site.client(outbox=site.root / name)
-    with contextlib.suppress(ProofOfLoss):  # It has no report if the message is stored before this call.
+    with pytest.raises(ProofOfLoss, match="lacks the last 1 message"):
         await successor.flush()
-    assert "lacks the last 1 message" in successor.conflicts[0]
     await successor.send(name, b"next")
     assert [body for body in await site.bodies(name) if body != b'"new"'] == [b"kept", b"pending", b"next"]
 

@@ -31,6 +31,9 @@ ALLOWED = {
     "client/outbox/sqlite_file.py": {PRIVATE},
     "gateway/serving/https.py": {PRIVATE},
     "gateway/serving/server.py": {PRIVATE},
+    # Failures that nobody has retrieved, and the end of a program
+    "client/outbox/failures.py": {PRIVATE},
+    "client/program_end.py": {FRAMES, PRIVATE},
     # Fewer pauses of the collector
     "actors/runtime/process.py": {GC},
     "bench/load/callers.py": {GC},

@@ -229,7 +229,7 @@ class Program:
             case "counts":
                 return {"handed": self._count, "acked": self._acked, "waiting": self._client.waiting}
             case "trouble":
-                return {"trouble": self._client.trouble, "failures": self._failures, "conflicts": self._client.conflicts}
+                return {"trouble": self._client.trouble, "failures": self._failures}
             case unknown:
                 raise ValueError(f"no such command: {unknown}")
         return {}

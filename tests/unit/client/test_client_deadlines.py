@@ -116,6 +116,8 @@ async def test_the_deadline_of_a_message_still_applies_after_the_future_of_its_p
         actor.open()
         await until(lambda: client.waiting == 0, "the skip")
         assert actor.cluster.bodies("room") == [b"0"]
+        with pytest.raises(GivenUp):
+            await client.flush()
 
 
 @in_loop
@@ -228,9 +230,8 @@ async def test_the_next_client_does_not_send_abandoned_messages(tmp_path: Path) 
     actor = FakeSessionActor(cluster)
     await actor.start()
     async with Client("ann", address=actor.server.address, token=TOKEN, outbox=path) as client:
-        await client.flush()
+        await client.flush()  # It raises nothing, because the previous client has reported them.
         assert cluster.bodies("room") == [b"0", b"3"]
-        assert client.conflicts == [], "the previous client already reported them"
     with sqlite3.connect(path) as file:
         assert file.execute("SELECT count(*) FROM given_up").fetchone() == (0,)
     await actor.server.close()

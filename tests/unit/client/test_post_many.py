@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import copy
 import gc
 import itertools
@@ -129,14 +130,14 @@ async def test_keys_and_headers_apply_by_position_and_a_refusal_spares_the_other
 
 
 @in_loop
-async def test_a_refusal_that_nobody_awaits_is_raised_by_flush_and_logged(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_refusal_that_nobody_awaits_is_raised_by_flush_and_not_logged(caplog: pytest.LogCaptureFixture) -> None:
     async with system() as (client, actor):
         actor.refuse = lambda session, *_: (Code.CLOSED, "closed", 0) if session == "blue" else None
         client.post_many([GOOD, ("blue", b"2")])
         with pytest.raises(SessionClosed):
             await client.flush()
     gc.collect()
-    assert "messages[1], with SessionClosed" in caplog.text
+    assert not caplog.text
 
 
 BAD_CALLS = [
@@ -359,7 +360,9 @@ async def test_random_calls_match_a_model_through_refusals_reconnects_and_restar
                 actor.refuse = refuse
                 actor.release()
             client = Client("ann", outbox=tmp_path / "a.db", address=address, token=TOKEN, limits=limits, close_timeout_s=0)
-            async with client:
+            async with contextlib.AsyncExitStack() as stack:
+                stack.enter_context(contextlib.suppress(SessionClosed))  # Closing reports the refusals.
+                await stack.enter_async_context(client)
                 for _ in range(10):
                     messages = [message() for _ in range(rng.randrange(12))]
                     pairs = [(session, body) for session, body, _ in messages]

@@ -34,7 +34,7 @@ def test_a_conflict_is_reported_for_a_message_restored_from_the_outbox_file(capl
     bench.refuse(1, 1, Code.CONFLICTING_RETRY, 1)
     bench.ack(2, 1, 5)
     assert outbox.messages == 0
-    assert "number 1: why" in outbox.conflicts[0]
+    assert "why" in str(outbox.failures.take())
     assert "was not stored" in caplog.text
 
 
@@ -250,7 +250,7 @@ def test_after_a_lost_wal_new_messages_get_a_new_outbox_id(caplog: pytest.LogCap
     outbox.committed(None)
     assert (bench.queue.sender_id, 1, [b"new"]) in bench.submitted()
     assert bench.queue.outbox_id != "a" * 32
-    assert "may be lost" in outbox.conflicts[0]
+    assert "may be lost" in str(outbox.failures.take())
 
 
 def test_waiting_for_messages_to_be_saved_does_not_wait_for_messages_posted_later() -> None:

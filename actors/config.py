@@ -52,8 +52,8 @@ class StoreConfig:
     and the witness (a record of what the server has confirmed).
 
     `data` is the system's data directory, which holds the token file and the logs. `system` is the system's name in logs and
-    metrics. `tls` and `mutual` are passed to `Trust`. `layouts` has the `Layouts.numbers`, once a division has begun.
-    `restore_id` identifies the last restore from a backup, if there was one. The actor reports it in each handshake.
+    metrics. `tls`, `mutual` and `encrypts` are passed to `Trust`. `layouts` has the `Layouts.numbers`, once a division has
+    begun. `restore_id` identifies the last restore from a backup, if there was one. The actor reports it in each handshake.
     `ray_moves` tells the actors of a former Ray cluster from those of the current one (`ClusterRecord`).
     """
 
@@ -75,6 +75,7 @@ class StoreConfig:
     layouts: tuple[int, ...] = ()
     restore_id: str = ""
     ray_moves: int = 0
+    encrypts: bool = False
     __reduce__ = by_name
 
 
@@ -92,7 +93,7 @@ class SessionConfig:
     than `keep_bytes`. For both limits, 0 means no limit. Neither limit applies to sessions that match one of `keep_rules`
     (`RetentionRule`).
 
-    The fields from `data` to `mutual`, `layouts`, `restore_id` and `ray_moves` are as in `StoreConfig`.
+    The fields from `data` to `mutual`, `encrypts`, `layouts`, `restore_id` and `ray_moves` are as in `StoreConfig`.
     """
 
     name: str
@@ -118,6 +119,7 @@ class SessionConfig:
     restore_id: str = ""
     ray_moves: int = 0
     setbacks: tuple[int, ...] = ()  # `Setbacks` as a plain tuple
+    encrypts: bool = False
     __reduce__ = by_name
 
     def ensemble(self, partition: int) -> tuple[str, ...]:
@@ -131,7 +133,7 @@ def trust_of(config: StoreConfig | SessionConfig) -> Trust:
     The token file overrides `config.token`, because an actor restarts with its original configuration, whose token may be out
     of date.
     """
-    return Trust(config.token, config.data and f"{config.data}/token", config.tls, config.mutual)
+    return Trust(config.token, config.data and f"{config.data}/token", config.tls, config.mutual, config.encrypts)
 
 
 def preferred_stores(stores: tuple[str, ...], copies: int, partition: int) -> tuple[str, ...]:

@@ -76,6 +76,7 @@ PRIVATE_FILES: Final = (
     "/run.json",
     "/cluster.json",
     "/apps.json",
+    "/data-home.json",
     "/gateway-*.json",
     "/store-[0-9]*/",
     "/logs/",
@@ -123,7 +124,7 @@ class ClusterRecord(NamedTuple):
         name: Distinguishes systems on one Ray cluster.
         on: The labels (KEY=VALUE) and resources (NAME) that a node must have to be used.
         cpus, memory: What Ray reserves for each store and SessionActor; memory is in bytes.
-        tls, mutual, token_changes: The actors' `Trust` settings, and the number of changes to the token file.
+        tls, mutual, encrypts, token_changes: The actors' `Trust` settings, and the number of changes to the token file.
         unmigrated: Each store's directory. It is set only while stores of an earlier release still need migration.
         divisions: The numbers of the `layouts`, once a division has begun. They may lag behind those in the register.
         is_adding_copies: Set from the request to grow from one copy until all messages and the register have their copies.
@@ -170,6 +171,7 @@ class ClusterRecord(NamedTuple):
     drill_id: str = ""
     restored_us: int = 0
     moved_us: int = 0
+    encrypts: bool = False
     later: Mapping[str, Any] = MappingProxyType({})
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -353,6 +355,8 @@ def fields_of(record: ClusterRecord) -> dict[str, Any]:
     for name in ("divisions", "is_adding_copies", "backed_up_ms", "restore_id", "ray_moves", "drill_id", *Setbacks._fields):
         if not fields[name]:
             del fields[name]
+    if not record.encrypts:
+        del fields["encrypts"]
     if rules := fields.pop("keep_rules"):
         kept = {"rules": [*map(list, rules)], "keep_s": record.keep_s, "keep_bytes": record.keep_bytes}
         if grace is not None:

@@ -60,6 +60,7 @@ from trilogue.cluster.files import (
 )
 from trilogue.cluster.ray_support.node_tasks import NodeTasks
 from trilogue.cluster.ray_support.ray_internals import private_name
+from trilogue.cluster.running.outside_stores import note_home
 
 RESTORE_WAIT_MS: Final = 24 * 3_600_000
 
@@ -266,7 +267,7 @@ def adopt(data: Path, nodes: Sequence[RayNode]) -> None:
     own = system_in(str(data))
     if own is None or own.rank < newest.rank or _copy_of(own.record) != _copy_of(newest.record):
         restore_in_place(data)  # A backup's files must not change before they are checked.
-        keep(str(data), newest)
+        _write_system(str(data), newest)
 
 
 def _check_owners(data: Path, holdings: Mapping[str, Holdings]) -> None:
@@ -329,6 +330,11 @@ def keep(data: str, system: System) -> None:
 
     Raises `WrongCluster` if the directory belongs to another system.
     """
+    _write_system(data, system)
+    note_home(system.record, Path(data))
+
+
+def _write_system(data: str, system: System) -> None:
     check_not_taken(Path(data), system.record.cluster)
     make_directory(Path(data))
     with contextlib.suppress(DataError):

@@ -1,5 +1,6 @@
 """Network addresses of the form "host:port", and the responses in which actors list them."""
 
+import ipaddress
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -17,6 +18,14 @@ def split_address(address: str) -> tuple[str, int]:
 def join_address(host: str, port: int) -> str:
     """Format a host and a port as "host:port", with brackets around an IPv6 host."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def is_beyond_loopback(socket_address: Any) -> bool:
+    """Return whether other machines might reach this address of a socket. A transport in memory has no IP address."""
+    try:
+        return not ipaddress.ip_address(socket_address[0]).is_loopback
+    except (TypeError, ValueError):
+        return False
 
 
 def newest(routes: Sequence[Mapping[str, Any]]) -> dict[str, Any]:

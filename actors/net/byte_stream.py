@@ -2,6 +2,9 @@
 
 Received bytes are set aside until the stream is started, and while a thread works on the TLS handshake. A peer that is not
 authenticated may send only `stranger_bytes_max` of them.
+
+A connector without certificates learns from the acceptor's first bytes whether to begin TLS. Those bytes are not authenticated,
+but changing them gains nothing: an acceptor with TLS gives and takes only proofs that are bound to its certificate (``tls``).
 """
 
 from __future__ import annotations
@@ -13,12 +16,12 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 from typing import Final
 
-from trilogue.actors.net.addresses import join_address
+from trilogue.actors.net.addresses import is_beyond_loopback, join_address
 from trilogue.actors.net.framing import pack
 from trilogue.actors.net.handshake import TLS_ONLY
 from trilogue.actors.net.tls import Tls
 from trilogue.actors.net.tokens import Trust
-from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError
 from trilogue.actors.protocol.format.wire_messages import GOODBYE
 from trilogue.actors.protocol.limits import MIB, Limits
 from trilogue.actors.runtime.forks import keep_from_children
@@ -26,6 +29,8 @@ from trilogue.actors.runtime.system_calls import TCP_USER_TIMEOUT
 
 WRITE_BUFFER_BYTES_HIGH: Final = 4 * MIB
 TLS_PREAMBLE: Final = pack([GOODBYE, TLS_ONLY])
+TOKEN_TLS_PREAMBLE: Final = pack([GOODBYE, "this port is encrypted: upgrade trilogue here, or start the system with --tls off"])
+"""A release that cannot begin such a connection shows this text. The later ones compare it, so it must not change."""
 
 
 class ByteStream:
@@ -58,13 +63,28 @@ class ByteStream:
         host, port, *_ = name
         return join_address(host, port)
 
-    def start(self, trust: Trust, tls_executor: Executor | None, *, accepts: bool) -> Callable[[bytes], object]:
-        """Begin TLS if `trust` has it, and return the function that sends bytes. Raises `NotAuthorized`."""
-        assert self.transport is not None
+    def start(self, trust: Trust, tls_executor: Executor | None, *, accepts: bool) -> Callable[[bytes], object] | None:
+        """Begin TLS if the connection needs it, and return the function that sends bytes. Raises `NotAuthorized`.
+
+        Return None if a connector cannot tell yet. It must then call again when more bytes have been set aside.
+        """
+        transport = self.transport
+        assert transport is not None
         if not trust.tls:
-            return self.transport.write
+            port = transport.get_extra_info("sockname" if accepts else "peername")
+            is_wanted = is_encrypted = trust.encrypts and is_beyond_loopback(port)
+            if not accepts:
+                first = (self.set_aside or b"")[: len(TOKEN_TLS_PREAMBLE)]
+                is_encrypted = TOKEN_TLS_PREAMBLE.startswith(first)
+                if is_encrypted and first != TOKEN_TLS_PREAMBLE:
+                    return None
+            if is_wanted and not is_encrypted:
+                raise NotAuthorized(f"{port[0]} does not encrypt as this system does: upgrade trilogue there, or use --tls off")
+            if not is_encrypted:
+                return transport.write
         self._tls_executor = tls_executor
-        self.tls = Tls(trust.tls, self.transport.write, TLS_PREAMBLE, accepts=accepts, mutual=trust.mutual)
+        preamble = TLS_PREAMBLE if trust.tls else TOKEN_TLS_PREAMBLE
+        self.tls = Tls(trust.tls, transport.write, preamble, accepts=accepts, mutual=trust.mutual)
         return self.tls.send
 
     def keep(self, data: bytes | memoryview) -> bool:

@@ -355,6 +355,8 @@ class Connection(asyncio.BufferedProtocol):
         if stream.set_aside is not None:
             if not stream.keep(data):
                 self.close()
+            elif not self._authentication.handshake.accepting:
+                self.greet()
             return
         self.heard += 1
         self._counts.bytes_in += len(data)
@@ -406,10 +408,13 @@ class Connection(asyncio.BufferedProtocol):
         """Start the handshake. With `tls_executor`, the TLS handshake runs there instead of blocking the loop for 5 ms."""
         handshake = self._authentication.handshake
         try:
-            self._writer.start(self._stream.start(self._trust, tls_executor, accepts=handshake.accepting))
+            write = self._stream.start(self._trust, tls_executor, accepts=handshake.accepting)
         except NotAuthorized as error:
             self.fail(error)
             return
+        if write is None:  # The acceptor's first bytes decide.
+            return
+        self._writer.start(write)
         if handshake.accepting:
             self.send(handshake.challenge())
         self._stream.catch_up()
@@ -423,6 +428,8 @@ class Connection(asyncio.BufferedProtocol):
         if type(message[0]) is not int and message[0] != b"TRLG":
             raise ProtocolError(NO_MESSAGE_TYPE)
         handshake = self._authentication.handshake
+        if self._stream.tls is not None:
+            handshake.binding = self._stream.tls.binding
         try:
             if self.version:
                 handshake.reauthenticate(message, self.send, self.peer)

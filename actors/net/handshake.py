@@ -2,7 +2,8 @@
 
 Rules:
 
-1. The token is never transmitted. A proof is an HMAC over both nonces and the role of the proving side.
+1. The token is never transmitted. A proof is an HMAC over both nonces, the role of the proving side, and the `binding` of
+   TLS without certificates (``tls``).
 2. The acceptor sends its proof last, so a connector without the token learns nothing.
 3. Any unexpected message closes the connection.
 4. Each side sends its newest supported version, and both use the lower one. A side that no longer supports that version closes
@@ -59,6 +60,7 @@ class Handshake:
         self.version = newest
         self.rights: Rights | None = None
         self.accepting = info is not None
+        self.binding = b""
         self._oldest = oldest
         self._trust = Trust.of(trust)
         self._info = info
@@ -114,7 +116,7 @@ class Handshake:
                 if newest < self._oldest:
                     raise VersionMismatch(self._too_old(peer, newest))
                 self._peer_nonce = nonce
-                proof = _proof(secret, b"connector", nonce, self._nonce)
+                proof = self._proof(secret, b"connector", nonce, self._nonce)
                 send([b"TRLG", self.version, self._nonce, proof, *filter(None, [grant])])
                 self.version = min(newest, self.version)
             case _:
@@ -141,10 +143,10 @@ class Handshake:
             case [b"TRLG", int(), bytes(nonce), bytes(proof), str(grant)] if len(nonce) == NONCE_BYTES:
                 for token in self._trust.tokens():
                     secret = secret_of(token, grant)
-                    if hmac.compare_digest(proof, _proof(secret, b"connector", self._nonce, nonce)):
+                    if hmac.compare_digest(proof, self._proof(secret, b"connector", self._nonce, nonce)):
                         if (rights := rights_in(grant)) is not None and _has_expired(rights):
                             raise NotAuthorized(f"the token of {rights.name} has expired: ask for a new one")
-                        return token, rights, _proof(secret, b"acceptor", self._nonce, nonce)
+                        return token, rights, self._proof(secret, b"acceptor", self._nonce, nonce)
                 raise NotAuthorized(WRONG_TOKEN)
         raise ProtocolError("the response to the challenge has an unknown shape")
 
@@ -152,7 +154,7 @@ class Handshake:
         match message:
             case [0, bytes(proof), dict(info)]:
                 _, secret = split_token(self._token)
-                if not hmac.compare_digest(proof, _proof(secret, b"acceptor", self._peer_nonce, self._nonce)):
+                if not hmac.compare_digest(proof, self._proof(secret, b"acceptor", self._peer_nonce, self._nonce)):
                     raise ProtocolError("the acceptor does not know the token: it is another system")
                 self.peer_info = info
             case [1, str(text)] if TOO_OLD in text:
@@ -172,9 +174,8 @@ class Handshake:
         side = _CLIENT_IS_OLDER if self.accepting else _SERVER_IS_OLDER
         return f"the trilogue on {host} {TOO_OLD} ({need}): upgrade it there{side}"
 
-
-def _proof(secret: str, role: bytes, acceptor_nonce: bytes, connector_nonce: bytes) -> bytes:
-    return hmac.digest(secret.encode(), b"trilogue 1 " + role + acceptor_nonce + connector_nonce, "sha256")
+    def _proof(self, secret: str, role: bytes, acceptor_nonce: bytes, connector_nonce: bytes) -> bytes:
+        return hmac.digest(secret.encode(), b"trilogue 1 " + role + acceptor_nonce + connector_nonce + self.binding, "sha256")
 
 
 def _has_expired(rights: Rights | None) -> bool:

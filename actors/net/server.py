@@ -22,9 +22,10 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Final
 
 from trilogue.actors.net import in_memory
-from trilogue.actors.net.addresses import join_address, split_address
+from trilogue.actors.net.addresses import is_beyond_loopback, join_address, split_address
 from trilogue.actors.net.connection import Connection, OnClosed, OnMessage, Principal
 from trilogue.actors.net.expiry import expiring_credentials
+from trilogue.actors.net.tls import own_certificate
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, TrilogueError, UsageError, VersionMismatch
 from trilogue.actors.protocol.format.wire_messages import Code
@@ -66,6 +67,7 @@ class Server:
         self._greeting = Timer(self._greet_suspect)
         self._principals: dict[str, Principal] = {}
         self._trust = Trust.of(trust)
+        self._has_tls = bool(self._trust.tls)
         self._info = info
         self._limits = limits
         self._on_message = on_message
@@ -90,6 +92,9 @@ class Server:
             )
             for listener in self._server.sockets:
                 keep_from_children(listener, listens=True)
+                if self._trust.encrypts and not self._has_tls and is_beyond_loopback(listener.getsockname()):
+                    self._has_tls = True
+                    own_certificate()  # The first connection should not wait for it.
             _, port, *_ = self._server.sockets[0].getsockname()
         self.address = join_address(host, port)
 
@@ -105,7 +110,7 @@ class Server:
     def status(self) -> ServerStatus:
         """Return the fields that this server adds to the actor's status."""
         tls: TlsMode = "off"
-        if self._trust.tls:
+        if self._has_tls:
             tls = "mutual" if self._trust.mutual else "on"
         status: ServerStatus = {
             "address": self.address,
@@ -127,7 +132,7 @@ class Server:
         self._unauthenticated.setdefault(connection.machine, {})[connection] = None
         self._unauthenticated_count += 1
         failed_s = self._failed_upto_s.get(connection.machine, 0.0) - asyncio.get_running_loop().time()
-        if not self._trust.tls or failed_s <= limits.suspect_ms / 1000:
+        if not self._has_tls or failed_s <= limits.suspect_ms / 1000:
             connection.greet(self._burst_executor if self._unauthenticated_count > LOOP_HANDSHAKES_MAX else None)
         elif len(self._suspects) >= limits.suspects_max and any(one.machine == connection.machine for one in self.connections):
             connection.greet(self._tls_executor)

@@ -8,18 +8,23 @@ which a client needs only for mutual TLS. Rules:
 2. Each new connection uses the current files. If the current files are unusable, the last valid certificates stay in use.
 3. An acceptor first sends a fixed plaintext *preamble*, so that either side can report a mismatch in TLS settings. Neither side
    ever falls back to plaintext.
+4. Without a directory, the acceptor shows a certificate that its process has made, and that no authority vouches for. The token
+   does: both proofs of the ``handshake`` cover the certificate's hash (`binding`), as in RFC 5929. Whoever relays a connection
+   must show another certificate, so the proofs fail. Nobody checks such a certificate's name or dates.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
+import hashlib
 import logging
 import os
 import ssl
 import tempfile
 from collections.abc import Callable, Iterator
-from functools import cached_property
+from datetime import UTC, datetime
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Any, Final
 
@@ -41,12 +46,18 @@ _contexts: dict[tuple[str, bool, bool], tuple[list[object], tuple[ssl.SSLContext
 
 
 class Tls:
-    """One side of a TLS connection. `write` sends bytes to the socket. Raises `NotAuthorized` if the files are unusable."""
+    """One side of a TLS connection. `write` sends bytes to the socket. Raises `NotAuthorized` if the files are unusable.
+
+    `directory` is empty if the token takes the place of certificates (rule 4).
+    """
 
     def __init__(
         self, directory: str, write: Callable[[bytes], object], preamble: bytes = b"", *, accepts: bool, mutual: bool = False
     ) -> None:
-        context, name = _context(directory, accepts, mutual)
+        if directory:
+            context, name = _context(directory, accepts, mutual)
+        else:
+            context, name = own_certificate()[0] if accepts else _unverifying_context(), NAME
         self._directory = directory
         self._actors_name = name
         self._write = write
@@ -75,6 +86,14 @@ class Tls:
         """Whether the TLS handshake is still in progress."""
         return self._early is not None
 
+    @property
+    def binding(self) -> bytes:
+        """After the handshake: what the proofs of the token must cover (rule 4). Empty with a directory."""
+        if self._directory:
+            return b""
+        certificate = own_certificate()[1] if self._ssl.server_side else self._ssl.getpeercert(binary_form=True)
+        return hashlib.sha256(certificate or b"").digest()
+
     @cached_property
     def client_certificate(self) -> tuple[int, str] | None:
         """After the handshake: the Unix time at which the peer's certificate expires, and its name. None for an actor."""
@@ -98,7 +117,7 @@ class Tls:
         """Return the plaintext of all complete TLS records received so far. Raises `NotAuthorized` or `ProtocolError`."""
         if awaited := self._awaited:
             if data[: len(awaited)] != awaited[: len(data)]:
-                raise NotAuthorized(f"the system speaks no TLS: start it with --tls DIR, or name no certificates here ({HOW})")
+                raise NotAuthorized(f"the system uses no certificates: name none here ({HOW}), or start it with --tls DIR")
             self._awaited = awaited[len(data) :]
             data = data[len(awaited) :]
         self._in.write(data)
@@ -130,6 +149,8 @@ class Tls:
     def _explained(self, error: ssl.SSLError) -> TrilogueError:
         own = Path(self._directory)
         reason = str(getattr(error, "reason", "closed")).lower().replace("_", " ")
+        if not self._directory:
+            return ProtocolError(f"TLS has failed: {reason}")
         if isinstance(error, ssl.SSLCertVerificationError):
             what = f"{own / AUTHORITY} does not vouch for the other side's certificate ({error.verify_message})"
             return NotAuthorized(f"{what}: use the system's own authority, and renew what has expired")
@@ -152,6 +173,44 @@ def check_actors_files(directory: str, mutual: bool) -> None:
             acceptor.take(there.pop(0))
         else:
             connector.take(back.pop(0))
+
+
+@cache
+def own_certificate() -> tuple[ssl.SSLContext, bytes]:
+    """Return this process's context for accepting (rule 4), and its certificate as DER. The key is never stored."""
+    from cryptography import x509
+    from cryptography.hazmat.primitives.asymmetric import ec
+    from cryptography.hazmat.primitives.hashes import SHA256
+    from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+
+    key = ec.generate_private_key(ec.SECP256R1())
+    name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, NAME)])
+    always = datetime(2000, 1, 1, tzinfo=UTC), datetime(9999, 12, 31, tzinfo=UTC)
+    certificate = x509.CertificateBuilder(name, name, key.public_key(), 1, *always).sign(key, SHA256())
+    context = _new_context(accepts=True)
+    pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()) + certificate.public_bytes(Encoding.PEM)
+    # The key gets a file of its own, because on macOS all readers of a descriptor's path share one position.
+    with _unnamed_file(pem) as chain, _unnamed_file(pem) as secret:
+        context.load_cert_chain(chain, secret)
+    return context, certificate.public_bytes(Encoding.DER)
+
+
+@cache
+def _unverifying_context() -> ssl.SSLContext:
+    """OpenSSL still checks that the acceptor has the key of the certificate that it shows."""
+    context = _new_context(accepts=False)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return context
+
+
+def _new_context(*, accepts: bool) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if accepts else ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.hostname_checks_common_name = False
+    if accepts:
+        context.num_tickets = 0
+    return context
 
 
 def _context(directory: str, accepts: bool, mutual: bool) -> tuple[ssl.SSLContext, str]:
@@ -180,11 +239,8 @@ def file_mark(path: str) -> object:
 
 
 def _load(directory: Path, accepts: bool, mutual: bool) -> tuple[ssl.SSLContext, str]:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if accepts else ssl.PROTOCOL_TLS_CLIENT)
-    context.minimum_version = ssl.TLSVersion.TLSv1_3
-    context.hostname_checks_common_name = False
+    context = _new_context(accepts=accepts)
     if accepts:
-        context.num_tickets = 0
         context.verify_mode = ssl.CERT_REQUIRED if mutual else ssl.CERT_NONE
     has_own = accepts or os.path.exists(directory / CERTIFICATE)
     try:
@@ -229,7 +285,13 @@ def for_openssl(path: Path) -> Iterator[Path]:
     if (pem := read_pem(path)) == path.read_bytes():
         yield path
         return
-    # The temporary file has no name, and on Linux it stays in memory.
+    with _unnamed_file(pem) as copy:
+        yield copy
+
+
+@contextlib.contextmanager
+def _unnamed_file(pem: bytes) -> Iterator[Path]:
+    """Yield a path to a temporary file without a name. On Linux, it stays in memory."""
     with open(os.memfd_create("pem"), "w+b") if hasattr(os, "memfd_create") else tempfile.TemporaryFile() as copy:
         copy.write(pem)
         copy.flush()

@@ -32,15 +32,18 @@ BOUNDS: Final = ("connections_max", "subscriptions_max", "requests_per_s", "byte
 
 @dataclass(slots=True)
 class Trust:
-    """A process's tokens and its certificate directory (`tls`, empty to disable TLS).
+    """A process's tokens and its certificate directory (`tls`), which may be empty.
 
     `token` is reloaded from `token_file` whenever that is readable. With `mutual`, an acceptor requires client certificates.
+    With `encrypts`, every connection beyond loopback has TLS, also without a directory. Without it, a connector follows the
+    acceptor.
     """
 
     token: str = field(repr=False)
     token_file: str = ""
     tls: str = ""
     mutual: bool = False
+    encrypts: bool = False
 
     @classmethod
     def of(cls, trust: Trust | str) -> Trust:

@@ -78,6 +78,7 @@ LOOPBACK: Final = ("127.0.0.1", "localhost", "::1")
 ANY_HOST: Final = ("0.0.0.0", "::")
 FILE: Final = "file://"
 ANY: Final = "any"
+ON: Final = "on"
 OFF: Final = "off"
 
 
@@ -107,6 +108,7 @@ class Settings:
     memory: int | None = None
     tls: str | None = None
     mutual: bool | None = None
+    data_moved: bool = False
     spread: bool | None = None  # deprecated: see ``spread``
     keep_rules: tuple[RetentionRule, ...] | None = None
     confirm_keep: bool = False
@@ -130,6 +132,7 @@ def settings_of(
     memory: KeepBytes | None = None,
     tls: str | os.PathLike[str] | None = None,
     mutual: bool | None = None,
+    data_moved: bool = False,
     spread: bool | None = None,
     keep: Keep | None = None,
     confirm_keep: bool = False,
@@ -159,9 +162,10 @@ def settings_of(
         on=_parse_on(on) if on else None,
         cpus=plain_number(cpus),
         spread=spread,
-        mutual=bool(mutual) if tls == OFF else mutual,
+        mutual=bool(mutual) if tls in (ON, OFF) else mutual,
         memory=_memory_bytes(memory),
         tls=_tls_directory(tls),
+        data_moved=_checked_flag("data_moved", data_moved),
     )
     _check_cpus(cpus)
     _check_bounds(settings)
@@ -196,9 +200,13 @@ def _memory_bytes(memory: KeepBytes | None) -> int | None:
 
 
 def _tls_directory(tls: str | os.PathLike[str] | None) -> str | None:
-    """Return the absolute path of the certificates, or "" for `OFF`."""
+    """Return the absolute path of the certificates, `ON`, or "" for `OFF`."""
     if tls is None:
         return None
+    if not isinstance(tls, str | os.PathLike) or not os.fspath(tls):
+        raise InvalidSettings(f"--tls {tls!r}: give {ON}, {OFF} or a directory of certificates")
+    if tls == ON:
+        return ON
     return "" if tls == OFF else str(absolute_data_path(tls))
 
 
@@ -321,6 +329,7 @@ def _create(settings: Settings) -> ClusterRecord:
         spare_sessions=SPARE_SESSIONS_DEFAULT,
         urls=settings.urls if settings.urls and any(settings.urls) else (),
         name=system_name(settings),
+        encrypts=settings.tls != "",
     )
     _apply(settings, record, 1)
     write_record(settings.data, record)
@@ -378,6 +387,8 @@ def _apply(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterReco
     changed |= {name: value for name, value in may_change.items() if value is not None}
     if record.places is None and nodes > 1:
         changed.setdefault("spare_sessions", _spare_sessions_for(record.partitions, nodes))
+    if settings.tls in (ON, ""):
+        changed |= {"tls": "", "encrypts": settings.tls == ON}
     if settings.stores is not None:
         changed["stores_asked"] = True
     record = record._replace(urls=urls, stores=stores, first_stores=record.first_stores or stores, **changed)
@@ -465,7 +476,8 @@ def check_running(settings: Settings, record: ClusterRecord, address: str, stop_
             advice = "leave it out, or use another data directory"
             raise SettingsDiffer(f"the system runs with {name}={current!r}, not {wanted}: {advice}")
     for name in CHANGEABLE_AT_RESTART:
-        if getattr(settings, name) not in (None, current := getattr(record, name)):
+        current = ON if name == "tls" and record.encrypts and not record.tls else getattr(record, name)
+        if getattr(settings, name) not in (None, current):
             option = option_text(name, current)
             raise SettingsDiffer(f"the system runs with {option}: leave it out, or {stop_advice}, then start it again")
     _check_address(settings, address, stop_advice)

@@ -51,4 +51,5 @@ def _shared_config(desired: Desired, name: str) -> dict[str, Any]:
         "system": record.label,
         "tls": record.tls,
         "mutual": record.mutual,
+        "encrypts": record.encrypts,
     }

@@ -61,7 +61,8 @@ class SupervisorState:
         self.deployment = deployment
         self.limits = limits
         self.clock = asyncio.get_running_loop().time
-        self.trust = Trust(desired.token, f"{desired.data}/token", desired.record.tls, desired.record.mutual)
+        record = desired.record
+        self.trust = Trust(desired.token, f"{desired.data}/token", record.tls, record.mutual, record.encrypts)
         self.address = self.problem = ""
         self.is_current = asyncio.Event()  # set while `desired` is known to be up to date
         self.tokens_may_be_stale = False  # True if some machine may still have outdated tokens

@@ -272,7 +272,7 @@ def of_actors(actors: Mapping[str, AnyActorStatus]) -> Iterator[Finding]:
     advice = "another program took that port: free it, or open the new port in your firewall"
     yield _check(kinds.PORT_TAKEN, "", ", ".join(moved) or "each actor has its assigned port", advice if moved else "")
     tls = min(one.get("tls", "off") for one in actors.values())
-    advice = "messages cross the network unencrypted: `trilogue certs DIR`, then start with --tls DIR/system"
+    advice = "messages cross the network unencrypted: stop the system, and start it with --tls on"
     found = tls if is_open else f"{tls}, and only this machine can connect"
     yield _check(kinds.NO_TLS, "", found, advice if is_open and tls == "off" else "")
     tokens = max(one.get("tokens", 1) for one in actors.values())

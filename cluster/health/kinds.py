@@ -357,7 +357,7 @@ RAY_WITHOUT_TOKEN: Final = _add(ProblemKind(
     topic="Ray",
 ))
 NO_TLS: Final = _add(ProblemKind(
-    "no_tls", "info", "1h", "messages cross the network unencrypted", "`trilogue certs DIR`, then start with --tls DIR/system",
+    "no_tls", "info", "1h", "messages cross the network unencrypted", "stop the system, and start it with --tls on",
     topic="TLS",
 ))
 ROTATION_UNFINISHED: Final = _add(ProblemKind(

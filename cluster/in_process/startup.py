@@ -23,6 +23,7 @@ from trilogue.cluster.in_process.actor_thread import ActorThread
 from trilogue.cluster.in_process.deployment import ThreadDeployment, hosts_of
 from trilogue.cluster.in_process.logs import embedded_logs
 from trilogue.cluster.machines import stores_in
+from trilogue.cluster.running.outside_stores import note_home
 from trilogue.cluster.running.setbacks import noting_copy, witness
 from trilogue.cluster.status_types import SupervisorStatus
 
@@ -85,6 +86,7 @@ def _desired(settings: Settings) -> Desired:
     record = record._replace(places=Places(hosts_of(record), choose_ports(files.actor_names(record), host, first, before)))
     files.write_record(settings.data, record)
     witness(settings.data)
+    note_home(record, settings.data)
     if is_from_backup:
         remove_restored_store(str(settings.data), record)
     run_files = tuple(str(path) for path in (files.data_run_file(settings.data), run_file()) if path is not None)

@@ -210,6 +210,7 @@ def launch(
     keep: Keep | None = None,
     confirm_keep: bool = False,
     in_process: bool = False,
+    data_moved: bool = False,
 ) -> Cluster:
     """Start a system on Ray and wait until every partition accepts messages.
 
@@ -249,7 +250,8 @@ def launch(
             them. "any" removes the restriction. Nodes that an autoscaler may release get stores only if they match.
         cpus: The CPUs that Ray reserves for each store and SessionActor. Default: 0.
         memory: The memory that Ray reserves for each store and SessionActor, in bytes or as a string. Default: 1 MiB.
-        tls: A directory of certificates on each machine (see `trilogue certs`), or "off".
+        tls: "on", "off", or a directory of certificates on each machine (see `trilogue certs`). With "on", the default for
+            new data, connections beyond loopback are encrypted, and a client needs only its token.
         mutual: Whether clients must present a certificate too.
         timeout_s: Seconds to wait for startup, and for any progress while copies or partitions are added. The time in which
             nodes install the job's `runtime_env` does not count.
@@ -259,6 +261,8 @@ def launch(
         confirm_keep: Whether to end omitted rules at once, which deletes their messages.
         in_process: Run the system in threads of this process, without Ray. New data then gets one partition and one synced
             copy. The system stops with this process, and its data can later start on Ray.
+        data_moved: Whether `data` replaces the directory from which it was copied. Without this, a copy refuses to start if it
+            has stores on Redis or in other directories. Pass it only once.
 
     Raises:
         InvalidSettings: An argument is invalid.
@@ -284,6 +288,7 @@ def launch(
         memory=memory,
         tls=tls,
         mutual=mutual,
+        data_moved=data_moved,
         spread=spread,
         keep=keep,
         confirm_keep=confirm_keep,

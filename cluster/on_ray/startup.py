@@ -64,6 +64,7 @@ from trilogue.cluster.machines import (
 from trilogue.cluster.on_ray.head import AUTO, alive, boot_mark, end_head, keep_logs, members, name_of, wait_for_actors
 from trilogue.cluster.ray_support.node_tasks import wait_until_installed
 from trilogue.cluster.running.locate import LocatedSystem, first_responding_address, stop_workers, wait_for
+from trilogue.cluster.running.outside_stores import former_directory, note_home, refuse_copy, retire
 from trilogue.cluster.running.setbacks import noting_copy, witness
 from trilogue.cluster.scaling.autoscaling import marked_for_start, scaling_of, warn_of_autoscaler
 from trilogue.cluster.settings_warnings import SettingsWarning, warn
@@ -212,6 +213,7 @@ def check_free(settings: Settings) -> None:
     recorded, stores = owners_in(str(settings.data))
     if recorded and (error := files.overwritten_error(str(settings.data), recorded, stores)):
         raise error
+    _check_copy(settings)
     record, _ = open_data(settings)
     if record.unmigrated:
         from trilogue.cluster.on_ray.migration import migrate_data
@@ -223,6 +225,18 @@ def check_free(settings: Settings) -> None:
     for directory in (Path(own_directory(record, name, settings.data)) for name in store_names(record)):
         if directory.is_dir():
             _lock_when_free(directory, settings.allow_tmpfs, DEFAULT_LIMITS.directory_lock_wait_ms).release()
+
+
+def _check_copy(settings: Settings) -> None:
+    """Raise `DirectoryInUse` if the directory is a copy that would use its original's stores, unless it has moved."""
+    if (record := files.read_record(settings.data)) is None:
+        return
+    if not settings.data_moved:
+        refuse_copy(record, settings.data)
+    elif (former := former_directory(record, settings.data)) is not None:
+        if (known := files.find_run_file(former)) is not None and is_responding(known):
+            raise DirectoryInUse(f"{settings.data} has not moved: its original {former} is running, and uses the same stores")
+        retire(former, settings.data)
 
 
 def _check_start(settings: Settings, record: ClusterRecord) -> None:
@@ -406,6 +420,7 @@ def _desired(settings: Settings, run_files: tuple[str, ...], started_by: str) ->
             on_all(others(record, nodes), check_tls, record)
         files.write_record(settings.data, record)
         witness(settings.data)
+        note_home(record, settings.data)
         keep_on_all(others(record, nodes), settings.data, System(record, token))
     return Desired(record, str(settings.data), token, host, run_files, started_by, settings.allow_tmpfs, credentials)
 

@@ -36,7 +36,7 @@ def noting_copy(record: ClusterRecord, data: Path) -> ClusterRecord:
         seen = (data / FINGERPRINT).read_bytes()
     except OSError:
         return record
-    return record if seen == _fingerprint(data) else record.set_back()
+    return record if seen == fingerprint(data) else record.set_back()
 
 
 def witness(data: Path) -> None:
@@ -44,11 +44,12 @@ def witness(data: Path) -> None:
     with contextlib.suppress(OSError, DirectoryUnusable):
         if not (data / WITNESS).exists():
             write_whole(data / WITNESS, b"")
-        if not (data / FINGERPRINT).exists() or (data / FINGERPRINT).read_bytes() != _fingerprint(data):
-            write_whole(data / FINGERPRINT, _fingerprint(data))
+        if not (data / FINGERPRINT).exists() or (data / FINGERPRINT).read_bytes() != fingerprint(data):
+            write_whole(data / FINGERPRINT, fingerprint(data))
 
 
-def _fingerprint(data: Path) -> bytes:
+def fingerprint(data: Path) -> bytes:
+    """Return the inode and the time of change of the witness, or b"" if it is missing."""
     try:
         found = (data / WITNESS).stat()
     except OSError:

@@ -25,6 +25,7 @@ from trilogue.actors.store.contents import StoreContents
 from trilogue.cluster.config.placement import own_directory
 from trilogue.cluster.config.settings import redis_credentials
 from trilogue.cluster.files import ClusterRecord, read_record, store_names
+from trilogue.cluster.running.outside_stores import refuse_copy
 from trilogue.cluster.terminal import Bars, shell_command_line
 from trilogue.cluster.verify.log_checker import Findings, PartitionChecker
 
@@ -65,6 +66,7 @@ def verify_down(data: Path, bars: Bars) -> dict[str, Any]:
         raise DirectoryUnusable(
             f"{data} was written by an earlier release: `{shell_command_line('up', '--data', data)}` migrates it"
         )
+    refuse_copy(record, data)
     findings = Findings()
     damaged_files = dict[str, list[str]]()
     lost = 0

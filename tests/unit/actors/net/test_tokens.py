@@ -87,7 +87,7 @@ def test_tls_hides_data_and_detects_tampering(certs: dict[str, str]) -> None:
     ("system", "client", "says"),
     [
         ("system", "none", "speaks only TLS"),
-        ("none", "client", "speaks no TLS"),
+        ("none", "client", "uses no certificates"),
         ("system", "foreign", "does not vouch for the other side's certificate"),
         ("client", "client", "does not vouch for the other side's certificate"),
         ("system", "impostor", r"refuses the certificate .*eve/tls.crt \(unknown ca\)"),

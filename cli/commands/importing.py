@@ -44,12 +44,14 @@ def import_(
         ),
     ] = None,
     exclude: Annotated[list[str] | None, option("PATTERN", "Leave out the matching sessions; repeatable.")] = None,
-    encoding: Annotated[str | None, option("NAME", "The encoding of a text file that is not Unicode, such as cp1252.")] = None,
+    encoding: Annotated[str | None, option("NAME", "The encoding of a text file that is not UTF-8, such as cp1252.")] = None,
     default: Annotated[
         list[str] | None, option("FIELD=VALUE", "The session, sender or body of the rows that have none; repeatable.")
     ] = None,
-    dialect: Annotated[str | None, option("NAME", "How delimited text is quoted: csv, spark, plain or postgres.")] = None,
-    time_format: Annotated[str | None, option("FORMAT", "The strptime format of the times, such as '%d/%m/%Y %H:%M'.")] = None,
+    dialect: Annotated[str | None, option("NAME", "What wrote delimited text: csv, pandas, spark, plain or postgres.")] = None,
+    time_format: Annotated[
+        str | None, option("FORMAT", "The strptime format of the times, such as '%d/%m/%Y %H:%M'; or s, ms, us or ns.")
+    ] = None,
     revive: Annotated[
         list[str] | None, option("PATTERN", "Store the rows of these deleted sessions, even if they had them; repeatable.")
     ] = None,
@@ -59,7 +61,11 @@ def import_(
     address: Address = None,
     data: Data = None,
     json: Json = False,
-    time_zone: Annotated[str | None, option("ZONE", "The zone of times without one, as in Europe/Paris. Default: UTC.")] = None,
+    time_zone: Annotated[str | None, option("ZONE", "The zone of times without one, such as UTC or Europe/Paris.")] = None,
+    clock_change: Annotated[
+        str | None, option("before|after", "The offset of a time that occurs twice or never, because the clocks change.")
+    ] = None,
+    reverse: Annotated[bool, typer.Option("--reverse", help="The input lists its newest messages first.")] = False,
 ) -> None:
     from trilogue.client.client import Client
     from trilogue.cluster.importing.job import ImportJob, ImportOptions
@@ -68,8 +74,9 @@ def import_(
     columns = by_name("--column", column, "FIELD=NAME", "body=message")
     defaults = by_name("--default", default, "FIELD=VALUE", "session=general")
     options = ImportOptions(
-        source, columns, defaults, exclude or (), revive or (), encoding, dialect, time_format, dry_run, time_zone
-    )
+        source, columns, defaults, exclude or (), revive or (), encoding, dialect, time_format, dry_run, time_zone,
+        clock_change, reverse,
+    )  # fmt: skip
     system = locate(address, data)
     token = Path(system.token_file) if system.token_file else system.token
     with long_work("importing", "repeat the command to import the rest") as bars:

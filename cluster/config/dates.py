@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import re
 from contextlib import suppress
-from datetime import datetime, timedelta, timezone, tzinfo
+from datetime import date, datetime, timedelta, timezone, tzinfo
+from functools import lru_cache
 from typing import Final
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
@@ -14,17 +15,13 @@ _ZONE_HOURS: Final = {
     "SGT": 8, "JST": 9, "KST": 9, "AEST": 10, "AEDT": 11, "NZST": 12, "NZDT": 13, "EST": -5, "EDT": -4, "CDT": -5, "MST": -7,
     "MDT": -6, "PST": -8, "PDT": -7,
 }  # fmt: skip
-_MONTHS: Final = (
-    "january", "february", "march", "april", "may", "june", "july", "august", "september", "october", "november", "december",
-)  # fmt: skip
 _CLOCK: Final = re.compile(
-    r"(?:(?<![0-9])|(?<=[0-9])T)(?P<hour>[0-9]{1,2}):(?P<minute>[0-9]{2})(?::(?P<second>[0-9]{2})(?:[.,](?P<fraction>[0-9]+))?)?"
-    r"\s*(?:(?P<half>[AP])\.?M\b\.?)?"
+    r"(?:(?<![0-9])|(?<=[0-9])T)(?P<clock>[0-9]{1,2}:[0-9]{2}(?::[0-9]{2}(?:[.,][0-9]+)?)?(?:\s*[AP]\.?M\b\.?)?)"
     r"\s*(?:(?:GMT|UTC)?(?P<sign>[+-])(?P<hours>[0-9]{1,2}):?(?P<minutes>[0-9]{2})?(?![0-9]))?"
     r"\s*(?:\[(?P<region>[\w/+-]+)\]|\((?P<remark>[^)]*)\)|(?P<zone>[A-Z][\w/+-]*))?",
     re.IGNORECASE | re.ASCII,
 )
-_WEEKDAY: Final = re.compile(r"^(mon|tue|wed|thu|fri|sat|sun)[a-z]*|\bat\b|(?<=[0-9])(st|nd|rd|th)\b")
+"""Finds the time of day and its zone. `dateutil` gets no zone, because it inverts `GMT+1` and ignores unknown names."""
 _ISO_DAY: Final = r"\d{4}-?(?:W\d\d-?\d|\d\d-?\d\d)"
 # `fromisoformat` takes any fraction for that of a second, so it reads 10.30 as 10:00:00.3.
 _EARLY_FRACTION: Final = re.compile(rf"{_ISO_DAY}\D(?:.*[+-])?\d\d(?::?\d\d)?[.,]0*[1-9]")
@@ -34,21 +31,38 @@ _NO_TIME: Final = "it is not a date with a time of day such as 10:30"
 
 
 class UnclearTime(ValueError):
-    """A time has several meanings. `time_format` is a `strptime` format that would choose one, if there is any."""
-
-    def __init__(self, why: str, time_format: str = "") -> None:
-        super().__init__(why)
-        self.time_format = time_format
+    """A time has several meanings."""
 
 
-def read_datetime(text: str) -> datetime:
-    """Read a date, with or without a time of day and a zone. Raises `ValueError`."""
+def read_datetime(text: str, firsts: set[str] | None = None) -> datetime:
+    """Read a date, with or without a time of day and a zone. Raises `ValueError`.
+
+    The dates of one input share the set `firsts`, so that they cannot begin with the day in some rows and the month in others.
+    """
     if _EARLY_FRACTION.match(text):
-        raise UnclearTime("a dot or comma could begin a fraction or stand for a colon", "%Y-%m-%d %H.%M")
-    try:
+        raise UnclearTime("a dot or comma could begin a fraction or stand for a colon")
+    if _CLOCK_OR_OFFSET.fullmatch(text):
+        raise UnclearTime("its end could be a time of day or the offset of a time zone")
+    with suppress(ValueError):
         return datetime.fromisoformat(text.upper())
-    except ValueError:
-        return _spelled(text)
+    from dateutil.parser import parse
+
+    text = " ".join(text.split())
+    clock = _CLOCK.search(text)
+    day, first = _day(f"{text[: clock.start()]} {text[clock.end() :]}" if clock else text)
+    if first and firsts is not None:
+        firsts.add(first)
+        if len(firsts) > 1:
+            raise UnclearTime(f"it begins with the {first}, but an earlier date does not")
+    midnight = datetime(day.year, day.month, day.day)
+    return parse(clock["clock"], default=midnight, ignoretz=True).replace(tzinfo=_zone(clock)) if clock else midnight
+
+
+def zone_named(name: str) -> tzinfo:
+    """Return the zone with this name or offset. Raises `ValueError`."""
+    if (clock := _CLOCK.fullmatch(f"00:00 {name}")) is None or (zone := _zone(clock)) is None:
+        raise ValueError(f"{name!r} is not a time zone")
+    return zone
 
 
 def read_moment(text: str, now: datetime) -> datetime:
@@ -56,12 +70,10 @@ def read_moment(text: str, now: datetime) -> datetime:
 
     A time of day without a date means its last occurrence up to `now`.
     """
-    if _CLOCK_OR_OFFSET.fullmatch(text):
-        raise UnclearTime("its end could be a time of day or the offset of a time zone")
     if _YEAR_LAST.search(text):
         raise UnclearTime("the day or the month may be first, so begin with the year")
     if clock := _CLOCK.fullmatch(text):
-        time = _spelled(f"{now.astimezone(_zone(clock)).date()} {text}")
+        time = read_datetime(f"{now.astimezone(_zone(clock)).date()} {text}")
         if time.timestamp() > now.timestamp():
             time -= timedelta(days=1)
     else:
@@ -72,48 +84,27 @@ def read_moment(text: str, now: datetime) -> datetime:
     return time
 
 
-def _spelled(text: str) -> datetime:
-    """Read a date with a time of day and a zone, in any usual order. Raises `ValueError`.
+@lru_cache(maxsize=1024)
+def _day(text: str) -> tuple[date, str]:
+    """Return the date, and "day" or "month" if it has only numbers and begins with that one."""
+    from dateutil.parser import parse
 
-    `dateutil` is not used, because it guesses where a time is unclear, and it inverts the sign of `GMT+1`.
-    """
-    text = " ".join(text.split())
-    if (clock := _CLOCK.search(text)) is None:
-        return _day(text)
-    hour = int(clock["hour"])
-    if clock["half"]:
-        if not 1 <= hour <= 12:
-            raise ValueError(_NO_TIME)
-        hour = hour % 12 + (12 if clock["half"] in "Pp" else 0)
-    return _day(f"{text[: clock.start()]} {text[clock.end() :]}").replace(
-        hour=hour,
-        minute=int(clock["minute"]),
-        second=int(clock["second"] or 0),
-        microsecond=int((clock["fraction"] or "").ljust(6, "0")[:6]),
-        tzinfo=_zone(clock),
-    )
-
-
-def _day(text: str) -> datetime:
-    words = re.split(r"[\s,./-]+", _WEEKDAY.sub("", text.lower()).strip(" ,.-"))
-    months = [number for word in words for number, name in enumerate(_MONTHS, 1) if len(word) >= 3 and name.startswith(word)]
-    numbers = [word for word in words if word.isascii() and word.isdigit()]
-    if len(words) != 3 or len(months) > 1 or len(months) + len(numbers) != 3:
+    words, numbers = re.sub(r"[\s,./-]+", " ", text), re.findall("[0-9]+", text)
+    if len(numbers) not in (2, 3) or max(map(len, numbers)) > 4:
         raise ValueError(_NO_TIME)
-    if len(numbers[0]) == 4:
-        year, *rest = map(int, numbers)
-        month, day = *months, *rest
-    elif len(numbers[-1]) != 4:
-        raise UnclearTime("its year is unclear", "%d/%m/%y %H:%M")
-    elif months:
-        day, year, month = *map(int, numbers), *months
-    else:
-        day, month, year = map(int, numbers)
-        if month > 12:
-            day, month = month, day
-        elif day <= 12 and day != month and not re.search(r"[0-9]\.\s?[0-9]+\.", text):  # With dots, the day is first.
-            raise UnclearTime("the day or the month may be first", "%d/%m/%Y %H:%M")
-    return datetime(year, month, day)
+    # `dateutil` fills in what is missing, and chooses an order. So it reads the text under opposite assumptions.
+    is_year_first = len(numbers[0]) == 4
+    one = parse(words, default=datetime(2000, 1, 1), dayfirst=not is_year_first, ignoretz=True)
+    other = parse(words, default=datetime(2004, 3, 3, 1), ignoretz=True)
+    if other.hour - one.hour != 1 or (len(numbers) == 2 and one.date() != other.date()):
+        raise ValueError(_NO_TIME)
+    if f"{one.year:04}" not in (numbers[0], numbers[-1]):
+        raise UnclearTime("its year is unclear")
+    if one.date() != other.date() and not re.search(r"[0-9]\.\s?[0-9]+\.", text):  # With dots, the day is first.
+        raise UnclearTime("the day or the month may be first")
+    if is_year_first or len(numbers) == 2 or one.day == one.month:
+        return one.date(), ""
+    return one.date(), "day" if one.day == int(numbers[0]) else "month"
 
 
 def _zone(clock: re.Match[str]) -> tzinfo | None:

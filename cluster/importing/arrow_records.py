@@ -7,7 +7,8 @@ import mmap
 import shutil
 import tempfile
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import ExitStack
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
@@ -18,7 +19,6 @@ from trilogue.actors.protocol.errors import counted
 from trilogue.actors.protocol.limits import KIB, MIB
 from trilogue.cluster.importing.arrow_values import ValueReader, as_column
 from trilogue.cluster.importing.findings import Unreadable
-from trilogue.cluster.importing.ipc_copy import CONTINUATION, FILE_MAGIC, copy_ipc
 from trilogue.cluster.importing.reading import Reading, Records
 from trilogue.cluster.importing.times import Microseconds
 
@@ -32,6 +32,8 @@ VALIDATED_BYTES_MAX: Final = 16 * MIB
 PARQUET: Final = "Parquet"
 ARROW: Final = "Arrow"
 ORC: Final = "ORC"
+_IPC_FILE: Final = b"ARROW1"
+_IPC_STREAM: Final = b"\xff\xff\xff\xff"
 _NANOSECONDS: Final = {"s": 10**9, "ms": 10**6, "us": 1000, "ns": 1}
 
 
@@ -39,20 +41,33 @@ class _Table(NamedTuple):
     schema: pa.Schema
     rows: int  # 0 if the number is unknown
     scalars: Callable[[list[str]], Iterable[tuple[pa.Scalar, ...]]]  # Yields the given columns of each row.
+    in_utc: Collection[str] = ()  # The columns whose times are in UTC, although their type has no zone.
 
 
 def typed_format(start: bytes) -> str | None:
     """Return the format of a file that starts with these bytes, or None if it is none of the typed ones."""
     if start.startswith(b"ORC") and min(start) < ord("\t"):  # A CSV file may start with these letters.
         return ORC
-    return PARQUET if start.startswith(b"PAR1") else ARROW if start.startswith((FILE_MAGIC, CONTINUATION)) else None
+    return PARQUET if start.startswith(b"PAR1") else ARROW if start.startswith((_IPC_FILE, _IPC_STREAM)) else None
 
 
-def arrow_records(file: Any, kind: str, reading: Reading, expected_rows: int | None = None) -> Records:
-    """Yield the rows of a seekable file of this format. Raises `Unreadable`, or `OSError` if `TMPDIR` is full."""
+def arrow_records(
+    file: Any, kind: str, reading: Reading, *, is_seekable: bool = True, expected_rows: int | None = None
+) -> Records:
+    """Yield the rows of a file of this format. Raises `Unreadable`, or `OSError` if `TMPDIR` is full."""
+    with ExitStack() as stack:
+        if kind != PARQUET or not is_seekable:
+            copy = stack.enter_context(tempfile.TemporaryFile())
+            shutil.copyfileobj(file, copy)
+            copy.seek(0)
+            file = copy
+        yield from _records(file, kind, reading, expected_rows)
+
+
+def _records(file: Any, kind: str, reading: Reading, expected_rows: int | None) -> Records:
     number = 0
     try:
-        table = _arrow(file, reading) if kind == ARROW else _parquet(file) if kind == PARQUET else _orc(file)
+        table = _arrow(file) if kind == ARROW else _parquet(file) if kind == PARQUET else _orc(file)
         if expected_rows not in (None, table.rows):
             raise Unreadable(reading.at(), f"it has {counted(table.rows, 'row')}, but the manifest lists {expected_rows}")
         if not (table.schema.names or reading.is_alone):  # Ray Data writes such a file for an empty block.
@@ -63,7 +78,7 @@ def arrow_records(file: Any, kind: str, reading: Reading, expected_rows: int | N
         uses: defaultdict[str, list[str]] = defaultdict(list)
         for field, place in places.items():
             uses[place.column].append(field)
-        readers = [_reader(table.schema.field(name), uses[name], reading) for name in wanted]
+        readers = [_reader(table.schema.field(name), uses[name], reading, is_utc=name in table.in_utc) for name in wanted]
         unread = dict.fromkeys(table.schema.names)
         for number, scalars in enumerate(table.scalars(wanted), 1):
             record = unread.copy()
@@ -81,7 +96,7 @@ def arrow_records(file: Any, kind: str, reading: Reading, expected_rows: int | N
         raise Unreadable(reading.at(), error) from None
 
 
-def _reader(field: pa.Field, uses: list[str], reading: Reading) -> Callable[[pa.Scalar], Any]:
+def _reader(field: pa.Field, uses: list[str], reading: Reading, *, is_utc: bool) -> Callable[[pa.Scalar], Any]:
     """Return the reader of a column that holds the fields `uses`."""
     read = ValueReader(field).read
     are_kept = [one in reading.columns.kept for one in uses]
@@ -93,7 +108,7 @@ def _reader(field: pa.Field, uses: list[str], reading: Reading) -> Callable[[pa.
         return lambda scalar: as_column(read(scalar))
     if not pa.types.is_timestamp(kind):
         return read
-    unit_ns, has_zone = _NANOSECONDS[kind.unit], kind.tz is not None
+    unit_ns, has_zone = _NANOSECONDS[kind.unit], is_utc or kind.tz is not None
 
     def read_time(scalar: pa.Scalar) -> Microseconds | None:
         decoded = scalar.value if is_encoded and scalar.is_valid else scalar
@@ -147,7 +162,9 @@ def _parquet(file: Any) -> _Table:
 
     parquet = opened()
     schema = parquet.schema_arrow
-    return _Table(schema, parquet.metadata.num_rows, scalars)
+    is_from_spark = any(key.startswith(b"org.apache.spark.") for key in parquet.metadata.metadata or ())
+    in_utc = {column.path for column in parquet.schema if column.physical_type == "INT96"} if is_from_spark else ()
+    return _Table(schema, parquet.metadata.num_rows, scalars, in_utc)
 
 
 def _has_dictionary(kind: pa.DataType) -> bool:
@@ -162,17 +179,14 @@ def _dictionary_bytes(array: pa.Array) -> int:
     return _dictionary_bytes(array.values) if hasattr(array, "values") else 0
 
 
-def _arrow(file: Any, reading: Reading) -> _Table:
-    with tempfile.TemporaryFile() as copy:
-        if not copy_ipc(file, copy):
-            reading.findings.warn("an Arrow stream has no end marker, so its writer may not have finished")
-        copy.flush()
-        mapped = mmap.mmap(copy.fileno(), 0, access=mmap.ACCESS_READ)
-    if mapped[: len(FILE_MAGIC)] == FILE_MAGIC:
-        reader = pa.ipc.open_file(pa.py_buffer(mapped))
+def _arrow(file: Any) -> _Table:
+    mapped = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
+    source, options = pa.BufferReader(pa.py_buffer(mapped)), pa.ipc.IpcReadOptions(use_threads=False)
+    if is_file := mapped[: len(_IPC_FILE)] == _IPC_FILE:
+        reader = pa.ipc.open_file(source, options=options)
         batches = map(reader.get_batch, range(reader.num_record_batches))
     else:
-        batches = reader = pa.ipc.open_stream(pa.py_buffer(mapped))
+        batches = reader = pa.ipc.open_stream(source, options=options)
 
     def scalars(wanted: list[str]) -> Iterator[tuple[pa.Scalar, ...]]:
         for batch in batches:
@@ -182,6 +196,8 @@ def _arrow(file: Any, reading: Reading) -> _Table:
                 if not number % BATCH_ROWS:
                     mapped.madvise(mmap.MADV_DONTNEED)  # Otherwise the pages that were read stay resident.
                 yield row
+        if not is_file and source.read(1):
+            raise pa.ArrowInvalid("there is data after the end of the stream: put each stream into its own file")
 
     return _Table(reader.schema, 0, scalars)
 
@@ -190,11 +206,7 @@ def _orc(file: Any) -> _Table:
     # `pyarrow.orc` reads only whole stripes. The scanner reads in threads that may outlive an error, so it gets no Python file.
     from pyarrow import dataset
 
-    with tempfile.NamedTemporaryFile() as copy:
-        file.seek(0)
-        shutil.copyfileobj(file, copy)
-        copy.flush()
-        part = dataset.OrcFileFormat().make_fragment(pa.OSFile(copy.name))
+    part = dataset.OrcFileFormat().make_fragment(pa.OSFile(f"/dev/fd/{file.fileno()}"))
 
     def scalars(wanted: list[str]) -> Iterator[tuple[pa.Scalar, ...]]:
         batches = part.to_batches(columns=wanted, batch_size=ORC_BATCH_ROWS, batch_readahead=0, use_threads=False)

@@ -4,6 +4,7 @@
 2. A name with dots is a column of that name, or else a path into a nested value, such as `author.name` or `parts.0`.
 3. A record may lack an optional field, or one with a default. But every column that the user names must occur somewhere.
 4. A column that is kept (``kept``) may hold another field as well.
+5. A JSON wrapper or a folder may give the session and the sender too. `../NAME` is its column, and `./NAME` the record's own.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ MESSAGES: Final = "messages"
 """Names the array that holds the records of a JSON object (``wrappers``). It is also that array's usual name."""
 TEXT: Final = "text"
 """The column with a body's text, in an export and in the output of `trilogue tail --json`."""
+TIMES: Final = ("sent_at_us", "sent_at")
 REQUIRED: Final = ("session", "sender", "body")
 COLUMNS_SHOWN_MAX: Final = 20
 # These columns of an export are not imported, because the target system assigns its own values.
@@ -105,13 +107,15 @@ class Columns:
         for field, value in defaults.items():
             if field not in REQUIRED or not isinstance(value, str):
                 raise UsageError(f"{field!r} cannot have the default {short(value)}: give text for {', '.join(REQUIRED)}")
-        self.named = dict(named)
+        self.named = {field: (column or "").removeprefix("./") for field, column in named.items()}
+        self._shared = [field for field in ("session", "sender") if not (named.get(field) or "").startswith("./")]
         self.array = self.named.pop(MESSAGES, None)
         """The name of the array of records, "" if there is none, or None if the user has not said."""
         self.defaults = dict(defaults)
-        order = _normal(named.get(ORDER) or "")
-        self.time_in_order = order if order in ("sent_at", "sent_at_us") and order not in named else ""
-        """The field of the send time, if the user has named that field's own column as the order."""
+        order = _normal(self.named.get(ORDER, ""))
+        times = (field for field in TIMES if order and _normal(self.named.get(field, field)) == order)
+        self.time_in_order = next(times, "")
+        """The field of the send time, if the user has named that field's column as the order."""
         self._findings = findings
         self._unseen = {field for field, column in named.items() if column}
         self._has_seen_body = False
@@ -120,6 +124,11 @@ class Columns:
         self._match = lru_cache(maxsize=256)(self._find_fields)
         self.layout = lru_cache(maxsize=256)(self._layout)
         """Maps a tuple of column names to a `RecordLayout`. Raises `ValueError` if a column is missing or ambiguous."""
+
+    @property
+    def time_field(self) -> str:
+        """The field of the send time in the first record."""
+        return "sent_at_us" if "sent_at_us" in self._match(tuple(self._first_names)) else "sent_at"
 
     def missing(self, names: Iterable[str]) -> list[str]:
         """Return the required fields that are missing from these columns, even if they have defaults."""
@@ -148,10 +157,21 @@ class Columns:
         return found
 
     def named_in(self, outer: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the part of an object that the user has named for the session or the sender."""
+        """Return the columns of a wrapper or a folder that hold the session or the sender (rule 5)."""
+        outer = {**outer, **{f"../{name}": value for name, value in outer.items()}}
         found = self._match(tuple(outer))
-        names = [found[field].column for field in ("session", "sender") if field in found]
-        return {name: outer[name] for name in names}
+        return {found[field].column: outer[found[field].column] for field in self._shared if field in found}
+
+    def disagreement(self, record: Mapping[str, Any], outer: Mapping[str, Any], what: str) -> str:
+        """Describe a name under which a record and its wrapper or folder give two sessions or senders, or return ""."""
+        for field, place in self._match(tuple(outer)).items():
+            if field in self._shared and place.column in record:
+                own, other = (value_at(one, place.keys_in(one, NestedKeys()) or [place.column]) for one in (record, outer))
+                if own != other and str(own) != str(other):
+                    name = ".".join((place.column, *place.path))
+                    fix = f"add --column {field}=../{name} for the {what}, or --column {field}=./{name} for the row"
+                    return f"{name!r} is {short(other)} in the {what}, but {short(own)} in a row: {fix}"
+        return ""
 
     def _index_fields(self) -> dict[str, list[_Use]]:
         """Map each column's normal name to the fields that it may hold, so that matching does not try every field."""

@@ -1,148 +1,161 @@
 """Reads delimited text, one row at a time. Rules:
 
 1. The header is the first line that names the most required columns, separated by one of the `DELIMITERS`. Earlier lines are
-   treated as titles.
-2. A record is identified by the number of its first line. Only titles and empty lines are skipped, with a note to the user.
-3. The rows are first copied to a temporary file, because finding their dialect (``dialects``) takes several passes.
+   titles. Only titles and empty rows are skipped, with a note. A record has the number of its first line.
+2. A file does not name its dialect (``dialects``). Unless the user does, all dialects in which the file is valid must give the
+   same rows. Checking this takes several passes, so the rows are first copied to a temporary file.
 """
 
 from __future__ import annotations
 
 import csv
-import io
 import os
+import re
 import tempfile
-from collections.abc import Iterator
-from functools import partial
-from itertools import chain, islice
-from typing import Any, Final, NamedTuple
+from collections.abc import Iterable, Iterator
+from itertools import chain, islice, tee
+from typing import IO, Final, NamedTuple
 
-from trilogue.cluster.importing.dialects import CSV, POSTGRES, SPARK, Cells, ChosenDialect, HeaderShape, choose, rows_of
+from trilogue.cluster.importing.dialects import CSV, PLAIN, POSTGRES, SPARK, Cells, rows_of
 from trilogue.cluster.importing.findings import Unreadable
 from trilogue.cluster.importing.reading import EMPTY, Reading, Records
 
 DELIMITERS: Final = ",;\t|"
-READ_BYTES: Final = 64 << 10
 TITLE_LINES_MAX: Final = 20
 HEADER_CHARACTERS_MAX: Final = 65_536
-_FIXES: Final = {
-    CSV: 'close each quoted field, and write a quote inside it as ""',
-    SPARK: 'close each quoted field, and write a quote inside it as \\"',
-    POSTGRES: "write a backslash as \\\\",
-}
+_SPARK_NAME: Final = re.compile(r"part-[0-9]{5}-[0-9a-f-]{36}[.-]c[0-9]{3}")
+_QUOTED: Final = re.compile(r'"(?:[^"]|"")*+"|"(?:[^"\\]|\\.)*+"')
 
 
 class _Header(NamedTuple):
     number: int
     names: tuple[str, ...]
-    shape: HeaderShape
+    delimiter: str
+    line: str
+
+    @property
+    def is_spaced(self) -> bool:
+        return 0 < self.line.count(f"{self.delimiter} ") == len(self.names) - 1
+
+    def rows(self, lines: Iterable[str], dialect: str) -> Iterator[Cells]:
+        return rows_of(lines, dialect, self.delimiter, is_spaced=self.is_spaced)
 
 
 def csv_records(lines: Iterator[str], reading: Reading, dialect: str | None) -> Records:
-    """Yield the rows of a text in this dialect, or else in the one that fits it. Raises `Unreadable`."""
+    """Yield the rows of a text. Raises `Unreadable`."""
     top = [*islice(lines, TITLE_LINES_MAX + 1)]
     header = _find_header(top, reading)
+    with tempfile.TemporaryFile("w+", encoding="utf-8", newline="") as copy:
+        reading.fraction = float
+        copy.writelines(chain(top[header.number :], lines))
+        size_bytes = max(copy.tell(), 1)
+        chosen = dialect or _only_dialect(copy, header, reading)
+        reading.fraction = lambda: 1 if copy.closed else os.lseek(copy.fileno(), 0, os.SEEK_CUR) / size_bytes
+        yield from _records(header.rows(_again(copy), chosen), header, reading, is_dialect_named=bool(dialect))
+
+
+def _again(file: IO[str]) -> IO[str]:
+    file.seek(0)
+    return file
+
+
+def _find_header(top: list[str], reading: Reading) -> _Header:
+    def split(line: str, delimiter: str) -> tuple[str, ...]:
+        return tuple(next(csv.reader([line[:HEADER_CHARACTERS_MAX]], delimiter=delimiter, skipinitialspace=True), ()))
+
+    header = min(
+        (_Header(number, split(line, one), one, line) for number, line in enumerate(top, 1) for one in DELIMITERS),
+        key=lambda one: (len(reading.columns.missing(reading.names(one.names))), not one.names[1:], one[0], -len(one.names)),
+    )
     try:
         reading.wanted(header.names)
     except ValueError as error:
         cause = f"the file is not JSON, so it must begin with a header, but {error}"
         raise Unreadable(reading.at(f"line {header.number}"), cause) from None
+    for number, title in enumerate(top[: header.number - 1], 1):
+        if 2 < len(header.names) == sum(bool(field.strip()) for field in split(title, header.delimiter)):
+            raise Unreadable(reading.at(f"line {number}"), "it looks like a row, but is above the header: move or remove it")
     if header.number > 1:
         where = f" in line {header.number}" if reading.is_alone else ""
         reading.findings.note(f"the lines above the header{where} were skipped", header.number - 1)
-    with tempfile.TemporaryFile("w", encoding="utf-8", newline="") as copy:
-        reading.fraction = float
-        copy.writelines(chain(top[header.number :], lines))
-        copy.flush()
-        read = partial(_lines_in, copy.fileno())  # The file has no name, so that a killed import leaves nothing behind.
-        choice = ChosenDialect(dialect) if dialect else choose(read, header.shape, reading.name)
-        if choice.doubt:
-            reading.findings.warn(choice.doubt)
-        with _as_text(reader := _OwnPosition(copy.fileno())) as file:
-            size_bytes = max(copy.tell(), 1)
-            reading.fraction = lambda: reader.position / size_bytes
-            yield from _records(rows_of(file, choice.dialect, header.shape), header, choice.dialect, reading)
-            reading.fraction = lambda: 1
+    return header
 
 
-class _OwnPosition(io.RawIOBase):
-    """Reads an open file from its start, whatever other readers of that descriptor do."""
+def _only_dialect(file: IO[str], header: _Header, reading: Reading) -> str:
+    """Apply rule 2. If no dialect fits, return the usual one, whose errors then name the bad rows."""
 
-    def __init__(self, descriptor: int) -> None:
-        self.position = 0
-        self._descriptor = descriptor
+    def has(text: str) -> bool:
+        return any(text in line for line in _again(file))
 
-    def readable(self) -> bool:
-        return True
+    def fits(dialect: str) -> bool:
+        try:
+            return all(len(row.fields) == len(header.names) or row.is_empty for row in header.rows(_again(file), dialect))
+        except csv.Error:
+            return False
 
-    def readinto(self, buffer: Any) -> int:
-        data = os.pread(self._descriptor, len(buffer), self.position)
-        buffer[: len(data)] = data
-        self.position += len(data)
-        return len(data)
-
-
-def _as_text(reader: _OwnPosition) -> io.TextIOWrapper:
-    return io.TextIOWrapper(io.BufferedReader(reader, READ_BYTES), encoding="utf-8", newline="")
-
-
-def _lines_in(descriptor: int) -> Iterator[str]:
-    with _as_text(_OwnPosition(descriptor)) as file:
-        yield from file
-
-
-def _find_header(top: list[str], reading: Reading) -> _Header:
-    candidates = []
-    for index, line in enumerate(top):
-        for delimiter in DELIMITERS:
-            names = tuple(next(csv.reader([line[:HEADER_CHARACTERS_MAX]], delimiter=delimiter, skipinitialspace=True), ()))
-            missing = reading.columns.missing(reading.names(names))
-            candidates.append(
-                ((len(missing), len(names) < 2, index, -len(names), DELIMITERS.index(delimiter)), delimiter, names)
-            )
-    (_, _, index, _, _), delimiter, names = min(candidates)
-    is_spaced = len(names) > 1 and top[index].count(f"{delimiter} ") == len(names) - 1
-    return _Header(index + 1, names, HeaderShape(delimiter, len(names), is_spaced, '"' in top[index]))
+    is_from_spark = bool(_SPARK_NAME.search(reading.name))
+    dialects = [CSV, SPARK] if has("\\" if is_from_spark else '\\"') else [CSV]
+    # Only tabs and bars are rare enough in text for a program to write them without quoting.
+    may_lack_quoting = header.delimiter in "\t|" and not ('"' in header.line or header.is_spaced or is_from_spark)
+    if may_lack_quoting and (has('"') or has("\\")) and (quotes := _quotes_in(header.rows(_again(file), PLAIN))) != CSV:
+        dialects = (dialects if quotes is None else []) + [PLAIN] + [POSTGRES] * has("\\")
+    first, *others = dialects if dialects == [CSV] else [*filter(fits, dialects)] or [CSV]
+    for other in others:
+        number = header.number + 1
+        for one, rival in zip(*map(header.rows, tee(_again(file)), (first, other)), strict=False):
+            if one.fields != rival.fields and not (one.is_empty and rival.is_empty):
+                options = " or ".join(f"--dialect {name}" for name in (first, *others))
+                raise Unreadable(
+                    reading.at(f"line {number}"), f"its quotes or backslashes may or may not be text: add {options}"
+                )
+            number += len(one.lines)
+    return first
 
 
-def _records(rows: Iterator[Cells], header: _Header, dialect: str, reading: Reading) -> Records:
-    names, findings = header.names, reading.findings
-    places = reading.columns.layout(reading.names(names)).places
+def _quotes_in(rows: Iterable[Cells]) -> str | None:
+    """Return `PLAIN` if a quote is where no writer of CSV leaves it, `CSV` if only such a writer explains them, or None."""
+    are_quoted, is_escaped = True, False
+    for field in (field for row in rows for field in row.fields if field and '"' in field):
+        if re.search(r'[^"\\]"[^"]', field):
+            return PLAIN
+        are_quoted &= bool(_QUOTED.fullmatch(field))
+        is_escaped |= field.count('"') > 2 or field == '""'
+    return CSV if are_quoted and is_escaped else None
+
+
+def _records(rows: Iterator[Cells], header: _Header, reading: Reading, *, is_dialect_named: bool) -> Records:
+    places = reading.columns.layout(reading.names(header.names)).places
     ids = {
-        field: names.index(place.column)
+        field: header.names.index(place.column)
         for field in ("session", "sender")
-        if (place := places.get(field)) and place.column in names
+        if (place := places.get(field)) and place.column in header.names
     }
-    body = places["body"].column if "body" in places and "seq" not in places else None
     number = header.number + 1
     try:
         for row in rows:
+            if len(row.lines) > 1 and not is_dialect_named and _look_like_rows(row.lines, header):
+                fix = "add --dialect csv if they are one field, or --dialect plain if quotes are text"
+                raise Unreadable(reading.at(f"line {number}"), f"a quote joins lines that look like rows: {fix}")
             if row.is_empty:
-                findings.note(EMPTY, 1)
+                reading.findings.note(EMPTY, 1)
             elif problem := _row_problem(row, header, ids):
-                findings.problem(reading.at(f"line {number}"), problem)
+                reading.findings.problem(reading.at(f"line {number}"), problem)
             else:
-                record = reading.completed(dict(zip(names, row.fields, strict=True)))
-                if body is not None and record[body] is None and "body" not in reading.columns.defaults:
-                    findings.note("null bodies became empty messages", 1)
-                    record[body] = ""
-                if len(row.lines) > 1 and _looks_like_rows(row.lines, header.shape):
-                    findings.warn("a quoted field spans lines that look like rows; if quotes are text, add --dialect plain", 1)
-                yield number, record
+                yield number, reading.completed(dict(zip(header.names, row.fields, strict=True)))
             number += len(row.lines)
     except csv.Error as error:
-        fix = f"{_FIXES[dialect]}, or name the file's --dialect"
+        fix = "correct its quotes or backslashes, or name the file's --dialect"
         raise Unreadable(reading.at(f"line {number}"), f"it is not valid CSV ({error}): {fix}") from None
 
 
-def _looks_like_rows(lines: list[str], shape: HeaderShape) -> bool:
-    return all(line.count(shape.delimiter) >= shape.width - 1 > 0 for line in lines)
+def _look_like_rows(lines: list[str], header: _Header) -> bool:
+    return all(line.count(header.delimiter) >= len(header.names) - 1 > 0 for line in lines if line.strip())
 
 
 def _row_problem(row: Cells, header: _Header, ids: dict[str, int]) -> str:
     cells, names = row.fields, header.names
     if len(cells) != len(names):
-        fix = f"put a field that contains {header.shape.delimiter!r} or a line break in quotes"
+        fix = f"put a field that contains {header.delimiter!r} or a line break in quotes"
         return f"it has {len(cells)} field{'s' if len(cells) > 1 else ''}, but the header has {len(names)}: {fix}"
     if len(names) > 1 and (cells[0] or "").lstrip("\ufeff") == names[0] and tuple(cells[1:]) == names[1:]:
         return "it repeats the header: remove it"

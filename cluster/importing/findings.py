@@ -18,6 +18,10 @@ class Unreadable(Exception):
     """The input cannot be read beyond this point. The arguments are the location and the cause."""
 
 
+class Ambiguous(ValueError):
+    """The input has two readings. The message names the option that decides for all rows, so reading stops."""
+
+
 @dataclass(slots=True)
 class _Note:
     count: int = 0
@@ -31,9 +35,10 @@ class _Note:
 
 
 class InputFindings:
-    """The bad rows of an input, and notes on everything that is left out or assumed.
+    """The bad rows of an input, and notes on everything that is left out.
 
-    A *warning* is a note that the user must see before anything is stored.
+    A *warning* is a note that the user must see before anything is stored. A doubt about what the input means is never
+    a warning, but a problem.
     """
 
     def __init__(self, source: str) -> None:
@@ -48,7 +53,7 @@ class InputFindings:
         self._problem_count += 1
         if self._problem_count <= PROBLEMS_SHOWN_MAX:
             self._problems.append(f"{where}: {text}")
-        if self._problem_count >= PROBLEMS_MAX:
+        if self._problem_count >= PROBLEMS_MAX or isinstance(text, Ambiguous):
             self.check()
 
     def note(self, text: str, rows: int = 0) -> None:

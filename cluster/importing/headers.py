@@ -12,7 +12,8 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import InvalidHeaders
 from trilogue.actors.protocol.format.headers import HEADERS_BYTES_MAX, pack_headers
-from trilogue.cluster.importing.findings import InputFindings, short
+from trilogue.cluster.importing.findings import short
+from trilogue.cluster.importing.json_scanner import without_duplicates
 from trilogue.cluster.importing.json_text import SpelledFloat, former_json_of, json_of
 from trilogue.cluster.importing.values import is_null
 
@@ -21,7 +22,7 @@ _DUCKDB_WORD: Final = r"'(?:[^'\\]|\\.)*'|[^\s'\"{}\[\](),=:][^'\"{}\[\](),=:]*"
 _DUCKDB_PAIR: Final = re.compile(rf"({_DUCKDB_WORD})(?:=|: )({_DUCKDB_WORD})(?:, |\}}\Z)", re.DOTALL)
 
 
-def packed_headers(value: Any, kept: Mapping[str, str], findings: InputFindings) -> tuple[bytes, bytes | None]:
+def packed_headers(value: Any, kept: Mapping[str, str]) -> tuple[bytes, bytes | None]:
     """Return the packed headers, and their former form (``json_text``) if it differs. A null value is no header.
 
     `kept` has the headers from other columns. Raises `ValueError` or `InvalidHeaders`.
@@ -38,8 +39,11 @@ def packed_headers(value: Any, kept: Mapping[str, str], findings: InputFindings)
     except (ValueError, TypeError, RecursionError):
         fix = "write an object or a list of names and values, or ignore it with --column headers="
         raise ValueError(f"headers is {short(value)}: {fix}") from None
-    if len(headers := dict(pairs)) < len(pairs):
-        findings.warn("a header's name occurs twice in a row, and only its last value is kept", 1)
+    headers = dict(pairs)
+    for name, text in pairs:
+        if headers[name] != text:
+            fix = "keep one, or ignore the row's own headers with --column headers="
+            raise ValueError(f"the header {short(name)} has the two values {short(text)} and {short(headers[name])}: {fix}")
     packed = pack_headers(headers)
     if former != pairs:
         with suppress(InvalidHeaders):  # Earlier releases have refused such a row.
@@ -53,7 +57,7 @@ def _parsed(value: Any) -> Any:
         return value
     text = value.strip()
     with suppress(json.JSONDecodeError):
-        return json.loads(text or "null", parse_float=SpelledFloat)
+        return json.loads(text or "null", parse_float=SpelledFloat, object_pairs_hook=without_duplicates)
     if len(text) > LITERAL_CHARACTERS_MAX:
         raise ValueError
     with suppress(SyntaxError, ValueError, MemoryError), warnings.catch_warnings(action="ignore"):

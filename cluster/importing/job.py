@@ -24,11 +24,13 @@ from trilogue.cluster.export.manifest import ExportManifest
 from trilogue.cluster.external_files.urls import shown_url, without_secrets
 from trilogue.cluster.importing.columns import ORDER, Columns
 from trilogue.cluster.importing.descriptions import Descriptions
+from trilogue.cluster.importing.dialects import PANDAS
 from trilogue.cluster.importing.findings import InputFindings, Unreadable
 from trilogue.cluster.importing.grants import GrantImport
 from trilogue.cluster.importing.handled import warn_about_workers
 from trilogue.cluster.importing.loading import Loader
 from trilogue.cluster.importing.meter import Meter
+from trilogue.cluster.importing.ordering import Ordering
 from trilogue.cluster.importing.reading import FileRecords
 from trilogue.cluster.importing.rows import Row, RowParser
 from trilogue.cluster.importing.sources import InputSource
@@ -54,7 +56,7 @@ class ImportReport:
         stored: The number of messages that this call stored.
         already_present: The number of messages that the system had received before this call, or has deleted.
         edited: The number of messages that were already present, and were replaced or erased to match the export.
-        notes: Everything that was left out or assumed, such as unused columns and title rows.
+        notes: Everything that was left out, such as unused columns and title rows.
         seconds: The duration of the call.
         preview: In a dry run, the first ten rows that would be stored, with the keys of `trilogue tail --json`.
         grants: The number of an export's grants that this call gave, changed or revoked. A dry run only counts them.
@@ -96,6 +98,8 @@ def import_messages(
     revive: Iterable[str] = (),
     dry_run: bool = False,
     time_zone: str | None = None,
+    clock_change: str | None = None,
+    reverse: bool = False,
 ) -> ImportReport:
     """Import an export, or JSON, Parquet or CSV files with the columns session, sender and body. The call blocks.
 
@@ -110,8 +114,8 @@ def import_messages(
         columns: Maps fields to column names, such as ``{"body": "message", "sender": "author.name"}``. An empty name ignores
             an optional field. The field ``"headers.NAME"`` keeps a column as a header, and ``"body.NAME"`` keeps it as a member
             of a JSON body. ``"messages"`` names the array that holds the messages of a JSON object, or is empty for none.
-        exclude: Shell patterns for the sessions to leave out.
-        encoding: The encoding of a text file that is not in UTF-8, UTF-16 or UTF-32.
+        exclude: Shell patterns for the sessions to leave out. Each must match a session of the input.
+        encoding: The encoding of a text file that is not in UTF-8.
         progress: Called with a line of text at each step, about once a second, and for each warning before anything is stored.
             Without it, the warnings are logged. They are also among the report's notes.
         address: As for `Client`.
@@ -119,18 +123,22 @@ def import_messages(
         tls: As for `Client`.
         limits: As for `Client`.
         defaults: The session, sender or body of the rows that have none, such as ``{"session": "general"}``.
-        dialect: How delimited text is quoted: "csv", "spark", "plain" or "postgres". By default it is recognized.
-        time_format: The `strptime` format of the times, if their spelling has several meanings.
+        dialect: How delimited text is quoted: "csv", "pandas", "spark", "plain" or "postgres".
+        time_format: The `strptime` format of the times, or the unit of Unix times: "s", "ms", "us" or "ns".
         revive: Shell patterns for the deleted sessions whose rows are stored even if the session had them before.
         dry_run: Check everything and fill the report's `preview`, but store nothing.
-        time_zone: The zone of the times that have none, such as "Europe/Paris" or "+01:00". The default is UTC.
+        time_zone: The zone of the times that have none, such as "Europe/Paris" or "UTC".
+        clock_change: "before" or "after": the offset of a time that occurs twice or never, because the clocks change then.
+        reverse: Read the rows from the last to the first, for an input that lists the newest messages first.
 
-    Raises `InvalidImport` for bad rows, and `ImportConflict` for sessions that already have different messages. It can also
-    raise `Forbidden`, `UsageError` or `OSError`. After `Unavailable`, repeat the call to import the rest.
+    Raises `InvalidImport` for bad rows, and for an input with two readings, naming the option that decides. Raises
+    `ImportConflict` for sessions that already have different messages. It can also raise `Forbidden`, `UsageError` or
+    `OSError`. After `Unavailable`, repeat the call to import the rest.
     """
     options = ImportOptions(
-        os.fspath(source), columns or {}, defaults or {}, exclude, revive, encoding, dialect, time_format, dry_run, time_zone
-    )
+        os.fspath(source), columns or {}, defaults or {}, exclude, revive, encoding, dialect, time_format, dry_run, time_zone,
+        clock_change, reverse,
+    )  # fmt: skip
     meter = Meter(progress)
     return ImportJob(options, limits, meter).run(partial(Client, address=address, token=token, tls=tls, limits=limits))
 
@@ -149,6 +157,8 @@ class ImportOptions:
     time_format: str | None
     dry_run: bool
     time_zone: str | None
+    clock_change: str | None
+    reverse: bool
 
 
 class ImportJob:
@@ -160,7 +170,7 @@ class ImportJob:
         self._revived = _patterns("revive", options.revive)
         self._findings = findings = InputFindings("standard input" if options.source == "-" else shown_url(options.source))
         self._columns = Columns(options.columns, options.defaults, findings)
-        times = TimeReader(options.time_format, options.time_zone, findings)
+        times = TimeReader(options.time_format, options.time_zone, options.clock_change, findings)
         self._parser = RowParser(self._columns, times, _patterns("exclude", options.exclude), limits.body_bytes_max, findings)
         self._source = InputSource(options.source, options.encoding, options.dialect, self._columns, findings)
         self._rows_read = 0
@@ -252,15 +262,22 @@ class ImportJob:
     def _sort(self, staging: Staging) -> None:
         rows, named = self._rows_read, self._columns.named
         self._meter.begin("sorting", *_share(lambda: staging.message_count, rows, "row"))
-        for name in self._parser.float_ids if self._options.dialect is None else ():
-            self._findings.warn(
-                f"every {name} is a float such as 42.0, and was read as 42; to keep the text, name the --dialect"
-            )
-            staging.drop_fractions(name)
+        for name in self._parser.float_ids:
+            if self._options.dialect == PANDAS:
+                staging.drop_fractions(name)
+            elif self._options.dialect is None:
+                fix = "add --dialect pandas to read it as 42, or --dialect csv to keep the text"
+                self._findings.problem("in all rows", f"the {name} is a float such as 42.0: {fix}")
         for pattern in self._parser.unmatched:
-            self._findings.warn(f"--exclude {pattern!r} matches no message")
-        trusts_seqs = self._source.is_export or self._parser.is_copy or named.get("seq") == "seq"
-        staging.arrange(self._meter.tick, has_order=ORDER in named, trusts_seqs=trusts_seqs)
+            self._findings.problem(f"--exclude {pattern!r}", "it matches no session of the input: correct or remove it")
+        seq = self._options.columns.get("seq") or ""
+        trusts_seqs = self._source.is_export or self._parser.is_copy or seq == "seq" or seq.startswith("./")
+        time_column = named.get("sent_at_us") or named.get("sent_at") or self._columns.time_field
+        ordering = Ordering(ORDER in named, self._options.reverse, trusts_seqs, time_column, named.get("seq") or "seq")
+        staging.arrange(self._meter.tick, ordering)
+        for pattern in self._revived:
+            if not any(fnmatchcase(session.name, pattern) for session in staging.sessions()):
+                self._findings.problem(f"--revive {pattern!r}", "it matches no session of the input: correct or remove it")
         self._findings.check()
         self._meter.warn(self._findings.new_warnings())
 

@@ -1,95 +1,172 @@
 """Reads JSON Lines and JSON documents, one record at a time. Rules:
 
-1. A document is a series of records, arrays of records, or wrappers (``wrappers``), such as
-   ``{"name": "general", "messages": […]}``. A wrapper's other members may name the session and the sender.
+1. A document is a series of objects, or of arrays of objects. They are all records, or all wrappers (``wrappers``), whose other
+   members may name the session and the sender.
 2. A body or a kept column is never changed: a JSON value keeps its exact text, because parsing could round its numbers.
-3. An object's size does not change how it is read. A large one is outlined first, and then read from a temporary copy.
+3. A wrapper may have any size. Its arrays then wait in temporary files, because the session's name may follow them.
 """
 
 from __future__ import annotations
 
 import json
-import os
 import re
 import tempfile
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import ExitStack, suppress
 from functools import partial
-from itertools import chain
-from typing import Any, Final
+from itertools import count
+from typing import IO, Any, Final
 
 from trilogue.cluster.importing.columns import NestedKeys, SpelledRecord, value_at
 from trilogue.cluster.importing.findings import Unreadable, short
-from trilogue.cluster.importing.json_scanner import READ_AHEAD_CHARACTERS, JsonScanner, SourceTexts, ValueTooLong, decode
+from trilogue.cluster.importing.json_scanner import DECODER, JsonScanner, SourceTexts, ValueTooLong, without_duplicates
 from trilogue.cluster.importing.json_text import JsonText, SpelledFloat
-from trilogue.cluster.importing.reading import EMPTY, FileRecords, Reading, Records
-from trilogue.cluster.importing.text_lines import LINE_CHARACTERS_MAX, lines_of
+from trilogue.cluster.importing.reading import (
+    EMPTY,
+    LINE_CHARACTERS_MAX,
+    PIECE_CHARACTERS_MAX,
+    FileRecords,
+    Reading,
+    Records,
+    Text,
+)
 from trilogue.cluster.importing.values import is_null
-from trilogue.cluster.importing.wrappers import ArrayOutline, InputForms, ObjectSeries, TwoReadings
+from trilogue.cluster.importing.wrappers import array_of, two_readings
 
 START: Final = re.compile(r"\s*(\{|\[\s*([{\]]|$))")
 """Matches the first line of a JSON text, but not a title such as `[chat]`."""
-OBJECT_CHARACTERS_MAX: Final = 4 << 20
-"""A larger object is read member by member, because it may be a wrapper of any size."""
+ARRAYS_MAX: Final = 200  # Each array of a large wrapper is an open file.
 
 
-def json_records(top: list[str], rest: Iterator[str], reading: Reading) -> FileRecords:
-    """Return the records of a text, given as pieces (``text_lines``). The last piece of `top` is the first with content."""
-    pieces = chain(top, rest)
-    if START.match(top[-1]) and (reading.columns.array or not _is_record(top[-1], reading)):
-        return FileRecords(reading.at("object"), _Document(reading).records(JsonScanner(pieces)))
-    return FileRecords(reading.at("line"), _line_records(lines_of(pieces, reading), reading))
-
-
-def _is_record(line: str, reading: Reading) -> bool:
+def json_records(text: Text, reading: Reading) -> FileRecords:
+    """Return the records of a text. They are located by line if its first line is a record."""
+    reader = _Reader(reading)
+    is_document = bool(START.match(text.start))
     with suppress(ValueError, RecursionError):
-        value = json.loads(line)
-        return (
-            isinstance(value, dict) and ObjectSeries(reading.columns, InputForms(), is_outermost=True).array_of(value) is None
-        )
-    return False
+        value = json.loads(text.start)
+        is_document &= not isinstance(value, dict) or array_of(value, _arrays_in(value), reading.columns) is not None
+    if is_document:
+        return FileRecords(reading.at("object"), reader.document(JsonScanner("", text.pieces())))
+    return FileRecords(reading.at("line"), reader.lines(text.lines()))
 
 
-def _line_records(lines: Iterator[str], reading: Reading) -> Records:
-    series = ObjectSeries(reading.columns, reading.forms, is_outermost=True)
-    for number, raw in enumerate(lines, 1):
-        line = raw.lstrip("\ufeff").strip(" \t\r\n")
-        if not line:
-            reading.findings.note(EMPTY, 1)
-            continue
+class _Reader:
+    """Reads one file. Its methods raise `Unreadable`."""
+
+    def __init__(self, reading: Reading) -> None:
+        self._reading = reading
+        self._array: str | None = None
+        self._has_records = False
+
+    def lines(self, lines: Iterator[str]) -> Records:
+        for number, raw in enumerate(lines, 1):
+            if not (line := raw.lstrip("\ufeff").strip(" \t\r\n")):
+                self._reading.findings.note(EMPTY, 1)
+                continue
+            try:
+                for found in self._unwrapped(DECODER.decode(line), line):
+                    yield number, _record(*found, self._reading)
+            except (ValueError, RecursionError) as error:
+                self._reading.findings.problem(self._reading.at(f"line {number}"), _cause(error, has_column=True))
+
+    def document(self, scanner: JsonScanner) -> Records:
+        numbers = count(1)
         try:
-            if isinstance(value := decode(line), dict):
-                series.array_of(value)  # The first line is a record, so this refuses a wrapper.
-            record = _record(value, line, {}, reading)
-        except TwoReadings as error:
-            raise Unreadable(reading.at(f"line {number}"), error) from None
+            while first := scanner.peek():
+                for _ in scanner.entries() if first == "[" else [0]:
+                    for found, number in zip(self._next_of(scanner), numbers, strict=False):
+                        try:
+                            yield number, _record(*found, self._reading)
+                        except ValueError as error:
+                            self._reading.findings.problem(self._reading.at(f"object {number}"), error)
         except (ValueError, RecursionError) as error:
-            reading.findings.problem(reading.at(f"line {number}"), _cause(error, has_column=True))
+            raise Unreadable(self._reading.at(f"line {scanner.line_of(error)}"), _cause(error)) from None
+
+    def _next_of(self, scanner: JsonScanner) -> Iterator[tuple[Any, str, Mapping[str, Any]]]:
+        with ExitStack() as files:
+            try:
+                value, text = scanner.take()
+            except ValueTooLong:
+                if scanner.peek() != "{":
+                    raise
+                value, text = _large_object(scanner, files), ""
+            yield from self._unwrapped(value, text)
+
+    def _unwrapped(self, value: Any, text: str) -> Iterator[tuple[Any, str, Mapping[str, Any]]]:
+        """Yield (object, its text, the columns from its wrapper) for the messages in a value. A large one has no `text`."""
+        columns = self._reading.columns
+        key = array_of(value, _arrays_in(value), columns) if isinstance(value, dict) else None
+        self._array = self._array if key is None else key
+        self._has_records |= key is None and isinstance(value, dict)
+        if self._has_records and self._array is not None and columns.array is None:
+            cause = f"some objects look like messages, and others only hold messages in {short(self._array)}"
+            raise two_readings(cause, [self._array])
+        if key is None:
+            if not text:
+                raise ValueError("an object is too large for a message, and has no array of messages")
+            yield value, text, {}
+            return
+        outer = columns.named_in(value)
+        for name in value:
+            if name != key and name not in outer and f"../{name}" not in outer:
+                self._reading.findings.note(f"the member {short(name)} of the outer object is not imported")
+        for element, own_text in _elements(JsonScanner(SourceTexts(text).at([key]))) if text else value[key].with_texts():
+            yield element, own_text, outer
+
+
+class _LargeArray:
+    """An array in a temporary file."""
+
+    def __init__(self, scanner: JsonScanner, file: IO[str]) -> None:
+        self._file = file
+        file.writelines(f"{text}\n" for _, text in _elements(scanner))
+
+    def with_texts(self) -> Iterator[tuple[Any, str]]:
+        self._file.seek(0)
+        scanner = JsonScanner("", iter(partial(self._file.read, PIECE_CHARACTERS_MAX), ""))
+        while scanner.peek():
+            yield scanner.take()
+
+    def __iter__(self) -> Iterator[Any]:
+        return (element for element, _ in self.with_texts())
+
+
+def _elements(scanner: JsonScanner) -> Iterator[tuple[Any, str]]:
+    return (scanner.take() for _ in scanner.entries())
+
+
+def _arrays_in(value: Mapping[str, Any]) -> dict[str, Iterable[Any]]:
+    return {key: one for key, one in value.items() if isinstance(one, list | _LargeArray)}
+
+
+def _large_object(scanner: JsonScanner, files: ExitStack) -> dict[str, Any]:
+    members: list[tuple[str, Any]] = []
+    size = arrays = 0
+    for key in scanner.entries():
+        if scanner.peek() == "[":
+            file = files.enter_context(tempfile.TemporaryFile("w+", encoding="utf-8", newline=""))  # noqa: SIM115
+            value, text, arrays = _LargeArray(scanner, file), "", arrays + 1
         else:
-            yield number, record
-    _end(series, reading)
+            value, text = scanner.take()
+        members.append((key, value))
+        if (size := size + len(key) + len(text)) > LINE_CHARACTERS_MAX or arrays > ARRAYS_MAX:
+            raise ValueError("an object has too much beside its messages: write them as JSON Lines")
+    return without_duplicates(members)
 
 
-def _end(series: ObjectSeries, reading: Reading) -> None:
-    try:
-        series.end()
-    except TwoReadings as error:
-        raise Unreadable(reading.at(), error) from None
-
-
-def _cause(error: Exception, *, has_column: bool = False) -> str:
+def _cause(error: Exception, *, has_column: bool = False) -> object:
     if isinstance(error, RecursionError):
         return "its arrays or objects are nested too deeply: write such a value as a string"
     if isinstance(error, json.JSONDecodeError):
         return f"it is not valid JSON ({error.msg}{f': column {error.colno}' * has_column})"
-    return str(error)
+    return error
 
 
 def _record(value: Any, text: str, outer: Mapping[str, Any], reading: Reading) -> dict[str, Any]:
     """Return a parsed object as a record, with values from its source `text` (rule 2) and its wrapper. Raises `ValueError`."""
     if not isinstance(value, dict):
         raise ValueError("it is not a JSON object")
-    record = reading.completed({**outer, **value} if outer else value)
+    record = reading.completed(value, outer)
     kept = reading.columns.kept
     sources, nested = SourceTexts(text), NestedKeys()
     spelled: dict[str, Any] = {}
@@ -114,115 +191,3 @@ def _has_float(value: Any) -> bool:
     if isinstance(value, dict | list):
         return any(map(_has_float, value.values() if isinstance(value, dict) else value))
     return isinstance(value, float)
-
-
-def _take_small(scanner: JsonScanner) -> tuple[Any, str] | None:
-    """Consume and return the next value and its text. Return None if it is a large object."""
-    if scanner.peek() != "{":
-        return scanner.take()
-    with suppress(ValueTooLong):
-        return scanner.take(OBJECT_CHARACTERS_MAX)
-    return None
-
-
-class _Document:
-    """Finds the records in JSON of any size. `outer` always has the columns that the enclosing wrappers give to a record."""
-
-    def __init__(self, reading: Reading) -> None:
-        self._reading = reading
-        self._columns = reading.columns
-        self._count = 0
-
-    def records(self, scanner: JsonScanner) -> Records:
-        """Yield the records, with their positions among all records. Raises `Unreadable`."""
-        series = ObjectSeries(self._columns, self._reading.forms, is_outermost=True)
-        try:
-            while first := scanner.peek():
-                yield from self._array(scanner, {}) if first == "[" else self._item(scanner, {}, series)
-        except (ValueError, RecursionError) as error:
-            raise Unreadable(self._reading.at(f"line {scanner.line_of(error)}"), _cause(error)) from None
-        _end(series, self._reading)
-
-    def _array(self, scanner: JsonScanner, outer: Mapping[str, Any], *, is_wrapped: bool = False) -> Records:
-        series = ObjectSeries(self._columns, self._reading.forms, is_outermost=False, is_wrapped=is_wrapped)
-        for _ in scanner.elements():
-            yield from self._item(scanner, outer, series)
-        _end(series, self._reading)
-
-    def _item(self, scanner: JsonScanner, outer: Mapping[str, Any], series: ObjectSeries) -> Records:
-        if (small := _take_small(scanner)) is None:
-            yield from self._large_item(scanner, outer, series)
-            return
-        value, text = small
-        if isinstance(value, dict) and (key := series.array_of(value)) is not None:
-            yield from self._wrapped(JsonScanner(iter([text])), value, key, outer)
-        else:
-            yield from self._found(value, text, outer)
-
-    def _large_item(self, scanner: JsonScanner, outer: Mapping[str, Any], series: ObjectSeries) -> Records:
-        with tempfile.TemporaryFile("w+", encoding="utf-8", newline="") as copy:
-            with scanner.copying_to(copy):
-                members, outlines = self._outline(scanner)
-            size_bytes = copy.tell()
-            copy.seek(0)
-            if (key := series.array_of(members, outlines)) is None:
-                text = copy.read(LINE_CHARACTERS_MAX)
-                if copy.read(1):
-                    raise ValueError(f"an object has more than {LINE_CHARACTERS_MAX:,} characters, and no array of messages")
-                yield from self._found(decode(text), text, outer)
-                return
-            of_file = self._reading.fraction
-            share = of_file()
-            self._reading.fraction = lambda: share * os.lseek(copy.fileno(), 0, os.SEEK_CUR) / size_bytes
-            try:
-                yield from self._wrapped(JsonScanner(iter(partial(copy.read, READ_AHEAD_CHARACTERS), "")), members, key, outer)
-            finally:
-                self._reading.fraction = of_file
-
-    def _outline(self, scanner: JsonScanner) -> tuple[dict[str, Any], dict[str, ArrayOutline]]:
-        """Consume an object. Return its members, in which the arrays are empty, and the outlines of those arrays."""
-        members: dict[str, Any] = {}
-        outlines: dict[str, ArrayOutline] = {}
-        size = 0
-        for key, key_text in scanner.members():
-            text = ""
-            if scanner.peek() == "[" and not self._columns.named_in({key: None}):
-                members[key], outlines[key] = [], self._outline_array(scanner)
-            else:
-                members[key], text = scanner.take()
-            if (size := size + len(key_text) + len(text)) > LINE_CHARACTERS_MAX:
-                raise ValueError(f"an object has more than {LINE_CHARACTERS_MAX:,} characters outside its arrays")
-        return members, outlines
-
-    def _outline_array(self, scanner: JsonScanner) -> ArrayOutline:
-        outline = ArrayOutline()
-        for _ in scanner.elements():
-            element, _text = _take_small(scanner) or self._outline(scanner)
-            outline.add(element, self._columns)
-        return outline
-
-    def _wrapped(self, scanner: JsonScanner, members: Mapping[str, Any], key: str, outer: Mapping[str, Any]) -> Records:
-        """Yield the records in the array `key` of a wrapper with these members. The scanner has only that wrapper."""
-        used = self._columns.named_in(members)
-        for name, _ in scanner.members():
-            if name == key:
-                yield from self._array(scanner, {**outer, **used}, is_wrapped=True)
-                break
-            if scanner.peek() == "[":
-                self._outline_array(scanner)
-            else:
-                scanner.take()
-        for name in members:
-            if name != key and name not in used:
-                self._reading.findings.note(f"the member {short(name)} of the outer object is not imported")
-
-    def _found(self, value: Any, text: str, outer: Mapping[str, Any]) -> Records:
-        self._count += 1
-        try:
-            record = _record(value, text, outer, self._reading)
-        except ValueError as error:
-            problem = error
-        else:
-            yield self._count, record
-            return
-        self._reading.findings.problem(self._reading.at(f"object {self._count}"), problem)

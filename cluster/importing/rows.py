@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from decimal import Decimal
 from fnmatch import fnmatchcase
 from typing import Any, Final, NamedTuple
 
@@ -12,10 +13,10 @@ from trilogue.actors.protocol.ids import IMPORTED_ID, IMPORTED_TEXT_ID, OUTBOX_I
 from trilogue.actors.protocol.provenance import EDITED, are_structures, form_of, imported_id_of, json_values
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.cluster.export.large_calls import EXPORTED, split_exported
-from trilogue.cluster.importing.columns import ORDER, TEXT, Columns, RecordLayout
-from trilogue.cluster.importing.findings import InputFindings, short
+from trilogue.cluster.importing.columns import ORDER, TEXT, TIMES, Columns, RecordLayout
+from trilogue.cluster.importing.findings import Ambiguous, InputFindings, short
 from trilogue.cluster.importing.headers import packed_headers
-from trilogue.cluster.importing.json_text import former_json_of
+from trilogue.cluster.importing.json_text import JsonText, former_json_of
 from trilogue.cluster.importing.kept import MemberTypes, kept_body, kept_headers
 from trilogue.cluster.importing.times import TimeReader
 from trilogue.cluster.importing.values import body_of, is_null, name_of, number_of, seq_of, unescaped
@@ -36,13 +37,14 @@ class Row(NamedTuple):
     sent_at_us: int | None
     body: bytes | None  # None for an erased message
     headers: bytes = b""  # packed
-    order: int | float | None = None
+    order: int | float | str | None = None
     # What earlier releases stored (``json_text``), if that differs.
     former_body: bytes | None = None
     former_headers: bytes | None = None
     large_arguments: bytes | None = None  # The value to which `body` refers.
     outbox_id: str = IMPORTED_ID  # It tells readers whether `body` is text or JSON (``provenance``).
     order_time_us: int | None = None  # The send time, if its column is named only as the order. It is not hashed.
+    is_at_clock_change: bool = False  # Such a time says nothing about the order.
 
 
 def _former_body(given: Any, body: bytes) -> bytes | None:
@@ -81,6 +83,7 @@ class RowParser:
         """True if the rows come from a trilogue system, so that their seqs identify its messages."""
         self._member_types = MemberTypes(findings)
         self._are_floats: dict[str, bool] = {}
+        self._are_arrays: set[bool] = set()
 
     @property
     def float_ids(self) -> list[str]:
@@ -118,18 +121,18 @@ class RowParser:
             body, value = split_exported(body)
             large_arguments = None if value is None else b"".join(value.parts)
         kept = kept_headers(values, is_typed=is_typed) if self._columns.kept and body is not None else {}
-        headers, former_headers = packed_headers(None if body is None else values.get("headers"), kept, self._findings)
+        headers, former_headers = packed_headers(None if body is None else values.get("headers"), kept)
         if (size_bytes := len(body or b"") + len(headers)) > self._body_bytes_max:
             what = "the body, with its headers," if headers else "the body"
             raise ValueError(f"{what} has {size_bytes:,} bytes, but may have {self._body_bytes_max:,} at most")
         is_written = values.get("sender_id") == f"{sender}/{SHARED_ID}"
-        order = self._order(values.get(ORDER)) if self._columns.named.get(ORDER) else None
         former_body = None if body is None else _former_body(values.get("body"), body)
-        sent_at_us = self._sent_at_us(values)
+        at_clock_changes = self._times.at_clock_changes
+        sent_at_us, order, order_time_us = self._time_and_order(values)
         outbox_id = IMPORTED_ID if body is None or self._columns.members else _outbox_id(body, headers, values, layout)
         return Row(
             session, seq, sender, is_written, sent_at_us, body, headers, order, former_body, former_headers, large_arguments,
-            outbox_id, self._times.time_us_if_any(self._columns.time_in_order, values.get(ORDER)),
+            outbox_id, order_time_us, self._times.at_clock_changes > at_clock_changes,
         )  # fmt: skip
 
     def _name(self, values: Mapping[str, Any], field: str, is_typed: bool) -> str:
@@ -149,9 +152,19 @@ class RowParser:
         body = body_of(values.get("body"), values.get("body_base64"))
         if layout.is_exported:
             body = self._exported_body(values, layout, body, is_typed)
+        elif body and "body" in layout.places and not self._columns.named.get("body"):
+            self._check_text(values["body"], layout.places["body"].column)
         if body is None and (default := self._columns.defaults.get("body")) is not None:
             return body_of(default, None)
         return body
+
+    def _check_text(self, value: object, column: str) -> None:
+        """Refuse a column `text` that has arrays among its texts, as Telegram writes formatted text."""
+        if column.strip().lower() == TEXT:
+            self._are_arrays.add(value.startswith("[") if isinstance(value, JsonText) else isinstance(value, list))
+            if len(self._are_arrays) > 1:
+                fix = f"convert them to text, or add --column body={column} to store them as JSON"
+                raise Ambiguous(f"the column {column!r} has arrays among its texts: {fix}")
 
     def _exported_body(
         self, values: Mapping[str, Any], layout: RecordLayout, body: bytes | None, is_typed: bool
@@ -159,27 +172,39 @@ class RowParser:
         """Undo what another program has done to an export's binary column `body`, and compare it with the column `text`."""
         given, text = values.get("body"), values.get(TEXT)
         place = layout.places.get("body")
+        is_decided = "edit" in values or "body" in self._columns.defaults
         if place is not None and place.column.lower() == TEXT:
-            if body is None and "body_base64" not in values and "edit" not in values:
-                self._findings.warn("rows without a text become erased messages, even if they had a binary body", 1)
+            if body is None and not (is_decided or "body_base64" in values or "body" in self._columns.named):
+                fix = "keep the export's column body, or add --column body=text to erase such messages"
+                raise Ambiguous(f"a row without a text may be erased or binary: {fix}")
         elif isinstance(given, str) and given != text and (decoded := unescaped(given)) is not None:
-            self._findings.warn("bodies were decoded from the escapes with which pandas and DuckDB write bytes", 1)
+            if TEXT not in values:
+                fix = "write Parquet, or keep the export's column text and omit --column body"
+                raise Ambiguous(f"the body {short(given)} may be text, or bytes as pandas and DuckDB write them: {fix}")
             body = decoded
-        elif given == "" and not is_typed and "edit" not in values:
-            self._findings.warn("empty bodies become empty messages, because CSV does not show which of them were erased", 1)
+        elif given == "" and not is_typed and not is_decided:
+            fix = "write Parquet, or add --default body= to store empty messages"
+            raise Ambiguous(f"CSV does not show whether this message is empty or erased: {fix}")
         if isinstance(text, str) and text and text.encode(errors="replace") != body:
-            self._findings.warn("the column text differs from the body, which is imported; or add --column body=text", 1)
+            raise Ambiguous("the columns body and text differ: add --column body=body or --column body=text")
         return body
 
-    def _sent_at_us(self, values: Mapping[str, Any]) -> int | None:
-        for field in ("sent_at_us", "sent_at"):
-            if not is_null(value := values.get(field)) and not (isinstance(value, str) and not value.strip()):
-                return self._times.time_us(field, value)
-        return None
-
-    def _order(self, value: object) -> int | float:
-        if is_null(value) or value == "":
+    def _time_and_order(self, values: Mapping[str, Any]) -> tuple[int | None, int | float | str | None, int | None]:
+        """Return the `sent_at_us`, the `order` and the `order_time_us` of a row."""
+        field = next((field for field in TIMES if not _is_blank(values.get(field))), "")
+        sent_at_us = self._times.time_us(field, values[field]) if field else None
+        whole_us = None if sent_at_us is None else int(sent_at_us)
+        if not self._columns.named.get(ORDER):
+            return whole_us, None, None
+        if _is_blank(value := values.get(ORDER)):
             raise ValueError(f"the order is {short(value)}: give every row a number or a time")
+        if own := self._columns.time_in_order:
+            time_us = sent_at_us if sent_at_us is not None and own == field else self._times.time_us(own, value)
+            return whole_us, f"{Decimal(time_us):030.6f}", int(time_us)  # SQLite's numbers would lose the nanoseconds.
         if (number := number_of(value)) is None:
-            return self._times.time_us(ORDER, value)
-        return int(number) if number < _INTEGER_END and not number % 1 else float(number)
+            return whole_us, int(self._times.time_us(ORDER, value)), None
+        return whole_us, int(number) if number < _INTEGER_END and not number % 1 else float(number), None
+
+
+def _is_blank(value: object) -> bool:
+    return is_null(value) or (isinstance(value, str) and not value.strip())

@@ -2,22 +2,22 @@
 
 from __future__ import annotations
 
+import bz2
 import codecs
+import gzip
 import io
+import lzma
 import os
 import re
-import shutil
-import tempfile
-from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from itertools import chain
-from typing import IO, Any, Final
+import zlib
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final
 
 import pyarrow as pa
 from pyarrow import fs
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.actors.text_files import detect_encoding
 from trilogue.cluster.export.formats import read_manifest, read_ranges
 from trilogue.cluster.export.manifest import ExportManifest, deletions_in, is_read
 from trilogue.cluster.export.target import ExportTarget
@@ -25,16 +25,21 @@ from trilogue.cluster.external_files.object_stores import file_system_at
 from trilogue.cluster.external_files.urls import has_unescaped_secret
 from trilogue.cluster.importing.arrow_records import PARQUET, arrow_records, typed_format
 from trilogue.cluster.importing.columns import Columns
-from trilogue.cluster.importing.compression import decompressed
-from trilogue.cluster.importing.csv_records import TITLE_LINES_MAX, csv_records
+from trilogue.cluster.importing.csv_records import csv_records
 from trilogue.cluster.importing.dialects import DIALECTS
 from trilogue.cluster.importing.findings import InputFindings, Unreadable
 from trilogue.cluster.importing.folders import parts_in
 from trilogue.cluster.importing.json_records import START, json_records
-from trilogue.cluster.importing.reading import FileRecords, Reading
-from trilogue.cluster.importing.text_lines import lines_of, pieces_of
-from trilogue.cluster.importing.wrappers import InputForms
+from trilogue.cluster.importing.reading import FileRecords, Reading, Records, Text
 
+_DECOMPRESSORS: Final[dict[bytes, Callable[[Any], Any]]] = {
+    rb"\x1f\x8b": gzip.open,
+    rb"BZh[1-9](1AY&SY|\x17rE8P)": bz2.open,
+    rb"\xfd7zXZ": lzma.open,
+    rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18": lambda file: pa.CompressedInputStream(file, "zstd"),
+    rb"\x04\x22\x4d\x18": lambda file: pa.CompressedInputStream(file, "lz4"),
+}
+"""By the signature that each format prescribes, because a pipe has no name."""
 _UNSUPPORTED: Final = {
     b"PK\x03\x04": "a ZIP archive or a spreadsheet: unpack it, or save it as CSV",
     b"\xd0\xcf\x11\xe0": "a spreadsheet: save it as CSV",
@@ -56,7 +61,7 @@ class InputSource:
         if dialect not in (None, *DIALECTS):
             raise UsageError(f"there is no dialect {dialect!r}: the dialects are {', '.join(DIALECTS)}")
         try:
-            self._encoding = encoding and codecs.lookup(encoding).name
+            self._encoding = codecs.lookup(encoding or "utf-8").name
             io.TextIOWrapper(io.BytesIO(), self._encoding)  # This refuses codecs that are not for text.
         except LookupError:
             raise UsageError(f"there is no text encoding {encoding!r}: name one such as utf-8 or cp1252") from None
@@ -65,7 +70,6 @@ class InputSource:
         self._columns = columns
         self._findings = findings
         self._reading: Reading | None = None
-        self._forms = InputForms()
         self._file_count = 1
         self._files_begun = 0
         self.export: tuple[ExportTarget, ExportManifest] | None = None
@@ -111,7 +115,8 @@ class InputSource:
 
     def _begin(self, name: str, *, is_alone: bool, partition: dict[str, str | None] | None = None) -> Reading:
         self._files_begun += 1
-        self._reading = Reading(self._columns, self._findings, name, is_alone, partition or {}, self._forms)
+        outer = partition | self._columns.named_in(partition) if partition else {}
+        self._reading = Reading(self._columns, self._findings, name, is_alone, outer)
         return self._reading
 
     def _export_files(self, target: ExportTarget, manifest: ExportManifest) -> Iterator[FileRecords]:
@@ -125,7 +130,7 @@ class InputSource:
                 raise Unreadable(entry.path, "this file of the export is missing: export into a new directory") from None
             with file:
                 reading = self._begin(entry.path, is_alone=False)
-                yield FileRecords(reading.at("row"), arrow_records(file, PARQUET, reading, entry.rows))
+                yield FileRecords(reading.at("row"), arrow_records(file, PARQUET, reading, expected_rows=entry.rows))
 
     def _folder_files(self, target: ExportTarget) -> Iterator[FileRecords]:
         parts = target.request(lambda: parts_in(target.system, target.root, self._findings))
@@ -143,29 +148,43 @@ class InputSource:
             size_bytes = max(file.seek(0, os.SEEK_END), 1)
             file.seek(at)
             reading.fraction = lambda: 1 if file.closed else file.tell() / size_bytes
-        start, stream = decompressed(file, reading.at())
-        if (kind := typed_format(start)) is not None:
-            with _seekable(stream) as seekable:
-                yield FileRecords(reading.at("row"), arrow_records(seekable, kind, reading))
+        decompress = next((one for magic, one in _DECOMPRESSORS.items() if re.match(magic, file.peek())), None)
+        if decompress is None:
+            yield from self._content(file, reading, is_seekable=file.seekable())
             return
+        with _naming_damage(reading):
+            for found in self._content(io.BufferedReader(decompress(file)), reading, is_seekable=False):
+                yield found._replace(records=_decompressed(found.records, reading))
+
+    def _content(self, file: io.BufferedReader[Any], reading: Reading, *, is_seekable: bool) -> Iterator[FileRecords]:
+        start = file.peek()[:64]
         for magic, what in _UNSUPPORTED.items():
             if start.startswith(magic):
                 raise Unreadable(reading.at(), f"it is {what}")
-        pieces = pieces_of(stream, self._encoding or detect_encoding(start), reading)
-        top: list[str] = []
-        for piece in pieces:
-            top.append(piece)
-            if piece.strip() or len(top) > TITLE_LINES_MAX:
-                break
-        else:
+        if (kind := typed_format(start)) is not None:
+            yield FileRecords(reading.at("row"), arrow_records(file, kind, reading, is_seekable=is_seekable))
+        elif not (text := Text(file, self._encoding, reading)).start:
             if reading.is_alone:
                 raise Unreadable(reading.at(), "it is empty")
-            return
-        if _JSON_NAME.search(reading.name) or START.match(top[-1]):
-            yield json_records(top, pieces, reading)
+        elif _JSON_NAME.search(reading.name) or START.match(text.start):
+            yield json_records(text, reading)
         else:
-            records = csv_records(lines_of(chain(top, pieces), reading), reading, self._dialect)
-            yield FileRecords(reading.at("line"), records, is_typed=False)
+            yield FileRecords(reading.at("line"), csv_records(text.lines(), reading, self._dialect), is_typed=False)
+
+
+@contextmanager
+def _naming_damage(reading: Reading) -> Iterator[None]:
+    try:
+        yield
+    except (EOFError, OSError, zlib.error, lzma.LZMAError, pa.ArrowException) as error:
+        if getattr(error, "errno", None):
+            raise
+        raise Unreadable(reading.at(), f"its compressed data is incomplete or damaged ({error})") from None
+
+
+def _decompressed(records: Records, reading: Reading) -> Records:
+    with _naming_damage(reading):
+        yield from records
 
 
 def _target(where: str) -> ExportTarget:
@@ -185,16 +204,3 @@ def _remote_kind(target: ExportTarget) -> fs.FileType:
         return target.request(lambda: target.system.get_file_info(target.root)).type
     except OSError:  # Credentials that are limited to a folder's files may not look at the folder itself.
         return fs.FileType.Directory
-
-
-@contextmanager
-def _seekable(file: IO[bytes]) -> Iterator[Any]:
-    """Yield the file, or a temporary copy if it is a pipe or was compressed."""
-    with ExitStack() as stack:
-        if file.seekable():
-            yield file
-        else:
-            copy = stack.enter_context(tempfile.TemporaryFile())
-            shutil.copyfileobj(file, copy)
-            copy.seek(0)
-            yield copy

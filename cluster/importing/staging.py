@@ -23,7 +23,7 @@ import msgpack
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RELAYED
 from trilogue.cluster.importing.dating import assume_times
 from trilogue.cluster.importing.findings import InputFindings
-from trilogue.cluster.importing.ordering import choose_ordering
+from trilogue.cluster.importing.ordering import Ordering
 from trilogue.cluster.importing.rows import Row
 
 FILLERS_PER_SESSION_MAX: Final = 100_000
@@ -35,7 +35,7 @@ _TABLES: Final = """
     PRAGMA cache_size = -32768;
     CREATE TABLE rows (
         file, number, session TEXT, seq, sender TEXT, is_written, sent_at_us, place, body, headers, former_body, former_headers,
-        large_arguments, outbox_id TEXT, order_time_us
+        large_arguments, outbox_id TEXT, order_time_us, is_at_clock_change
     );
     CREATE TABLE messages (session TEXT, seq, fingerprint, row, PRIMARY KEY (session, seq)) WITHOUT ROWID;
     CREATE TABLE sessions (
@@ -130,7 +130,7 @@ class Staging:
         values = ((file, number, *row) for number, row in rows)
         columns = (
             "file, number, session, seq, sender, is_written, sent_at_us, body, headers, place, former_body, former_headers, "
-            "large_arguments, outbox_id, order_time_us"
+            "large_arguments, outbox_id, order_time_us, is_at_clock_change"
         )
         self._database.executemany(f"INSERT INTO rows ({columns}) VALUES (?, ?{', ?' * len(Row._fields)})", values)
 
@@ -151,23 +151,21 @@ class Staging:
         self._database.execute(_IN_ORDER)
         self._database.executemany(query, first_seqs)
 
-    def arrange(self, on_message: Callable[[], object], *, has_order: bool = False, trusts_seqs: bool = True) -> None:
-        """Give every row its seq, and a hash of its session up to that row. Conflicting seqs are recorded as input errors.
-
-        `choose_ordering` explains the options.
-        """
+    def arrange(self, on_message: Callable[[], object], ordering: Ordering = Ordering()) -> None:  # noqa: B008
+        """Give every row its seq, and a hash of its session up to that row. Conflicting seqs are recorded as input errors."""
         database = self._database
         database.execute(_IN_ORDER)
-        ordering = choose_ordering(database, self._findings, has_order=has_order, trusts_seqs=trusts_seqs)
+        if doubt := ordering.doubt(database, self._labels):
+            self._findings.problem(*doubt)
         self._findings.check()
-        seq = "NULL" if ordering.drops_seqs else "seq"
-        order = ", ".join(key + " DESC" * ordering.is_reversed for key in ("session", "seq", "place", "rowid"))
         hashed = "sender, sent_at_us, coalesce(former_body, body), coalesce(former_headers, headers)"
-        rows = database.execute(f"SELECT session, rowid, file, number, {seq}, {hashed} FROM rows ORDER BY {order}")
+        rows = database.execute(
+            f"SELECT session, rowid, file, number, seq, {hashed} FROM rows ORDER BY session, {ordering.keys}"
+        )
         for session, own in groupby(rows, itemgetter(0)):
             database.executemany("INSERT INTO messages VALUES (?, ?, ?, ?)", self._numbered(session, own, on_message))
         assume_times(database, self._findings)
-        has_seqs = f"(SELECT {seq} NOT NULL FROM rows WHERE rows.session = m.session LIMIT 1)"
+        has_seqs = "(SELECT seq NOT NULL FROM rows WHERE rows.session = m.session LIMIT 1)"
         database.execute(
             "INSERT INTO sessions (name, first_seq, last_seq, has_seqs) "
             f"SELECT session, min(seq), max(seq), {has_seqs} FROM messages m GROUP BY session"

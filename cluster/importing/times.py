@@ -1,10 +1,11 @@
-"""Reads the send times of an input. A spelling that has several meanings is refused, unless the user gives its format."""
+"""Reads the send times of an input. A time that has several meanings is refused, unless an option decides it."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Iterator
 from contextlib import suppress
-from datetime import UTC, date, datetime, timedelta, tzinfo
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from time import time_ns
 from typing import Final
@@ -12,23 +13,23 @@ from typing import Final
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.limits import TIME_END_US
 from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND
-from trilogue.cluster.config.dates import UnclearTime, read_datetime
-from trilogue.cluster.importing.findings import InputFindings, short
+from trilogue.cluster.config.dates import UnclearTime, read_datetime, zone_named
+from trilogue.cluster.importing.findings import Ambiguous, InputFindings, short
 from trilogue.cluster.importing.json_text import NanosecondTime
 
-NO_ZONE: Final = "times without a time zone were read as UTC; --time-zone names another zone"
-AT_CLOCK_CHANGE: Final = "times occur twice or never, because the clocks change then; they were read as before the change"
 NUMBER: Final = re.compile(r"[0-9]{1,20}(\.[0-9]{1,18})?([eE]\+?[0-9]{1,2})?")
 TEXT_CHARACTERS_MAX: Final = 200
 PLAUSIBLE_FROM_US: Final = 631_152_000_000_000  # 1990
 PLAUSIBLE_AHEAD_US: Final = 366 * 86_400_000_000
 CLOCK_SKEW_US_MAX: Final = 60_000_000
 IN_FUTURE: Final = "times are in the future, so readers show the time of the import in their place"
-_EPOCH_UNITS: Final = ((10**11, Decimal(10**6)), (10**14, Decimal(1000)), (10**17, Decimal(1)), (10**20, Decimal("0.001")))
-"""The unit of a Unix time is inferred from its size. This is unambiguous for the years 1973 to 5138.
-
-The entries are (upper bound, microseconds per unit) for seconds, ms, µs and ns.
-"""
+UNITS_US: Final = {"s": Decimal(10**6), "ms": Decimal(1000), "us": Decimal(1), "ns": Decimal("0.001")}
+"""The units of Unix times. A number is a plausible time in at most one of them."""
+CLOCK_CHANGES: Final = ("before", "after")
+_PROBE: Final = (2023, 11, 28, 21, 47, 53)
+_TOKEN: Final = re.compile(
+    r"(?P<z>[+-][0-9]{2}:?[0-9]{2}$)|[0-9]+|(?P<p>[AaPp][Mm]\b)|(?P<b>\b[A-Z][a-z]{2}\b)|(?P<Z>[A-Z]{3,4}$)"
+)
 # As Unix times, these numbers would be in 1976 or in the 27th century.
 _COMPACT: Final = re.compile(r"((?:19[7-9]|20[0-9])[0-9]{5})([0-9]{4}|[0-9]{6})(?:([0-9]{3}|[0-9]{6})|\.([0-9]+))?")
 _ROUNDED: Final = re.compile(r"[0-9](\.[0-9]{1,5})?E\+[0-9]+")
@@ -47,35 +48,43 @@ class Rounded(float):
 
 
 class TimeReader:
-    """Reads the times of one input. `time_format` is the `strptime` format of all times that are text or numbers.
+    """Reads the times of one input. The arguments are those of `import_messages`. Raises `UsageError` if one is invalid."""
 
-    `time_zone` names the zone of the times that have none.
-    """
-
-    def __init__(self, time_format: str | None, time_zone: str | None, findings: InputFindings) -> None:
-        if time_format is not None:
-            try:
-                is_valid = datetime.strptime(EPOCH.strftime(time_format), time_format).year == EPOCH.year
-            except (ValueError, re.error):
-                is_valid = False
-            if not is_valid:
-                raise UsageError(f"{time_format!r} is not a strptime format with a year: write one such as '%d/%m/%Y %H:%M'")
+    def __init__(
+        self, time_format: str | None, time_zone: str | None, clock_change: str | None, findings: InputFindings
+    ) -> None:
+        if time_format is not None and time_format not in UNITS_US and not _keeps_all_fields(time_format):
+            fix = "write one such as '%d/%m/%Y %H:%M' or '%m/%d/%Y %I:%M %p' (%p needs %I), or a unit: s, ms, us or ns"
+            raise UsageError(f"{time_format!r} is not a strptime format that reads a whole time: {fix}")
+        if clock_change not in (None, *CLOCK_CHANGES):
+            raise UsageError(f"--clock-change is {clock_change!r}: write {' or '.join(CLOCK_CHANGES)}")
+        try:
+            self._zone = None if time_zone is None else zone_named(time_zone)
+        except ValueError:
+            fix = "write one such as Europe/Paris or +01:00"
+            raise UsageError(f"{time_zone!r} is not a time zone, or has several meanings: {fix}") from None
         self._format = time_format
-        self._zone = None if time_zone is None else _zone_named(time_zone)
+        self._clock_change = clock_change
         self._findings = findings
+        self._firsts: set[str] = set()
         self._plausible_until_us = time_ns() // 1000 + PLAUSIBLE_AHEAD_US
+        self.at_clock_changes = 0
+        """The number of times so far that `clock_change` has decided."""
 
-    def time_us(self, field: str, value: object) -> int:
+    def time_us(self, field: str, value: object) -> int | Decimal:
         """Return the value as microseconds since 1970. Raises `ValueError`, whose message names the field and the fix."""
         fix = "write an ISO 8601 time such as 2024-01-31T09:30:00Z, or a Unix time, from 1970 on; or give its --time-format"
+        time_us: int | Decimal = -1
         try:
             time_us = self._read(value, is_us=field == "sent_at_us")
+        except Ambiguous as error:
+            shown = _naive(value).isoformat() if isinstance(value, Microseconds) else value
+            raise Ambiguous(f"{field} is {short(shown)}: {error}") from None
         except UnclearTime as unclear:
-            time_us, fix = -1, str(unclear)
-            if unclear.time_format:
-                fix += f", so give its --time-format, such as {unclear.time_format!r}"
+            fix = str(unclear)
+            if formats := [*map(repr, _formats_of(str(value).strip()))][:2]:
+                fix += f", so give its --time-format, such as {' or '.join(formats)}"
         except (ValueError, OverflowError):
-            time_us = -1
             if self._format is not None:
                 fix = f"correct it, or the --time-format {self._format!r}"
         if not 0 <= time_us < TIME_END_US:
@@ -84,64 +93,91 @@ class TimeReader:
             self._findings.warn(IN_FUTURE, 1)
         return time_us
 
-    def time_us_if_any(self, field: str, value: object) -> int | None:
-        """Like `time_us`, but return None if `field` is empty, or if the value is no time."""
-        if field:
-            with suppress(ValueError):
-                return self.time_us(field, value)
-        return None
-
-    def _read(self, value: object, *, is_us: bool) -> int:
+    def _read(self, value: object, *, is_us: bool) -> int | Decimal:
         if isinstance(value, Microseconds):
-            return int(value) if value.has_zone else self._of(EPOCH.replace(tzinfo=None) + timedelta(microseconds=value))
+            return int(value) if value.has_zone else self._of(_naive(value))
         if isinstance(value, Rounded):
             raise UnclearTime("it is a float that has lost digits, so write the column as text or as integers")
         if isinstance(value, NanosecondTime):
             value = value.coarse
         if isinstance(value, datetime):
-            return self._of(value)
+            return self._of(value) if value.tzinfo is None else (value - EPOCH) // MICROSECOND
         if len(text := str(value).strip()) > TEXT_CHARACTERS_MAX:
             raise ValueError
         if is_us and NUMBER.fullmatch(text):
-            return int(Decimal(text))
-        if self._format is not None and not isinstance(value, date):
-            return self._of(datetime.strptime(text, self._format))
+            return Decimal(text)
+        if self._format is not None and self._format not in UNITS_US and not isinstance(value, date):
+            return self._of(_formatted(text, self._format))
         if NUMBER.fullmatch(text):
             return self._of_number(text)
-        return self._of(read_datetime(text))
+        return self._of(read_datetime(text, self._firsts))
 
-    def _of_number(self, text: str) -> int:
-        if compact := _COMPACT.fullmatch(text.removesuffix(".0")):
-            day, clock, fraction, decimals = compact.groups("")
-            with suppress(ValueError):
-                time = datetime.fromisoformat(f"{day}T{clock}.{fraction or decimals or 0}" if clock[4:] else f"{day}T{clock}")
-                if clock[4:] or not (fraction or decimals):
-                    self._findings.note("numbers such as 20240131093000 were read as a date and a time", 1)
-                    return self._of(time)
+    def _of_number(self, text: str) -> int | Decimal:
         if _ROUNDED.fullmatch(text):
             raise UnclearTime("a spreadsheet has rounded it, so save the column as text")
         number = Decimal(text)
-        # Refuse a small number, because it may be a year, a date such as 20240131, or a spreadsheet date.
-        if 0 < number < 10**8 or number >= 10**20:
-            raise ValueError
-        time_us = int(number * next(unit for below, unit in _EPOCH_UNITS if number < below))
-        if time_us and not PLAUSIBLE_FROM_US <= time_us < self._plausible_until_us:
-            self._findings.warn("Unix times are before 1990 or in the future; if they are no Unix times, give --time-format", 1)
-        return time_us
+        if self._format is not None or not number:
+            return number * UNITS_US[self._format or "s"]
+        if compact := _COMPACT.fullmatch(text.removesuffix(".0")):
+            day, clock, fraction, decimals = compact.groups("")
+            time = None
+            with suppress(ValueError):
+                time = datetime.fromisoformat(f"{day}T{clock}.{fraction or decimals or 0}" if clock[4:] else f"{day}T{clock}")
+            if time is not None and (clock[4:] or not (fraction or decimals)):
+                return self._of(time)
+        for unit_us in UNITS_US.values():
+            if PLAUSIBLE_FROM_US <= number * unit_us < self._plausible_until_us:
+                return number * unit_us
+        fix = "give its unit, as in --time-format ms, or a format such as '%Y%m%d'"
+        raise UnclearTime(f"as a Unix time, it would be before 1990 or far in the future, so {fix}")
 
     def _of(self, time: datetime) -> int:
         if time.tzinfo is None:
-            time = time.replace(tzinfo=self._zone or UTC)
             if self._zone is None:
-                self._findings.note(NO_ZONE, 1)
-            elif time.utcoffset() != time.replace(fold=1).utcoffset():
-                self._findings.warn(AT_CLOCK_CHANGE, 1)
+                raise Ambiguous("it has no time zone, so name one, as in --time-zone UTC or --time-zone Europe/Paris")
+            time = time.replace(tzinfo=self._zone)
+        if time.utcoffset() != time.replace(fold=1).utcoffset():
+            if self._clock_change is None:
+                fix = "choose the offset with --clock-change before or --clock-change after"
+                raise Ambiguous(f"the clocks change then, so that time occurs twice or never: {fix}")
+            self.at_clock_changes += 1
+            time = time.replace(fold=CLOCK_CHANGES.index(self._clock_change))
         return (time - EPOCH) // MICROSECOND
 
 
-def _zone_named(name: str) -> tzinfo:
-    with suppress(ValueError):
-        time = read_datetime(f"1970-01-01 00:00 {name}")
-        if time.tzinfo is not None:
-            return time.tzinfo
-    raise UsageError(f"{name!r} is not a time zone, or has several meanings: write one such as Europe/Paris or +01:00")
+def _naive(time_us: int) -> datetime:
+    return EPOCH.replace(tzinfo=None) + timedelta(microseconds=time_us)
+
+
+def _formatted(text: str, time_format: str) -> datetime:
+    """Like `strptime`, whose own `%Z` knows only the names of this machine's zone, and then drops the zone."""
+    if "%Z" not in time_format:
+        return datetime.strptime(text, time_format)
+    for name in re.findall(r"[A-Za-z][\w/+-]*", text) + re.findall("[A-Za-z]+", text):
+        try:
+            time = datetime.strptime(text, time_format.replace("%Z", name))
+        except ValueError:
+            continue
+        return time if time.tzinfo else time.replace(tzinfo=zone_named(name))
+    raise ValueError
+
+
+def _keeps_all_fields(time_format: str) -> bool:
+    """Return whether a time comes back from this format, up to some field. `strptime` silently drops what it cannot use."""
+    try:
+        found = _formatted(datetime(*_PROBE, tzinfo=UTC).strftime(time_format), time_format).timetuple()[:6]
+    except (ValueError, re.error):
+        return False
+    is_prefix = any(found == (*_PROBE[:kept], *(0, 1, 1, 0, 0, 0)[kept:]) for kept in range(1, 7))
+    return is_prefix and ("%p" not in time_format or "%I" in time_format)
+
+
+def _formats_of(text: str) -> Iterator[str]:
+    """Yield the formats that read a date which is followed by a time of day."""
+    for day in ("dmY", "mdY", "dmy", "mdy", "Ymd", "dy"):
+        fields = iter(day + ("I" if re.search(r"[AaPp][Mm]\b", text) else "H") + "MSf")
+        time_format = _TOKEN.sub(lambda token: f"%{token.lastgroup or next(fields, '')}", text)  # noqa: B023
+        with suppress(ValueError, re.error):
+            _formatted(text, time_format)
+            if _keeps_all_fields(time_format):
+                yield time_format

@@ -131,7 +131,7 @@ def test_a_nested_float_that_has_lost_digits_is_no_id_or_time(session, path, fie
 
 def frames(data: bytes, codec: str) -> bytes:
     parts = [pa.compress(part, codec, asbytes=True) for part in (data[:1], data[1:30], data[30:])]
-    return SKIPPABLE * 2 + SKIPPABLE.join(parts) + SKIPPABLE
+    return SKIPPABLE * 2 * (codec == "zstd") + SKIPPABLE.join(parts) + SKIPPABLE
 
 
 def by_polars(rows: pa.Table, method: str, **options: Any) -> bytes:
@@ -181,12 +181,12 @@ def test_nested_values_of_duckdb_become_json(system, session, path) -> None:
 @pytest.mark.parametrize(
     ("damage", "cause"),
     [
-        (lambda rows: ipc(rows)[:-3], "not readable as Arrow.*no footer"),
+        (lambda rows: ipc(rows)[:-3], "not readable as Arrow"),
         (lambda rows: ipc(rows, pa.ipc.new_stream, "zstd")[:-20], "not readable as Arrow"),
         (lambda rows: ipc(rows, pa.ipc.new_stream) * 2, "data after the end of the stream"),
         (lambda rows: b"\xff" * 100, "not readable as Arrow"),
         (lambda rows: gzip.compress(ipc(rows))[:-9], "compressed data is incomplete"),
-        (lambda rows: SKIPPABLE[:-1], "ends within a skippable frame"),
+        (lambda rows: SKIPPABLE[:-1], "compressed data is incomplete"),
     ],
     ids=itertools.count(),
 )
@@ -196,9 +196,13 @@ def test_a_damaged_file_is_refused(session, path, damage, cause) -> None:
         import_messages(path)
 
 
-def test_a_stream_that_may_be_unfinished_gets_a_warning(session, path) -> None:
-    path.write_bytes(ipc(table(session, ["x"]), pa.ipc.new_stream)[:-8])
-    assert "no end marker" in import_messages(path).notes[0]
+@pytest.mark.parametrize("is_from_spark", [True, False])
+def test_only_the_int96_times_of_spark_are_in_utc(system, session, path, is_from_spark) -> None:
+    rows = table(session, ["x"], sent_at=pa.array([TIME_NS - 7], pa.timestamp("ns")))
+    rows = rows.replace_schema_metadata({"org.apache.spark.version": "4.0.0"} if is_from_spark else {})
+    pq.write_table(rows, path, use_deprecated_int96_timestamps=True)
+    import_messages(path, time_zone="+01:00")
+    assert system.client.history(session)[0].sent_at_us == TIME_NS // 1000 - (0 if is_from_spark else 3_600_000_000)
 
 
 def test_a_single_value_that_decodes_to_too_much_is_refused(session, path) -> None:
@@ -253,7 +257,8 @@ def test_memory_does_not_grow_with_the_size_that_an_encoding_hides(tmp_path, mon
         "small": lambda path: pyarrow.orc.write_table(rows[:1], path),
         "dictionary": lambda path: pq.write_table(nested, path),
         "delta": lambda path: pq.write_table(rows, path, **delta),
-        "batch": lambda path: path.write_bytes(ipc(nested, codec="zstd")),
+        "batch": lambda path: path.write_bytes(ipc(nested)),
+        "batches": lambda path: path.write_bytes(ipc(pa.Table.from_batches(nested.to_batches(20)), codec="zstd")),
         "categories": lambda path: path.write_bytes(ipc(table("room", rows["body"].dictionary_encode()))),
         "orc": lambda path: pyarrow.orc.write_table(rows, path, dictionary_key_size_threshold=1, batch_size=4000),
     }

@@ -99,7 +99,7 @@ def test_a_grown_file_adds_only_its_new_rows_to_a_deleted_session(room) -> None:
 def test_a_session_is_revived_on_request_and_only_once(room, bodies, first_seq) -> None:
     room.load(bodies, first_seq)
     room.client.delete("room")
-    assert [room.load(bodies, first_seq, revive=[one]).stored for one in ("x", "ro*", "ro*")] == [0, len(bodies), 0]
+    assert [room.load(bodies, first_seq, revive=one).stored for one in ([], ["ro*"], ["ro*"])] == [0, len(bodies), 0]
     assert room.messages == [*enumerate(bodies, len(bodies) + 1)]
 
 

@@ -53,7 +53,7 @@ def messages(system: TestSystem, session: str) -> list[tuple[int, str, bytes]]:
 @pytest.mark.parametrize(
     ("text", "encoding"),
     [
-        *((text, encoding) for text in (CSV, JSONL) for encoding in ("utf-8", "utf-8-sig", "utf-16", "utf-16-be", "utf-32")),
+        *((text, encoding) for text in (CSV, JSONL) for encoding in ("utf-8", "utf-8-sig")),
         *((text.replace("\n", end), "utf-8") for text in (CSV, JSONL) for end in ("\r\n", "\r", "\n\n")),
         *((CSV.replace(",", delimiter).replace(f"o{delimiter}", "o,"), "utf-8") for delimiter in ";\t|"),
         ("Chat of Monday; all rooms\n,,\n" + CSV + ",,\n", "utf-8"),
@@ -63,6 +63,16 @@ def messages(system: TestSystem, session: str) -> list[tuple[int, str, bytes]]:
 )
 def test_a_file_is_imported_the_same_however_it_was_saved(system, session, tmp_path, text, encoding) -> None:
     assert import_messages(saved(tmp_path, session, text, encoding)).stored == 3
+    assert messages(system, session) == EXPECTED
+
+
+@pytest.mark.parametrize("text", [CSV, JSONL], ids=["csv", "json"])
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-be", "utf-16-le", "utf-32", "cp1252"])
+def test_another_encoding_must_be_named(system, session, tmp_path, text, encoding) -> None:
+    path = saved(tmp_path, session, text, encoding)
+    with pytest.raises(InvalidImport, match=r"line \d: it is not valid UTF-8: .* --encoding"):
+        import_messages(path)
+    import_messages(path, encoding=encoding)
     assert messages(system, session) == EXPECTED
 
 
@@ -127,11 +137,14 @@ def test_parquet_rows_are_sorted_by_seq_and_structs_become_json(system, session,
         (HEADER + "@,ann,x\n@,ann,Zoë\n", "line 3: it is not valid UTF-8: .* --encoding"),
         (HEADER + "@,ann,x\n@,ann," + "x" * (2**21 + 1), "line 3: the body has 2,097,153 bytes"),
         ("Title\nsession;user;body\n@;ann;x\n", "line 2: .* no column 'sender' .* --column sender=NAME"),
+        ("@,ann,x\n" + HEADER + "@,ann,y\n", "line 1: it looks like a row, but is above the header"),
         ("session,sender,body,Body\n@,ann,x,y\n", "line 1: .* several columns named"),
         ("session,sender,body,sent_at\n@,ann,x,01/02/2024\n", "line 2: sent_at is '01/02/2024'"),
         ("session,sender,body,seq\n@,ann,x,1\n@,ann,x,1\n", "line 3: seq 1 of session .* is also in line 2"),
         ("session,sender,body,seq\n@,ann,x,0\n", "line 2: seq is '0'"),
         ("session,sender,body,seq\n@,ann,x,1\n@,ann,x,999999999\n", "999,999,997 seqs are missing between 2 rows"),
+        ((ROW + ROW.replace('"x"', '["a", {"b": 1}]')).replace("body", "text"), "line 2: .* --column body=text"),
+        (ROW.replace('"x"', '"x", "headers": ["k", "1", "k", "2"]'), "'k' has the two values .* --column headers="),
         (ROW + ROW[:20], "line 2: it is not valid JSON"),
         (ROW + "7\n" * 9, "line 2: it is not a JSON object; .* and 4 more problems"),
         (ROW + ROW.replace('"x"', "null"), "line 2: the body is null"),
@@ -160,6 +173,13 @@ def test_bad_input_is_refused_with_its_cause_and_nothing_is_stored(system, sessi
     assert messages(system, session) == []
 
 
+@pytest.mark.parametrize("option", ["exclude", "revive"])
+def test_a_pattern_that_matches_nothing_is_refused(system, session, tmp_path, option) -> None:
+    with pytest.raises(InvalidImport, match=f"--{option} 'privat': it matches no session"):
+        import_messages(saved(tmp_path, session, CSV + "private,ann,x\n"), **{option: ["private", "privat"]})
+    assert messages(system, session) == []
+
+
 @pytest.mark.parametrize(
     ("options", "cause"),
     [
@@ -170,6 +190,9 @@ def test_bad_input_is_refused_with_its_cause_and_nothing_is_stored(system, sessi
         ({"defaults": {"seq": "1"}}, "cannot have the default"),
         ({"dialect": "excel"}, "no dialect"),
         ({"time_format": "dd/MM/yyyy"}, "not a strptime format"),
+        *(({"time_format": one}, "not a strptime format") for one in ("%F %H:%M %p", "%Y-%m-%d %H:%M %p", "%Y-%m-%d %I:%M")),
+        *(({"time_format": one}, "not a strptime format") for one in ("%d/%M/%Y", "%Y-%m-%d %H:%S", "%d/%m %H:%M")),
+        ({"clock_change": "first"}, "write before or after"),
         ({}, "has no manifest and no data files"),
     ],
     ids=str,

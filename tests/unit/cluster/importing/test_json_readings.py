@@ -16,7 +16,6 @@ import pytest
 
 from trilogue.client import InvalidImport
 from trilogue.cluster import import_messages
-from trilogue.cluster.importing import json_records
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock
@@ -31,20 +30,6 @@ _numbers = itertools.count()
 def system() -> Iterator[TestSystem]:
     with TestSystem() as system:
         yield system
-
-
-@pytest.fixture(params=["small", "large"])
-def size(request, monkeypatch) -> None:
-    """In the large variant, every object is read as one of several megabytes is."""
-    if request.param == "large":
-        take = json_records.JsonScanner.take
-
-        def take_no_object(self: Any, *limit: int) -> Any:
-            if limit:
-                raise json_records.ValueTooLong
-            return take(self)
-
-        monkeypatch.setattr(json_records.JsonScanner, "take", take_no_object)
 
 
 def imported(system: TestSystem, path, columns: dict[str, str], **defaults: str) -> list[Any]:
@@ -73,7 +58,7 @@ def strict(body: bytes) -> Any:
         ([{"text": "x", "attachments": PREVIEW}, {"text": "y", "id": 1}], MEMBERS, ["x", "y"]),
         ([{"text": "x", "messages": []}, {"text": "y", "id": 1}], MEMBERS, None),
         ([{"sender": "a", "text": "x", "messages": []}, {"text": "y", "id": 1}], MEMBERS, ["x", "y"]),
-        ([[{"sender": "a", "text": "x", "messages": POSTS}, {"text": "y", "id": 1}]], MEMBERS, ["x", "y"]),
+        ([[{"sender": "a", "text": "x", "messages": POSTS}, {"text": "y", "id": 1}]], MEMBERS, None),
         ([{"sender": "a", "text": "x", "replies": POSTS}], {}, ["x"]),
         ([{"id": 7, "messages": POSTS}, {"id": 8, "messages": []}], MEMBERS, ["a", "b"]),
         ([{"id": 7, "posts": POSTS}], MEMBERS, ["a", "b"]),
@@ -93,7 +78,7 @@ def strict(body: bytes) -> Any:
     ],
     ids=itertools.count(),
 )
-def test_a_file_has_one_reading_or_is_refused(system, tmp_path, size, objects, columns, expected) -> None:
+def test_a_file_has_one_reading_or_is_refused(system, tmp_path, objects, columns, expected) -> None:
     path = saved(tmp_path, *objects)
     if expected is None:
         with pytest.raises(InvalidImport, match=r"add --column messages=\w+ .* or --column messages= "):
@@ -102,8 +87,29 @@ def test_a_file_has_one_reading_or_is_refused(system, tmp_path, size, objects, c
         assert texts(system, path, columns) == expected
 
 
-def test_a_wrapper_may_name_the_sender_after_its_array(system, tmp_path, size) -> None:
+def test_a_wrapper_may_name_the_sender_after_its_array(system, tmp_path) -> None:
     assert [one.sender for one in imported(system, saved(tmp_path, {"messages": PREVIEW, "sender": "ann"}), {})] == ["ann"]
+
+
+@pytest.mark.parametrize("padding", [0, 5_000_000], ids=["small", "large"])
+@pytest.mark.parametrize(("name", "senders"), [("../id", ["7", "7"]), ("./id", ["1", "2"])])
+def test_a_name_that_a_wrapper_and_its_messages_both_have_must_be_chosen(system, tmp_path, padding, name, senders) -> None:
+    messages = [{"id": k, "text": {"k": [k]}, "x": "." * padding} for k in (1, 2)]
+    path = saved(tmp_path, {"members": ["a", 1], "messages": messages, "id": 7})
+    with pytest.raises(InvalidImport, match=r"'id' is 7 in the outer object, but 1 .* sender=\.\./id .* sender=\./id"):
+        imported(system, path, {"sender": "id"})
+    found = imported(system, path, {"sender": name})
+    assert [(one.sender, one.body) for one in found] == [*zip(senders, [b'{"k": [1]}', b'{"k": [2]}'], strict=True)]
+
+
+def test_a_name_that_a_folder_and_its_rows_both_have_must_agree_or_be_chosen(system, tmp_path) -> None:
+    (folder := tmp_path / "sender=7").mkdir()
+    saved(folder, {"sender": 7, "text": "x"})
+    assert [one.sender for one in imported(system, tmp_path, {})] == ["7"]
+    saved(folder, {"sender": 8, "text": "x"})
+    with pytest.raises(InvalidImport, match="'sender' is '7' in the folder's name, but 8"):
+        imported(system, tmp_path, {})
+    assert [imported(system, tmp_path, {"sender": name})[0].sender for name in ("../sender", "./sender")] == ["7", "8"]
 
 
 def test_a_file_with_only_attachments_is_no_wrapper_beside_files_of_messages(system, tmp_path) -> None:
@@ -125,7 +131,7 @@ def test_a_file_with_only_attachments_is_no_wrapper_beside_files_of_messages(sys
     ],
     ids=itertools.count(),
 )
-def test_what_cannot_be_stored_is_refused_in_plain_words(system, tmp_path, size, text, columns, cause) -> None:
+def test_what_cannot_be_stored_is_refused_in_plain_words(system, tmp_path, text, columns, cause) -> None:
     (path := tmp_path / "input.json").write_text(text)
     with pytest.raises(InvalidImport, match=cause):
         imported(system, path, columns)
@@ -160,7 +166,7 @@ def random_message(rng: random.Random, number: int) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("seed", range(2))
-def test_what_is_stored_equals_a_model_of_the_file(system, tmp_path, size, seed) -> None:
+def test_what_is_stored_equals_a_model_of_the_file(system, tmp_path, seed) -> None:
     rng = random.Random(seed)
     refused = 0
     for _ in range(30):
@@ -174,12 +180,12 @@ def test_what_is_stored_equals_a_model_of_the_file(system, tmp_path, size, seed)
         try:
             found = imported(system, path, MEMBERS)
         except InvalidImport as error:
-            assert f"--column messages={key}" in str(error), objects  # noqa: PT017
+            assert f"--column messages={key}" in str(error) or "./sender" in str(error), objects  # noqa: PT017
             refused += 1
             found = imported(system, path, MEMBERS | {"messages": key})
         model = [(row["sender"], {name: finite(row[name]) for name in ("text", "id") if name in row}) for row in rows]
         assert [(one.sender, strict(one.body)) for one in found] == model, objects
-    assert 0 < refused < 15
+    assert 0 < refused < 20
 
 
 @pytest.mark.parametrize("form", ["lines", "nested", "sparse", "csv", "parquet"])

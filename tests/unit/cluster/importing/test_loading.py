@@ -250,9 +250,10 @@ def test_command_draws_bars_on_a_terminal_and_prints_a_dry_run(system, tmp_path,
     (tmp_path / "token").write_text(system.token)
     monkeypatch.setenv("TRILOGUE_TOKEN_FILE", str(tmp_path / "token"))
     (path := tmp_path / "chat.tsv").write_text("sender\tbody\tsent_at\nann\ta\\nb\t20240131093000\n")
-    assert cli.run(["import", str(path), "--address", system.address, "--default", "session=room", "--dry-run"]) == 0
+    options = "--default", "session=room", "--dialect", "postgres", "--time-zone", "UTC", "--dry-run"
+    assert cli.run(["import", str(path), "--address", system.address, *options]) == 0
     output = capsys.readouterr()
-    assert ("━" in output.err, "PostgreSQL" in output.err, bodies(system, "room")) == (True, True, [])
+    assert ("━" in output.err, bodies(system, "room")) == (True, [])
     assert "session='room' seq=1 sender='ann' sent_at=2024-01-31T09:30:00+00:00 body='a\\nb'" in re.sub(
         r"\x1b.*?m", "", output.out
     )

@@ -1,4 +1,4 @@
-"""The files that other programs write are imported with the right values, or with a warning before anything is stored."""
+"""The files that other programs write are imported with the right values, or are refused with the option that decides."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ WRITERS = {
 def test_a_table_is_imported_the_same_whichever_program_wrote_it(importing, writer) -> None:
     importing.session += "/a b:ü"
     times = pa.array([TIME_US + 1000 * k for k in range(len(BODIES))], pa.timestamp("us", "UTC"))
-    table = pa.table({"session": [importing.session] * len(BODIES), "sender": [42.0] * len(BODIES), "body": BODIES})
+    table = pa.table({"session": [importing.session] * len(BODIES), "sender": [42] * len(BODIES), "body": BODIES})
     WRITERS[writer](table.append_column("sent_at", times), importing.path)
     found = [(one.sender, one.body.decode(), one.sent_at_us) for one in importing.run()]
     assert found == [("42", body, TIME_US + 1000 * k) for k, body in enumerate(BODIES)]
@@ -115,38 +115,50 @@ def tsv(*bodies: str) -> str:
 
 
 @pytest.mark.parametrize(
-    ("text", "bodies", "warning"),
+    ("text", "bodies"),
     [
-        (tsv('"To be', "or not", 'to be"'), ['"To be', "or not", 'to be"'], ""),
-        (tsv('"so"', 'say "hi"'), ['"so"', 'say "hi"'], ""),
-        (tsv('"so" he said').replace("\t", "|"), ['"so" he said'], ""),
-        (tsv('"so"', "x"), ['"so"', "x"], "kept as text"),
-        (tsv('"so, yes"'), ["so, yes"], "were removed"),
-        (tsv('"say ""hi"""'), ['say "hi"'], ""),
-        (tsv("C:\\Users\\new", "dir\\"), ["C:\\Users\\new", "dir\\"], ""),
-        (tsv("two\\nlines", "C:\\\\new", "\\N", '"so"') + "\\.\n", ["two\nlines", "C:\\new", "", '"so"'], "PostgreSQL"),
-        (tsv("two\\\nlines", "a\\\tb"), ["two\nlines", "a\tb"], "PostgreSQL"),
-        (tsv('"say \\"hi\\""'), ['say "hi"'], ""),
-        ('session,sender,body\n@,a,"say \\"hi\\",\nC:\\\\"\n@,a,C:\\\\new\n', ['say "hi",\nC:\\', "C:\\\\new"], ""),
-        ('session,sender,body\n@,a,"a,C:\\"\n@,a,"\\\\"\n', ["a,C:\\", "\\\\"], ""),
-        ('session,sender,body\n@,a,"To be\nb,a,to be"\n', ["To be\nb,a,to be"], "look like rows"),
+        (tsv('"so"', 'say "hi"'), ['"so"', 'say "hi"']),
+        (tsv('"so" he said').replace("\t", "|"), ['"so" he said']),
+        (tsv('"say ""hi"""', '"so, yes"'), ['say "hi"', "so, yes"]),
+        (tsv('"two\nlines"'), ["two\nlines"]),
+        (tsv("C:\\Users\\new", "dir\\"), ["C:\\Users\\new", "dir\\"]),
+        (tsv("two\\\nlines", "a\\\tb") + "\\.", ["two\nlines", "a\tb"]),
+        (tsv('"say \\"hi\\""'), ['say "hi"']),
+        ('session,sender,body\n@,a,"say \\"hi\\",\nC:\\\\"\n@,a,C:\\\\new\n', ['say "hi",\nC:\\', "C:\\\\new"]),
+        ('session,sender,body\n@,a,"a,C:\\"\n@,a,"\\\\"\n', ["a,C:\\", "\\\\"]),
     ],
     ids=itertools.count(),
 )
-def test_the_dialect_of_delimited_text_is_recognized(importing, text, bodies, warning) -> None:
-    assert importing.bodies(text) == bodies
-    assert warning in importing.warnings
-    assert bool(importing.warnings) == bool(warning)
+def test_delimited_text_with_one_reading_needs_no_dialect(importing, text, bodies) -> None:
+    assert (importing.bodies(text), importing.warnings) == (bodies, "")
 
 
-def test_a_named_dialect_overrides_the_recognized_one(importing) -> None:
-    assert (importing.bodies(tsv("C:\\new"), dialect="plain"), importing.warnings) == (["C:\\new"], "")
+@pytest.mark.parametrize(
+    ("text", "readings"),
+    [
+        (tsv('"To be', 'to be"'), {"plain": ['"To be', 'to be"'], "csv": ["To be\n@\tann\tto be"]}),
+        (tsv("x", '"so, yes"'), {"plain": ["x", '"so, yes"'], "csv": ["x", "so, yes"]}),
+        (tsv("C:\\new"), {"postgres": ["C:\new"], "plain": ["C:\\new"]}),
+        (tsv("a\\nb\\tc", "C:\\\\new", "\\N", 'a "b"'), {"postgres": ["a\nb\tc", "C:\\new", "-", 'a "b"']}),
+        ('session,sender,body\n@,a,"To be\n\n@,b,to be"\n', {"plain": ['"To be', 'to be"'], "csv": ["To be\n\n@,b,to be"]}),
+        ('session,sender,body\n@,a,"C:\\\\"\n', {"spark": ["C:\\"], "csv": ["C:\\\\"]}),
+    ],
+    ids=itertools.count(),
+)
+def test_delimited_text_with_two_readings_needs_its_dialect(importing, text, readings) -> None:
+    for dialect, bodies in readings.items():
+        importing.session += dialect
+        with pytest.raises(InvalidImport, match=rf"line \d: .*--dialect {dialect}"):
+            importing.run(text)
+        found = importing.bodies(text, dialect=dialect, defaults={"body": "-"})
+        assert found == [body.replace("@", importing.session) for body in bodies]
 
 
-def test_the_name_of_a_spark_part_decides_about_its_backslashes(importing) -> None:
+def test_the_backslashes_of_a_spark_part_are_in_doubt(importing) -> None:
     importing.path.mkdir()
     (importing.path / f"part-00000-{ID}-c000.csv").write_text(f'session,sender,body\n{importing.session},a,"x,C:\\\\new"\n')
-    assert importing.bodies() == ["x,C:\\new"]
+    with pytest.raises(InvalidImport, match="--dialect spark"):
+        importing.run()
 
 
 @pytest.mark.parametrize(
@@ -162,19 +174,24 @@ def test_the_name_of_a_spark_part_decides_about_its_backslashes(importing) -> No
     ],
 )  # fmt: skip
 def test_the_usual_spellings_of_a_time_are_read(importing, spelling) -> None:
-    assert [one.sent_at_us for one in importing.run(lines({"sent_at": spelling}))] == [TIME_US]
+    assert [one.sent_at_us for one in importing.run(lines({"sent_at": spelling}), time_zone="UTC")] == [TIME_US]
 
 
 @pytest.mark.parametrize(
     ("spelling", "cause"),
     [
         ("01/02/2024 09:30", "the day or the month may be first"),
-        ("31/01/24 09:30", "its year is unclear"),
+        ("04/05/2023 9:30 PM", "such as '%d/%m/%Y %I:%M %p' or '%m/%d/%Y %I:%M %p'"),
+        ("31/01/24 09:30:15 +0100", "its year is unclear.* '%d/%m/%y %H:%M:%S %z'"),
+        *((one, "it has no time zone.* --time-zone") for one in ("2024-01-31 09:30", "31 Jan 2024", "20240131093000")),
+        *((one, "give its unit") for one in ("240131093000", "20240131", "45322.4", "4000000000")),
+        *((one, "write an ISO 8601 time") for one in ("Jan 2024 09:30Z", "01/2024 09:30Z", "31 Jan 2024 9 PM", "2024/31/01")),
+        ("2024-01-31+01:00", "a time of day or the offset"),
         ("2024-01-31 09:30 IST", "'IST' is unknown or has several meanings"),
         ("1.70669E+12", "a spreadsheet has rounded it"),
         ("09:30", "write an ISO 8601 time"),
         ("2024-02-31 09:30 UTC", "write an ISO 8601 time"),
-        ("1e99", "write an ISO 8601 time"),
+        ("1e99", "give its unit"),
     ],
 )
 def test_an_unclear_time_is_refused(importing, spelling, cause) -> None:
@@ -182,9 +199,25 @@ def test_an_unclear_time_is_refused(importing, spelling, cause) -> None:
         importing.run(lines({"sent_at": spelling}))
 
 
-def test_a_time_format_decides_an_unclear_time(importing) -> None:
-    found = importing.run(lines({"sent_at": 2401310930}), time_format="%y%m%d%H%M")
-    assert [one.sent_at_us for one in found] == [TIME_US]
+@pytest.mark.parametrize(
+    ("time", "time_format", "time_us"),
+    [
+        (2401311030, "%y%m%d%H%M", TIME_US),
+        ("01/31/2024 10:30 PM", "%m/%d/%Y %I:%M %p", TIME_US + 12 * 3_600_000_000),
+        ("31/01/2024 04:30 EST", "%d/%m/%Y %H:%M %Z", TIME_US),
+        ("31/01/2024 09:30UTC", "%d/%m/%Y %H:%M%Z", TIME_US),
+        ("31/01/2024 15:00 IST", "%d/%m/%Y %H:%M IST", TIME_US + 4.5 * 3_600_000_000),
+        (86_400_000, "ms", 86_400_000_000),
+    ],
+)
+def test_a_time_format_decides_an_unclear_time(importing, time, time_format, time_us) -> None:
+    found = importing.run(lines({"sent_at": time}), time_format=time_format, time_zone="Europe/Paris")
+    assert [one.sent_at_us for one in found] == [time_us]
+
+
+def test_the_rows_of_an_input_must_agree_on_day_and_month(importing) -> None:
+    with pytest.raises(InvalidImport, match=r"line 2: .* it begins with the month, but an earlier date does not"):
+        importing.run(lines({"sent_at": "01.12.2024"}, {"sent_at": "01.13.2024"}), time_zone="UTC")
 
 
 @pytest.mark.parametrize(
@@ -210,41 +243,65 @@ def test_a_time_zone_applies_to_a_typed_column_without_one(importing, zone, earl
     assert [one.sent_at_us for one in importing.run(time_zone="Europe/Paris")] == [TIME_US - earlier_us]
 
 
-def test_an_unclear_zone_is_refused_and_a_repeated_hour_gets_a_warning(importing) -> None:
+def test_an_unclear_zone_is_refused(importing) -> None:
     for zone in "IST", "", "Europe/Atlantis":
         with pytest.raises(UsageError, match="is not a time zone"):
             importing.run(lines({}), time_zone=zone)
-    importing.run(lines({"sent_at": "2024-10-27 02:30"}), time_zone="Europe/Paris")
-    assert "the clocks change" in importing.warnings
 
 
-def test_an_unlikely_unix_time_gets_a_warning(importing) -> None:
-    importing.run(lines({"sent_at": 240131093000}))
-    assert "before 1990" in importing.warnings
+@pytest.mark.parametrize(("choice", "minutes"), [("before", [55, 5]), ("after", [115, 65])])
+def test_a_repeated_hour_needs_a_choice_and_says_nothing_about_the_order(importing, choice, minutes) -> None:
+    text = lines({"sent_at": "2024-10-27 02:55"}, {"sent_at": "2024-10-27 02:05"})
+    with pytest.raises(InvalidImport, match="--clock-change before or"):
+        importing.run(text, time_zone="Europe/Paris")
+    midnight_s = datetime(2024, 10, 27, tzinfo=UTC).timestamp()
+    found = importing.run(text, time_zone="Europe/Paris", clock_change=choice)
+    assert [(one.sent_at_us / 1e6 - midnight_s) / 60 for one in found] == minutes
+
+
+def dated(days: list[int]) -> str:
+    return lines(*({"body": k, "sent_at": f"2024-01-0{day}T00:00Z"} for k, day in enumerate(days)))
 
 
 @pytest.mark.parametrize(
-    ("days", "columns", "bodies", "warning"),
+    ("days", "options", "bodies"),
     [
-        ([3, 2, 2, 1], {}, "3210", "newest messages first"),
-        ([3, 2, 2, 1], {"order": ""}, "0123", ""),
-        ([1, 3, 2, 4], {}, "0123", "--column order=NAME"),
-        ([1, 3, 2, 2], {"order": "sent_at"}, "0231", ""),
-        ([1, 1, 2, 3], {}, "0123", ""),
+        ([3, 2, 2, 1], {"reverse": True}, "3210"),
+        ([3, 2, 2, 1], {"columns": {"order": ""}}, "0123"),
+        ([1, 3, 2, 2], {"columns": {"order": "sent_at"}}, "0231"),
+        ([3, 1, 2, 2], {"columns": {"order": "sent_at"}, "reverse": True}, "1320"),
     ],
 )
-def test_rows_are_stored_oldest_first_or_the_user_is_warned(importing, days, columns, bodies, warning) -> None:
-    text = lines(*({"body": k, "sent_at": f"2024-01-0{day}"} for k, day in enumerate(days)))
-    assert "".join(importing.bodies(text, columns=columns)) == bodies
-    assert warning in importing.warnings
-    assert bool(importing.warnings) == bool(warning)
+def test_times_that_run_backwards_need_a_choice_of_order(importing, days, options, bodies) -> None:
+    with pytest.raises(InvalidImport, match=r"older than .* --column order=sent_at .* --column order= .* --reverse"):
+        importing.run(dated(days))
+    assert "".join(importing.bodies(dated(days), **options)) == bodies
+
+
+@pytest.mark.parametrize("columns", [{"order": "sent_at"}, {"order": "at", "sent_at": "at"}], ids=str)
+@pytest.mark.parametrize(
+    ("times", "time_format"),
+    [
+        (["010220241030", "310120241030"], "%d%m%Y%H%M"),
+        ([1_700_000_001, 1_700_000_000_000], None),
+        ([1_700_000_000_000_000_002, 1_700_000_000_000_000_001], None),
+    ],
+    ids=str,
+)
+def test_the_column_of_the_time_sorts_as_a_time(importing, columns, times, time_format) -> None:
+    text = lines(*({"body": k, columns["order"]: time} for k, time in enumerate(times)))
+    assert importing.bodies(text, columns=columns, time_format=time_format, time_zone="UTC") == ["1", "0"]
 
 
 @pytest.mark.parametrize(("own", "other"), [([50, 10, 30], [20, 40]), ([5, 3, 4], [1, 2])])
-def test_a_seq_that_counts_across_sessions_only_gives_the_order(importing, own, other) -> None:
-    text = lines(*({"seq": seq, "body": seq} for seq in own), *({"seq": seq, "session": "@-other"} for seq in other))
-    assert [(one.seq, int(one.body)) for one in importing.run(text)] == [*enumerate(sorted(own), 1)]
-    assert "counts across the sessions" in importing.warnings
+def test_a_seq_that_may_count_across_sessions_needs_a_choice(importing, own, other) -> None:
+    text = lines(*({"at": seq, "body": seq} for seq in own), *({"at": seq, "session": "@-other"} for seq in other))
+    with pytest.raises(InvalidImport, match=r"--column seq= --column order=at; .* --column seq=\./at"):
+        importing.run(text, columns={"seq": "at"})
+    importing.run(text, columns={"seq": "./at"}, dry_run=True)
+    assert {one["seq"] for one in importing.report.preview} == {*own, *other}
+    found = importing.run(text, columns={"seq": "", "order": "at"})
+    assert [(one.seq, int(one.body)) for one in found] == [*enumerate(sorted(own), 1)]
 
 
 def test_seqs_that_would_need_a_flood_of_fillers_are_stored_only_on_request(importing) -> None:
@@ -268,6 +325,13 @@ def test_seqs_that_would_need_a_flood_of_fillers_are_stored_only_on_request(impo
 )
 def test_ids_and_seqs_may_have_other_types(importing, column, name) -> None:
     assert [(one.seq, one.sender) for one in importing.table(sender=column, seq=[Decimal("1.00")])] == [(1, name)]
+
+
+@pytest.mark.parametrize(("dialect", "sender"), [("pandas", "42"), ("csv", "42.0")])
+def test_ids_in_csv_that_are_all_whole_floats_need_a_choice(importing, dialect, sender) -> None:
+    with pytest.raises(InvalidImport, match=f"--dialect {dialect}"):
+        importing.run("session,sender,body\n@,42.0,x\n")
+    assert [one.sender for one in importing.run(dialect=dialect)] == [sender]
 
 
 def test_ids_in_csv_keep_their_text_unless_all_are_whole_floats(importing) -> None:
@@ -326,7 +390,7 @@ def test_a_wrong_column_is_reported_before_the_input_ends(importing, row) -> Non
     assert ended == [True]
 
 
-@pytest.mark.parametrize("padding", [0, 3_000_000])
+@pytest.mark.parametrize("padding", [0, 5_000_000])
 @pytest.mark.parametrize("indent", [None, 1])
 def test_the_export_of_a_chat_service_needs_no_reshaping(importing, indent, padding) -> None:
     """With the padding, the document is too large to be parsed at once."""
@@ -368,6 +432,15 @@ def test_the_parts_of_a_folder_are_read_in_order(importing) -> None:
         importing.run(defaults={"sender": "ann"})
 
 
+@pytest.mark.parametrize(("name", "cause"), [("part-2.json", "a link without a target"), ("_temporary/0", "not finished")])
+def test_an_incomplete_folder_is_refused(importing, name, cause) -> None:
+    (importing.path / "_temporary").mkdir(parents=True)
+    (importing.path / "part-1.json").write_text(lines({}))
+    (importing.path / name).symlink_to("missing")
+    with pytest.raises(InvalidImport, match=f"{name}: .*{cause}"):
+        importing.run()
+
+
 def test_a_table_whose_files_include_deleted_rows_is_refused(importing) -> None:
     (importing.path / "_delta_log").mkdir(parents=True)
     (importing.path / "_delta_log" / "0.json").touch()
@@ -399,10 +472,27 @@ def test_an_export_is_imported_after_another_program_has_rewritten_it(importing,
     pq.write_table(table, tmp_path / "export.parquet")
     REWRITERS[rewriter](tmp_path / "export.parquet", importing.path)
     old = importing.client.history(f"{importing.session}-old")
+    if not has_text and not rewriter.endswith("parquet"):
+        with pytest.raises(InvalidImport, match=r"may be text, or bytes .* write Parquet"):
+            importing.run()
+        return
     assert [(one.body, one.headers, one.sent_at_us) for one in importing.run()] == [
         (one.body, one.headers, one.sent_at_us) for one in old
     ]
-    assert "differs" not in importing.warnings
+
+
+@pytest.mark.parametrize(
+    ("row", "options", "body"),
+    [
+        ("body,text\n@,a,1,7,x,y", {"columns": {"body": "text"}}, b"y"),
+        ("body,text\n@,a,1,7,x,y", {"columns": {"body": "body"}}, b"x"),
+        ("body,text\n@,a,1,7,,", {"defaults": {"body": ""}}, b""),
+    ],
+)
+def test_a_rewritten_export_with_two_readings_needs_a_choice(importing, row, options, body) -> None:
+    with pytest.raises(InvalidImport, match=r"--(column|default) body="):
+        importing.run(f"session,sender,seq,stored_at_us,{row}")
+    assert [one.body for one in importing.run(**options)] == [body]
 
 
 def test_a_dry_run_shows_the_first_rows_and_stores_nothing(importing) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from trilogue.client import InvalidImport
 from trilogue.cluster import import_messages
 from trilogue.testing import TestSystem
 
@@ -35,13 +36,13 @@ def times(system: TestSystem, session: str = "room") -> list[int]:
 def test_gaps_and_empty_times_take_the_time_of_a_neighbour(system, tmp_path, step) -> None:
     given = {1: "", 3: BASE_S + 3, 4: "", 6: BASE_S + 6, 7: FUTURE_S, 9: ""}
     path = saved(tmp_path, "seq,sent_at", [f"room,ann,x,{seq},{at}" for seq, at in given.items()][::step])
-    preview = import_messages(path, dry_run=True).preview
+    preview = import_messages(path, dry_run=True, time_format="s").preview
     assert [one["sent_at_us"] // 10**6 - BASE_S for one in preview] == [3, 3, 3, 6, FUTURE_S - BASE_S, 6]
-    notes = "\n".join(import_messages(path).notes)
+    notes = "\n".join(import_messages(path, time_format="s").notes)
     assert times(system) == [3, 3, 3, 3, 3, 6, FUTURE_S - BASE_S, 6, 6]
     assert "or else of the next one (3 rows)" in notes
     assert "time of the import in their place (1 row)" in notes
-    assert import_messages(path).already_present == 6
+    assert import_messages(path, time_format="s").already_present == 6
 
 
 def test_only_a_session_without_any_time_is_dated_by_the_import(system, tmp_path) -> None:
@@ -59,5 +60,5 @@ def test_a_column_that_gives_the_order_still_gives_the_time(system, tmp_path) ->
 
 
 def test_an_empty_time_does_not_hide_that_times_run_backwards(system, tmp_path) -> None:
-    report = import_messages(saved(tmp_path, "sent_at", [f"room,ann,x,{at}" for at in (BASE_S + 2, "", BASE_S)]))
-    assert any("older than the previous row" in note for note in report.notes)
+    with pytest.raises(InvalidImport, match="line 4: this row is older than the previous one"):
+        import_messages(saved(tmp_path, "sent_at", [f"room,ann,x,{at}" for at in (BASE_S + 2, "", BASE_S)]))

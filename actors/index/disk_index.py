@@ -150,6 +150,10 @@ _NEWEST_OF_KEY: Final = (
 _SOME_KEYS: Final = (
     "SELECT key, seq, stored_at_us, digest, crc FROM keys WHERE segment = ? AND session = ? ORDER BY key, seq LIMIT ?"
 )
+_KEYS_AFTER: Final = (
+    "SELECT session, key, max(seq), stored_at_us, digest, crc FROM keys WHERE segment = ? AND (session, key) > (?, ?)"
+    " GROUP BY session, key ORDER BY session, key LIMIT ?"
+)
 _TRIMS: Final = (
     "SELECT before, trims.crc FROM segments CROSS JOIN trims ON segment = id AND session = ?2 WHERE partition = ?1"
     " ORDER BY before DESC LIMIT 1"
@@ -485,6 +489,11 @@ class DiskIndex:
                 key, *_ = row
                 found[key] = self._known_key(session, row)
         return found, whole
+
+    def keys_after(self, segment: int, after: tuple[str, str], count: int) -> list[tuple[str, str, KnownKey]]:
+        """Return the segment's first `count` keys that follow this (session, key), each with its newest message."""
+        rows = self.database.execute(_KEYS_AFTER, (segment, *after, count)).fetchall()
+        return [(session, row[0], self._known_key(session, (*row,))) for session, *row in rows]
 
     @staticmethod
     def _known_key(session: str, row: tuple[Any, ...]) -> KnownKey:

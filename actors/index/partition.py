@@ -36,6 +36,7 @@ from trilogue.actors.index.recent import Recent, RecentSession, TrimOrEdit
 from trilogue.actors.index.session_folds import SessionFolds
 from trilogue.actors.protocol.format.body_forms import FORM_REVISION_MAX, FORM_SENDER_ID, BodyForm, form_numbers
 from trilogue.actors.protocol.format.folds import SenderRange
+from trilogue.actors.protocol.format.idempotency_keys import KnownKey
 from trilogue.actors.protocol.format.records import (
     BODIES,
     EDIT,
@@ -316,6 +317,16 @@ class PartitionIndex:
         sources += (disk_index.names_between(one, start, end, by_properties=True) for one in segments)
         names = [*islice((name for name, _ in groupby(merge(*sources))), count + 1)]
         return [names[:count], names[count] if len(names) > count else None]
+
+    def keys_after(self, after: tuple[str, str], count: int) -> list[tuple[str, str, KnownKey]]:
+        """Return the first `count` idempotency keys that follow this (session, key), each with its newest message."""
+        disk_index = self._disk_index
+        segments = (one.id for one in disk_index.segments if one.partition == self.partition)
+        found = [one for segment in segments for one in disk_index.keys_after(segment, after, count)]
+        for recent in filter(None, (self.leaving, self.recent)):
+            keys = ((name, *key) for name, entry in recent.sessions.items() if entry.keys for key in entry.keys.items())
+            found += nsmallest(count, (one for one in keys if one[:2] > after))
+        return [*{one[:2]: one for one in sorted(found)}.values()][:count]
 
     def newest_part(self, session: str, segments: list[int] | None = None) -> IndexPart | None:
         """Return the session's last index entries, or None if it has none. Passing `segments` saves a search for them."""

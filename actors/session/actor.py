@@ -74,6 +74,7 @@ class SessionActor:
                 MessageType.ZONES: self._on_placement,
                 MessageType.SETBACKS: self._on_setbacks,
                 MessageType.LISTEN: self._listen,
+                MessageType.MOVER: self._note_mover,
                 MessageType.PERMITS: self._declare_permits,
                 MessageType.USES: self._declare_uses,
             },
@@ -109,6 +110,7 @@ class SessionActor:
         self._permits = PermitTable(config.limits)
         self._named_limits = LimitTable(self._permits.clock)
         self._waiters = ResultWaiters(attrgetter("writable"))
+        self._movers: dict[Connection, str] = {}
         self._changes = 0  # the version of the last `PLAN` message
         self._supervisor = ""  # the address of that message's sender
         self._waiting_text = SPARE  # why acks are blocked, or ""
@@ -177,6 +179,7 @@ class SessionActor:
             "blocking_calls": blocking_calls_in(services.partition) if services else {},
             "waiting_bytes": services.partition.sequencer.waiting_bytes if services else 0,
             "refuses_messages": log.space.refusal,
+            "closed": services.partition.move.refusal if services else "",
             "floor": services.retention.floor if services else 0,
             "retention_behind_s": services.retention.behind_s if services else 0,
             "retention_problem": services.retention.problem if services else "",
@@ -225,11 +228,13 @@ class SessionActor:
             await self._open(layout, upto)
 
     async def _open(self, layout: Layout, upto: int) -> None:
-        end = await read_log_end(self._log, upto, self.log_waits)
+        end = await read_log_end(self._log, layout, upto, self.log_waits)
         if layout < self._layouts.serving:
             self._end_log(self._layouts.serving, is_sealed=False)
             return
-        self._services = services = PartitionServices(self._config, layout, self._log, self._server, end, self._waiters)
+        self._services = services = PartitionServices(
+            self._config, layout, self._log, self._server, end, self._waiters, self._movers, self.log_space_changed
+        )
         services.add_routes(self._router)
         self._permits.open(self._now_ms(), is_takeover=self._log.epoch > 1 or layout.generation > 0)
         services.partition.time.synchronize(end.clocks.clock_us)
@@ -268,7 +273,7 @@ class SessionActor:
             self._schedule_idle()
 
     def log_space_changed(self) -> None:
-        """Tell all clients that a full replica stops new messages, or that there is room again."""
+        """Tell all clients that a full replica or a move stops new messages, or no longer does."""
         if self._services is not None:
             for connection in self._server.connections:
                 self._greet(connection)
@@ -350,17 +355,19 @@ class SessionActor:
 
     def _greet(self, connection: Connection) -> None:
         partition = self._log.partition
-        if self._services is not None and self._accepts_messages and not self._log.space.refusal:
+        refusal = self._services.partition.closed_to(connection) if self._services is not None else ""
+        if self._accepts_messages and not (refusal := refusal or self._log.space.refusal):
             body_bytes_max = self._limits.body_bytes_max
             connection.send([MessageType.OPEN, partition, self._log.epoch, self._log.copies, body_bytes_max])
         else:
-            reason = self._waiting_text or self._log.space.refusal
+            reason = self._waiting_text or refusal
             connection.send([MessageType.WAITING, partition, reason, self._services is not None])
             if self._successors is not None:
                 connection.send([MessageType.DIVIDED, *self._successors])
 
     def _on_closed(self, connection: Connection, _reason: str) -> None:
         self._users.lost(connection)
+        self._movers.pop(connection, None)
         self._waiters.lost(connection)
         if self._services is not None:
             self._services.lost(connection)
@@ -447,6 +454,13 @@ class SessionActor:
         match message:
             case [_, {**groups}]:
                 self._waiters.listen(connection, groups)
+            case _:
+                raise UnknownShape
+
+    def _note_mover(self, connection: Connection, message: list[Any]) -> None:
+        match message:
+            case [_, str(export)]:
+                self._movers[connection] = export
             case _:
                 raise UnknownShape
 

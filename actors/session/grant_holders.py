@@ -52,6 +52,8 @@ class GrantHolders:
         holders, body = sorted(self._holders.get(session, ())), ending_body(session)
         revoked: list[tuple[str, int]] = []
         for at in range(0, len(holders), MEMBERS_AT_ONCE_MAX):
+            if refusal := self._partition.move.refusal:
+                raise Unavailable(refusal)
             some = holders[at : at + MEMBERS_AT_ONCE_MAX]
             results = await asyncio.gather(*(self._append(holder, body) for holder in some))
             if any(result.outcome != MutationOutcome.DONE for result in results):

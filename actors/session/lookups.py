@@ -145,14 +145,17 @@ class Lookups:
                     raise
 
 
-async def time_at_end(log: ReplicatedLog, upto: int, waits: Callable[[str], None]) -> tuple[int, Times]:
-    """Return the last record's time in µs, and the log's clock jumps. `upto` is the last frame, which must be committed."""
-    last_stored_at_us, covered, _, jumps = await retry_until(
-        math.inf, partial(_ask, log, upto, []), lambda error: waits(str(error))
+async def time_at_end(log: ReplicatedLog, upto: int, waits: Callable[[str], None], session: str) -> tuple[int, Times, int]:
+    """Return the last record's time in µs, the log's clock jumps, and the session's last seq.
+
+    `upto` is the last frame, which must be committed.
+    """
+    last_stored_at_us, covered, [state], jumps = await retry_until(
+        math.inf, partial(_ask, log, upto, [SessionStateQuery(session, [], [])]), lambda error: waits(str(error))
     )
     if covered != upto:
         _end(covered)
-    return last_stored_at_us, jumps
+    return last_stored_at_us, jumps, state.last_seq
 
 
 async def _ask(log: ReplicatedLog, upto: int, asked: list[SessionStateQuery]) -> _States:

@@ -102,7 +102,15 @@ class MutationRequests:
             self._place(asker, placement)
 
     def _place(self, asker: _Asker, placement: Placement) -> None:
-        self._run(self._partition.sequencer.place(asker, placement, self._partition.time.now_us()))
+        if not self._is_closed_to(asker):
+            self._run(self._partition.sequencer.place(asker, placement, self._partition.time.now_us()))
+
+    def _is_closed_to(self, asker: _Asker) -> bool:
+        """Refuse an admitted request if a move has closed the partition. Check this last, since a request may have waited."""
+        if refusal := self._partition.closed_to(asker.connection):
+            asker.connection.refuse(asker.request, Code.UNAVAILABLE, refusal)
+            asker.connection.owes(-1)
+        return bool(refusal)
 
     def _admit(self, asker: _Asker, session: str, *, adds_content: bool) -> bool:
         """Return whether a mutation or placement of the session can be served here. If not, refuse the request."""
@@ -121,7 +129,8 @@ class MutationRequests:
         return True
 
     def _submit(self, asker: _Asker, mutation: Mutation) -> None:
-        self._run(self._partition.sequencer.mutate(asker, mutation, self._partition.time.now_us()))
+        if mutation.action == LOOK or not self._is_closed_to(asker):
+            self._run(self._partition.sequencer.mutate(asker, mutation, self._partition.time.now_us()))
 
     def _run(self, effects: list[Effect]) -> None:
         self._partition.run_effects(effects)

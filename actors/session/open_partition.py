@@ -11,8 +11,10 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from typing import Any, Final, NamedTuple, TypeVar
+
+import msgpack
 
 from trilogue.actors.config import SessionConfig
 from trilogue.actors.net.connection import Connection, Refused
@@ -20,7 +22,9 @@ from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.delivery.feeds import Feeds
 from trilogue.actors.protocol.errors import Unavailable, UsageError
-from trilogue.actors.protocol.format.records import ClockJumps, Numbered, Run, Unnumbered, unpack_record
+from trilogue.actors.protocol.format.handler_sessions import move_state_name
+from trilogue.actors.protocol.format.move_states import NO_MOVE, MoveStage, MoveState
+from trilogue.actors.protocol.format.records import ClockJumps, Numbered, Run, Unnumbered, run_of, unpack_record
 from trilogue.actors.protocol.format.setbacks import Setbacks
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import check_session
@@ -54,18 +58,28 @@ class LogEnd(NamedTuple):
     last_us: int  # the time of the last record, or 0 if there is none
     jumps: Times
     clocks: ClockReading  # the stores' current time
+    move: MoveState
 
 
-async def read_log_end(log: ReplicatedLog, upto: int, waits: Callable[[str], None]) -> LogEnd:
+async def read_log_end(log: ReplicatedLog, layout: Layout, upto: int, waits: Callable[[str], None]) -> LogEnd:
     """Ask the stores about the log that ends at frame `upto`, until they respond. `waits` gets the reason for a delay."""
-    last_us, jumps = await time_at_end(log, upto, waits)
-    return LogEnd(upto, last_us, jumps, await retry_until(math.inf, log.read_clocks))
+    session = move_state_name(partition_number(log.partition), layout.partitions)
+    last_us, jumps, seq = await time_at_end(log, upto, waits, session)
+
+    async def read_move() -> MoveState:
+        match await log.ask(MessageType.RUNS, log.partition, upto, session, seq - 1, 1):
+            case [run] if body := run_of(run).bodies[-1]:
+                return MoveState.of(msgpack.unpackb(body))
+        return NO_MOVE  # All stores have lost the frame.
+
+    move = await retry_until(math.inf, read_move, lambda error: waits(str(error))) if seq else NO_MOVE
+    return LogEnd(upto, last_us, jumps, await retry_until(math.inf, log.read_clocks), move)
 
 
 class OpenPartition:
     """One partition's log, clock, sequencer, cache and feed. `run_effects` executes the sequencer's effects.
 
-    Each session's state is loaded from a store on first use.
+    Each session's state is loaded from a store on first use. `movers` has the export that each connection has named in MOVER.
     """
 
     def __init__(
@@ -76,6 +90,7 @@ class OpenPartition:
         server: Server,
         end: LogEnd,
         run_effects: Callable[[Iterable[Effect]], None],
+        movers: Mapping[Connection, str],
     ) -> None:
         self.number = partition_number(log.partition)
         self.partitions = layout.partitions
@@ -102,7 +117,22 @@ class OpenPartition:
         self._loading = asyncio.Semaphore(limits.loads_at_once_max)
         self._loading_one = asyncio.Semaphore(min(SINGLE_LOADS_MAX, limits.subscribe_sessions_max))
         self._lease_ends_s = self._loop.time() + LEASE_WAIT_S if end.last_us else 0.0  # in event loop time (rule 3)
-        self.set_back(Setbacks.of(config.setbacks))
+        self._movers = movers
+        self.setbacks = Setbacks.of(config.setbacks)
+        self.set_move(end.move)
+
+    def set_move(self, move: MoveState) -> None:
+        """Act on a new state of a move."""
+        self.move = move
+        self._move_refusal = move.refusal
+        self.sequencer.is_clock_held = move.stage == MoveStage.RECEIVING
+        self.set_back(self.setbacks)
+
+    def closed_to(self, connection: Connection) -> str:
+        """Return why a move keeps this peer from writing, or "" if it does not."""
+        if self._move_refusal and self.move.is_target and self._movers.get(connection) == self.move.export:
+            return ""
+        return self._move_refusal
 
     def set_back(self, setbacks: Setbacks) -> None:
         """Store all further messages with a time after these setbacks."""

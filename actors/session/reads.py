@@ -18,7 +18,7 @@ from typing import Any, Final
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.framing import array_head, pack_item
 from trilogue.actors.net.server import respond_later
-from trilogue.actors.protocol.errors import InvalidRange, ProtocolError
+from trilogue.actors.protocol.errors import InvalidRange, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.records import (
     TRIM,
     TrimRecord,
@@ -171,14 +171,17 @@ class Reads:
             raise UnknownShape
         session, before = arguments
         check_read(self._partition, session, before, 1)
-        respond_later(connection, request, partial(self._trim, session, before))
+        respond_later(connection, request, partial(self._trim, connection, session, before))
 
-    async def _trim(self, session: str, before: int) -> int:
+    async def _trim(self, connection: Connection, session: str, before: int) -> int:
         """Trim the messages below seq `before`, and return the first remaining seq."""
         partition = self._partition
         [head] = await partition.heads([session])
         if not 0 < before <= head + 1:
             raise InvalidRange(f"before={before}: session {session!r} has {head} messages, so 1 to {head + 1}")
+        await partition.outlast_lease()
+        if refusal := partition.closed_to(connection):
+            raise Unavailable(refusal)
         await partition.append(TrimRecord(TRIM, session, before, partition.time.now_us()))
         if session.startswith(RESERVED):  # Skip the store query: workers trim very often, and need no exact first seq.
             return before

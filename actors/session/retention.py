@@ -111,7 +111,7 @@ class Retention:
 
     async def _enforce(self, committed: int) -> None:
         """Run one round for the frames up to `committed`. Raises `Unavailable` if it must be repeated."""
-        if self.keeps_all:
+        if self.keeps_all or self._partition.move.refusal:
             return
         policy = self._policy
         own, rules = await self._watermarks(policy, committed)

@@ -7,7 +7,7 @@ A service takes the `OpenPartition`, and knows no other service.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
@@ -38,6 +38,7 @@ from trilogue.actors.session.contested_commits import ContestedCommits
 from trilogue.actors.session.followers import Followers
 from trilogue.actors.session.grant_changes import GrantChanges
 from trilogue.actors.session.list_and_seek import SessionSearch
+from trilogue.actors.session.move_requests import MoveRequests
 from trilogue.actors.session.mutation_requests import MutationRequests
 from trilogue.actors.session.open_partition import LogEnd, OpenPartition
 from trilogue.actors.session.read_only_calls import ReadOnlyCalls
@@ -52,12 +53,20 @@ from trilogue.actors.session.worker_feed import WorkerFeed
 
 
 class PartitionServices:
-    """Everything that exists only while a partition is open. `waiters` is older, because a caller may send LISTEN earlier."""
+    """Everything that exists only while a partition is open. `waiters` and `movers` are older, as their messages may be."""
 
     def __init__(
-        self, config: SessionConfig, layout: Layout, log: ReplicatedLog, server: Server, end: LogEnd, waiters: ResultWaiters
+        self,
+        config: SessionConfig,
+        layout: Layout,
+        log: ReplicatedLog,
+        server: Server,
+        end: LogEnd,
+        waiters: ResultWaiters,
+        movers: Mapping[Connection, str],
+        greet_all: Callable[[], None],
     ) -> None:
-        self.partition = partition = OpenPartition(config, layout, log, server, end, self._run_effects)
+        self.partition = partition = OpenPartition(config, layout, log, server, end, self._run_effects, movers)
         self.readers = Readers(partition)
         self.retention = Retention(partition, config)
         classes = ClassNames(partition)
@@ -75,6 +84,7 @@ class PartitionServices:
         self._read_only_calls = ReadOnlyCalls(partition)
         self._holds = BackupHolds(partition)
         self._grants = GrantChanges(partition, is_takeover=is_takeover)
+        self._moves = MoveRequests(partition, greet_all)
         self._counted_messages = 0
 
     def add_routes(self, router: MessageRouter) -> None:
@@ -104,6 +114,8 @@ class PartitionServices:
                 MessageType.WRITE: partial(of_sender, self._submissions.write),
                 MessageType.RELAY: partial(of_sender, self._mutations.relay),
                 MessageType.PLACE: self._mutations.place,
+                MessageType.MOVE_STATE: self._moves.change,
+                MessageType.COPY: self._moves.copy,
                 MessageType.HISTORY: self._reads.history,
                 MessageType.NEWEST: self._reads.newest,
                 MessageType.HEADS: self._reads.heads,
@@ -201,4 +213,5 @@ class PartitionServices:
         messages = partition.sequencer.readable_messages - self._counted_messages
         self._counted_messages += messages
         partition.counts.messages_in += messages
-        partition.counts.waited(max(0, partition.time.now_us() - runs[0][STORED_AT_US]) / 1e6, messages)
+        if not partition.sequencer.is_clock_held:
+            partition.counts.waited(max(0, partition.time.now_us() - runs[0][STORED_AT_US]) / 1e6, messages)

@@ -1,6 +1,6 @@
 """Passes clients' runs (SUBMIT, WRITE) and abandoned numbers (GIVE_UP) to the sequencer, and sends its acks and refusals.
 
-While a replica is full, all of them are refused temporarily (``protocol.replication.disk_space``).
+While a replica is full (``protocol.replication.disk_space``), or a move has closed the partition, all are refused temporarily.
 """
 
 from __future__ import annotations
@@ -76,8 +76,8 @@ class Submissions:
 
     def _submit(self, connection: Connection, runs: list[Any], has_columns: bool) -> None:
         partition = self._partition
-        if partition.log.space.refusal:
-            self._refuse_as_full(connection, runs)
+        if refusal := partition.closed_to(connection) or partition.log.space.refusal:
+            self._refuse_for_now(connection, runs, refusal)
             return
         sequencer = partition.sequencer
         submit = sequencer.submit_any if has_columns else sequencer.submit
@@ -116,6 +116,9 @@ class Submissions:
 
     def _write(self, write: PendingWrite, runs: list[Any], has_columns: bool) -> None:
         partition = self._partition
+        if refusal := partition.closed_to(write.asker):
+            write.asker.refuse(write.request, Code.UNAVAILABLE, refusal)
+            return
         if refusal := partition.log.space.refusal:
             partition.counts.refusals[Code.FULL.name] += len(runs)
             write.asker.refuse(write.request, Code.FULL, refusal)
@@ -133,19 +136,19 @@ class Submissions:
                     raise ProtocolError("an item of a GIVE_UP message has an unknown shape")
                 partition = self._partition
                 numbers = self._allowed(connection, numbers)
-                if partition.log.space.refusal:
-                    self._refuse_as_full(connection, numbers)
+                if refusal := partition.closed_to(connection) or partition.log.space.refusal:
+                    self._refuse_for_now(connection, numbers, refusal)
                     return
                 partition.handle(NumbersAbandonedEvent(connection, numbers, partition.time.now_us()))
                 partition.cutter.schedule_cut()
             case _:
                 raise UnknownShape
 
-    def _refuse_as_full(self, connection: Connection, items: list[Any]) -> None:
+    def _refuse_for_now(self, connection: Connection, items: list[Any], text: str) -> None:
         """Refuse runs or GIVE_UP items that were sent before the client got WAITING."""
-        text = self._partition.log.space.refusal
+        code = Code.FULL if self._partition.log.space.refusal else Code.UNAVAILABLE
         refusals = [
-            RunRefusal(session, sender_id, n, len(columns[0]) if columns else 1, Code.FULL, text, n)
+            RunRefusal(session, sender_id, n, len(columns[0]) if columns else 1, code, text, n)
             for session, sender_id, n, *columns in items
         ]
         self.refused(RefusedEffect(connection, refusals))

@@ -27,7 +27,7 @@ from trilogue.actors.session.router import MessageRouter
 logger = logging.getLogger(__name__)
 
 ALL_WARM_S: Final = 3.0
-_WRITES: Final = frozenset({MessageType.SUBMIT, MessageType.WRITE, MessageType.RELAY, MessageType.PLACE})
+_WRITES: Final = frozenset({MessageType.SUBMIT, MessageType.WRITE, MessageType.RELAY, MessageType.PLACE, MessageType.COPY})
 
 
 class Throttle:

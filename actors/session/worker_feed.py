@@ -10,6 +10,7 @@ from trilogue.actors.protocol.delivery.feeds import FeedResponse, WorkerSlot
 from trilogue.actors.protocol.delivery.shares import pack_shares
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.format.setbacks import NO_SETBACKS
+from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.runtime.process import aligned_delay_s, guarded
 from trilogue.actors.runtime.tasks import Timer
 from trilogue.actors.session.open_partition import OpenPartition
@@ -45,6 +46,9 @@ class WorkerFeed:
         if places <= 0:
             raise UnknownShape
         partition = self._partition
+        if refusal := partition.move.refusal:
+            connection.refuse(request, Code.UNAVAILABLE, refusal)
+            return
         slot = WorkerSlot(group, worker, place, places)
         self._on_request(connection, slot)
         committed, now_ms = partition.log.committed, partition.now_ms()

@@ -33,7 +33,8 @@ import sqlite3
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
-from itertools import count
+from itertools import count, groupby
+from operator import itemgetter
 from time import monotonic
 from typing import Any, TypeVar
 
@@ -58,6 +59,7 @@ from trilogue.actors.protocol.format.wire_messages import HistoryRange, MessageT
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.name_filter import NameFilter
 from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
+from trilogue.actors.protocol.timing.log_clock import ago
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.process import aligned_delay_s
 from trilogue.actors.store.backlog import StoreBacklog
@@ -87,6 +89,7 @@ READS = (
     MessageType.NAMES,
     MessageType.TIMES,
     MessageType.KNOWN,
+    MessageType.KEYS,
     MessageType.SCAN,
     MessageType.ORIGIN,
     MessageType.DELETED,
@@ -238,6 +241,8 @@ class StoreReader:
                 return lambda: self._ask(partition, upto, partial(self._pages_of, wanted))
             case MessageType.KNOWN, [int(partition), int(upto), str(start), int(size)] if size > 0:
                 return lambda: self._ask(partition, upto, lambda index, _: index.known_names(start, min(size, most)))
+            case MessageType.KEYS, [int(partition), int(upto), str(session), str(key), int(now_us)]:
+                return lambda: self._ask(partition, upto, partial(self._keys, (session, key), most, now_us))
             case MessageType.TIMES, [int(partition), int(upto), sessions, int(time_us)] if _are_strings(sessions):
                 return lambda: self._ask(
                     partition, upto, lambda index, read: find_times(index, sessions, time_us, _size_and_time_limit(most), read)
@@ -490,6 +495,18 @@ class StoreReader:
         now_us = max(now_us, index.recent.last_stored_at_us)
         renew = partial(CallKeys(index, read).renew, now_us=now_us, lifetime_us=limits.key_honoured_ms * 1000)
         return index.states(_within_time_slice(asked), limits.senders_answered_max, limits.history_bytes_max, renew)
+
+    def _keys(self, after: tuple[str, str], count: int, now_us: int, index: PartitionIndex, read: ReadRecord) -> list[Any]:
+        """Build the KEYS response."""
+        over_us = ago(index.recent.jumps, now_us, self._limits.key_honoured_ms * 1000)
+        calls, page = CallKeys(index, read), index.keys_after(after, count)
+        valid = []
+        for session, keys in groupby(page, itemgetter(0)):
+            deleted_upto, first_seq = index.deleted_upto(session), index.first_available(session)
+            for _, key, (seq, stored_at_us, digest, *_) in keys:
+                if seq > deleted_upto and (stored_at_us > over_us or seq > calls.released_upto(session, over_us)):
+                    valid.append([session, key, seq, stored_at_us, digest if seq < first_seq else b""])
+        return [valid, page[-1][:2] if len(page) == count else None]
 
     def _scan(self, query: PageQuery, last: int, baseline: list[int], index: PartitionIndex, read: ReadRecord) -> list[Any]:
         """Build the SCAN response."""

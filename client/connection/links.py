@@ -441,6 +441,8 @@ class PartitionLink:
         elif self.connection is None:
             self.connection = connection
             self.trouble = f"{route.address} has not sent OPEN yet"
+        if self._links.moved_export and not connection.closed:  # A request that overtakes this is refused, and repeated.
+            connection.send([MessageType.MOVER, self._links.moved_export])
         self._watch()
 
     async def _reach(self, route: Route) -> Connection:
@@ -689,6 +691,7 @@ class Links:
         self.limits = outbox.limits
         self.window = outbox.window
         self.on_signal: Callable[[SessionSignal], None] | None = None  # Gets each signal of a subscribed session once.
+        self.moved_export = ""  # The export that this client imports in a move. Set it before the first request.
         self.bulk = BulkWork(routes, outbox, tasks, self._connection_of, self.pump)
         self._outbox = outbox
         self._tasks = tasks

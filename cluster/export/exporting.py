@@ -21,6 +21,7 @@
 11. A run ends by replacing the grants, the description of the sessions, and the counts of what is left behind (``survey``). A
     restricted token sees none of these.
 12. Each run replaces the states of actors and handlers (``states``). A run with a restricted token leaves none.
+13. The last round of a move first closes the system (``closing``). Only the survey of that run lets an import open its target.
 """
 
 from __future__ import annotations
@@ -60,6 +61,7 @@ from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.client.client import parts_of
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange, each
+from trilogue.cluster.export.closing import check_is_no_target, close_source, move_states, outdated_actors, reopen_source
 from trilogue.cluster.export.editing import Bodies, delete_rows, edit_file
 from trilogue.cluster.export.file_writer import FileWriter
 from trilogue.cluster.export.formats import migrate, read_manifest, read_ranges, write_ranges
@@ -85,7 +87,7 @@ from trilogue.cluster.export.manifest import (
 )
 from trilogue.cluster.export.selection import ExportSelection, Selector
 from trilogue.cluster.export.states import StateExport
-from trilogue.cluster.export.survey import Surveyed, take_survey
+from trilogue.cluster.export.survey import Surveyed, begin_round, take_survey
 from trilogue.cluster.export.target import MARKER, ExportTarget
 from trilogue.cluster.external_files.destinations import check_destination
 from trilogue.cluster.external_files.file_trees import UNFINISHED
@@ -107,6 +109,8 @@ async def export(
     progress: Progress,
     limits: Limits = DEFAULT_LIMITS,
     on_fraction: Callable[[float], None] = lambda _: None,
+    *,
+    is_last: bool = False,
 ) -> dict[str, Any]:
     """Run an export and return the `--json` report. `on_fraction` gets the share of the work that is done, from 0 to 1.
 
@@ -114,6 +118,10 @@ async def export(
     """
     for session in chosen.sessions:
         check_session(session)
+    if is_last:
+        system.trust.need_all_rights("close the system")
+        if chosen.sessions or chosen.partition is not None:
+            raise UsageError("--last closes the whole system, so it exports everything: leave sessions out when you import")
     started = time.monotonic()
     target = ExportTarget.open(where)
     if target.is_local:
@@ -133,7 +141,18 @@ async def export(
         async def export_in(layout: Layout) -> None:
             checks = HistoryChecks(parts, tables, target, layout)
             manifest, _ = await asyncio.to_thread(_check, target, tables.cluster, layout)
-            marks = {one: await _checked_mark(checks, target, manifest, one) for one in selector.partitions(layout)}
+
+            async def checked_marks() -> dict[int, Mark]:
+                return {one: await _checked_mark(checks, target, manifest, one) for one in selector.partitions(layout)}
+
+            closing = ""
+            if is_last:
+                await checked_marks()  # An export that cannot be continued must not close the system.
+                closing = await close_source(system, parts.links)
+            begun = None
+            if system.trust.rights is None and not await outdated_actors(system):
+                begun = await retry_until(_outage_deadline(), partial(begin_round, parts, layout, closing))
+            marks = await checked_marks()
             await asyncio.to_thread(migrate, target, progress)
             setbacks = parts.links.routes.restores.setbacks  # The writers have reported them with their marks.
             work.manifest = await asyncio.to_thread(begin, target, tables.cluster, layout, setbacks, is_alone=is_alone)
@@ -146,14 +165,37 @@ async def export(
                 await one.run(selector, partial(_report_share, on_fraction, done, len(marks)))
             if states is not None:
                 exported = await states.finish()
-                take = partial(take_survey, parts, checks, target, work.manifest, selector.scope)
+                take = partial(take_survey, parts, checks, target, work.manifest, selector.scope, begun)
                 await asyncio.to_thread(work.save, await retry_until(_outage_deadline(), take), exported)
 
         with target.lock() as is_alone:
             await parts.links.across(export_in)
             await asyncio.to_thread(work.write_manifest, replace(work.manifest, is_unfinished=False))
     warnings += work.warnings
-    return work.report() | {"warnings": warnings, "seconds": round(time.monotonic() - started, 3)}
+    return work.report() | {"is_last": is_last, "warnings": warnings, "seconds": round(time.monotonic() - started, 3)}
+
+
+async def abandon_move(system: LocatedSystem, where: str) -> dict[str, Any]:
+    """Open a system that the last round of a move has closed, and return the `--json` report.
+
+    The export first stops being a last round, so that it opens no target. Raises the errors of `export`.
+    """
+    system.trust.need_all_rights("open the system")
+    target = ExportTarget.open(where)
+    async with client_of(system) as client:
+        parts = parts_of(client)
+        layout = await parts.links.layout()
+        check_is_no_target(await move_states(parts.links))
+        if target.is_local:
+            refuse_root(Path(target.root), MARKER, source=system.data)
+        if await asyncio.to_thread(read_manifest, target) is None:
+            raise UsageError(f"{target.name} has no export: name that of the move. If it is lost, first export into any place")
+        with target.lock():
+            manifest, _ = await asyncio.to_thread(_check, target, parts.tables.cluster, layout)
+            if (survey := manifest.survey) is not None and survey.round is not None:
+                manifest = replace(manifest, survey=replace(survey, round=replace(survey.round, closing="")))
+                await asyncio.to_thread(target.write, MANIFEST, manifest.as_json())
+            return {"ok": True, "was_closed": await reopen_source(parts.links)}
 
 
 def _check_directory(target: ExportTarget, cluster: str, data: Path | None) -> list[str]:
@@ -215,7 +257,7 @@ def begin(
     for leftover in leftovers if is_alone else ():
         target.remove(leftover)
     outdated = manifest.state_files
-    manifest = manifest.next_run(secrets.token_hex(4))
+    manifest = replace(manifest.next_run(secrets.token_hex(4)), export_id=manifest.export_id or secrets.token_hex(8))
     if any(setbacks):
         manifest = replace(manifest, setbacks=(*setbacks,))
     target.write(MANIFEST, manifest.as_json())
@@ -285,10 +327,10 @@ class _ExportRun:
         for number, data in enumerate(packed_files(surveyed.members or ())):
             paths.append(self.manifest.new_note("grants", number))
             self.target.write(paths[-1], data)
-        earlier = *self.manifest.grant_files, *self.manifest.session_files
+        earlier = *self.manifest.grant_files, *self.manifest.session_files, *self.manifest.key_files
         self._survey = replace(surveyed.survey, files=(*surveyed.survey.files, *paths))
         manifest = replace(self.manifest, survey=self._survey, states=states if states.groups else None)
-        self.list_files(manifest, *paths, *manifest.session_files, *manifest.state_files)
+        self.list_files(manifest, *paths, *manifest.session_files, *manifest.key_files, *manifest.state_files)
         for path in {*earlier} - manifest.names:
             self.target.remove(path)
         self.warnings += surveyed.warnings + (self._states.warnings if self._states else [])

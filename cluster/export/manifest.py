@@ -36,6 +36,7 @@ from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.ids import HIDDEN, POSITIONS, partition_of
 from trilogue.actors.protocol.layout import Layout
+from trilogue.actors.protocol.retention_policy import RetentionPolicy
 from trilogue.cluster.external_files.file_trees import UNFINISHED
 
 FORMAT: Final = 3
@@ -112,6 +113,24 @@ class ExportScope:
 
 
 @dataclass(frozen=True, slots=True)
+class Round:
+    """What a move needs of a run that has exported the whole scope.
+
+    Attributes:
+        began_us: The export has every message that was stored before this log time.
+        restore: The id of the system's last restore, if it had one.
+        closing: In the last round, the system's `MoveState.closing`.
+        key_files: They hold the idempotency keys (``keys``).
+    """
+
+    began_us: int
+    restore: str = ""
+    closing: str = ""
+    key_files: tuple[str, ...] = ()
+    retention: RetentionPolicy = field(default_factory=RetentionPolicy)
+
+
+@dataclass(frozen=True, slots=True)
 class Survey:
     """What the run with the number `run` has found besides messages (``survey``).
 
@@ -124,6 +143,7 @@ class Survey:
     grants: int = 0
     left_behind: dict[str, int] = field(default_factory=dict)
     session_files: tuple[str, ...] = ()
+    round: Round | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,6 +176,8 @@ class ExportManifest:
     files: tuple[DataFile, ...] = ()
     run_id: str = ""
     """A random id for the latest `trilogue export`. Unlike the number `run`, it differs between concurrent exports."""
+    export_id: str = ""
+    """A random id, by which the target of a move recognizes this export. Earlier releases neither write nor keep it."""
     is_unfinished: bool = False
     """Whether the latest run has not ended, so that it may have left out messages."""
     marks: dict[int, tuple[int, int]] = field(default_factory=dict)
@@ -177,6 +199,8 @@ class ExportManifest:
                 del file["partitions"]
         if self.survey is None:
             del value["survey"]
+        if not self.export_id:
+            del value["export_id"]
         if not self.is_unfinished:
             del value["is_unfinished"]
         if not self.setbacks:
@@ -268,6 +292,11 @@ class ExportManifest:
         return self.survey.session_files if self.survey is not None else ()
 
     @property
+    def key_files(self) -> tuple[str, ...]:
+        """The paths of the files that hold the idempotency keys."""
+        return self.survey.round.key_files if self.survey is not None and self.survey.round is not None else ()
+
+    @property
     def state_files(self) -> tuple[str, ...]:
         """The paths of the files that hold the states."""
         return (*self.states.index, *self.states.data) if self.states is not None else ()
@@ -275,7 +304,7 @@ class ExportManifest:
     @property
     def names(self) -> set[str]:
         """The paths of all files in the manifest."""
-        notes = {*self.grant_files, *self.session_files, *self.state_files}
+        notes = {*self.grant_files, *self.session_files, *self.key_files, *self.state_files}
         return {name for file in self.files for name in (file.path, file.ranges)} | notes
 
     def new_note(self, kind: Literal["grants", "sessions", "states"], number: int) -> str:

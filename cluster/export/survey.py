@@ -1,17 +1,23 @@
-"""The last step of an export's run: it reads the grants, describes the sessions, and counts what is left behind."""
+"""The last step of an export's run: it reads the grants and keys, describes the sessions, and counts what is left behind."""
 
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
+from itertools import count
 from typing import NamedTuple
 
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.ids import CATALOGUE
+from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.retention_policy import policy_in
 from trilogue.client.parts import ClientParts
 from trilogue.cluster.export.formats import DAMAGED
 from trilogue.cluster.export.grants import GrantsOfMember, current_grants, read_grants
 from trilogue.cluster.export.history_checks import HistoryChecks
+from trilogue.cluster.export.keys import write_keys_of
 from trilogue.cluster.export.left_behind import KINDS, count_internal
-from trilogue.cluster.export.manifest import ExportManifest, ExportScope, Survey
+from trilogue.cluster.export.manifest import ExportManifest, ExportScope, Round, Survey
 from trilogue.cluster.export.sessions import write_sessions_of
 from trilogue.cluster.export.target import ExportTarget
 
@@ -24,10 +30,24 @@ class Surveyed(NamedTuple):
     warnings: list[str]
 
 
+async def begin_round(parts: ClientParts, layout: Layout, closing: str) -> Round:
+    """Describe the system as a run begins."""
+    responses = [await parts.links.ask(log, list, MessageType.SEEK, log, [CATALOGUE], 0, True) for log in layout.logs]
+    return Round(min(now_us for now_us, _ in responses), parts.links.routes.restores.restore_id or "", closing)
+
+
 async def take_survey(
-    parts: ClientParts, checks: HistoryChecks, target: ExportTarget, manifest: ExportManifest, selected: ExportScope
+    parts: ClientParts,
+    checks: HistoryChecks,
+    target: ExportTarget,
+    manifest: ExportManifest,
+    selected: ExportScope,
+    begun: Round | None,
 ) -> Surveyed:
-    """Survey the system for a run that has selected these sessions. It needs an unrestricted token, and lists no file."""
+    """Survey the system for a run that has selected these sessions. It needs an unrestricted token, and lists no file.
+
+    `begun` is what `begin_round` has returned before the messages were read, or None if the system is too old for a move.
+    """
     before = manifest.survey or Survey()
     scope = before.scope.including(selected)
     covers = scope.predicate()
@@ -42,11 +62,19 @@ async def take_survey(
     described = await write_sessions_of(parts, checks.layout, covers, target, manifest)
     counts = await count_internal(parts, checks.layout, covers)
     policy = await parts.links.status(policy_in)
-    counts["retention_rules"] = len(policy.rules) + bool(policy.keep_s) + bool(policy.keep_bytes)
+    if begun is not None and (selected.is_everything or selected == scope):
+        numbers = count(len(described.paths))  # An earlier release removes only notes of the kinds that it knows.
+        paths = await write_keys_of(
+            parts, checks.layout, covers, begun.began_us, target, lambda: manifest.new_note("sessions", next(numbers))
+        )
+        begun = replace(begun, key_files=paths, retention=policy)
+    else:
+        begun = None
+        counts["retention_rules"] = len(policy.rules) + bool(policy.keep_s) + bool(policy.keep_bytes)
     counts["content_types"] = described.unknown_creators
     counts["grants"] = sum(one.unselected for one in members)
     is_same = members == [*known.values()] and not warnings
     left_behind = {kind: counts[kind] for kind in KINDS if counts[kind]}
     grants = sum(len(one.levels) for one in members)
-    survey = Survey(manifest.run, scope, before.files if is_same else (), grants, left_behind, described.paths)
+    survey = Survey(manifest.run, scope, before.files if is_same else (), grants, left_behind, described.paths, begun)
     return Surveyed(survey, None if is_same else members, warnings)

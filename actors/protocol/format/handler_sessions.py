@@ -34,6 +34,8 @@ TAKEOVERS: Final = f"{RESERVED}takeovers/"
 WORKERS: Final = f"{RESERVED}workers/"
 CLASS_NAMES: Final = f"{RESERVED}class-names"
 """Each partition has a session of this name (`name_in_partition`). Its newest message lists the system's actor classes."""
+MOVE_STATE: Final = f"{RESERVED}move"
+"""Likewise for the partition's `MoveState`."""
 PLAIN_NAME_BYTES_MAX: Final = 160
 CURSOR_FIELD: Final = 0
 TIMERS_FIELD: Final = 2
@@ -98,6 +100,11 @@ def name_in_partition(name: str, partition: int, partitions: int) -> str:
     while partition_of(f"{name}~{k}", partitions) != partition:
         k += 1
     return f"{name}~{k}"
+
+
+def move_state_name(partition: int, partitions: int) -> str:
+    """Return the name of the session that holds a partition's `MoveState`."""
+    return name_in_partition(MOVE_STATE, partition, partitions)
 
 
 def class_of(actor: str) -> str:

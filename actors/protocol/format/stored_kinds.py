@@ -20,6 +20,7 @@ from trilogue.actors.protocol.format.handler_sessions import (
     CHECKPOINTS,
     CLASS_NAMES,
     COMMITS,
+    MOVE_STATE,
     PARKED,
     RESULTS,
     STATES,
@@ -189,6 +190,7 @@ STORED_KINDS: Final = (
     ),
     _of_partition("That a class has large values", VALUE_MARKERS, bound="Its messages are empty."),
     _of_partition("The names of the actor classes", CLASS_NAMES, bound=_NEWEST_BOUND, moving=Moving.LEFT),
+    _of_partition("Whether a move has closed the system", MOVE_STATE, bound="Each round of a move adds a short message."),
     _of_partition("The catalogue of actor classes", CATALOGUE, bound=_NEWEST_BOUND, moving=Moving.LEFT)._replace(
         scope=Reach.OWN
     ),

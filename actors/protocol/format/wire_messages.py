@@ -385,6 +385,19 @@ class MessageType(IntEnum):
     # response with that state. None stands for all frames (``store.rewrites``)
     REWRITTEN = 244
 
+    # ---------------------------------------------------------------- a move between systems. Since version 16
+
+    # [id, partition, `MoveState`, `MoveState`] -> `MoveState`, all as arrays: a SessionActor replaces the first state by the
+    # second, and responds with the one that is in effect. It does not close a partition that has workers (``move_states``)
+    MOVE_STATE = 160
+    # [export]: an import names its export to a SessionActor, and may then write to the closed target of that export
+    MOVER = 161
+    # [id, [`Copy` …]] -> None: a target's SessionActor stores these in order (``copies``)
+    COPY = 162
+    # [id, partition, upto, session, key, now_us] -> [[[session, key, seq, stored_at_us, digest] …], [session, key] or None]: a
+    # store lists the valid idempotency keys after this one, and where to continue. Only a trimmed message has its digest
+    KEYS = 163
+
     # ---------------------------------------------------------------- a command to the Supervisor
 
     # [id, {setting: value}] -> {setting: [before, now]}: change these settings. The response lists those that changed

@@ -129,15 +129,20 @@ def _origin_of(item: list[Any]) -> Origin:
     raise ProtocolError("a placement has an invalid origin")
 
 
+def placed_messages_of(items: list[Any]) -> list[PlacedMessage]:
+    """Parse messages from arrays. Raises `ProtocolError`."""
+    if not all(type(one) is list and [*map(type, one)] in _MESSAGE_SHAPES for one in items):
+        raise ProtocolError("a placed message has an unknown shape")
+    return [*map(PlacedMessage._make, items)]
+
+
 def placement_of(item: Any, limits: Limits) -> Placement:
     """Parse and validate a placement from an array. Raises `ProtocolError`."""
     if type(item) is not list or [*map(type, item)] not in _SHAPES:
         raise ProtocolError("a placement has an unknown shape")
     session, marker, after, first_seq, items, *more = item
     origin = _origin_of(more[0]) if more else None
-    if not all(type(one) is list and [*map(type, one)] in _MESSAGE_SHAPES for one in items):
-        raise ProtocolError("a placement has an unknown shape")
-    messages = [*map(PlacedMessage._make, items)]
+    messages = placed_messages_of(items)
     placement = Placement(session, marker, after, first_seq, messages, origin)
     if not 0 <= after < first_seq <= PLACED_SEQ_MAX + 1 - len(messages):
         raise ProtocolError("a placement has invalid seqs")
@@ -180,7 +185,22 @@ def decide_placement(
     numbers[marker] = first_seq - 1 - head or 1
     records: list[tuple[Any, ...]] = [(SKIP, session, one, 1, now_us) for one in numbers if one != marker]
     start, properties = _records_before_messages(placement, properties, now_us)
-    records += start
+    placed, properties = records_of_messages(session, first_seq, messages, last_n, numbers, properties, now_us)
+    answer = MutationResult(MutationOutcome.DONE, first_seq, first_seq + len(messages) - 1, 0, properties)
+    return PlacementDecision(answer, [*records, *start, *placed], numbers)
+
+
+def records_of_messages(
+    session: str,
+    first_seq: int,
+    messages: Sequence[PlacedMessage],
+    last_n: Mapping[str, int],
+    numbers: dict[str, int],
+    properties: Properties,
+    now_us: int,
+) -> tuple[list[tuple[Any, ...]], Properties]:
+    """Apply rule 5, and return the records and the resulting properties. `numbers` overrides `last_n`, and gets the changes."""
+    records: list[tuple[Any, ...]] = []
     erasures: list[tuple[Any, ...]] = []
     seq = first_seq
     for sender_id, of_sender in groupby(messages, lambda one: one.sender_id):
@@ -193,15 +213,14 @@ def decide_placement(
                 properties = properties._replace(revision=properties.revision + 1)
                 erasures += (EDIT, session, seq, properties.revision, now_us, None), (REVISED, session, properties, now_us)
             seq += 1
-    answer = MutationResult(MutationOutcome.DONE, first_seq, first_seq + len(messages) - 1, 0, properties)
-    return PlacementDecision(answer, records + erasures, numbers)
+    return records + erasures, properties
 
 
 def merged(ours: Properties, theirs: Properties, head: int) -> Properties:
     """Return the properties of a session that ends at `head`, after it has taken those of its origin (rule 4)."""
     if theirs.life > ours.life and theirs.after >= head:
         new = theirs._replace(revision=ours.revision)
-    else:  # A deletion in the origin spares the messages that were sent here since.
+    else:
         new = ours._replace(after=max(ours.after, theirs.after))
         if theirs.life == ours.life:
             new = new._replace(content_type=ours.content_type or theirs.content_type, closed=ours.closed or theirs.closed)

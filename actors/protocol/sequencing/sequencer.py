@@ -19,8 +19,8 @@ in memory. Rules, in the order in which they are applied:
 5. An ack is sent when the frame that contains the run is committed, never earlier (G1).
 6. Readers see a session up to its last committed seq (G7).
 7. Trims, low watermarks and clock jumps are records without a sender number. `RecordCommittedEffect` reports their commit.
-8. A closed session accepts no new runs. Mutations and imports also follow rule 0, and are then decided by ``mutations`` and
-   ``placements``.
+8. A closed session accepts no new runs. Mutations, imports and moves also follow rule 0, and are then decided by
+   ``mutations``, ``placements`` and ``copies``.
 9. A commit updates the cache of recent messages (``message_cache``) before any of its effects is returned.
 10. A new message with headers is refused unless every store can read them. Headers are ignored when a retry or a repeated key
     is compared with its original (``headers``).
@@ -70,6 +70,7 @@ from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code
 from trilogue.actors.protocol.ids import has_epochs, partition_of
 from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.limits import KIB, Limits
+from trilogue.actors.protocol.sequencing.copies import Copy, decide_copy
 from trilogue.actors.protocol.sequencing.duplicates import resolve_retry
 from trilogue.actors.protocol.sequencing.message_cache import Tails
 from trilogue.actors.protocol.sequencing.mutations import Mutation, MutationOutcome, MutationResult, decide
@@ -90,6 +91,7 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
     Effect,
     Event,
     FrameCommittedEvent,
+    HeadsLoadedEffect,
     HeadsRequestedEvent,
     LogRecordEvent,
     LookupResultEvent,
@@ -157,9 +159,10 @@ class Sequencer:
         self._last_cut = self._committed = committed
         self._cut_records = self._committed_records = 0  # how many records were put into frames, and how many are committed
         self._last_stored_at_us = last_stored_at_us  # never decreases within a log
+        self.is_clock_held = False  # If so, only copies advance that time (``move_states``).
         self._jumps = jumps
         self._retries: dict[tuple[Source, str, str, int], tuple[int, Retry]] = {}
-        self._decided: list[tuple[int, MutationDecidedEffect]] = []  # (records that must commit first, response to send then)
+        self._decided: list[tuple[int, Effect]] = []  # (records that must commit first, response to send then)
 
     @property
     def waiting(self) -> int:
@@ -241,7 +244,13 @@ class Sequencer:
 
     def store_after(self, time_us: int) -> None:
         """Give all further records a later time than this, even if the clock is behind."""
-        self._last_stored_at_us = max(self._last_stored_at_us, time_us + 1)
+        self._stored_at(time_us + 1)
+
+    def _stored_at(self, now_us: int) -> int:
+        """Return the time for the next records."""
+        if now_us > self._last_stored_at_us and not self.is_clock_held:
+            self._last_stored_at_us = now_us
+        return self._last_stored_at_us
 
     def submit(self, source: Source, runs: list[list[Any]], now_us: int) -> list[Effect]:
         """Assign seqs to runs without keys. This is the hot path, so it loops over runs, not over messages."""
@@ -254,7 +263,7 @@ class Sequencer:
         number = self._cut_records + len(waiting)
         body_bytes_max = self._limits.body_bytes_max
         stored_at_us = self._last_stored_at_us
-        if now_us > stored_at_us:
+        if now_us > stored_at_us and not self.is_clock_held:
             stored_at_us = self._last_stored_at_us = now_us
         total = 0
         for session, sender_id, first_n, sent_at_us, bodies in runs:
@@ -320,7 +329,7 @@ class Sequencer:
     def _submit_keyed(self, source: Source, run: list[Any], now_us: int) -> list[Effect]:
         session, sender_id, first_n, sent_at_us, bodies, keys, *headers = run
         contents = joined(bodies, *headers) if headers else bodies
-        now_us = self._last_stored_at_us = max(now_us, self._last_stored_at_us)
+        now_us = self._stored_at(now_us)
         states = self._states
         refusals: list[RunRefusal] = []
         state = states.hot.get(session)
@@ -383,7 +392,7 @@ class Sequencer:
         if state is None or session in states.awaited or (sender_id and not state.whole and sender_id not in state.last_n):
             states.park(session, sender_id, source, mutation, size)
             return [*states.ask()]
-        now_us = self._last_stored_at_us = max(now_us, self._last_stored_at_us)
+        now_us = self._stored_at(now_us)
         answer, records = decide(mutation, state.last_seq, state.last_n.get(sender_id, 0), state.properties, now_us)
         if records and mutation.size_bytes > self._limits.body_bytes_max:
             answer = MutationResult(MutationOutcome.TOO_LARGE, 0, state.last_seq, properties=state.properties)
@@ -410,24 +419,59 @@ class Sequencer:
             states.park(session, "", source, placement, size)
             states.awaited[session].senders.update(dict.fromkeys(unknown))
             return [*states.ask()]
-        now_us = self._last_stored_at_us = max(now_us, self._last_stored_at_us)
+        now_us = self._stored_at(now_us)
         decision = decide_placement(
             placement, state.last_seq, state.last_n, state.properties, self._limits.body_bytes_max, now_us
         )
-        for sender_id, n in decision.last_n.items():
-            if sender_id not in state.last_n:
-                states.add_sender(session, sender_id)
-            state.last_n[sender_id] = n
+        self._set_numbers(session, state, decision.last_n)
         state.last_seq = decision.answer.head
         state.properties = decision.answer.properties
         return self._log_decision(
             state, decision.records, size, MutationDecidedEffect(source, Mutation(session), decision.answer)
         )
 
-    def _log_decision(
-        self, state: SessionState, records: list[tuple[Any, ...]], size_bytes: int, response: MutationDecidedEffect
-    ) -> list[Effect]:
-        """Queue the records for one frame. Return the response, or defer it until the session's records are committed."""
+    def copy(self, copies: Sequence[Copy]) -> int:
+        """Apply validated copies in order, until one needs a lookup (`load_for`). Return how many were applied."""
+        states = self._states
+        for done, copy in enumerate(copies):
+            session, state = copy.session, states.find(copy.session)
+            if state is None or session in states.awaited or not (state.whole or copy.sender_ids <= state.last_n.keys()):
+                return done
+            if copy.last_seq <= state.last_seq:
+                continue
+            now_us = self._last_stored_at_us = max(copy.stored_at_us, self._last_stored_at_us, 1)  # 0 stands for no time.
+            decision = decide_copy(copy, state.last_seq, state.last_n, state.properties, now_us)
+            self._set_numbers(session, state, decision.last_n)
+            state.last_seq, state.properties = copy.last_seq, decision.properties
+            self._queue(session, state, decision.records, copy.size_bytes)
+            for key, known in decision.keys.items():
+                states.note_key(session, state, key, known._replace(record=state.last_record))
+        return len(copies)
+
+    def load_for(self, copies: Sequence[Copy], waiter: Any) -> list[Effect]:
+        """Look up what the first of these copies need. A `HeadsLoadedEffect` reports the end."""
+        senders: dict[str, set[str]] = {}
+        for copy in copies[: max(1, self._limits.session_senders_hot_max // 8)]:  # More could evict what the first one needs.
+            senders.setdefault(copy.session, set()).update(copy.sender_ids)
+        self._states.want_senders(waiter, senders)
+        return [*self._states.ask()]
+
+    def when_committed(self, waiter: Any) -> list[Effect]:
+        """Report with a `HeadsLoadedEffect` when all records so far are committed."""
+        due, effect = self._cut_records + len(self._waiting), HeadsLoadedEffect(waiter, [])
+        if due <= self._committed_records:
+            return [effect]
+        self._decided.append((due, effect))
+        return []
+
+    def _set_numbers(self, session: str, state: SessionState, numbers: dict[str, int]) -> None:
+        for sender_id, n in numbers.items():
+            if sender_id not in state.last_n:
+                self._states.add_sender(session, sender_id)
+            state.last_n[sender_id] = n
+
+    def _queue(self, session: str, state: SessionState, records: list[tuple[Any, ...]], size_bytes: int) -> None:
+        """Queue records that get no acks, for one frame."""
         if records:
             self._waiting += records
             self._waiting_from += [_MUTATION] * len(records)
@@ -435,7 +479,13 @@ class Sequencer:
             self._waiting_sizes += [0] * (len(records) - 1) + [size_bytes]
             self.waiting_bytes += size_bytes
             state.last_record = self._cut_records + len(self._waiting)
-        self._states.hot.move_to_end(response.mutation.session)
+        self._states.hot.move_to_end(session)
+
+    def _log_decision(
+        self, state: SessionState, records: list[tuple[Any, ...]], size_bytes: int, response: MutationDecidedEffect
+    ) -> list[Effect]:
+        """Queue the records for one frame. Return the response, or defer it until the session's records are committed."""
+        self._queue(response.mutation.session, state, records, size_bytes)
         if state.last_record <= self._committed_records:
             return [response]
         self._decided.append((state.last_record, response))
@@ -473,7 +523,7 @@ class Sequencer:
         self.waiting_bytes += RECORD_OVERHEAD_BYTES
 
     def _note(self, waiter: Any, record: Unnumbered) -> None:
-        self._last_stored_at_us = max(record.stored_at_us, self._last_stored_at_us)
+        self._stored_at(record.stored_at_us)
         if isinstance(record, ClockJumps):
             self._jumps = record.jumps
         self._waiting.append(record._replace(stored_at_us=self._last_stored_at_us))
@@ -513,7 +563,7 @@ class Sequencer:
     def _give_up(self, source: Source, numbers: list[list[Any]], now_us: int) -> list[Effect]:
         effects: list[Effect] = []
         refusals: list[RunRefusal] = []
-        self._last_stored_at_us = max(now_us, self._last_stored_at_us)
+        self._stored_at(now_us)
         states = self._states
         for session, sender_id, n in numbers:
             state = states.hot.get(session)
@@ -648,10 +698,6 @@ class Sequencer:
                     readable.append(record)  # type: ignore[arg-type]  # a plain tuple shaped like a Run saves 0.3 µs
                     if source is _MUTATION:
                         continue
-                elif source is _MUTATION:
-                    if kind in (REVISED, CLEARED, GONE):
-                        effects.append(self._revised(record))
-                    continue
                 elif kind == KEYED:
                     run = readable_run(record)
                     last_seq = run.first_seq + len(run.bodies) - 1
@@ -659,6 +705,12 @@ class Sequencer:
                     ack = (run.session, run.sender_id, run.first_n, len(run.bodies), run.first_seq, False)
                     messages += len(run.bodies)
                     readable.append(run)
+                    if source is _MUTATION:
+                        continue
+                elif source is _MUTATION:
+                    if kind in (REVISED, CLEARED, GONE):
+                        effects.append(self._revised(record))
+                    continue
                 elif kind == ALIAS:
                     alias = Alias._make(record)
                     ack = (alias.session, alias.sender_id, alias.n, 1, alias.seq, REPEATED_KEY)

@@ -198,6 +198,15 @@ class SessionStates:
             state.held += 1
         return []
 
+    def want_senders(self, waiter: Any, senders: dict[str, set[str]]) -> None:
+        """Like `want`, but always look the sessions up, each with these senders."""
+        one = _Waiter(waiter, [*senders])
+        one.missing = len(senders)
+        for session, sender_ids in senders.items():
+            awaited = self._await(session)
+            awaited.senders.update(dict.fromkeys(sorted(sender_ids)))
+            awaited.waiters.append(one)
+
     def _await(self, session: str) -> _Awaited:
         awaited = self.awaited.get(session)
         if awaited is None:

@@ -1,0 +1,135 @@
+"""Copies (`Copy`): the messages that a move stores in its target, with their seqs, stored times and keys. Pure. Rules:
+
+1. Nobody else writes to a target (``move_states``), so a seq that the session has is already copied, and is passed over.
+2. The seqs between the session's end and a copy were trimmed in the source. One record accounts for them.
+3. A trimmed message whose key is still valid is copied as such a record too, with the key and the digest of its body.
+4. The messages of a producer keep its sender id and their numbers, so that its retries are recognized. If the numbers before
+   them are missing, they are stored like any other imported messages (``placements``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final, NamedTuple
+
+from trilogue.actors.protocol.errors import ProtocolError, UsageError
+from trilogue.actors.protocol.format.headers import check_packed
+from trilogue.actors.protocol.format.idempotency_keys import KnownKey, digest_of
+from trilogue.actors.protocol.format.records import BODIES, FIRST_SEQ, GONE, KEYED, KIND, RUN, SESSION, TRIM, Properties
+from trilogue.actors.protocol.ids import (
+    OUTBOX_ID_HEX_DIGITS,
+    RELAYED,
+    check_key,
+    check_sender_id,
+    check_writable,
+    follows,
+    has_epochs,
+    sender_id_of,
+)
+from trilogue.actors.protocol.limits import TIME_END_US
+from trilogue.actors.protocol.sequencing.placements import (
+    IMPORT_SENDER,
+    PLACED_RECORD_BYTES,
+    PLACED_SEQ_MAX,
+    PlacedMessage,
+    placed_messages_of,
+    records_of_messages,
+)
+
+GAP_SENDER_ID: Final = sender_id_of(IMPORT_SENDER, RELAYED.ljust(OUTBOX_ID_HEX_DIGITS, "a"))
+"""It looks like a mutation's id for the same reason as the marker of a placement."""
+
+
+class Copy(NamedTuple):
+    """Consecutive messages that the source has stored at one time. Without messages, it is the trimmed one of rule 3."""
+
+    session: str
+    first_seq: int
+    stored_at_us: int
+    messages: list[PlacedMessage]
+    keys: list[str | None]  # One for each message, or nothing if none has a key.
+    digest: bytes = b""  # Rule 3.
+    producer_id: str = ""  # Rule 4.
+    first_n: int = 0
+
+    @property
+    def last_seq(self) -> int:
+        return self.first_seq + max(len(self.messages), 1) - 1
+
+    @property
+    def sender_ids(self) -> set[str]:
+        """The senders whose last numbers are needed to decide the copy."""
+        return {GAP_SENDER_ID, self.producer_id or GAP_SENDER_ID, *(one.sender_id for one in self.messages)}
+
+    @property
+    def size_bytes(self) -> int:
+        """An upper bound on the size of the copy's records in a frame."""
+        keys_bytes = sum(len(key.encode()) + 3 for key in self.keys if key)
+        return 2 * PLACED_RECORD_BYTES + keys_bytes + sum(one.size_bytes for one in self.messages)
+
+
+def copy_of(item: Any) -> Copy:
+    """Parse and validate a copy from an array. Raises `ProtocolError`."""
+    if type(item) is not list or [*map(type, item)] != [str, int, int, list, list, bytes, str, int]:
+        raise ProtocolError("a copy has an unknown shape")
+    copy = Copy._make(item)
+    copy = copy._replace(messages=placed_messages_of(copy.messages))
+    has_its_keys = len(copy.keys) in (0, len(copy.messages)) if copy.messages else len(copy.keys) == 1 and all(copy.keys)
+    if not (has_its_keys and 0 < copy.first_seq <= copy.last_seq <= PLACED_SEQ_MAX and 0 <= copy.stored_at_us < TIME_END_US):
+        raise ProtocolError("a copy has invalid keys, seqs or times")
+    if any(has_epochs(one.sender_id) or not 0 <= one.sent_at_us < TIME_END_US for one in copy.messages):
+        raise ProtocolError("a copy has an invalid message")
+    if copy.producer_id and (copy.producer_id == GAP_SENDER_ID or not has_epochs(copy.producer_id)):
+        raise ProtocolError("a copy has an invalid producer")
+    if packed := [one.headers for one in copy.messages if one.headers]:
+        check_packed(packed)
+    try:
+        check_writable(copy.session)
+        for sender_id in copy.sender_ids:
+            check_sender_id(sender_id)
+        for key in copy.keys:
+            if key is not None:
+                check_key(key)
+    except UsageError as error:
+        raise ProtocolError(str(error)) from None
+    return copy
+
+
+class CopyDecision(NamedTuple):
+    """The records to log, and what they change in the session's state."""
+
+    records: list[tuple[Any, ...]]
+    last_n: dict[str, int]
+    properties: Properties
+    keys: dict[str, KnownKey]
+
+
+def decide_copy(copy: Copy, head: int, last_n: Mapping[str, int], properties: Properties, now_us: int) -> CopyDecision:
+    """Apply a copy that ends after the session's last seq, `head`. Its records get the time `now_us`."""
+    session, first_seq, _, messages, keys, digest, producer_id, first_n = copy
+    if (stored := head + 1 - first_seq) > 0:
+        first_seq, first_n, messages, keys = head + 1, first_n + stored, messages[stored:], keys[stored:]
+    records: list[tuple[Any, ...]] = []
+    numbers: dict[str, int] = {}
+    if gone := first_seq - 1 - head + (not messages):
+        gap_n = last_n.get(GAP_SENDER_ID, 0)
+        numbers[GAP_SENDER_ID] = gap_n + gone
+        keyed = [] if messages else [[gone - 1, keys[0], digest]]
+        records.append((GONE, session, GAP_SENDER_ID, gap_n + 1, head + 1, now_us, gone, keyed))
+        records.append((TRIM, session, head + gone + 1, now_us))
+    if producer_id and follows(producer_id, last_n.get(producer_id, 0), first_n):
+        messages = [one._replace(sender_id=producer_id) for one in messages]
+        numbers[producer_id] = first_n - 1
+    placed, properties = records_of_messages(session, first_seq, messages, last_n, numbers, properties, now_us)
+    records += (_with_keys(one, keys[one[FIRST_SEQ] - first_seq :]) if one[KIND] == RUN else one for one in placed)
+    known = {
+        key: KnownKey(first_seq + at, now_us, digest_of(messages[at].body or b"") if messages else digest)
+        for at, key in enumerate(keys)
+        if key is not None
+    }
+    return CopyDecision(records, numbers, properties, known)
+
+
+def _with_keys(run: tuple[Any, ...], keys: list[str | None]) -> tuple[Any, ...]:
+    keys = keys[: len(run[BODIES])]
+    return (KEYED, *run[SESSION : BODIES + 1], keys, *run[BODIES + 1 :]) if any(keys) else run

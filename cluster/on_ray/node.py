@@ -44,6 +44,8 @@ ISOLATED_S_MAX: Final = 6.0
 PROGRAM: Final = "trilogue.cluster.on_ray.node_process"
 HEAD_OPTIONS: Final = ("--include-dashboard", "--redis-shard-ports", "--system-config")
 OWN_OPTIONS: Final = ("--head", "--address", "--port", "--block")
+NO_LOG_MONITOR: Final = "--include-log-monitor=false"
+"""It would send the workers' output to the head unencrypted, and a traceback may quote a message. A later option wins."""
 GCS, RAYLET = "gcs_server", "raylet"
 
 
@@ -147,7 +149,7 @@ class _Node:
         environment = {name: value for name, value in environment.items() if name not in NOT_FOR_RAY}
         with tempfile.TemporaryFile("w+", errors="replace") as reasons:
             own.append(f"--reason-fd={reasons.fileno()}")
-            command = [sys.executable, "-m", PROGRAM, *own, "start", "--block", "--log-style=record", *options]
+            command = [sys.executable, "-m", PROGRAM, *own, "start", "--block", "--log-style=record", NO_LOG_MONITOR, *options]
             with subprocess.Popen(
                 command, env=environment, stdin=subprocess.PIPE, start_new_session=True, cwd="/", pass_fds=[reasons.fileno()]
             ) as process:

@@ -29,7 +29,7 @@ from trilogue.cli.commands.options import (
 from trilogue.cli.commands.output import PROBLEMS_SHOWN, console, end_with, long_work, print_lines
 from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.config.keep_rules import NONE
-from trilogue.cluster.config.quantities import KEEP_S_MAX, parse_duration, time_text
+from trilogue.cluster.config.quantities import FOREVER, KEEP_S_MAX, parse_duration, time_text
 from trilogue.cluster.external_files.urls import shown_url
 from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, size
@@ -101,7 +101,7 @@ def _print_exported_messages(report: dict[str, Any]) -> None:
 @app.command(
     help="""Back up all data while the system runs. Later runs to the same place add only what is new.
 
-    `trilogue restore` restores the backup.
+    `trilogue restore` restores the backup. Exit code 1: the backup has failed, or is doubtful.
     """
 )
 def backup(
@@ -113,7 +113,11 @@ def backup(
     json: Json = False,
     keep_for: Annotated[
         str | None,
-        option("TIME", "Keep the states that cover the last TIME (7d, 36h). Stays in force until changed or `none`."),
+        option(
+            "TIME",
+            "Keep only the states that cover the last TIME (7d, 36h). Stays in force until changed. Default: `forever`. "
+            "`none` removes all earlier states, once.",
+        ),
     ] = None,
 ) -> None:
     from trilogue.cluster.backups.writing import open_place, write_backup
@@ -123,18 +127,22 @@ def backup(
     with long_work("copying", state) as bars:
         report = run(write_backup(locate(address, data), open_place(to), bars, keep_s))
     _print_warnings(report)
-    end_with(report, json, _print_backed_up)
+    end_with(report, json, _print_backed_up, report["ok"])
 
 
 def _kept_seconds(text: str) -> int:
     if text.strip().lower() == NONE:
         return 0
+    if text.strip().lower() == FOREVER:
+        return KEEP_S_MAX
     try:
         seconds, cause = parse_duration(text), "that is out of range"
     except ValueError as error:
         seconds, cause = Fraction(0), str(error)
     if not 1 <= seconds <= KEEP_S_MAX:
-        raise UsageError(f"--keep-for {text!r}: write how long, as in 7d or 36h, or `{NONE}` to keep only one state ({cause})")
+        raise UsageError(
+            f"--keep-for {text!r}: write how long, as in 7d or 36h, `{FOREVER}`, or `{NONE}` for one state ({cause})"
+        )
     return math.ceil(seconds)
 
 
@@ -145,11 +153,15 @@ def _print_warnings(report: dict[str, Any]) -> None:
 def _print_backed_up(report: dict[str, Any]) -> None:
     frames = counted(sum(report["partitions"].values()), "frame")
     print_lines(f"{frames} ({size(report['bytes_in_all'])}) are in {report['to']}; this run wrote {size(report['bytes'])}")
-    if report["keep_s"]:
-        held = f"{counted(len(report['states']), 'state')}, from {report['states'][0]} on"
+    held = f"{counted(len(report['states']), 'state')}, from {report['states'][0]} on"
+    if report["keep_s"] == KEEP_S_MAX:
+        print_lines(f"the place keeps every state, and holds {held}")
+        print_lines("what is erased or deleted stays in the earlier states: to let those expire, pass --keep-for 7d")
+    elif report["keep_s"]:
         print_lines(f"the place keeps each state for {time_text(report['keep_s'])} after the next one, and holds {held}")
     else:
-        print_lines("this system keeps only one state there, which each run replaces: to keep earlier ones, pass --keep-for 7d")
+        print_lines(f"the place holds {held}; later runs without --keep-for keep every state")
+    print_lines(*(f"NOT OK: {problem}" for problem in report["problems"]), stderr=True)
     print_lines(f"to restore, run `{shell_command_line('restore', report['to'], '--data', 'DIR')}`")
 
 

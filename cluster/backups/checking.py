@@ -58,7 +58,8 @@ class _BackupCheck:
 
     def newest(self, manifest: BackupManifest) -> None:
         """Check the copies, the list of earlier states, and each log up to its first bad piece."""
-        self.findings.notes += filter(None, [manifest.doubt])
+        if manifest.doubt:
+            self.findings.add("doubtful", THE_BACKUP, manifest.doubt)
         for path, problem in bad_copies(self._place, manifest):
             self._add(path, problem)
         # A run removes the expired states before it writes its manifest.

@@ -1,11 +1,13 @@
 """Decides which earlier states a place keeps. Pure. Rules:
 
 1. A state serves every moment until the next one, so it is kept for `keep_s` from then on. The newest one never expires.
-2. `keep_s` belongs to the place: a run that is not given one uses the last. A new value applies to all states.
+2. A period belongs to the place: a run that is not given one uses the last, and a new one applies to all states. A place
+   that has none keeps every state, because any of them may be the last copy of something. 0 applies to its own run only.
 3. A state can also be *held* until a fixed time (``succession``).
 4. The states that share a piece are consecutive. The newest manifest lists the piece with the last of them, so a run reads no
    other manifest.
 5. Beyond `STATES_MAX`, the states that leave the smallest gaps go, so that the rest still cover the whole period.
+   None goes from a place that keeps every state.
 """
 
 from __future__ import annotations
@@ -15,9 +17,19 @@ from collections.abc import Collection, Sequence
 from typing import Final
 
 from trilogue.cluster.backups.manifest import BackupManifest, KeptState, run_of
+from trilogue.cluster.config.quantities import KEEP_S_MAX
 
 STATES_MAX: Final = 2_500
 """Every manifest lists the earlier states. This bound allows a run every five minutes for a week."""
+FOREVER_S: Final = KEEP_S_MAX
+"""The period of a place that keeps every state. Earlier releases understand it too."""
+
+
+def period_s(asked_s: int | None, previous: BackupManifest | None) -> int:
+    """Apply rule 2."""
+    if asked_s is not None:
+        return asked_s
+    return previous.keep_s if previous is not None and previous.keep_s else FOREVER_S
 
 
 def as_earlier(path: str, manifest: BackupManifest, shared: Collection[str], held_until_ms: int = 0) -> list[KeptState]:
@@ -65,7 +77,9 @@ def _thinned(states: Sequence[KeptState], now_ms: int) -> list[KeptState]:
 def kept_states(states: Sequence[KeptState], keep_s: int, now_ms: int, files: Collection[str]) -> tuple[KeptState, ...]:
     """Return the states that stay, with the pieces that they need. A state whose manifest is not in `files` is gone."""
     present = [state for state in states if state.manifest in files]
-    staying = {state.manifest for state in _thinned(unexpired(present, keep_s, now_ms, now_ms), now_ms)}
+    if keep_s < FOREVER_S:
+        present = _thinned(unexpired(present, keep_s, now_ms, now_ms), now_ms)
+    staying = {state.manifest for state in present}
     kept: list[KeptState] = []
     for state in states:
         if state.manifest in staying:

@@ -2,7 +2,7 @@
 
 1. It stays with one store, if possible that of the previous backup, because stores compact their frames differently. If that
    store fails, it continues with another one.
-2. A store first removes the bodies that were erased before the cut. If it takes too long, the backup has a warning.
+2. A store first removes the bodies that were erased before the cut. If it takes too long, the backup is doubtful.
 """
 
 from __future__ import annotations

@@ -88,7 +88,7 @@ class BackupManifest(NamedTuple):
         copies: The checksums that each copy may have: a run that is killed after its manifest leaves the previous copies.
         voter_set: The number of the system's voter set.
         doubt: Why the logs may end at different moments, or "".
-        keep_s: How long the place keeps earlier states, or 0 if it keeps none.
+        keep_s: How long the place keeps earlier states, or 0 if this run has kept none.
         earlier: Those states, the oldest first.
         store_urls: Where the system kept its stores, or () for its data directory.
         addresses, home, taken_from: Which copy of the system has written the state (``succession``).

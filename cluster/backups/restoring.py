@@ -37,6 +37,7 @@ from trilogue.actors.protocol.replication.partition_record import (
 )
 from trilogue.actors.runtime.system_calls import sync_path
 from trilogue.actors.store.acceptor import Acceptor
+from trilogue.cluster.backups.history import FOREVER_S
 from trilogue.cluster.backups.manifest import APPS, FOLDER, RECORD, TOKEN, BackupManifest, newest_manifest
 from trilogue.cluster.backups.pieces import bad_copies, bad_pieces, read_piece
 from trilogue.cluster.backups.places import BackupPlace, Directory, is_backup, read_manifest
@@ -63,7 +64,7 @@ def restore_in_place(data: Path, check: Callable[[ClusterRecord], object] = lamb
             manifest = read_manifest(place, newest_manifest(files))
         except Corrupt as error:
             raise not_whole(place, [str(error)]) from None
-        if manifest.keep_s or manifest.earlier:
+        if manifest.earlier or 0 < manifest.keep_s < FOREVER_S:
             command = shell_command_line("restore", data, "--data", "DIR")
             raise DirectoryUnusable(f"{data} keeps earlier states, which a start there would destroy: run `{command}`")
         if problems := [*bad_copies(place, manifest), *bad_pieces(manifest, files)]:

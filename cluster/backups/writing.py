@@ -3,6 +3,8 @@
 1. A run that meets the switch of a division begins again.
 2. A run that has no room to replace all stale pieces proceeds in *passes*. Each writes a whole state, and so frees the pieces
    that it has replaced. If the place keeps them for earlier states, later runs replace the rest as space becomes free.
+3. A *doubtful* run stores its state, because the system may need that most, but fails and is not recorded as a backup. A state
+   that may be inconsistent displaces no other.
 """
 
 from __future__ import annotations
@@ -45,7 +47,8 @@ def open_place(where: str) -> BackupPlace:
 async def write_backup(system: LocatedSystem, place: BackupPlace, bars: Bars, keep_s: int | None = None) -> dict[str, Any]:
     """Write a backup to `place`. Return the `--json` report. Raises `Unavailable` or `DataError`.
 
-    The place keeps the states that cover the last `keep_s` seconds. With None, its period stays as it is.
+    The place keeps the states that cover the last `keep_s` seconds. With None, its period stays as it is, or it keeps all.
+    The report's `problems` say why the run is doubtful.
     """
     if isinstance(place, Directory):
         refuse_root(place.path, source=system.data)
@@ -55,29 +58,37 @@ async def write_backup(system: LocatedSystem, place: BackupPlace, bars: Bars, ke
     with place.lock() as is_locked:
         manifest = await run.make_pass(place, None, is_locked=is_locked)
         owed = {piece.path for piece in _stale_pieces(manifest)}
-        while owed and not manifest.keep_s:
+        while owed and not manifest.keep_s and not manifest.doubt:
             manifest = await run.make_pass(place, owed, is_locked=is_locked)
             left = owed & {piece.path for piece in _stale_pieces(manifest)}
             if left == owed:
                 break
             owed = left
-    if owed:
-        run.warnings.append(_shortage(manifest, place))
+    keeps_all = manifest.keep_s == history.FOREVER_S
+    if owed:  # In a place that keeps every state, the rewriting would remove nothing.
+        (run.warnings if keeps_all else run.problems).append(_shortage(manifest, place))
     ends = history.period_ends(manifest.earlier, manifest.keep_s, manifest.made_ms)
     if held := [one for one in manifest.earlier if ends[one.manifest] <= manifest.made_ms < one.held_until_ms]:
         until = time_of(max(one.held_until_ms for one in held))
         run.warnings.append(f"the states of a former copy of this system stay until {until}, with any text erased since")
-    if len(manifest.earlier) == history.STATES_MAX:
-        run.warnings.append(f"a place keeps only {history.STATES_MAX:,} earlier states, so it drops the closest ones")
-    run.warnings.append(await note_backup(system, run.cut))
+    if len(manifest.earlier) >= history.STATES_MAX:
+        limit = f"a place is meant for {history.STATES_MAX:,} earlier states"
+        if keeps_all:
+            run.problems.append(f"{limit}, and this one keeps all: give it a period with --keep-for, or use another place")
+        else:
+            run.warnings.append(f"{limit}, so it drops the closest ones")
+    if not (problems := [*dict.fromkeys(filter(None, (manifest.doubt, *run.problems)))]):
+        run.warnings.append(await note_backup(system, run.cut))
     return {
+        "ok": not problems,
         "to": place.name,
         "partitions": {partition_number(log.log): log.end.frame for log in manifest.logs},
         "bytes": run.bytes_written,
         "bytes_in_all": manifest.size,
         "keep_s": manifest.keep_s,
         "states": [*(time_of(state.made_ms) for state in manifest.earlier), manifest.made_at],
-        "warnings": [*dict.fromkeys(filter(None, (manifest.doubt, *run.warnings)))],
+        "problems": problems,
+        "warnings": [*dict.fromkeys(filter(None, run.warnings))],
     }
 
 
@@ -102,6 +113,7 @@ class _BackupRun:
         self.cut = cut
         self.bytes_written = 0
         self.warnings: list[str] = []
+        self.problems: list[str] = []
         self._system = system
         self._bars = bars
         self._keep_s = keep_s
@@ -127,21 +139,21 @@ class _BackupRun:
 
     async def _copy(self, destination: Destination, succession: Succession, only: set[str] | None) -> BackupManifest:
         previous = destination.previous
-        keep_s = self._keep_s if self._keep_s is not None else previous.keep_s if previous is not None else 0
+        keep_s = history.period_s(self._keep_s, previous)
         # This cut is later than the previous manifest, even if a concurrent run has just written that.
         cut = await read_cut(self._system)
         async with LogCopier(self._system, cut, destination, previous if succession.shares_pieces else None, self._bars) as one:
             await one.compare()
-            destination.make_room(_earlier_states(destination, succession, _record_of(cut).backed_up_ms, keep_s))
+            destination.make_room(_earlier_states(destination, succession, cut, keep_s))
             await one.copy(keeps_replaced=keep_s > 0, only=only)
         if late := " and ".join(one.late_stores):
-            self.warnings.append(
+            self.problems.append(
                 f"the backup may still hold erased messages, which {late} did not remove in time: repeat it later"
             )
         self.cut = cut = one.cut
         record = _record_of(cut)
         files = {RECORD: record_text(record), TOKEN: "\n".join(self._system.trust.tokens()) + "\n"}
-        if apps := await _read_apps(self._system, cut, self.warnings):
+        if apps := await _read_apps(self._system, cut, self.problems):
             files[APPS] = apps
         return BackupManifest(
             made_at=time_of(record.backed_up_ms),
@@ -151,7 +163,7 @@ class _BackupRun:
             doubt=cut.doubt,
             logs=one.logs,
             keep_s=keep_s,
-            earlier=_earlier_states(destination, succession, record.backed_up_ms, keep_s, one.logs),
+            earlier=_earlier_states(destination, succession, cut, keep_s, one.logs),
             store_urls=cut.record.urls,
             addresses=tuple(cut.status["addresses"]),
             home=home_of(cut),
@@ -160,15 +172,16 @@ class _BackupRun:
 
 
 def _earlier_states(
-    destination: Destination, succession: Succession, now_ms: int, keep_s: int, logs: Sequence[LogCopy] = ()
+    destination: Destination, succession: Succession, cut: Cut, keep_s: int, logs: Sequence[LogCopy] = ()
 ) -> tuple[KeptState, ...]:
-    """Return the states that stay beside a new one with these logs."""
+    """Return the states that stay beside a new one with this cut and these logs."""
     if destination.previous is None:
         return ()
+    now_ms = _record_of(cut).backed_up_ms
     shared = {piece.path for log in logs for piece in log.pieces}
     held_until_ms = now_ms + 1000 * HOLD_S if succession.holds_previous else 0
     states = history.as_earlier(destination.previous_path, destination.previous, shared, held_until_ms)
-    return history.kept_states(states, keep_s, now_ms, destination.files)
+    return history.kept_states(states, history.FOREVER_S if cut.doubt else keep_s, now_ms, destination.files)
 
 
 def _record_of(cut: Cut) -> ClusterRecord:
@@ -181,7 +194,7 @@ def _record_of(cut: Cut) -> ClusterRecord:
     return record
 
 
-async def _read_apps(system: LocatedSystem, cut: Cut, warnings: list[str]) -> str:
+async def _read_apps(system: LocatedSystem, cut: Cut, problems: list[str]) -> str:
     """Return the text of the remembered apps, or "". Ask a Supervisor, because the data may be on other machines."""
     for actor in cut.status["actors"].values():
         if actor["role"] == "supervisor":
@@ -190,5 +203,5 @@ async def _read_apps(system: LocatedSystem, cut: Cut, warnings: list[str]) -> st
                     return str(await supervisor.request(MessageType.APPS))
     if system.run is not None:
         return (read_file(Directory(Path(system.run.data)), APPS) or b"").decode(errors="replace")
-    warnings.append("no Supervisor reports the remembered apps, so the backup has none: pass --app when you start it")
+    problems.append("no Supervisor reports the remembered apps, so the backup has none: repeat it")
     return ""

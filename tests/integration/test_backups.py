@@ -42,7 +42,7 @@ def test_a_repeated_backup_writes_only_what_is_new_also_after_a_restart(trilogue
     assert restored(trilogue, "backup") == sent
 
 
-def test_erased_and_deleted_text_leaves_with_the_next_backup(trilogue, back_up, tmp_path):
+def test_erased_and_deleted_text_leaves_with_a_run_that_keeps_no_earlier_state(trilogue, back_up, tmp_path):
     """The sizes include those at which an erasure leaves the frame's size unchanged."""
     texts = [(b"secret %d " % size).ljust(size, b"x") for size in (56, 64, 72)]
     with started("data") as client:
@@ -54,7 +54,7 @@ def test_erased_and_deleted_text_leaves_with_the_next_backup(trilogue, back_up, 
         for seq, text in enumerate([*texts, b"deleted text"], 1):
             assert any(text in content for content in contents(tmp_path / "backup").values())
             client.erase("room", seq) if text in texts else client.delete("gone")
-            report = back_up()
+            report = back_up(keep_for="none")
             assert not any(text in content for content in contents(tmp_path / "backup").values())
             assert (report["warnings"], report["bytes"] < first["bytes"] / 4) == ([], True)
     assert trilogue("verify", "--backup", "backup")["ok"]
@@ -212,10 +212,10 @@ def test_a_run_that_is_killed_at_any_step_leaves_a_whole_backup(trilogue, back_u
         client.erase("erased", 1)
         new = old + fill(client, "room", 3)
         place = Watched(tmp_path / "backup", lambda: copies.append(shutil.copytree("backup", f"copy-{len(copies)}")))
-        run(writing.write_backup(locate(None, "data"), place, NO_BARS))
+        run(writing.write_backup(locate(None, "data"), place, NO_BARS, 0))
         for copy in copies:
             again = shutil.copytree(copy, f"{copy}-again")
-            back_up(again)
+            back_up(again, keep_for="none")
             assert trilogue("verify", "--data", again)["ok"]
             assert len([*tmp_path.glob(f"{again}/store-1/[cm]*")]) == 1
     found = []

@@ -2,7 +2,9 @@
 
 import re
 import shutil
+import time
 from datetime import UTC, datetime
+from unittest.mock import Mock
 
 import pytest
 
@@ -11,6 +13,8 @@ from backed_up.in_process import NO_BARS, bodies_of, contents, fill, flip, histo
 from local_system.waiting import eventually
 from trilogue.cli import main as cli
 from trilogue.client import DirectoryUnusable
+from trilogue.cluster.backups import copying, history, writing
+from trilogue.cluster.backups.cut import read_cut
 from trilogue.cluster.backups.places import Directory
 from trilogue.cluster.backups.writing import write_backup
 from trilogue.cluster.files import RayRun, RunFile, read_run_file, writable_user_run_file
@@ -50,6 +54,42 @@ def test_each_kept_state_is_restored_by_its_time_and_omitting_the_option_loses_n
     assert contents(tmp_path / "backup") == before
 
 
+def test_default_runs_keep_the_last_copy_of_a_deleted_session_for_good(trilogue, back_up, monkeypatch):
+    """That also holds after a run with `none`, beyond the usual number of states, and years later."""
+    monkeypatch.setattr(history, "STATES_MAX", 3)
+    with started("data") as client:
+        back_up(keep_for="none")
+        sent = fill(client, "room", 3)
+        back_up()
+        before = now()
+        client.delete("room")
+        monkeypatch.setattr(writing, "time", Mock(wraps=time, time=lambda: time.time() + 1e8))
+        back_up()
+        for _ in range(2):
+            assert "give it a period with --keep-for" in back_up(fails=True)
+    assert history_at(trilogue, "backup", before) == sent
+    assert len(trilogue("verify", "--backup", "backup")["states"]) == 5
+
+
+def test_a_state_that_may_be_inconsistent_fails_and_displaces_no_other(trilogue, back_up, monkeypatch):
+    async def doubtful_cut(system):
+        return (await read_cut(system))._replace(doubt="the partitions may be torn")
+
+    with started("data") as client:
+        sent = fill(client, "room", 3)
+        back_up()
+        before = now()
+        client.delete("room")
+        with monkeypatch.context() as patch:
+            for module in (writing, copying):
+                patch.setattr(module, "read_cut", doubtful_cut)
+            assert cli.run(["backup", "--data", "data", "--to", "backup", "--keep-for", "none"]) == 1
+        assert "may be torn" in trilogue("verify", "--backup", "backup", fails=True)
+        shutil.copytree("backup", "doubtful")
+        assert len(back_up(keep_for="none")["states"]) == 1
+    assert history_at(trilogue, "doubtful", before) == sent
+
+
 @pytest.mark.parametrize("keep_for", ["1s", "none"])
 def test_erased_text_leaves_with_the_last_state_that_has_it(trilogue, back_up, tmp_path, keep_for):
     with started("data") as client:
@@ -64,10 +104,10 @@ def test_erased_text_leaves_with_the_last_state_that_has_it(trilogue, back_up, t
 
 def test_the_command_says_what_the_place_keeps_and_refuses_unclear_times(back_up, capsys):
     with started("data"):
-        for options, said in (([], "only one state"), (["--keep-for", "36h"], "each state for 36h"), ([], "3 states")):
+        for options, said in (([], "keeps every state"), (["--keep-for", "36h"], "each state for 36h"), ([], "3 states")):
             assert cli.run(["backup", "--data", "data", "--to", "backup", *options]) == 0
             assert said in capsys.readouterr().out
-        for wrong in ("7", "0s", "forever", "1 month"):
+        for wrong in ("7", "0s", "always", "1 month"):
             assert "write how long" in back_up(keep_for=wrong, fails=True)
 
 
@@ -130,7 +170,7 @@ def test_a_place_that_is_two_thirds_full_takes_a_run_that_changes_every_piece(tr
         place.back_up()
         client.delete("gone")
         kept += fill(client, "room", 5, 100_000)
-        assert place.back_up()["warnings"] == []
+        assert place.back_up(keep_s=0)["ok"]
     assert not holds(place.path, b"deleted text")
     assert trilogue("verify", "--backup", "backup")["ok"]
     assert restored(trilogue, "backup") == kept
@@ -144,10 +184,10 @@ def test_a_tight_place_with_kept_states_takes_new_messages_and_rewrites_the_rest
         place.back_up(keep_s=3600)
         client.delete("gone")
         kept += fill(client, "room", 5, 100_000)
-        [warning] = place.back_up()["warnings"]
-        assert "may hold erased" in warning
+        [problem] = place.back_up()["problems"]
+        assert "may hold erased" in problem
         assert (restored(trilogue, "backup"), restored(trilogue, "backup", "gone", after=20)) == (kept, [])
-        assert place.back_up(keep_s=0)["warnings"] == []
+        assert place.back_up(keep_s=0)["ok"]
     assert not holds(place.path, b"deleted text")
 
 

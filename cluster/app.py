@@ -390,13 +390,13 @@ class App:
         Nothing is sent and no step runs. Pending timers, results and the numbering of outgoing messages are kept. Workers may
         keep running. If a session cannot be replayed exactly, it keeps its state, and `refused` in the returned report says
         why. If the call raises `Unavailable`, some states may already be rebuilt, and the call is safe to repeat. It also
-        raises the same errors as `ids`.
+        raises the same errors as `ids`, and `UsageError` if `of` selects no state.
 
         Args:
             client: An open client with an unrestricted token.
             of: An actor class, a handler's pattern, or the name of one session.
         """
-        return _call_with(client, partial(rebuilding.rebuild, selection=listing.select(self.group, of)))
+        return _call_with(client, partial(rebuilding.rebuild, selections=[listing.select(self.group, of)]))
 
 
 def _call_with(client: Client | SyncClient, work: Callable[[Client], Coroutine[Any, Any, Any]]) -> Any:

@@ -140,9 +140,7 @@ def _kept_seconds(text: str) -> int:
     except ValueError as error:
         seconds, cause = Fraction(0), str(error)
     if not 1 <= seconds <= KEEP_S_MAX:
-        raise UsageError(
-            f"--keep-for {text!r}: write how long, as in 7d or 36h, `{FOREVER}`, or `{NONE}` for one state ({cause})"
-        )
+        raise UsageError(f"--keep-for {text!r}: write how long, as in 7d or 36h, or `{FOREVER}` or `{NONE}` ({cause})")
     return math.ceil(seconds)
 
 

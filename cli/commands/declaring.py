@@ -6,17 +6,24 @@ import copy
 import inspect
 from collections import Counter
 from collections.abc import Callable
-from typing import Annotated, Any, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Final, get_args, get_origin, get_type_hints
 
 import typer
 from typer.core import TyperCommand
 from typer.models import CommandFunctionType, OptionInfo
 
+from trilogue.actors.protocol.errors import UsageError
 from trilogue.cluster.terminal import write_lines
+
+DECISIVE_OPTIONS: Final = frozenset(
+    {"--keep-for", "--keep-bytes", "--to", "--at", "--before", "--expected-seq", "--partition", "--valid-for"}
+    | {"--seq", "--class", "--method", "--error-type", "--since", "--until"}
+)
+"""The options that decide what is deleted, saved or run again."""
 
 
 class _Command(TyperCommand):
-    """Warns if an option that takes one value is given several, because the parser keeps only the last one."""
+    """Warns or refuses if an option that takes one value is given several, because the parser keeps only the last one."""
 
     # The context's type comes from Click or from Typer's copy of it, depending on the version.
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
@@ -24,6 +31,8 @@ class _Command(TyperCommand):
         _, _, given = self.make_parser(ctx).parse_args([*args])
         for one, count in Counter(given).items():
             takes_one = not (one.multiple or getattr(one, "is_flag", False))
+            if count > 1 and takes_one and one.opts[0] in DECISIVE_OPTIONS:
+                raise UsageError(f"{one.opts[0]} takes one value, but is given {count} times: nothing was done")
             if count > 1 and takes_one and not ctx.params.get("json"):  # A script may parse both streams as one.
                 write_lines(f"warning: {one.opts[0]} takes one value, so only the last of the {count} counts", stderr=True)
         return rest

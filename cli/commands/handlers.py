@@ -326,13 +326,8 @@ def rebuild(
     system = locate(address, data)
     sys.path.insert(0, os.getcwd())
     group = handler_groups.load_group(target)
-    unmatched: list[str] = []
     with reporting_interruption("rebuilding the states", "some states may be rebuilt, and the command is safe to repeat"):
-        changed, unchanged, refused = report = run(
-            handler_groups.rebuild(system, group, what or group.patterns, unmatched.append)
-        )
-    if what and not json:
-        print_lines(*(f"warning: {one!r} selects no state" for one in unmatched), stderr=True)
+        changed, unchanged, refused = report = run(handler_groups.rebuild(system, group, what or ()))
     lines = [f"{group.name}: {counted(changed, 'state')} changed, {unchanged:,} unchanged, {len(refused):,} refused"]
     lines += [f"  {session!r}: {reason}" for session, reason in [*refused.items()][:PROBLEMS_SHOWN]]
     if len(refused) > PROBLEMS_SHOWN:

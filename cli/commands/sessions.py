@@ -38,6 +38,7 @@ from trilogue.cluster.terminal import json_text, reporting_interruption, run, wr
 
 app = Commands()
 
+
 ExpectedSeq = Annotated[int | None, option("SEQ", "Change nothing unless this is the session's last seq.", min=0)]
 
 
@@ -236,7 +237,7 @@ def delete(
     with reporting_interruption("waiting for the response", "the session may have been deleted"):
         existed = run(messages.delete(locate(address, data), session, expected_seq))
     done = "is deleted. It is removed from the disks within ten minutes: `trilogue logs` shows when"
-    summary = f"session {session!r} {done if existed else 'does not exist, so there is nothing to delete'}"
+    summary = f"session {session!r} {done if existed else 'is already deleted'}"
     end_with({"session": session, "deleted": existed}, json, summary)
 
 
@@ -245,8 +246,7 @@ def forget(session: Session, json: Json = False, address: Address = None, data: 
     with reporting_interruption("forgetting the session", "it may be partly forgotten and paused: repeat the command"):
         last_seq = run(messages.forget(locate(address, data), session))
     done = f"is forgotten up to seq {last_seq}. It is removed from the disks within ten minutes: `trilogue logs` shows when"
-    summary = f"session {session!r} {done if last_seq else 'has never had a message, so there is nothing to forget'}"
-    end_with({"session": session, "last_seq": last_seq}, json, summary)
+    end_with({"session": session, "last_seq": last_seq}, json, f"session {session!r} {done}")
 
 
 def _headers_of(options: list[str]) -> dict[str, str]:

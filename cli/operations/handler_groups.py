@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import importlib
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from importlib.machinery import PathFinder
 from importlib.util import find_spec
 
@@ -142,20 +142,13 @@ async def remove(system: LocatedSystem, group: str) -> int:
         return await operator_commands.remove(client, group)
 
 
-async def rebuild(
-    system: LocatedSystem, group: Group, targets: Sequence[str], on_unmatched: Callable[[str], None]
-) -> RebuildReport:
-    """Rebuild the states of `targets`. Each target is the name of an actor class, a handler's pattern, or a session.
+async def rebuild(system: LocatedSystem, group: Group, targets: Sequence[str]) -> RebuildReport:
+    """Rebuild the states of `targets`, or all states if there are none. Raises `UsageError` if a target selects no state.
 
-    `on_unmatched` gets each target that selects no state.
+    Each target is the name of an actor class, a handler's pattern, or a session.
     """
     classes = {one.pattern.removesuffix("/*"): one.pattern for one in group.handlers if listing.id_prefix_of(one)}
-    selections = [listing.select(group, classes.get(target, target)) for target in dict.fromkeys(targets)]
+    selections = [listing.select(group, classes.get(target, target)) for target in dict.fromkeys(targets or group.patterns)]
     async with client_of(system) as client:
         await groups_named(client, group.name)
-        reports = [await rebuilding.rebuild(client, one) for one in selections]
-    for target, one in zip(dict.fromkeys(targets), reports, strict=True):
-        if not any(one):
-            on_unmatched(target)
-    refused = {session: reason for one in reports for session, reason in one.refused.items()}
-    return RebuildReport(sum(one.changed for one in reports), sum(one.unchanged for one in reports), refused)
+        return await rebuilding.rebuild(client, selections, needs_states=bool(targets))

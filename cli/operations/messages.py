@@ -293,15 +293,24 @@ async def erase(system: LocatedSystem, session: str, seq: int) -> None:
 
 
 async def delete(system: LocatedSystem, session: str, expected_seq: int | None) -> bool:
-    """Delete a session, and return whether it existed. Raises the errors of `Client.delete`."""
+    """Delete a session, and return whether it existed. Raises `UsageError`, and the errors of `Client.delete`."""
     async with client_of(system) as client:
-        return await client.delete(session, expected_seq=expected_seq, sender=default_sender(system))
+        existed = await client.delete(session, expected_seq=expected_seq, sender=default_sender(system))
+        if not existed and (system.trust.rights is not None or not (await client.heads([session]))[session]):
+            raise _unknown_session(session)  # A restricted token may lack the right to tell that from an earlier deletion.
+        return existed
 
 
 async def forget(system: LocatedSystem, session: str) -> int:
-    """Forget a session, and return its last deleted seq. Raises the errors of `Client.forget`."""
+    """Forget a session, and return its last deleted seq. Raises `UsageError`, and the errors of `Client.forget`."""
     async with client_of(system) as client:
-        return await client.forget(session)
+        if not (last_seq := await client.forget(session)):
+            raise _unknown_session(session)
+        return last_seq
+
+
+def _unknown_session(session: str) -> UsageError:
+    return UsageError(f"session {session!r} has no message: give one name, and no pattern; `trilogue sessions` lists them")
 
 
 def default_sender(system: LocatedSystem) -> str:

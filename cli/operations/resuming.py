@@ -51,6 +51,8 @@ async def select(
         if class_name is not None:
             classes = {class_name: _group_of(classes, group, class_name)}
         if wanted := frozenset(sessions):
+            if unknown := [name for name, head in (await client.heads([*wanted])).items() if not head]:
+                raise UsageError(f"there is no actor {min(unknown)!r}, so nothing was changed")
             query = replace(query, may_see=lambda _, session: session in wanted)
         return fair_share(await open_failures(client, replace(query, classes=classes), with_settled=with_settled), None)
 

@@ -10,12 +10,13 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from typing import Final, NamedTuple
 
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.actors.runtime.tasks import for_each
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.amending import CommitConflict, NumberedCommit, amend_commit
@@ -62,8 +63,18 @@ class _Busy(Unavailable):
     """The new commit cannot be written, because a worker is running the session's handler or keeps committing."""
 
 
-async def rebuild(client: Client, selection: Selection) -> RebuildReport:
-    """Implement `App.rebuild`."""
+async def rebuild(client: Client, selections: Sequence[Selection], *, needs_states: bool = True) -> RebuildReport:
+    """Implement `App.rebuild`. With `needs_states`, raise `UsageError` before any change if a selection has no state."""
+    for one in selections if needs_states else ():
+        async with aclosing(pages(client, one)) as found:
+            if await anext(found, None) is None:
+                raise UsageError(f"{one.session or one.handler.pattern!r} selects no state, so nothing was rebuilt")
+    reports = [await _rebuild(client, one) for one in selections]
+    refused = {session: reason for one in reports for session, reason in one.refused.items()}
+    return RebuildReport(sum(one.changed for one in reports), sum(one.unchanged for one in reports), refused)
+
+
+async def _rebuild(client: Client, selection: Selection) -> RebuildReport:
     counts, refused = {True: 0, False: 0}, dict[str, str]()
     sent = SentReplies(parts_of(client), selection.group.name)
 

@@ -26,7 +26,7 @@ def back_up(system: LocalSystem, disturb) -> dict:
     pending = [disturb]
     with ThreadPoolExecutor(1) as thread:  # `disturb` needs an event loop of its own.
         bars = SimpleNamespace(advance=lambda *_: pending and thread.submit(pending.pop()).result())
-        report = run(write_backup(locate(None, system.data), open_place(str(system.root / "backup")), bars))
+        report = run(write_backup(locate(None, system.data), open_place(str(system.root / "backup")), bars, 0))
     assert not pending
     assert verify_place(open_place(report["to"]), bars)["problems"] == []
     return report

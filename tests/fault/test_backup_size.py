@@ -52,7 +52,7 @@ def test_one_percent_more_data_costs_at_most_five_percent_in_constant_memory(tmp
     def back_up(step, to=place):
         """Return the bytes of the files that are new or changed, by the file system's account, and the peak memory."""
         before = {(path, path.stat().st_mtime_ns) for path in to.rglob("*")}
-        report, peak = trilogue("backup", "--data", data, "--to", to)
+        report, peak = trilogue("backup", "--data", data, "--to", to, "--keep-for", "none")
         files = [path for path in to.rglob("*") if path.is_file()]
         written = sum(path.stat().st_size for path in files if (path, path.stat().st_mtime_ns) not in before)
         print(f"{step}: {written / 1e6:.1f} MB of {report['bytes_in_all'] / 1e6:.0f}, {len(files)} files, peak {peak:.0f} MB")
@@ -73,7 +73,7 @@ def test_one_percent_more_data_costs_at_most_five_percent_in_constant_memory(tmp
         for number, share in enumerate((0.1, 0.4, 0.6, 0.9)):
             client.erase(f"room-{number}", int(share * megabytes * 1e6 / BODY_BYTES / SESSIONS))
         assert back_up("1 % more, and four erasures")[0] <= first / 20
-    with launch(**settings, keep_bytes=megabytes * 240_000), SyncClient("ann") as client:
+    with launch(**settings, keep_bytes=f"{megabytes * 240}KB"), SyncClient("ann") as client:
         for _ in range(3):
             fill(client, megabytes / 100)
             assert back_up("1 % more, under retention")[0] <= first / 20

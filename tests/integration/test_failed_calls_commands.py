@@ -132,7 +132,10 @@ def test_discarding_asks_first_and_takes_only_the_selected_calls(trilogue, clien
     code, report = trilogue("handlers discard shop --method refuse --yes --json")
     assert (code, report["discarded"], report["kept"], report["bytes"]) == (0, 6, [], report["kinds"][0]["bytes"])
     assert listed(trilogue) == ["Order/a.pay", "Order/child.pay", "Zone/z.order"]
-    assert trilogue("handlers discard shop --method refuse") == (0, "no failed call matches\n")
+    for unmatched in ("--method refuse", "Order/a Order/b", "Order/a Order/typo"):
+        assert trilogue(f"handlers discard shop {unmatched} --yes")[0] == 2
+    assert trilogue("handlers retry shop Order/a Order/typo --status failed --yes")[0] == 2
+    assert listed(trilogue) == ["Order/a.pay", "Order/child.pay", "Zone/z.order"]
 
 
 def test_the_suggested_commands_resume_what_was_counted_once(trilogue, client, monkeypatch):

@@ -45,6 +45,10 @@ def discard(
     with reporting_interruption("counting the failed calls", "nothing was discarded"):
         listed = run(resuming.select(system, group, sessions or [], class_name, query, with_settled=True))
         failures = [one for one in listed if seq in (None, one.note.seq)]
+        if unmatched := {*(sessions or ())} - {one.session for one in failures}:
+            raise UsageError(f"no failed call of {min(unmatched)!r} matches, so nothing was discarded")
+        if not failures and (class_name or method or error_type):
+            raise UsageError("no failed call matches, so nothing was discarded: `trilogue calls --status failed` lists them")
         kinds = [one.kind for one in kinds_among([one for one in failures if not one.is_settled])]
         settled = sum(one.is_settled for one in failures)
         if failures:

@@ -151,8 +151,9 @@ class Series(Workload):
 
     def _finish(self, backup: subprocess.Popen[bytes], relayed_before: int) -> None:
         report, _ = backup.communicate(timeout=COMMAND_TIMEOUT_S)
-        assert backup.returncode == 0, report
-        assert [one for one in json.loads(report)["warnings"] if "erased" not in one] == []  # Busy stores erase slowly.
+        found = json.loads(report)
+        assert backup.returncode == bool(found["problems"]), report
+        assert [one for one in (*found["warnings"], *found["problems"]) if "erased" not in one] == []  # Busy stores are slow.
         self._relayed_before = relayed_before
 
     def _restore(self, name: str, *options: str) -> Path:

@@ -61,8 +61,9 @@ def system(tmp_path, monkeypatch):
 def test_names_and_patterns_that_select_nothing_are_reported(system, errors_of, tmp_path):
     assert "'Till/on' has no message" in errors_of("tail", "Till/on")
     assert errors_of("tail", "Till/one") == ""
-    [warning] = errors_of("handlers", "rebuild", "tills:app", "Till/one", "Till/on").splitlines()
-    assert "'Till/on' selects no state" in warning
+    assert "'Till/on' selects no state" in errors_of("handlers", "rebuild", "tills:app", "Till/one", "Till/on", code=2)
+    for command in ("delete", "forget"):
+        assert "give one name, and no pattern" in errors_of(command, "Till/*", code=2)
     (tmp_path / "rows.csv").write_text("session,sender,body\nroom,ann,a\nsecret,ann,b\n")
     said = errors_of("import", tmp_path / "rows.csv", "--exclude", "secert", "--exclude", "r*", "--exclude", "ro*")
     assert said.count("matches no message") == said.count("'secert' matches no message") == 1
@@ -71,6 +72,7 @@ def test_names_and_patterns_that_select_nothing_are_reported(system, errors_of, 
 def test_a_repeated_option_with_one_value_is_reported(errors_of, tmp_path):
     said = errors_of("certs", tmp_path, "--client", "ann", "--client=bob")
     assert said == "warning: --client takes one value, so only the last of the 2 counts\n"
+    assert "given 2 times" in errors_of("backup", "--to", tmp_path, "--keep-for", "1y", "--keep-for", "1d", code=2)
     assert "warning" not in errors_of("export", "--to", tmp_path, "--session", "a", "--session", "b", "--all", "--all", code=2)
 
 

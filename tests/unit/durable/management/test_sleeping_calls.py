@@ -334,7 +334,7 @@ async def test_a_rebuild_passes_a_stopped_call_and_leaves_a_suspended_one_waitin
         handle = await shop.order(system).approve.start()
         await asyncio.sleep(10)
         fixed.app.group.prepare()
-        assert await rebuilding.rebuild(system.client, listing.select(fixed.app.group, "Order/*")) == (1, 0, {})
+        assert await rebuilding.rebuild(system.client, [listing.select(fixed.app.group, "Order/*")]) == (1, 0, {})
         await handle.signal("approval", "yes")
         assert await shop.order(system).note("b") == ["A", "yes", "b"]
         assert (shop.steps, fixed.steps) == (["reserve", "release", "reserve"], [])

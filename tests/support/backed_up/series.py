@@ -36,7 +36,7 @@ def _has_connected(process: subprocess.Popen[bytes]) -> bool:
 class Series(Workload):
     """A bank's load and its two workers, in front of a running system, and the backups of that system in one place."""
 
-    backup_options: tuple[str, ...] = ()
+    backup_options: tuple[str, ...] = ("--keep-for", "none")
 
     def __init__(self, system: LocalSystem, place: str, seed: int) -> None:
         super().__init__(seed)

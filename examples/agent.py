@@ -2,7 +2,7 @@
 
     python examples/agent.py
 
-Open http://127.0.0.1:8000, and write "Where is my kettle?". The model is scripted, so it needs no API key. The program needs
+Open the link that it prints, and write "Where is my kettle?". The model is scripted, so it needs no API key. The program needs
 the `http` and `agents` extras, and Starlette.
 """
 
@@ -23,7 +23,7 @@ from starlette.routing import Mount, Route
 
 from trilogue import App, Context, launch, read_only
 from trilogue.client.agents.openai import run_agent, with_context
-from trilogue.cluster.gateway import Gateway
+from trilogue.cluster.gateway import Gateway, owner_token
 
 app = App("assistant")
 
@@ -114,7 +114,11 @@ PAGE = """<!doctype html><input id="say" placeholder="Ask something" disabled> <
 <p id="outcome"></p>
 <script type="module">
 import { connect } from "/trilogue.js"
-const client = await connect({ url: location.origin, member: "ann" })
+if (location.hash.startsWith("#token=")) {
+  localStorage.token = location.hash.slice("#token=".length)
+  location.hash = ""
+}
+const client = await connect({ url: location.origin, getToken: () => localStorage.token })
 
 async function follow(call) {
   location.hash = call.seq  // a reload finds the call again
@@ -143,6 +147,7 @@ else say.disabled = false
 
 if __name__ == "__main__":
     routes = [Route("/", lambda request: HTMLResponse(PAGE)), Mount("/", Gateway())]
-    with launch(in_process=True, data="example-data/agent"), app.start():
-        print("Open http://127.0.0.1:8000, and write: Where is my kettle?", flush=True)
+    with launch(in_process=True, data="example-data/agent") as cluster, app.start():
+        link = f"http://127.0.0.1:8000/#token={owner_token(cluster.token, 'ann')}"
+        print(f"Open {link} and write: Where is my kettle?", flush=True)
         uvicorn.run(Starlette(routes=routes), port=8000, log_level="warning", timeout_graceful_shutdown=1)

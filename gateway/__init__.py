@@ -3,6 +3,7 @@
 Needs the `http` extra.
 """
 
+from trilogue.gateway.auth.owner import owner_token
 from trilogue.gateway.routing import Gateway
 
-__all__ = ["Gateway"]
+__all__ = ["Gateway", "owner_token"]

@@ -45,10 +45,9 @@ class _Outcome(NamedTuple):
 
 
 class HeavyWork:
-    """One gateway's computations. Members are charged only if `has_limits`."""
+    """One gateway's computations."""
 
-    def __init__(self, has_limits: bool) -> None:
-        self._has_limits = has_limits
+    def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self._threads = ThreadPoolExecutor(PROCESSES_MAX, "trilogue-gateway")
         self._children: dict[int, subprocess.Popen[bytes]] = {}  # by the thread that waits for it
@@ -68,7 +67,7 @@ class HeavyWork:
         if not turn.try_acquire(1, 1):
             await turn.acquire(1, 1)
         try:
-            if self._has_limits and (wait_s := call.account.budget.wait_s(self._loop.time())):
+            if wait_s := call.account.budget.wait_s(self._loop.time()):
                 await asyncio.sleep(wait_s)
             running = self._run_inline(function, arguments) if estimate_s <= INLINE_S_MAX else self._shared.get(key)
             if running is None:
@@ -96,7 +95,7 @@ class HeavyWork:
             self._end_child(thread)
 
     def _end_turn(self, call: AdmittedRequest, done: asyncio.Future[_Outcome]) -> None:
-        if self._has_limits and not done.cancelled() and done.exception() is None:
+        if not done.cancelled() and done.exception() is None:
             call.account.budget.spend(call.rights, self._loop.time(), work_s=done.result().work_s)
         call.account.work.release(1)
 

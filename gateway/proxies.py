@@ -14,30 +14,9 @@ from urllib.parse import quote, unquote
 
 from trilogue.gateway.responses import BadRequest, Scope
 
-PROXY_HEADERS: Final = frozenset(
-    (
-        b"forwarded",
-        b"via",
-        b"x-real-ip",
-        b"x-client-ip",
-        b"true-client-ip",
-        b"cf-connecting-ip",
-        b"fastly-client-ip",
-        b"fly-client-ip",
-        b"x-cluster-client-ip",
-        b"x-original-forwarded-for",
-        b"x-envoy-external-address",
-    )
-)
-"""Headers that indicate a proxy, in addition to all that start with X-Forwarded."""
 PATH_HEADER: Final = b"trilogue-path"
 _HOST: Final = re.compile(r"(?:[\w.~-]+|\[[0-9a-fA-F:.]+\])(?P<port>:[0-9]{1,5})?", re.ASCII)
 _PREFIX: Final = re.compile(r"(?:/[\w.~%!$&'()*+=:@-]+)+", re.ASCII)
-
-
-def is_proxied(headers: dict[bytes, bytes]) -> bool:
-    """Return whether a request has a header that proxies add."""
-    return any(name in PROXY_HEADERS or name.startswith(b"x-forwarded") for name in headers)
 
 
 def as_sent(scope: Scope, path: str, headers: dict[bytes, bytes]) -> Scope:
@@ -62,9 +41,8 @@ def origin_of(scope: Scope) -> str:
     """Return the scheme and host that the client has used, or "" if they are unknown, which leaves a URL relative."""
     pairs = (pair.partition("=") for pair in _first(scope, b"forwarded").split(";"))
     forwarded = {name.strip().lower(): value.strip(' \t"') for name, _, value in pairs}
-    if is_proxied(dict(scope["headers"])):
-        scheme = (forwarded.get("proto") or _first(scope, b"x-forwarded-proto")).lower()
-    else:
+    scheme = (forwarded.get("proto") or _first(scope, b"x-forwarded-proto")).lower()
+    if not scheme and not (_first(scope, b"forwarded") or _first(scope, b"x-forwarded-for")):
         scheme = scope.get("scheme", "http")
     host = _HOST.fullmatch(forwarded.get("host") or _first(scope, b"x-forwarded-host") or _first(scope, b"host"))
     if host is None or scheme not in ("http", "https"):

@@ -22,6 +22,7 @@ Header = tuple[bytes, bytes]
 JSON: Final = "application/json"
 NO_STORE: Final = b"cache-control", b"no-store"
 QUERY_PARAMETERS_MAX: Final = 1_024
+BEARER: Final = b"www-authenticate", b"Bearer"
 RETRY_SOON: Final = b"retry-after", b"1"
 WRITE_NOW: Final = "trilogue.write_now"
 """The scope's key for a function that continues a streamed response without waiting, or else returns False (``server``)."""

@@ -21,6 +21,7 @@ import os
 import random
 import signal
 import socket
+import sys
 import threading
 import time
 from collections import Counter
@@ -60,11 +61,12 @@ from trilogue.client.client import parts_of
 from trilogue.client.direct.read_positions import QueuedPosition
 from trilogue.client.direct.unread_counts import COUNTED_MESSAGES_MAX
 from trilogue.client.outbox.outbox import check_size
-from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.cluster.metrics.gateway_reports import STOPPED, Reporter
 from trilogue.cluster.status_types import GatewayReport
+from trilogue.cluster.terminal import write_lines
 from trilogue.former_paths import keeps_former_path
 from trilogue.gateway import proxies, responses, traces
+from trilogue.gateway.auth import owner
 from trilogue.gateway.auth.access import Access, MemberRights
 from trilogue.gateway.auth.authentication import Admission, AdmittedRequest, Members, TokenPolicy
 from trilogue.gateway.auth.grant_cache import GrantCache
@@ -130,7 +132,8 @@ class Gateway:
     Run it with `uvicorn.run(Gateway(keys=["jwt.key"]), lifespan="on")`, or inside FastAPI or Ray Serve.
 
     Args:
-        keys: Files with the keys that verify tokens, reread when they change. Without keys, only this machine is served.
+        keys: Files with the keys that verify tokens, reread when they change. By default, the gateway accepts only
+            the tokens of `owner_token`, and prints one when it opens in a terminal.
         origins: Further web origins whose pages may use the gateway, or "*" for all.
         client: A factory, called with `limits=`, that returns a client with the system's own token.
         limits: The gateway's limits and timeouts.
@@ -174,6 +177,7 @@ class Gateway:
             "read": {"POST": self._read},
             "retention": {"GET": self._retention},
             "me": {"GET": self._me},
+            "token/": {"POST": self._token},
             "grants/": dict.fromkeys(("GET", "POST"), lambda call: serve_grants(call, self._parts.grants, self._work, limits)),
             "actor/": dict.fromkeys(("GET", "POST"), lambda call: self._actors.call(call)),
             "result/": {"GET": self._result, "POST": lambda call: self._calls.post(call)},
@@ -187,10 +191,20 @@ class Gateway:
         An ASGI server calls this at startup. A mounted app gets no startup event, so its first request calls this method.
         """
         limits = self._limits
-        self._members, self._admission = Members(self._keys, limits, self._policy), Admission(limits)
+        self._members, self._admission = Members(self._keys, limits, self._policy, self._system_tokens), Admission(limits)
         client = await self._open_client()
-        self._work = HeavyWork(self._members.has_keys)
+        self._work = HeavyWork()
         self._serve_with(client, url)
+        if self._members.serves_owner and not url:
+            self._invite()
+
+    def _invite(self) -> None:
+        """Say how to sign in. Only the server around the gateway knows its URL, and that server's output is usually a log."""
+        token = owner.owner_token(self._system_tokens()[0]) if sys.stderr.isatty() else f"$({owner.COMMAND})"
+        write_lines(f"trilogue: to sign in, open the gateway's URL with /#token={token} at its end", stderr=True)
+
+    def _system_tokens(self) -> list[str]:
+        return self._parts.links.routes.trust.tokens()
 
     async def _open_client(self) -> Client:
         limits = self._limits
@@ -212,14 +226,13 @@ class Gateway:
         self._grants = GrantCache(self._parts.links, self._parts.grants, self._tasks, limits.http_answer_ms / 1000)
         self._signals: SignalRoute = SignalRoute(self._parts.links)
         self._hub = SyncHub(self._client, self._open_client, lambda: self._actors.class_names())
-        self._actors: ActorRoutes = ActorRoutes(self._client, self._tasks, self._work, limits, self._members.has_keys)
-        self._calls: CallRoutes = CallRoutes(self._parts, self._actors, self._work, self._members.has_keys)
-        self._console: ConsoleRoutes = ConsoleRoutes(
-            self._client, self._tasks, self._work, self._actors, self._members.has_keys
-        )
+        self._actors: ActorRoutes = ActorRoutes(self._client, self._tasks, self._work, limits)
+        self._calls: CallRoutes = CallRoutes(self._parts, self._actors, self._work)
+        self._console: ConsoleRoutes = ConsoleRoutes(self._client, self._tasks, self._work, self._actors)
         self._loop = self._open_in = asyncio.get_running_loop()
         self._reporter = Reporter(self._parts.links.routes, limits, partial(self._status, url))
         self._tasks.spawn(self._maintain(), "the gateway's maintenance")
+        self._tasks.spawn(self._watch_keys(), "the gateway's watch of its keys")
         self._tasks.spawn(self._reporter.run(), "the gateway's reports")
 
     def _on_restored(self, url: str) -> None:
@@ -307,6 +320,11 @@ class Gateway:
             self._admission.drop_idle_accounts()
             self._gaps.clear()
 
+    async def _watch_keys(self) -> None:
+        while True:
+            self._members.reload()
+            await asyncio.sleep(self._limits.http_keys_poll_ms / 1000)
+
     @property
     def _session_count(self) -> int:
         return self._live.session_count + self._hub.room_count
@@ -387,23 +405,27 @@ class Gateway:
             return await self._public(method, path)
         if method not in methods:
             return problem(405, f"use {' or '.join(methods)}", (b"allow", ", ".join(methods).encode()))
-        if not self._members.has_keys and proxies.is_proxied(headers):
-            return problem(403, "a gateway without a key serves no requests that come through a proxy: give it --key")
-        if not self._members.has_keys and not self._is_local(scope, headers):
-            return problem(403, "a gateway without a key serves only its own machine and origin: give it --key or --origin")
-        rights = self._members.rights_of(headers, time.time())
+        rights, key = self._members.credentials_of(headers, time.time())
         streams.check_not_reserved(name)
         if scope["query_string"].count(b"&") >= responses.QUERY_PARAMETERS_MAX:
             return problem(400, f"a query has {responses.QUERY_PARAMETERS_MAX} parameters at most")
         request = Request(method, name, scope["query_string"], headers)
-        connection = DisconnectWatch(receive)
+        connection, access = DisconnectWatch(receive), Access(rights, self._grants)
         try:
-            return await self._admit(methods[method], request, rights, scope, connection, send)
+            with self._members.watching(access, key):
+                return await self._admit(methods[method], request, rights, access, scope, connection, send)
         finally:
             connection.stop()
 
     async def _admit(
-        self, route: Route, request: Request, rights: MemberRights, scope: Scope, connection: DisconnectWatch, send: Send
+        self,
+        route: Route,
+        request: Request,
+        rights: MemberRights,
+        access: Access,
+        scope: Scope,
+        connection: DisconnectWatch,
+        send: Send,
     ) -> HttpResponse | None:
         """Wait until the member's limits admit the request, then read the body and call the route."""
         headers, bytes_max = request.headers, self._limits.body_bytes_max
@@ -421,7 +443,6 @@ class Gateway:
             connection.start()
         async with connection.cancelling():
             ticket = await self._admission.enter(rights, is_live=is_live, body_bytes=reserved)
-        access = Access(rights, self._grants)
         try:
             body = await _read_body(headers, connection.receive, declared, bytes_max)
             connection.start()
@@ -433,6 +454,7 @@ class Gateway:
                 self._admission.received(ticket, rights, bytes_max)  # Charge the maximum size for an undecodable body.
                 raise
             self._admission.received(ticket, rights, len(body))
+            access.check_unchanged()
             admitted = admitted._replace(request=request._replace(body=body))
             with connection.calling(partial(self._admission.disconnected, ticket)):
                 # A live read may have begun its response, so it ends by itself (`_live_reader`).
@@ -446,13 +468,6 @@ class Gateway:
         finally:
             access.close()
             self._admission.leave(ticket)
-
-    def _is_local(self, scope: Scope, headers: dict[bytes, bytes]) -> bool:
-        """Return whether the request is local and from an allowed origin. Check the Host header too, against DNS rebinding."""
-        host, origin = headers.get(b"host", b""), headers.get(b"origin")
-        name = (host if host.endswith(b"]") else host.rsplit(b":", 1)[0]).strip(b"[]").decode("latin-1")
-        is_own = origin is None or origin.partition(b"://")[2] == host or bool(self._origins & {b"*", origin})
-        return is_own and name in LOOPBACK and (scope.get("client") or ("",))[0] in LOOPBACK
 
     async def _public(self, method: str, path: str) -> HttpResponse:
         if path == "/healthz":
@@ -534,7 +549,14 @@ class Gateway:
     # ------------------------------------------------------------------ members
 
     async def _me(self, call: AdmittedRequest) -> HttpResponse:
-        return json_response({"name": call.rights.name, "tokens": self._members.has_keys})
+        return json_response({"name": call.rights.name, "tokens": True})  # Clients recognize a gateway by both fields.
+
+    async def _token(self, call: AdmittedRequest) -> HttpResponse:
+        """Give the owner its token under another name. That lasts no longer than the token with which it asks."""
+        if not self._members.serves_owner:
+            return problem(403, "this gateway issues no tokens, because it has a key file: ask the application")
+        rights, key = self._members.credentials_of(call.request.headers, time.time())
+        return json_response({"token": owner.signed(key, call.request.name, rights.expires_s)})
 
     async def _retention(self, call: AdmittedRequest) -> HttpResponse:
         check_may_watch(call.rights)

@@ -116,11 +116,12 @@ StartTimeout = Annotated[
 
 Keys = Annotated[
     list[Path] | None,
-    option("FILE", "Secret, PEM or JWKS file that verifies JWTs; repeatable. Required for remote access.", parser=named_path),
+    option("FILE", "Secret, PEM or JWKS file that verifies JWTs; repeatable. Default: the system's key.", parser=named_path),
 ]
 Origins = Annotated[list[str] | None, option("URL", "Allow web pages from this origin to use the gateway (CORS); repeatable.")]
 Certificate = Annotated[
-    Path | None, option("FILE", "Serve HTTPS with this PEM certificate, followed by its intermediates.", parser=named_path)
+    Path | None,
+    option("FILE", "Serve HTTPS with this PEM certificate chain. Beyond loopback, give one or `off`.", parser=named_path),
 ]
 CertificateKey = Annotated[
     Path | None, option("FILE", "The certificate's PEM private key. Default: in the certificate's file.", parser=named_path)
@@ -176,7 +177,7 @@ def up(
     forget_app: ForgottenApps = None,
 ) -> None:
     from trilogue.cli.operations import gateway_launcher as gateway
-    from trilogue.cli.operations import project_records, ray_move, remembered_apps, up_down
+    from trilogue.cli.operations import project_records, ray_move, remembered_apps, sign_in, up_down
 
     if spread is not None:
         warn_deprecated("--spread" if spread else "--no-spread", spread_advice(spread))
@@ -228,7 +229,8 @@ def up(
             if moved is not None:
                 result = result._replace(changed=result.changed | ray_move.finish(moved, timeout, progress))
     _warn_of(result, is_on_new_ray=ray_address is not None and not has_workers)
-    end_with(result.report | changes.report, json, lambda _: _print_started(result, changes))
+    links = sign_in.sign_in_lines(result.http, options, result.run.token()) if options and not json else []
+    end_with(result.report | changes.report, json, lambda _: _print_started(result, changes, links))
 
 
 def _state_left(data: Path, is_moving: bool) -> str:
@@ -252,7 +254,7 @@ def _warn_of(result: UpResult, *, is_on_new_ray: bool) -> None:
             warn(lack, SettingsWarning)
 
 
-def _print_started(result: UpResult, apps: AppChanges) -> None:
+def _print_started(result: UpResult, apps: AppChanges, links: list[str]) -> None:
     system = result.run
     data = ("--data", result.run.data)
     changes = result.changed.items()
@@ -261,7 +263,8 @@ def _print_started(result: UpResult, apps: AppChanges) -> None:
     if system.tls:
         optional.append(f"  TLS      {system.tls}")
     if result.http:
-        optional.append(f"  HTTP     {result.http}   (open this URL for the chat page, or {result.http}/console/)")
+        optional.append(f"  HTTP     {result.http}   (the chat page; the console is at {result.http}/console/)")
+        optional += [f"           {line}" for line in links]
     if apps.started:
         optional.append(f"  apps     {', '.join(app.target for app in apps.started)}")
     if apps.kept:
@@ -292,12 +295,13 @@ def dev(
     target: Annotated[str, typer.Argument(metavar="MODULE:APP", help="bank:app is the App named `app` in bank.py.")],
     data: Data = None,
     http: Annotated[str | None, option("[HOST:]PORT", "Serve HTTP here, or `off`. Default: first free from 4437.")] = None,
+    http_certificate: Certificate = None,
 ) -> None:
     from trilogue.cli.operations.development import develop
     from trilogue.cli.operations.gateway_launcher import is_installed, parse_gateway_options
 
     wants_http = is_installed() if http is None else http != "off"
-    options = parse_gateway_options(http or "4437", None, None) if wants_http else None
+    options = parse_gateway_options(http or "4437", None, None, certificate=http_certificate) if wants_http else None
     with contextlib.suppress(KeyboardInterrupt):
         develop(target, data, options, write_lines, is_port_fixed=http is not None)
 
@@ -319,6 +323,7 @@ def gateway(
     import uvloop
 
     from trilogue.cli.operations.gateway_launcher import parse_gateway_options
+    from trilogue.cli.operations.sign_in import sign_in_lines
 
     options = parse_gateway_options(f"{listen}:{port}", key, origin, audience, issuer, leeway, certificate, certificate_key)
     system = locate(address, data)
@@ -327,8 +332,12 @@ def gateway(
     handler = logging.StreamHandler()
     handler.addFilter(escape_record)  # The errors of uvicorn and asyncio may quote a request too.
     logging.basicConfig(format="%(asctime)s %(message)s", handlers=[handler])
+
+    def announce(url: str) -> None:
+        write_lines(f"the gateway and its chat page are at {url}", *sign_in_lines(url, options, system.token))
+
     with contextlib.suppress(KeyboardInterrupt):
-        run(serve(system, options, lambda url: write_lines(f"the gateway and its chat page are at {url}")), uvloop.run)
+        run(serve(system, options, announce), uvloop.run)
 
 
 @app.command(help="Stop the system that `up` started. The data is kept. Exit code 0: nothing is running any more.")

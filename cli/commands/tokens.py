@@ -1,4 +1,4 @@
-"""`trilogue tokens`: create tokens with limited rights, and rotate the system token. Tokens are never printed."""
+"""`trilogue tokens`: create tokens with limited rights, and rotate the system token."""
 
 from __future__ import annotations
 
@@ -14,7 +14,8 @@ from trilogue.actors.protocol.rights import Rights
 from trilogue.cli.commands.declaring import Commands
 from trilogue.cli.commands.options import Address, Data, Json, named_by, named_path
 from trilogue.cli.commands.output import end_with
-from trilogue.cli.operations.limited_tokens import write_limited_token
+from trilogue.cli.operations.gateway_launcher import check_installed
+from trilogue.cli.operations.limited_tokens import own_token, write_limited_token
 from trilogue.cli.operations.token_rotation import rotate_token
 from trilogue.cluster.config.quantities import FOREVER, bytes_text, seconds_of, size_of
 from trilogue.cluster.running.locate import locate
@@ -73,6 +74,23 @@ def new(
     end_with({"to": str(to), **asdict(rights)}, json, summary)
 
 
+@app.command(help="Print a token with all rights for the gateways that were started without a key file.")
+def http(
+    name: Annotated[str, typer.Argument(metavar="[NAME]", help="The sender of the token's messages.")] = "owner",
+    valid_for: Annotated[str, typer.Option(metavar="TIME", help="Lifetime, such as 30d, 12h, 90m or 45s.")] = "7d",
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    check_installed()
+    from trilogue.gateway.auth.owner import owner_token
+
+    if not (valid_s := seconds_of(valid_for, "--valid-for")):
+        raise UsageError("a gateway's token must expire: give --valid-for a time, such as 30d")
+    token = owner_token(own_token(address, data), name, valid_s)
+    end_with({"name": name, "token": token}, json, token)
+
+
 @app.command(help="Give the running system a new system token. The old one stays valid until `retire`.")
 def rotate(address: Address = None, data: Data = None, json: Json = False) -> None:
     then = shell_command_line("tokens", "retire", *named_by(address, data))
@@ -80,7 +98,9 @@ def rotate(address: Address = None, data: Data = None, json: Json = False) -> No
     _rotate(address, data, json, f"two tokens are valid. {advice}", is_new=True)
 
 
-@app.command(help="Revoke the older system token and all tokens derived from it, even on open connections.")
+@app.command(
+    help="Revoke the older system token and all tokens derived from it, also those of `tokens http`, even on open connections."
+)
 def retire(address: Address = None, data: Data = None, json: Json = False) -> None:
     _rotate(address, data, json, "only the newest token is valid", is_new=False)
 

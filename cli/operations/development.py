@@ -23,6 +23,7 @@ from trilogue.actors.runtime.loop_thread import LoopThread
 from trilogue.cli.operations.development_worker import WorkerProcess
 from trilogue.cli.operations.handler_groups import check_module
 from trilogue.cli.operations.project_records import claiming_data, recorded
+from trilogue.cli.operations.sign_in import sign_in_lines
 from trilogue.cli.operations.source_watch import SourceWatch
 from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.file_owners import refuse_root
@@ -56,6 +57,8 @@ def develop(target: str, data: Path | None, gateway: GatewayOptions | None, say:
             url = _serve(LocatedSystem.of(cluster.run_file), gateway, 0 if is_port_fixed else SPARE_PORTS, stack, say)
             say(f"HTTP and the chat page are at {url}")
             say(f"the console is at {url}/console/")
+            for line in sign_in_lines(url, gateway, cluster.token):
+                say(line)
         _Reloader(target, project, cluster.data, say).run()
 
 

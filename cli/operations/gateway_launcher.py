@@ -36,6 +36,12 @@ def is_installed() -> bool:
     return all(map(find_spec, ("uvicorn", "httptools", "jwt")))
 
 
+def check_installed() -> None:
+    """Raise `UsageError` unless the extra `http` is installed."""
+    if not is_installed():
+        raise UsageError(f"the gateway needs more packages: {install_advice('http')}")
+
+
 def parse_gateway_options(
     listen: str,
     keys: list[Path] | None,
@@ -47,20 +53,24 @@ def parse_gateway_options(
     certificate_key: Path | None = None,
 ) -> GatewayOptions:
     """Validate and return a gateway's options. `listen` is PORT or HOST:PORT. Raises `UsageError`."""
-    if not is_installed():
-        raise UsageError(f"the gateway needs more packages: {install_advice('http')}")
+    check_installed()
     from trilogue.gateway.auth.authentication import TokenPolicy
     from trilogue.gateway.auth.signing_keys import read_key
     from trilogue.gateway.serving.https import Certificate
-    from trilogue.gateway.serving.server import check_host
     from trilogue.gateway.serving.standalone import GatewayOptions
 
     host, port = split_listen(listen if ":" in listen else f"{LOOPBACK[0]}:{listen}", "the gateway's address")
-    check_host(host, bool([*map(read_key, keys or ())]))
+    for key in keys or ():
+        read_key(key)
     policy = TokenPolicy(audiences or (), issuers or (), leeway_s)
     policy.check(bool(keys))
     options = GatewayOptions(host, port, [str(key.absolute()) for key in keys or ()], origins or [], *policy)
-    if certificate is None:
+    if certificate is None and host not in LOOPBACK:
+        raise UsageError(
+            f"on {host}, tokens and messages would cross the network unencrypted: pass `--certificate FILE`, or "
+            "`--certificate off` if a proxy or the network encrypts them (with `up`: --http-certificate)"
+        )
+    if certificate is None or certificate == Path("off"):
         if certificate_key is not None:
             raise UsageError(
                 "a certificate's key needs its certificate: also pass --certificate, or --http-certificate to `up`"

@@ -12,10 +12,15 @@ from trilogue.cluster.running.locate import data_unless_running, locate
 from trilogue.cluster.terminal import run
 
 
+def own_token(address: str | None, data: Path | None) -> str:
+    """Return the token with which this command would connect. The system may be stopped."""
+    directory = run(data_unless_running(address, data))
+    return read_token(directory / "token") if directory is not None else locate(address, data).token
+
+
 def write_limited_token(address: str | None, data: Path | None, rights: Rights, to: Path) -> None:
     """Write the token to the file `to`. The system may be stopped. Raises `UsageError` if `to` holds the system token."""
-    directory = run(data_unless_running(address, data))
-    own = read_token(directory / "token") if directory is not None else locate(address, data).token
+    own = own_token(address, data)
     if to.is_file() and _holds_any(to, own):
         raise UsageError(f"{to} holds the token that this command uses and must not be overwritten: name another file")
     write_whole(to, f"{new_token(own, rights)}\n".encode(), keeps_owner=True)

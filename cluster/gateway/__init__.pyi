@@ -1,3 +1,3 @@
-from trilogue.gateway import Gateway
+from trilogue.gateway import Gateway, owner_token
 
-__all__ = ["Gateway"]
+__all__ = ["Gateway", "owner_token"]

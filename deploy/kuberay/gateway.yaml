@@ -1,4 +1,5 @@
 # The HTTP gateway, with the console. It verifies JWTs with `http_key` from the Secret.
+# It serves plain HTTP inside the cluster, so expose it only through an Ingress with TLS.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: trilogue-gateway}
@@ -15,7 +16,7 @@ spec:
       containers:
       - name: gateway
         image: trilogue:0.8.0
-        command: [trilogue, gateway, --listen, 0.0.0.0, --key, /var/run/secrets/trilogue/http_key]
+        command: [trilogue, gateway, --listen, 0.0.0.0, --certificate, "off", --key, /var/run/secrets/trilogue/http_key]
         env:
         - {name: TRILOGUE_ADDRESS, value: "trilogue:20000,trilogue:20001,trilogue:20002"}
         - {name: TRILOGUE_TOKEN_FILE, value: /var/run/secrets/trilogue/token}

@@ -80,7 +80,7 @@ def token() -> str:
 def create() -> tuple[str, int]:
     """Create the session before any member has a grant, because its creator chooses its content type and may close it."""
     founder, room = id_of(user()), request.args["id"]
-    headers = {"Authorization": "Bearer " + sign("backend", write=["chat/*"]), "Content-Type": "application/json"}
+    headers = {"Authorization": "Bearer " + sign("backend", write=[f"chat/{room}"]), "Content-Type": "application/json"}
     urlopen(Request(f"http://127.0.0.1:4437/v1/stream/chat/{quote(room, safe='')}", headers=headers, method="PUT")).close()
     is_hers = client().actor(Room, room).create(founder)
     return ("", 204) if is_hers else ("this name is taken", 409)

@@ -23,10 +23,11 @@ from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.sequencing.mutations import DELETE, LOOK, REPLACE, Mutation
 from trilogue.gateway.auth.grant_cache import GrantCache, MemberGrants
-from trilogue.gateway.responses import RETRY_SOON, BadRequest
+from trilogue.gateway.responses import BEARER, RETRY_SOON, BadRequest
 
 GRANTS_MAX: Final = 100_000
 """A member with more grants is refused."""
+NO_PATTERNS: Final = 'a `*` in a claim is part of a name. For all names that begin with "room-", write {"prefix": "room-"}'
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +98,7 @@ class Access:
         except Unavailable:
             raise BadRequest(503, self._unconfirmed(), RETRY_SOON) from None
         if len(member.table.levels) > GRANTS_MAX:
-            raise BadRequest(403, f"{self._rights.name} has more than {GRANTS_MAX} grants: revoke some, and use patterns")
+            raise BadRequest(403, f"{self._rights.name} has more than {GRANTS_MAX} grants: revoke some, and use prefixes")
         self._relied = self._relied or {}
 
     def may(self, verb: str, session: str) -> bool:
@@ -131,7 +132,7 @@ class Access:
             self.grants_lapsed()
         if self._loss is not None:
             status, detail = self._loss
-            raise BadRequest(status, detail, *([RETRY_SOON] if status == 503 else []))
+            raise BadRequest(status, detail, *{401: [BEARER], 503: [RETRY_SOON]}.get(status, []))
 
     @contextlib.contextmanager
     def watching(self, on_change: Callable[[Collection[str]], object]) -> Iterator[None]:
@@ -180,6 +181,10 @@ class Access:
         if self._relied is not None:
             self._lose(503, self._unconfirmed())
 
+    def token_ended(self) -> None:
+        """Lose the access, because the key of the request's token was removed."""
+        self._lose(401, "the key of this token was removed: get a new token")
+
     def _lose(self, status: int, detail: str) -> None:
         if self._loss is None:
             self._loss = status, detail
@@ -202,6 +207,8 @@ class Access:
 
     def _refusal(self, verb: str, session: str) -> str:
         name = self._rights.name
+        if any("[*]" in pattern for pattern in getattr(self._rights, verb)):
+            return f"the token of {name} may not {verb} session {session!r}: {NO_PATTERNS}"
         if self.has_grants and verb != "trim":
             return f"{name} may not {verb} session {session!r}: ask the application to grant it"
         return f"the token of {name} may not {verb} session {session!r}: ask the application for a token with that right"

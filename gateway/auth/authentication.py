@@ -3,8 +3,7 @@
 1. A *member* (an end user) proves its name and its `Rights` with a JWT from the application's back end or identity provider.
    The gateway's key determines the signature algorithm; the token cannot choose it. ``access`` checks each request against
    the rights and the member's grants.
-2. A gateway without a key accepts any name, so it serves only this machine. It refuses requests from a proxy or from a web page
-   of another origin.
+2. A gateway without key files has the system's own key (``owner``). When a key is removed, the requests of its tokens end.
 3. In each gateway, all tokens with the same name share their limits. A request above a limit waits in a FIFO queue, because the
    official Durable Streams clients lose data or stop on 429. A request gets 429 only if the queue is too long or too slow.
 4. A member's long polls and event streams are counted separately from its other requests, so they cannot block its writes.
@@ -14,35 +13,34 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import glob
 import math
 from collections import deque
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final, NamedTuple
-from urllib.parse import unquote_to_bytes
 
 import jwt
 
 from trilogue.actors.net.tokens import check_rights
 from trilogue.actors.protocol.errors import InvalidSettings, UsageError
 from trilogue.actors.protocol.format.grants import grants_session
-from trilogue.actors.protocol.ids import check_sender
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.rights import Budget, Rights
+from trilogue.gateway.auth import owner
 from trilogue.gateway.auth.access import Access, MemberRights
 from trilogue.gateway.auth.signing_keys import Key, KeyFiles
 from trilogue.gateway.disconnects import DisconnectWatch
-from trilogue.gateway.responses import RETRY_SOON, BadRequest, Request, Scope, Send
+from trilogue.gateway.responses import BEARER, RETRY_SOON, BadRequest, Request, Scope, Send
 
 CLAIMS: Final = ("read", "write", "trim", "requests_per_s", "bytes_per_s", "connections_max", "watch", "grants", "grant")
 """The keys allowed in a token's "trilogue" claim."""
-ALL: Final = ("*",)
+SESSION_CLAIMS: Final = ("read", "write", "trim", "grant")
 EARLY_S: Final = 60
 """If no leeway is configured, a token is accepted this many seconds before its `nbf`, but never after its `exp`."""
 LEEWAY_S_MAX: Final = 3600
-_BEARER: Final = b"www-authenticate", b"Bearer"
 
 
 class TokenPolicy(NamedTuple):
@@ -52,62 +50,90 @@ class TokenPolicy(NamedTuple):
     issuers: Sequence[str] = ()
     leeway_s: float | None = None
 
-    def check(self, has_keys: bool) -> None:
+    def check(self, has_key_files: bool) -> None:
         """Raise `InvalidSettings` if the policy cannot have its intended effect."""
-        if not has_keys and (self.audiences or self.issuers or self.leeway_s is not None):
-            raise InvalidSettings("a gateway without a key checks no tokens: an audience, issuer or leeway needs a key")
+        if not has_key_files and (self.audiences or self.issuers or self.leeway_s is not None):
+            raise InvalidSettings(
+                "an audience, issuer or leeway applies to the tokens of a key file: also give the issuer's key"
+            )
         if not all((*self.audiences, *self.issuers)):
             raise InvalidSettings("an audience or issuer is empty: give the value that the tokens have")
         if self.leeway_s is not None and not 0 <= self.leeway_s <= LEEWAY_S_MAX:
             raise InvalidSettings(f"the leeway is {self.leeway_s}: give 0 to {LEEWAY_S_MAX} seconds")
 
 
+class Credentials(NamedTuple):
+    """The rights in a valid token, and the key that has verified it."""
+
+    rights: MemberRights
+    key: Key
+
+
 class Members:
     """Authenticates requests and determines their rights. The constructor raises `InvalidSettings`."""
 
-    def __init__(self, key_files: Sequence[str | Path], limits: Limits, policy: TokenPolicy | None = None) -> None:
-        self._files = KeyFiles(key_files)
+    def __init__(
+        self,
+        key_files: Sequence[str | Path],
+        limits: Limits,
+        policy: TokenPolicy | None = None,
+        system_tokens: Callable[[], list[str]] = list,
+    ) -> None:
+        self.serves_owner = not key_files
+        self._source = KeyFiles(key_files) if key_files else owner.OwnKeys(system_tokens)
         self._limits = limits
         self._policy = policy or TokenPolicy()
-        self.has_keys = bool(key_files)
-        self._policy.check(self.has_keys)
-        self._polled_s = -math.inf
-        self._rights_of_token = lru_cache(limits.http_tokens_kept_max)(self._verified)
-        self._rights_of_name = lru_cache(limits.http_tokens_kept_max)(_unverified_rights)
+        self._policy.check(bool(key_files))
+        self._credentials = lru_cache(limits.http_tokens_kept_max)(self._verified)
+        self._open: dict[Access, Key] = {}
 
-    def rights_of(self, headers: dict[bytes, bytes], unix_s: float) -> MemberRights:
-        """Return the rights of the request with these headers. Raises `BadRequest` or `UsageError`."""
-        if not self.has_keys:
-            return self._rights_of_name(headers.get(b"trilogue-sender", b"anonymous"))
-        if abs(unix_s - self._polled_s) >= self._limits.http_keys_poll_ms / 1000:
-            self._polled_s = unix_s
-            self._reload()
-        rights = self._rights_of_token(headers.get(b"authorization", b""))
-        if unix_s >= rights.expires_s:
-            raise BadRequest(401, "the token has expired: ask the application for a new one", _BEARER)
-        if b"trilogue-sender" in headers and unquote_to_bytes(headers[b"trilogue-sender"]) != rights.name.encode():
-            raise BadRequest(403, f"this token sends only as {rights.name}: leave Trilogue-Sender out")
-        return rights
+    def credentials_of(self, headers: dict[bytes, bytes], unix_s: float) -> Credentials:
+        """Verify the token of the request with these headers. Raises `BadRequest`."""
+        credentials = self._credentials(headers.get(b"authorization", b""))
+        if unix_s >= credentials.rights.expires_s:
+            raise self._refusal("the token has expired")
+        return credentials
 
-    def _reload(self) -> None:
-        if self._files.reload():
-            self._rights_of_token.cache_clear()
-
-    def _verified(self, authorization: bytes) -> MemberRights:
-        scheme, _, token = authorization.partition(b" ")
-        if scheme.lower() != b"bearer":
-            raise BadRequest(401, "there is no token: send `Authorization: Bearer TOKEN`", _BEARER)
-        self._reload()  # The token may be signed with a key that was just added.
+    @contextlib.contextmanager
+    def watching(self, access: Access, key: Key) -> Iterator[None]:
+        """During the block, end a request's access if its token's key is removed."""
+        self._open[access] = key
         try:
-            kid = jwt.get_unverified_header(token := token.strip()).get("kid")
-            keys = [key for key in self._files.keys if kid is None or key.kid in (None, kid)]
+            yield
+        finally:
+            del self._open[access]
+
+    def reload(self) -> None:
+        """Read the keys again, and end the tokens of those that are gone."""
+        if self._source.reload():
+            self._credentials.cache_clear()
+            keys = self._source.keys
+            for access in [access for access, key in self._open.items() if key not in keys]:
+                access.token_ended()
+
+    def _refusal(self, why: str) -> BadRequest:
+        advice = f"`{owner.COMMAND}` prints one" if self.serves_owner else "ask the application for one"
+        return BadRequest(401, f"{why}: send `Authorization: Bearer TOKEN` with a valid token; {advice}", BEARER)
+
+    def _verified(self, authorization: bytes) -> Credentials:
+        scheme, _, token = authorization.partition(b" ")
+        if scheme.lower() != b"bearer" or not (token := token.strip()):
+            raise self._refusal("there is no token")
+        self.reload()  # The token may be signed with a key that was just added.
+        try:
+            header = jwt.get_unverified_header(token)
+            kid, algorithm = header.get("kid"), header.get("alg")
+            keys = [key for key in self._source.keys if kid is None or key.kid in (None, kid)]
             for key in keys:
                 with contextlib.suppress(jwt.InvalidSignatureError, jwt.InvalidAlgorithmError):
-                    return self._rights_in(self._claims_in(token, key))
-            why = "it was not signed with this gateway's key" if keys else "this gateway has no key with its `kid`"
+                    return Credentials(self._rights_in(self._claims_in(token, key)), key)
+            why = "this gateway has no key with its `kid`" if kid and not keys else "it was not signed with this gateway's key"
+            if keys and all(key.algorithm != algorithm for key in keys):
+                accepted = " or ".join(sorted({key.algorithm for key in keys}))
+                why = f"its algorithm is {algorithm!r:.20}, but this gateway's key is for {accepted}"
         except (jwt.PyJWTError, UsageError, TypeError, ValueError, OverflowError, RecursionError) as error:
             why = str(error)
-        raise BadRequest(401, f"the token is not valid: {why}; ask the application for a new one", _BEARER)
+        raise self._refusal(f"the token is not valid ({why})")
 
     def _claims_in(self, token: bytes, key: Key) -> dict[str, Any]:
         audiences, issuers, leeway_s = self._policy
@@ -119,7 +145,7 @@ class Members:
         }
         claims: dict[str, Any] = jwt.decode(
             token,
-            jwt.PyJWK(jwt.get_algorithm_by_name(key.algorithm).to_jwk(key.value, as_dict=True), key.algorithm),
+            key.jwk,
             [key.algorithm],
             options,
             audience=[*audiences] or None,
@@ -134,6 +160,8 @@ class Members:
 
     def _rights_in(self, claims: dict[str, Any]) -> MemberRights:
         granted, limits = claims["trilogue"], self._limits
+        if self.serves_owner:
+            return owner.owner_rights(claims["sub"], claims["exp"])
         if not isinstance(granted, dict) or granted.keys() - CLAIMS:
             raise UsageError(f'its claim "trilogue" must be an object with keys among {", ".join(CLAIMS)}')
         fields: dict[str, Any] = {
@@ -142,21 +170,28 @@ class Members:
             "bytes_per_s": limits.http_bytes_per_s,
             **granted,
         }
+        fields |= {verb: _patterns_in(verb, granted[verb]) for verb in granted.keys() & SESSION_CLAIMS}
         expires_s = int(claims["exp"]) + math.ceil(self._policy.leeway_s or 0)
         rights = check_rights(MemberRights(claims["sub"], expires_s=expires_s, **fields))
         if type(rights.grants) is not bool:
             raise UsageError(f'grants={rights.grants!r:.100}: give true or false. The sessions that it may grant go in "grant"')
-        if not isinstance(rights.grant, list | tuple) or not all(type(one) is str and one for one in rights.grant):
-            raise UsageError(f'grant={rights.grant!r:.100}: give a list of patterns, or use "grants": true for a member')
         if rights.grants:
             grants_session(rights.name)
         return rights
 
 
-def _unverified_rights(name: bytes) -> MemberRights:
-    sender, huge = check_sender(unquote_to_bytes(name).decode(errors="replace")), 1 << 60
-    unlimited: dict[str, Any] = dict.fromkeys(("connections_max", "requests_per_s", "bytes_per_s", "expires_s"), huge)
-    return MemberRights(sender, ALL, ALL, ALL, watch=True, grant=ALL, **unlimited)
+def _patterns_in(verb: str, entries: object) -> tuple[str, ...]:
+    """Return the globs that match exactly a claim's names and prefixes. Raises `UsageError`."""
+
+    def pattern_of(entry: object) -> str:
+        match entry:
+            case str(name) if name:
+                return glob.escape(name)
+            case {"prefix": str(prefix), **rest} if not rest:
+                return f"{glob.escape(prefix)}*"
+        raise UsageError(f'{verb}={entries!r:.100}: give a list of names and prefixes, such as ["hall", {{"prefix": "room-"}}]')
+
+    return tuple(map(pattern_of, entries if isinstance(entries, list) else [None]))
 
 
 # ---------------------------------------------------------------------- limits

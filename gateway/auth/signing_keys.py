@@ -53,6 +53,11 @@ class Key(NamedTuple):
         """Whether the key is a shared secret, and not an issuer's public key."""
         return isinstance(self.value, bytes)
 
+    @property
+    def jwk(self) -> jwt.PyJWK:
+        """The key as PyJWT takes it."""
+        return jwt.PyJWK(jwt.get_algorithm_by_name(self.algorithm).to_jwk(self.value, as_dict=True), self.algorithm)
+
 
 def read_key(path: str | Path, *, allow_empty_jwks: bool = False) -> list[Key]:
     """Return the usable keys in a file. Raises `InvalidSettings` if there are none. Errors never show the file's content."""
@@ -139,29 +144,38 @@ class KeyFiles:
     def __init__(self, paths: Sequence[str | Path]) -> None:
         self._versions = {path: _version_of(path) for path in paths}
         self._keys = {path: read_key(path) for path in self._versions}
+        self._public = {path for path, keys in self._keys.items() if not any(key.is_secret for key in keys)}
+        self._unusable: set[str | Path] = set()
 
     @property
     def keys(self) -> list[Key]:
         return [key for keys in self._keys.values() for key in keys]
 
     def reload(self) -> bool:
-        """Reread the files that have changed, and return whether any keys were reloaded.
-
-        If a file is missing or damaged, for example by a partial download, its previous keys stay in use.
-        """
-        changed = False
+        """Reread the files that have changed, and return whether the keys have. A missing or unusable file has no keys."""
+        before = self.keys
         for path, known in self._versions.items():
-            if known != () and (version := _version_of(path)) != known:
+            # An unusable file is tried again, because the cause may be a passing one, such as a lack of file descriptors.
+            if known != () and ((version := _version_of(path)) != known or path in self._unusable):
                 self._versions[path] = version
                 try:
-                    keys = read_key(path, allow_empty_jwks=True)
-                    if any(key.is_secret for key in keys) and not any(key.is_secret for key in self._keys[path]):
-                        # A failed download may have saved a public error page, which must not become the shared secret.
-                        raise InvalidSettings(f"{path} had public keys, and now has other text")
-                    self._keys[path], changed = keys, True
+                    self._keys[path] = self._read_again(path)
+                    self._unusable.discard(path)
                 except InvalidSettings as error:
-                    logger.warning("the earlier keys stay in use: %s", error)
-        return changed
+                    self._keys[path] = []
+                    self._unusable.add(path)
+                    if version != known:
+                        logger.warning("the tokens of a key file are refused from now on: %s", error)
+        return self.keys != before
+
+    def _read_again(self, path: str | Path) -> list[Key]:
+        keys = read_key(path, allow_empty_jwks=True)
+        if not any(key.is_secret for key in keys):
+            self._public.add(path)
+        elif path in self._public:
+            # A failed download may have saved a public error page, which must not become the shared secret.
+            raise InvalidSettings(f"{path} had public keys, and now has other text")
+        return keys
 
 
 def _version_of(path: str | Path) -> tuple[int, ...] | None:

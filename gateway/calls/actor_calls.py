@@ -7,8 +7,8 @@
 3. A call goes through the gateway's in-memory outbox, under the member's name. After a 503 or 504 the call may still run.
 4. A member sees a traceback only if it may read the actor's commits, because those contain the traceback anyway.
 5. If the connection closes or the member loses its access, the wait for the result ends. The call is still stored and run.
-6. With a key, each member is a restricted caller (``restricted_calls``). The gateway has the system's token, so it
-   marks the members' calls itself, and keeps their other changes away from actors' sessions.
+6. Each member is a restricted caller (``restricted_calls``). The gateway has the system's token, so it marks
+   the members' calls itself, and keeps their other changes away from actors' sessions.
 """
 
 from __future__ import annotations
@@ -101,14 +101,13 @@ class Target(NamedTuple):
 class ActorRoutes:
     """Serves `/v1/actor/`, `/v1/result/` and `/v1/openapi.json` through an open client."""
 
-    def __init__(self, client: Client, tasks: Tasks, work: HeavyWork, limits: Limits, has_keys: bool) -> None:
+    def __init__(self, client: Client, tasks: Tasks, work: HeavyWork, limits: Limits) -> None:
         self._client = client
         self._tasks = tasks
         self._work = work
         self._limits = limits
-        self._has_keys = has_keys
         self._caller, self._clock = parts_of(client).caller, asyncio.get_running_loop().time
-        self._caller.acts_for_members = has_keys
+        self._caller.acts_for_members = True
         self._catalogue: Catalogue | None = None
         self._checked_s = -math.inf
 
@@ -127,7 +126,7 @@ class ActorRoutes:
         is_one_way = request.method == "POST" and _is_one_way(pairs)
         await admitted.access.require("write" if is_one_way else "read", [target.session])
         self.check_name(rights)
-        described, arguments = await self.with_catalogue(partial(_checked, self._work, admitted, target, pairs, self._has_keys))
+        described, arguments = await self.with_catalogue(partial(_checked, self._work, admitted, target, pairs))
         group, session = described.group, target.session
         admitted.access.check_unchanged()
         body = pack_call(SEND if is_one_way else CALL, target.last, arguments, True)
@@ -163,14 +162,14 @@ class ActorRoutes:
         rights = await admitted.access.rights_by_class(current.entries)
         estimate_s = openapi.document_s(current, rights)
         catalogue = current if estimate_s <= INLINE_S_MAX else Catalogue(current.number, current.entries)  # without its cache
-        arguments = catalogue, rights, root_path_of(admitted.scope), self._has_keys
+        arguments = catalogue, rights, root_path_of(admitted.scope)
         return await self._work.run(admitted, estimate_s, openapi.document_response, *arguments)
 
     async def check_change(self, rights: Rights, mutation: Mutation) -> None:
         """Raise `BadRequest` if the mutation changes an actor's session, and the member may not trim that (rule 6)."""
         session = mutation.session
         class_name, slash, _ = session.partition("/")
-        if not slash or not self._has_keys or session.startswith(HIDDEN):
+        if not slash or session.startswith(HIDDEN):
             return
         if has_call := any(is_call(session, body) for body in mutation.bodies):
             self.check_name(rights)
@@ -185,7 +184,7 @@ class ActorRoutes:
 
     def check_name(self, rights: Rights) -> None:
         """Raise `BadRequest` if the member has a name that belongs to actors."""
-        if self._has_keys and (refusal := name_refusal(rights.name)):
+        if refusal := name_refusal(rights.name):
             raise BadRequest(403, refusal)
 
     # ------------------------------------------------------------------ the catalogue (rule 2)
@@ -270,7 +269,7 @@ class ActorRoutes:
         if seq and (later := await self._caller.resumed_as(group, session, seq)) is not None:
             error["resumed_as"] = later
         partitions = (await parts_of(self._client).links.layout()).partitions
-        if may_read_commits(admitted.rights, self._has_keys, group, session, partitions):
+        if may_read_commits(admitted.rights, group, session, partitions):
             error["traceback"] = failure.traceback
         return problem(500 if _EXPECTED_ERRORS.isdisjoint(failure.classes) else 422, str(failure), error=error)
 
@@ -320,16 +319,11 @@ def _timed_out(results: str | None, seq: int | None) -> HttpResponse:
 
 
 async def _checked(
-    work: HeavyWork,
-    admitted: AdmittedRequest,
-    target: Target,
-    pairs: list[tuple[str, str]],
-    is_restricted: bool,
-    catalogue: Catalogue,
+    work: HeavyWork, admitted: AdmittedRequest, target: Target, pairs: list[tuple[str, str]], catalogue: Catalogue
 ) -> tuple[ClassDescription, dict[str, str]]:
     """Check the method, the member's rights and the arguments. Return the actor class and the encoded arguments."""
     request, described = admitted.request, catalogue.described(target.class_name)
-    if is_restricted and target.last in described.methods and described.methods[target.last].is_internal:
+    if target.last in described.methods and described.methods[target.last].is_internal:
         raise BadRequest(403, f"{described.name}.{target.last} is internal: a member cannot call it")
     if not described.method(target.last).is_read_only:
         if request.method != "POST":

@@ -54,11 +54,10 @@ class CallAddress(NamedTuple):
 class CallRoutes:
     """Serves the paths below `/v1/result/CLASS/ID/SEQ`."""
 
-    def __init__(self, parts: ClientParts, actors: ActorRoutes, work: HeavyWork, has_keys: bool) -> None:
+    def __init__(self, parts: ClientParts, actors: ActorRoutes, work: HeavyWork) -> None:
         self._parts = parts
         self._actors = actors
         self._work = work
-        self._has_keys = has_keys
 
     async def events(self, admitted: AdmittedRequest, restore: int) -> EventReader:
         """Check a request for a call's events, and return their reader. `restore` is the system's `restore_number`."""
@@ -103,8 +102,8 @@ class CallRoutes:
         key = idempotency_key_of(request) or secrets.token_hex()
         value = await self._work.run(admitted, CHECK_PARSINGS * parsing_s(request.body), _value_of, request.body)
         group = await self._authorize(admitted, call, name)
-        key = repr((admitted.rights.name, key)) if self._has_keys else key
-        is_restricted = self._has_keys and not admitted.rights.may("trim")(call.session)
+        key = repr((admitted.rights.name, key))
+        is_restricted = not admitted.rights.may("trim")(call.session)
         is_stored = await signal_call(
             self._parts, group, call.session, SignalRequest(call.seq, name, key, value, is_restricted)
         )
@@ -113,8 +112,6 @@ class CallRoutes:
     async def _authorize(self, admitted: AdmittedRequest, call: CallAddress, name: str) -> str:
         """Return the call's group. Raises `BadRequest` unless the member may send this signal, or `STOP`."""
         group = await self._group_of(call)
-        if not self._has_keys:
-            return group
         self._actors.check_name(admitted.rights)
         origin = await origin_of(self._parts, group, call.session, call.seq)
         if origin is None:  # Nothing can be stored any more, and the response only tells how the call has ended.

@@ -76,7 +76,7 @@ _CALL: Final = _parameter("seq", "path", _SEQ, "The seq of the call.")
 _ONLY_FOR_CALLS: Final = "202", "409", "422", "500", "504"
 
 
-def document(catalogue: Catalogue, rights: Rights, root: str, has_keys: bool) -> dict[str, Any]:
+def document(catalogue: Catalogue, rights: Rights, root: str) -> dict[str, Any]:
     """Return the OpenAPI document. `root` is the path at which the gateway is mounted.
 
     A method is included only if the rights allow calling it on at least one actor.
@@ -92,22 +92,21 @@ def document(catalogue: Catalogue, rights: Rights, root: str, has_keys: bool) ->
                 paths |= found
                 tags.append({"name": name, "description": catalogue.described(name).doc})
     components: dict[str, Any] = {"schemas": client_generators.adapt(paths, schemas), "responses": _RESPONSES}
-    if has_keys:
-        components["securitySchemes"] = {"token": {"type": "http", "scheme": "bearer", "bearerFormat": "JWT"}}
+    components["securitySchemes"] = {"token": {"type": "http", "scheme": "bearer", "bearerFormat": "JWT"}}
     return {
         "openapi": "3.1.0",
         "info": {"title": "trilogue actors", "version": str(catalogue.number)},
         "servers": [{"url": root or "/"}],
-        "security": [{"token": []}] if has_keys else [],
+        "security": [{"token": []}],
         "tags": tags,
         "paths": paths,
         "components": components,
     }
 
 
-def document_response(catalogue: Catalogue, rights: Rights, root: str, has_keys: bool) -> HttpResponse:
+def document_response(catalogue: Catalogue, rights: Rights, root: str) -> HttpResponse:
     """Return the `document` as a response."""
-    return json_response(document(catalogue, rights, root, has_keys))
+    return json_response(document(catalogue, rights, root))
 
 
 def document_s(catalogue: Catalogue, rights: Rights) -> float:

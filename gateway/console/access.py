@@ -16,10 +16,10 @@ from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.gateway.responses import BadRequest
 
 
-def may_read_commits(rights: Rights, has_keys: bool, group: str, session: str, partitions: int) -> bool:
-    """Apply rule 2. A gateway without keys serves only its own machine, and hides nothing."""
+def may_read_commits(rights: Rights, group: str, session: str, partitions: int) -> bool:
+    """Apply rule 2."""
     name = GroupSessionNames(group, partition_of(session, partitions), partitions).commits(session)
-    return not has_keys or bool(rights.may("read")(name))
+    return bool(rights.may("read")(name))
 
 
 def is_operator(rights: Rights, session: str) -> bool:

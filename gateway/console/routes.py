@@ -46,13 +46,12 @@ Route = Callable[[AdmittedRequest], Awaitable[HttpResponse]]
 class ConsoleRoutes:
     """Serves the console's data through an open client."""
 
-    def __init__(self, client: Client, tasks: Tasks, work: HeavyWork, actors: ActorRoutes, has_keys: bool) -> None:
+    def __init__(self, client: Client, tasks: Tasks, work: HeavyWork, actors: ActorRoutes) -> None:
         self._client = client
         self._parts = parts_of(client)
         self._work = work
         self._actors = actors
-        self._has_keys = has_keys
-        self._system = SystemView(client, tasks, has_keys)
+        self._system = SystemView(client, tasks)
         self._large_state = asyncio.Lock()
         self._listing = asyncio.Lock()
         self._reads: dict[str, Route] = {
@@ -81,7 +80,7 @@ class ConsoleRoutes:
         return await routes[request.name](call)
 
     async def _me(self, call: AdmittedRequest) -> HttpResponse:
-        return json_response({"name": call.rights.name, "tokens": self._has_keys, "watch": call.rights.watch})
+        return json_response({"name": call.rights.name, "watch": call.rights.watch})
 
     async def _health(self, call: AdmittedRequest) -> HttpResponse:
         access.check_may_watch(call.rights)
@@ -98,7 +97,7 @@ class ConsoleRoutes:
         catalogue = await self._actors.current_catalogue()
         uncached = Catalogue(catalogue.number, catalogue.entries)
         rights = await call.access.rights_by_class(catalogue.entries)
-        return await self._decode(call, views.classes_response, uncached, rights, self._has_keys)
+        return await self._decode(call, views.classes_response, uncached, rights)
 
     async def _marks(self, call: AdmittedRequest) -> HttpResponse:
         """Respond with the statuses that the list of actors shows. The parameter `id` repeats."""
@@ -224,7 +223,7 @@ class ConsoleRoutes:
 
     def _may_read_commits(self, call: AdmittedRequest, group: str, session: str) -> bool:
         partitions = self._parts.links.known_layout.partitions
-        return access.may_read_commits(call.rights, self._has_keys, group, session, partitions)
+        return access.may_read_commits(call.rights, group, session, partitions)
 
     async def _decode(self, call: AdmittedRequest, view: Callable[..., HttpResponse], *arguments: Any) -> HttpResponse:
         return await self._work.run(call, _DECODING_S, view, *arguments)

@@ -90,9 +90,8 @@ class _Snapshot(Generic[T]):
 class SystemView:
     """Serves the system's health through a gateway's client."""
 
-    def __init__(self, client: Client, tasks: Tasks, has_keys: bool) -> None:
+    def __init__(self, client: Client, tasks: Tasks) -> None:
         self._client = client
-        self._has_keys = has_keys
         self._routes = parts_of(client).links.routes
         self._clock = asyncio.get_running_loop().time
         self._status = _Snapshot("the system's status", self._read_status, FRESH_S, tasks)
@@ -128,7 +127,7 @@ class SystemView:
             "silent_stores": [name for name in status["missing"] if name.startswith("store-")],
             "activity": [one for one in self._samples if one["at_ms"] > self._status.at_ms - SAMPLES_AGE_MS_MAX],
             "groups": None if groups is None else [_group(one, rights) for one in groups],
-            "attention": [_for_member(one, rights, self._has_keys, classes, partitions) for one in troubled[:ATTENTION_MAX]],
+            "attention": [_for_member(one, rights, classes, partitions) for one in troubled[:ATTENTION_MAX]],
             "attention_more": len(troubled[ATTENTION_MAX:]) + sum(one.get("parked_more", 0) for one in groups or ()),
         }
 
@@ -199,13 +198,11 @@ def _troubled(status: GroupStatus) -> Iterator[dict[str, Any]]:
             yield {**parked, "group": status["group"]}
 
 
-def _for_member(
-    troubled: dict[str, Any], rights: Rights, has_keys: bool, classes: Collection[str], partitions: int
-) -> dict[str, Any]:
+def _for_member(troubled: dict[str, Any], rights: Rights, classes: Collection[str], partitions: int) -> dict[str, Any]:
     session = troubled["session"]
     class_name, _, actor_id = session.partition("/")
     is_actor = bool(actor_id) and class_name in classes
-    error = error_in(troubled["reason"]) if may_read_commits(rights, has_keys, troubled["group"], session, partitions) else None
+    error = error_in(troubled["reason"]) if may_read_commits(rights, troubled["group"], session, partitions) else None
     text = "" if error is None else f"{error['type']}: {error['message']}".removeprefix("CallFailed: ").removesuffix(": ")
     return {
         **{key: troubled[key] for key in ("session", "group", "status", "seq", "for_s", "waiting", "attempts")},

@@ -36,13 +36,13 @@ ITEMS_SHOWN_MAX: Final = 50
 ITEMS_SHOWN_BYTES_MAX: Final = 512 << 10
 
 
-def classes_response(catalogue: Catalogue, rights: Rights, is_restricted: bool) -> HttpResponse:
+def classes_response(catalogue: Catalogue, rights: Rights) -> HttpResponse:
     """List the classes of which the member may read some actor."""
     readable, classes = Automaton(rights.read), []
     for name in catalogue.names:
         if readable.may_continue(f"{name}/"):
             one = catalogue.described(name)
-            methods = {key: it._asdict() for key, it in one.methods.items() if not (is_restricted and it.is_internal)}
+            methods = {key: it._asdict() for key, it in one.methods.items() if not it.is_internal}
             classes.append({**one._asdict(), "methods": methods})
     return json_response({"classes": classes})
 

@@ -3,9 +3,9 @@
 export interface Options {
   /** The gateway's root, including any prefix. In a browser it may be relative. */
   url: string | URL
-  /** Returns a token. It is called before the token expires, and after a 401. Omit it for a gateway without a key. */
-  getToken?: () => string | Promise<string>
-  /** The member's name. By default it is the token's `sub`, or "anonymous". Pass it to start offline without a token. */
+  /** Returns a token. It is called before the token expires, and after a 401. */
+  getToken: () => string | Promise<string>
+  /** The member's name. By default it is the token's `sub`. Pass it to start offline without a token. */
   member?: string
   /** By default IndexedDB where it exists, and otherwise memory. */
   storage?: "indexeddb" | "memory" | Storage
@@ -36,7 +36,8 @@ export interface Client {
 
   /**
    * Saves a JSON value in the outbox, and resolves to its id. It is then stored exactly once, after the earlier ones for its
-   * room, or it is refused. With `create`, a missing session is created.
+   * room, or it is refused. With `create`, a missing session is created. If neither a "refused" listener nor `outbox()` has
+   * shown a refusal, the next `synced()` or `close()` rejects with it.
    */
   send(room: string, value: unknown, options?: { create?: boolean }): Promise<string>
   /** Calls a durable actor through the outbox, at most once, and resolves to the result. Rejects if the call fails. */

@@ -1,9 +1,10 @@
 // Who the member is: the saved name and token, and the dialog for signing in.
 
 import { $, fragment, onSubmit, say } from "./dom.js"
+import { claimsOf } from "./trilogue/tokens.js"
 
 const ANSWER_MAX_MS = 10_000
-const GREET_AGAIN_MS = 3000
+const OWNER = "owner"
 const HOME = `trilogue ${new URL(".", import.meta.url).pathname}`
 
 /** Each tab keeps its own member, or "" for nobody. A new tab starts as the member who signed in last. */
@@ -14,6 +15,9 @@ if (me) sessionStorage.setItem(HOME, me)
 export const account = new EventTarget()
 const tokenKey = (/** @type {string} */ name) => `${HOME} token ${name}`
 export const savedToken = () => localStorage.getItem(tokenKey(me)) ?? ""
+/** Whether the token is one of the system's owner, who may sign in under any name. */
+export const isOwners = (/** @type {string} */ token) => claimsOf(token).trilogue === OWNER
+export const saveToken = (/** @type {string} */ name, /** @type {string} */ token) => localStorage.setItem(tokenKey(name), token)
 let isRenewing = false
 
 addEventListener("storage", ({ key, newValue }) => {
@@ -26,46 +30,55 @@ export function signOut() {
   localStorage.removeItem(tokenKey(me))
 }
 
+/** Returns the other members who have signed in by name alone, as earlier releases allowed. */
+export const namesWithoutToken = () => Object.keys(localStorage)
+  .filter(key => key.startsWith(tokenKey("")) && key !== tokenKey(me) && !localStorage.getItem(key))
+  .map(key => key.slice(tokenKey("").length))
+
 /**
- * Asks the gateway whom these headers name. This comes before the client, whose storage belongs to one member.
- * @param {Record<string, string>} headers
- * @returns {Promise<{name: string, tokens: boolean}>}
+ * A request without the client, whose storage belongs to one member.
+ * @param {string} method @param {string} path @param {string} token
  */
-async function identify(headers) {
-  const answer = await fetch("v1/me", { headers, cache: "no-store", signal: AbortSignal.timeout(ANSWER_MAX_MS) }).catch(() => null)
+async function ask(method, path, token) {
+  const headers = { authorization: `Bearer ${token}` }
+  const answer = await fetch(path, { method, headers, cache: "no-store", signal: AbortSignal.timeout(ANSWER_MAX_MS) }).catch(() => null)
   if (!answer) throw new Error("There is no connection.")
   if (answer.ok) return answer.json()
   const problem = await answer.json().catch(() => null)
-  throw new Error(problem?.detail ?? `The server answered ${answer.status}.`, { cause: answer.status })
+  throw new Error(problem?.detail ?? `The server answered ${answer.status}.`)
 }
 
 /**
- * @param {boolean} isToken whether `text` is a token or a name
- * @param {string} text
+ * Exchanges an owner's token for one under another name.
+ * @param {string} name @param {string} token @returns {Promise<string>}
  */
-async function signIn(isToken, text) {
+export const tokenFor = async (name, token) => (await ask("POST", `v1/token/${encodeURIComponent(name)}`, token)).token
+
+/** @param {string} text a token, or a link that has one @param {string | null} [wanted] the name that an owner asks for */
+async function signIn(text, wanted) {
   try {
-    const { name } = await identify(isToken ? { authorization: `Bearer ${text}` } : { "trilogue-sender": encodeURIComponent(text) })
+    let token = new URLSearchParams(text.split("#")[1]).get("token") ?? text
+    if (claimsOf(token).sub === OWNER) wanted ||= me  // A new link keeps the member, whose messages may be waiting.
+    if (wanted && isOwners(token)) token = await tokenFor(wanted, token)
+    const { name } = await ask("GET", "v1/me", token)
     for (const storage of [sessionStorage, localStorage]) storage.setItem(HOME, name)
-    localStorage.setItem(tokenKey(name), isToken ? text : "")
+    saveToken(name, token)
     if (name !== me) await new Promise(() => location.reload())  // never resolves, so nothing more runs as the old member
     $("sign-in").close()
     account.dispatchEvent(new Event("token"))
   } catch (error) {
-    askWho(isToken)
+    askForToken()
     $("sign-in-text").value = text
     say("sign-in-problem", /** @type {Error} */ (error).message)
   }
 }
 
-/** @param {boolean} needsToken */
-function askWho(needsToken) {
+export function askForToken() {
   if ($("sign-in").open) return
-  say("sign-in-label", needsToken ? "Paste your token" : "Your name")
   say("sign-in-problem", me ? "Your token is no longer valid. Messages that wait are kept." : "")
-  onSubmit("sign-in", () => signIn(needsToken, $("sign-in-text").value.trim()))
+  onSubmit("sign-in", () => signIn($("sign-in-text").value.trim()))
   $("sign-in-text").value = ""
-  $("sign-in").onclose = () => me || askWho(needsToken)
+  $("sign-in").onclose = () => me || askForToken()
   $("sign-in").showModal()
 }
 
@@ -74,7 +87,7 @@ function askWho(needsToken) {
  * @param {import("./trilogue.js").State} state
  */
 export function renewIfNeeded(state) {
-  if (state === "unauthorized" && !isRenewing) askWho(true)
+  if (state === "unauthorized" && !isRenewing) askForToken()
   if (state === "online" && isRenewing) $("sign-in").close()
   if (state === "unauthorized" || state === "online") isRenewing = state === "unauthorized"
 }
@@ -88,19 +101,10 @@ account.addEventListener("token", () => {
 export async function takeToken() {
   const rest = fragment()
   const token = rest.get("token")
+  const name = rest.get("name")
   if (!token) return
   rest.delete("token")
+  rest.delete("name")
   history.replaceState(null, "", `#${rest}`)
-  await signIn(true, token)
-}
-
-/** Asks a new visitor for a token or a name, depending on whether the gateway has a key. */
-export async function greet() {
-  try {
-    askWho((await identify({})).tokens)
-  } catch (error) {
-    if (/** @type {Error} */ (error).cause === 401) return askWho(true)
-    say("connection", /** @type {Error} */ (error).message)
-    setTimeout(greet, GREET_AGAIN_MS)
-  }
+  await signIn(token, name)
 }

@@ -1,16 +1,30 @@
 // The page's client, and the reads from its storage. The client stores, retries and synchronizes; the page only draws.
 
-import { account, me, savedToken } from "./account.js"
+import { account, isOwners, me, namesWithoutToken, savedToken, saveToken, tokenFor } from "./account.js"
 import { connect, TrilogueError } from "./trilogue.js"
 
 /** @type {import("./trilogue.js").Client} */
 export let client
 
+const url = new URL(".", import.meta.url)
+
 export async function open() {
-  const hasToken = Boolean(savedToken())
-  client = await connect({ url: new URL(".", import.meta.url), member: me, ...(hasToken && { getToken: savedToken }) })
-  account.addEventListener("token", () => hasToken === Boolean(savedToken()) ? client.reconnect() : location.reload())
+  client = await connect({ url, member: me, getToken: savedToken })
+  account.addEventListener("token", () => client.reconnect())
+  client.on("state", state => state === "online" && sendForOthers())
 }
+
+/** Sends what this browser still has of members without a token, because nobody can sign in by name to do that. */
+const sendForOthers = serial(async () => {
+  if (!isOwners(savedToken())) return
+  for (const member of namesWithoutToken()) {
+    const token = await tokenFor(member, savedToken()).catch(() => "")
+    if (!token) continue  // The next connection tries again.
+    const other = await connect({ url, member, getToken: () => token })
+    await other.synced().finally(() => other.close())
+    saveToken(member, token)
+  }
+})
 
 /**
  * Returns the stored messages from seq `from` to seq `to`. The client fetches the missing ones, and then reports a change.

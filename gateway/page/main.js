@@ -1,7 +1,7 @@
 // Starts the page, and connects its controls to the client: the list of sessions, writing and editing.
 
 /** @import { Message } from "./trilogue.js" */
-import { account, greet, me, renewIfNeeded, signOut, takeToken } from "./account.js"
+import { account, askForToken, isOwners, me, renewIfNeeded, savedToken, signOut, takeToken } from "./account.js"
 import { chat, complain, goToNewest, isReading, keepAtEnd, loadMore, noteScrolling, openChat, render, startOver } from "./chat.js"
 import { client, open, serial, tolerate } from "./database.js"
 import { $, fragment, linkTo, onSubmit, say } from "./dom.js"
@@ -137,6 +137,7 @@ function onTextKey(event) {
 
 function showState() {
   say("connection", CONNECTION_WORDS[client.state])
+  $("console").hidden = !isOwners(savedToken())
   $("connection").className = client.state
   $("connection").title = client.problem?.message ?? ""
   renewIfNeeded(client.state)
@@ -205,5 +206,5 @@ navigator.serviceWorker?.register("sw.js").then(worker => worker.active?.postMes
 if (me) await open().then(start, error => say("connection", `This browser cannot save messages. ${error.message}`))
 else {
   addEventListener("hashchange", takeToken)
-  greet()
+  askForToken()
 }

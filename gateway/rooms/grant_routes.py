@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from trilogue.actors.protocol.format.grants import LEVELS, Level, check_grantable, grants_session
-from trilogue.actors.protocol.globs import are_cheap, matcher
+from trilogue.actors.protocol.globs import matcher
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.direct.grants import Grants
 from trilogue.gateway.auth.authentication import AdmittedRequest
@@ -20,8 +20,7 @@ from trilogue.gateway.responses import BadRequest, HttpResponse, json_response, 
 
 CHANGES_MAX: Final = 10_000
 NAME_S: Final = 5e-6
-COSTLY_NAME_S: Final = 2e-4
-"""The estimated time to match one name, with cheap and with costly patterns."""
+"""The estimated time to match one name."""
 
 
 async def serve_grants(call: AdmittedRequest, grants: Grants, work: HeavyWork, limits: Limits) -> HttpResponse:
@@ -34,13 +33,12 @@ async def serve_grants(call: AdmittedRequest, grants: Grants, work: HeavyWork, l
         return json_response(dict(sorted(call.access.granted.items())))
     if not rights.grant:
         raise BadRequest(403, f'the token of {rights.name} may not read or change grants: that needs the claim "grant"')
-    name_s = NAME_S if are_cheap(rights.grant) else COSTLY_NAME_S
     if request.method == "GET":
         levels = await grants.of(request.name)
         sessions = len(levels)
-        response = await work.run(call, sessions * name_s, _listed, levels, rights.grant)
+        response = await work.run(call, sessions * NAME_S, _listed, levels, rights.grant)
     else:
-        estimate_s = parsing_s(request.body) + min(request.body.count(b":"), CHANGES_MAX) * name_s
+        estimate_s = parsing_s(request.body) + min(request.body.count(b":"), CHANGES_MAX) * NAME_S
         changes = await work.run(call, estimate_s, _changes_of, request.body, rights.name, rights.grant)
         sessions = len(changes)
         await grants.change(request.name, changes)

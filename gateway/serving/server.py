@@ -29,11 +29,10 @@ import uvicorn
 from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
 
 from trilogue.actors.net.addresses import join_address
-from trilogue.actors.protocol.errors import InvalidSettings, LaunchError, ProtocolError
+from trilogue.actors.protocol.errors import LaunchError, ProtocolError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.runtime.forks import keep_from_children
 from trilogue.actors.runtime.system_calls import TCP_USER_TIMEOUT
-from trilogue.cluster.config.settings import LOOPBACK
 from trilogue.gateway.responses import WRITE_NOW, problem
 from trilogue.gateway.routing import Gateway
 from trilogue.gateway.serving.https import Certificate, TlsLayer
@@ -41,12 +40,6 @@ from trilogue.gateway.serving.https import Certificate, TlsLayer
 FILES_SPARED = 256  # file descriptors reserved for connections to the system, and for lingering ones
 LINGERING_SPARE = 64  # how far lingering connections may exceed the connection limit
 LINGER_SILENT_S = 5
-
-
-def check_host(host: str, has_keys: bool) -> None:
-    """Raise `InvalidSettings` if a gateway without keys would listen beyond loopback."""
-    if not has_keys and host not in LOOPBACK:
-        raise InvalidSettings(f"a gateway without a key lets anybody do anything: give it a key to listen on {host}")
 
 
 def bind(host: str, port: int) -> socket.socket:

@@ -368,7 +368,10 @@ def command(root, *arguments, check=True):
 @contextmanager
 def through_a_gateway(root):
     """Run a gateway, and yield an HTTP client that sends JSON as "erin"."""
-    json_from_erin = {"content-type": "application/json", "trilogue-sender": "erin"}
+    token = subprocess.check_output(
+        [sys.executable, "-m", "trilogue.cluster", "tokens", "http", "erin", "--data", root / "data"]
+    )
+    json_from_erin = {"content-type": "application/json", "authorization": f"Bearer {token.decode().strip()}"}
     arguments = sys.executable, "-m", "trilogue.cluster", "gateway", "--port", "0", "--data", root / "data"
     with subprocess.Popen(arguments, stdout=subprocess.PIPE, text=True) as gateway:
         try:

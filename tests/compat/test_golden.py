@@ -376,8 +376,8 @@ def test_a_repeated_import_stores_only_the_rows_that_were_added(opened, tmp_path
 def test_http_sessions_keep_their_content_types_producers_and_closed_states(opened):
     with pytest.raises(SessionClosed):
         opened.client.send("http-closed", b"too late")
-    with LocalGateway(opened.system) as gateway, gateway.http() as http:
-        http.headers.update({"content-type": "application/json", "trilogue-sender": "erin"})
+    with LocalGateway(opened.system) as gateway, gateway.http(gateway.token("erin")) as http:
+        http.headers["content-type"] = "application/json"
 
         def produce(epoch, seq, body):
             producer = {"producer-id": "tab-1", "producer-epoch": str(epoch), "producer-seq": str(seq)}

@@ -7,8 +7,9 @@ import re
 import subprocess
 import sys
 from pathlib import Path
-from urllib.parse import quote
+from urllib.parse import quote, unquote
 
+import jwt
 import pytest
 
 import golden_javascript
@@ -24,8 +25,9 @@ USES_RELEASED_TYPES = """
 import * as current from "./current/trilogue.js"
 import type * as released from "./released.js"
 
-export const module: typeof released = current
-export const options = (given: released.Options): current.Options => given
+type Options = released.Options & { getToken: () => string }
+export const module: Omit<typeof released, "connect"> = current
+export const connect: (options: Options) => Promise<released.Client> = current.connect
 export const storage = (given: released.Storage): current.Storage => given
 export const table = (given: current.Table): released.Table => given
 export const events = (given: current.Events): released.Events => given
@@ -38,6 +40,12 @@ def gateway(tmp_path_factory):
         yield gateway
 
 
+def sender_of(headers):
+    if "trilogue-sender" in headers:
+        return unquote(headers["trilogue-sender"])
+    return jwt.decode(headers["authorization"].removeprefix("Bearer "), options={"verify_signature": False})["sub"]
+
+
 @pytest.fixture(scope="module", params=golden_javascript.FILES, ids=lambda path: f"{path.parent.name}-{path.stem}")
 def resumed(request, gateway, tmp_path_factory):
     """The golden record, and what the current client has shown while it emptied the outbox."""
@@ -45,7 +53,8 @@ def resumed(request, gateway, tmp_path_factory):
     with gateway.http() as http:
         for one in record["requests"]:
             body = base64.b64decode(one["body"])
-            http.request(one["method"], gateway.url + one["path"], headers=one["headers"], content=body).raise_for_status()
+            headers = one["headers"] | gateway.bearer(sender_of(one["headers"]))
+            http.request(one["method"], gateway.url + one["path"], headers=headers, content=body).raise_for_status()
         [waiting] = [actor for actor in record["notes"] if actor.endswith("waiting")]
         http.post(f"result/Notebook/{quote(waiting)}/1/signals/go", json=True).raise_for_status()
     run, argument = golden_javascript.STORAGES[path.stem], {key: record[key] for key in ("member", "writtenAtMs", "messages")}

@@ -23,7 +23,7 @@ OTHER_NAMES = ["{}/f g?#%2F;\\+", "{}/küche"]
 CONNECT = """async ({ url, token }) => {
   const { connect } = await import(new URL("trilogue.js", location))
   window.client = await connect({ url, getToken: () => token })
-  client.on("error", () => {})
+  for (const event of ["error", "refused"]) client.on(event, () => {})
   window.problems = async () => {
     await client.synced()
     return Object.fromEntries((await client.outbox()).map(entry => [entry.room, entry.problem]))

@@ -108,6 +108,8 @@ def order(client, order_id):
 
 
 def visit(page, gateway, view="", **query):
+    if not gateway.has_key:
+        page.add_init_script(f"sessionStorage.setItem('trilogue /console/ token', '{gateway.token('console')}')")
     page.goto(f"{gateway.url}/console/#/{view}?{urlencode(query)}")
     page.evaluate("window.wasNotReloaded = true")
 
@@ -158,7 +160,7 @@ def tab_to(page, target):
 
 def test_a_failing_call_is_found_and_retried_without_a_reload(page, gateway, order, order_id):
     order.pay.send()
-    page.goto(f"{gateway.url}/console")
+    page.goto(f"{gateway.url}/console#token={gateway.token()}")
     page.evaluate("window.wasNotReloaded = true")
     link(card(page, "Needs attention"), f"Order/{order_id}").click()
 

@@ -60,7 +60,9 @@ def test_code_is_reloaded_and_states_survive_edits_mistakes_and_restarts(scripts
     (scripts.folder / "rates.py").write_text("AMOUNT = = 7")
     assert "rates.py, line 1: SyntaxError" in dev.until("its previous code keeps running").output
     url = re.search(r"http://\S+", dev.output)[0].rstrip("/")
-    request = urllib.request.Request(f"{url}/v1/actor/Account/ann/deposit", b"{}", {"content-type": "application/json"})
+    token = scripts.command("tokens", "http").finish().strip()
+    headers = {"content-type": "application/json", "authorization": f"Bearer {token}"}
+    request = urllib.request.Request(f"{url}/v1/actor/Account/ann/deposit", b"{}", headers)
     with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=DEADLINE_S) as response:
         assert json.load(response) == 11
     dev.process.send_signal(signal.SIGINT)

@@ -82,6 +82,10 @@ def http() -> Iterator[httpx.Client]:
         yield client
 
 
+def token_from(program: Running) -> str:
+    return re.search(r"#token=(ey\S+)", program.until("and write:").output)[1]
+
+
 def press_ctrl_c(program: Running, code: int = 0) -> str:
     program.process.send_signal(signal.SIGINT)
     program.process.wait(DEADLINE_S)
@@ -152,6 +156,7 @@ def test_the_agent_streams_and_keeps_its_question_through_a_kill(checkout, http)
 
     program, url = checkout.serving("agent.py", 8000), checkout.url(8000)
     assert "Ask something" in http.get(url).text
+    http.headers["authorization"] = f"Bearer {token_from(program)}"
     started = http.post(f"{url}/v1/actor/Chat/ann/ask", json={"question": "Where?"}, headers={"prefer": "respond-async"})
     call = httpx.URL(url).join(started.raise_for_status().headers["location"])
     assert "lost." in events_until("Refund 30 EUR?")
@@ -216,7 +221,7 @@ def agent_page(checkout, tmp_path) -> Iterator[Page]:
         expect.set_options(timeout=180_000)
         page = browser.new_page()
         page.set_default_timeout(180_000)
-        page.goto(checkout.url(8000))
+        page.goto(f"{checkout.url(8000)}/#token={token_from(program)}")
         yield page
     program.process.send_signal(signal.SIGINT)
     program.finish()

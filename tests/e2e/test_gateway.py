@@ -39,27 +39,29 @@ def system() -> Iterator[LocalSystem]:
         yield system
 
 
-def status_of(url: str) -> int:
+def status_of(url: str, headers: dict[str, str] | None = None) -> int:
     with contextlib.suppress(httpx.TransportError):
-        return httpx.get(url, trust_env=False, timeout=COMMAND_TIMEOUT_S).status_code
+        return httpx.get(url, headers=headers, trust_env=False, timeout=COMMAND_TIMEOUT_S).status_code
     return 0
 
 
 def test_the_documented_curl_commands_work_on_a_gateway_started_by_up(system: LocalSystem) -> None:
     """Ray restarts this gateway after a kill, and `up` can reconfigure or stop it."""
     url = json.loads(system.try_up("--http", "0", "--json").stdout)["http"]
-    example = block_with("$ trilogue up --http 4437", "$ curl -X PUT  $S", language="console")
+    example = block_with("$ trilogue up --http 4437", "$ TOKEN=", language="console")
     session = re.search(r"\n(.*?)\$ curl -N", example, re.DOTALL)[1].replace("http://127.0.0.1:4437", url)
     script = "\n".join(line[2:] for line in session.splitlines() if line.startswith("$ "))
+    script = f'trilogue() {{ {sys.executable} -m trilogue.cluster "$@" --data {system.data}; }}\n{script}'
     done = subprocess.run(["bash", "-ec", script], env=system.environment | {"no_proxy": "*"}, capture_output=True, check=True)
     assert done.stdout.startswith(b'[{"text":"who wants tea?"}]')
     [actor] = [one for one in system.processes() if "Gateway" in one.cmdline()[0]]
     actor.kill()
     actor.wait()
-    eventually(lambda: status_of(f"{url}/v1/stream/kitchen") == 200, COMMAND_TIMEOUT_S, "Ray has started it again")
+    owner = LocalGateway(system).bearer()
+    eventually(lambda: status_of(f"{url}/v1/stream/kitchen", owner) == 200, COMMAND_TIMEOUT_S, "Ray has started it again")
     (key := system.root / "key").write_text(SECRET)
     system.up("--http", url.removeprefix("http://"), "--http-key", str(key))
-    assert [status_of(url + path) for path in ("/v1/stream/kitchen", "/healthz", "/")] == [401, 200, 200]
+    assert [status_of(url + path, owner) for path in ("/v1/stream/kitchen", "/healthz", "/")] == [401, 200, 200]
     system.up("--http", "off")
     eventually(lambda: status_of(url) == 0, COMMAND_TIMEOUT_S, "it has ended")
 
@@ -70,7 +72,9 @@ def test_both_commands_serve_https_with_a_given_certificate(system: LocalSystem)
     def check(url: str, session: str) -> None:
         assert url.startswith("https://")
         stream = f"{url}/v1/stream/{session}"
-        with httpx.Client(verify=trusting(chain), headers={"origin": url}, trust_env=False, timeout=COMMAND_TIMEOUT_S) as http:
+        with httpx.Client(
+            verify=trusting(chain), headers=LocalGateway(system).bearer(), trust_env=False, timeout=COMMAND_TIMEOUT_S
+        ) as http:
             assert http.put(stream, json=1).headers["location"] == stream
             with http.stream("GET", f"{stream}?offset=-1&live=sse") as events:
                 http.post(stream, json=2)
@@ -91,7 +95,7 @@ def test_ctrl_c_stops_the_gateway_and_its_streams(system: LocalSystem) -> None:
     """Before that, `trilogue gateway` must reject each invalid option with a one-line error."""
     with LocalGateway(system) as gateway, gateway.http() as http:
         for options, why in (
-            (("--listen", "0.0.0.0"), "give it a key"), (("--key", "/dev/null"), "has no key"),
+            (("--listen", "0.0.0.0"), "unencrypted"), (("--key", "/dev/null"), "has no key"),
             (("--port", str(gateway.port)), "name another port"),
         ):  # fmt: skip
             [line] = system.run("gateway", *options).stderr.splitlines()
@@ -198,7 +202,7 @@ def abuse(port: int) -> dict[str, set[int]]:
                 one.sendall(part)
     asked = {
         "no token": [post("")], "expired": [post(token_of("eve", -1))], "another's": [post(token_of("eve", write=["own"]))],
-        "forged": [post(eve, "trilogue-sender: ann\r\n\r\n")], "100 MB": [declared, chunked], "slow": slow,
+        "forged": [post(token_of("ann", secret=SECRET[::-1]))], "100 MB": [declared, chunked], "slow": slow,
         "long head": [post("x" * 40_000)], "no HTTP": [begin("\x16\3\1 hello")],
         "tunnel": [begin("CONNECT localhost:1 HTTP/1.1\r\nhost: h\r\n\r\n")],
     }  # fmt: skip
@@ -224,7 +228,7 @@ def test_a_normal_member_is_served_while_abusive_requests_are_refused(system: Lo
             while not abusing.done():
                 beside.append(wait_ms())
         assert abusing.result() == {
-            "no token": {401}, "expired": {401}, "another's": {403}, "forged": {403}, "100 MB": {413}, "slow": {408},
+            "no token": {401}, "expired": {401}, "another's": {403}, "forged": {401}, "100 MB": {413}, "slow": {408},
             "long head": {431}, "no HTTP": {400}, "tunnel": {400},
         }  # fmt: skip
         assert int(http.head("stream/room").headers["stream-next-offset"]) == len(alone) + len(beside)

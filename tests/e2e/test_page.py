@@ -559,8 +559,8 @@ def test_page_can_be_used_with_only_the_keyboard(
     new_device: Callable[..., Device], system: BareSystem, client: SyncClient, room: Room
 ) -> None:
     """The member signs in, joins a session, writes a message and edits it. Every control has an accessible name."""
-    with LocalGateway(system) as without_key:
-        page = new_device(without_key).tab(session="")
+    with LocalGateway(system) as own:
+        page = new_device(own).tab(session="")
 
         def type_into(name: str, text: str, role: Any = "textbox") -> None:
             expect(page.get_by_role(role, name=name, exact=True)).to_be_focused()
@@ -568,7 +568,7 @@ def test_page_can_be_used_with_only_the_keyboard(
             page.keyboard.insert_text(text)
             page.keyboard.press("Enter")
 
-        type_into("Your name", "Åsa 🌿")
+        type_into("Paste your token", own.token("Åsa 🌿"))
         expect(page.get_by_role("navigation", name="Sessions")).to_contain_text("Åsa 🌿")
         page.keyboard.press("Tab")
         page.keyboard.insert_text(room.name[:-1])

@@ -140,7 +140,8 @@ def test_the_http_example_stores_a_message_and_follows_it(newcomer: Newcomer) ->
     block = next(text for language, text in BLOCKS if language == "sh" and "--http 4437" in text)
     *lines, follow, down = block.replace("4437", str(unused_port())).splitlines()
     # A user would press Ctrl-C once the message arrives. The test closes the stream instead.
-    close = "curl -X POST $S -H 'stream-closed: true'"
+    url = re.search(r"http://\S+/garden", lines[-1])[0]
+    close = f"curl -X POST {url} --oauth2-bearer $TOKEN -H 'stream-closed: true'"
     try:
         output = newcomer.run("sh", "-ec", "\n".join([*lines, close, follow]))
     finally:

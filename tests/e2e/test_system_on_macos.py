@@ -56,7 +56,9 @@ def test_the_dev_command_serves_calls_and_reloads(scripts):
     assert "1 on darwin" in scripts.command("call", "Account", "ann", "deposit").finish()
     (scripts.folder / "bank.py").write_text(BANK.replace('"x"', '"xxx"'))
     url = re.search(r"http://[\d.:]+", dev.until("bank:app is reloaded").output)[0]
-    request = urllib.request.Request(f"{url}/v1/actor/Account/ann/deposit", b"{}", {"content-type": "application/json"})
+    token = scripts.command("tokens", "http").finish().strip()
+    headers = {"content-type": "application/json", "authorization": f"Bearer {token}"}
+    request = urllib.request.Request(f"{url}/v1/actor/Account/ann/deposit", b"{}", headers)
     with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=DEADLINE_S) as response:
         assert json.load(response) == "4 on darwin"
     dev.process.send_signal(signal.SIGINT)

@@ -75,7 +75,7 @@ class Suite(Workload):
     def start(self) -> None:
         chosen = f"^({'|'.join(map(re.escape, self._names))})$"
         options = "run", "--reporter=json", f"--outputFile={self._report}", "--testTimeout=600000", "-t", chosen
-        environment = os.environ | {"GATEWAY": self._gateway.url, "SEED": str(self.seed)}
+        environment = os.environ | {"GATEWAY": self._gateway.url, "TOKEN": self._gateway.token(), "SEED": str(self.seed)}
         self._process = self.enter_context(node("node_modules/vitest/vitest.mjs", *options, env=environment))
 
     def while_it_runs(self, fault: str) -> Iterator[str]:
@@ -128,7 +128,8 @@ class OfficialClient(Workload):
 
     def start(self) -> None:
         self._http, url = self.enter_context(self._gateway.http()), f"{self._gateway.url}/v1/stream/{self._session}"
-        self._process = self.enter_context(node("official_client.mjs", url, stdin=subprocess.PIPE, stdout=subprocess.PIPE))
+        options = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "env": os.environ | {"TOKEN": self._gateway.token()}}
+        self._process = self.enter_context(node("official_client.mjs", url, **options))
 
     def _head(self) -> int:
         assert self._process.poll() is None
@@ -194,8 +195,7 @@ class UnreadCounts(ThreadWorkload):
 
     def work(self) -> None:
         heads, positions, rng = self._heads, self._positions, random.Random(self.seed)
-        with self._gateway.http() as http:
-            http.headers["trilogue-sender"] = self._member
+        with self._gateway.http(self._gateway.token(self._member)) as http:
             request_until_served(http, "POST", "read", json=positions)
             while True:
                 assert request_until_served(http, "GET", "unread").json() == self._unread()

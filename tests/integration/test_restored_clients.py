@@ -357,7 +357,7 @@ async def long_poll(site: Site, name: str) -> Party:
 
 async def sync_stream(site: Site, name: str) -> Party:
     async def opened() -> tuple[AsgiRequest, SyncView]:
-        request, view = AsgiRequest(gateway, "GET", "sync", trilogue_sender=name), SyncView()
+        request, view = AsgiRequest(gateway, "GET", "sync", member=name), SyncView()
         while not view.is_ready and not request.task.done():
             await asyncio.sleep(0.02)
             view = SyncView()
@@ -366,7 +366,7 @@ async def sync_stream(site: Site, name: str) -> Party:
 
     gateway = await site.gateway()
     await site.say(name, b'"kept"')
-    await answered(gateway, "POST", "read", {name: 0}, trilogue_sender=name)
+    await answered(gateway, "POST", "read", {name: 0}, member=name)
     yield
     await site.say(name, b'"lost"')
     request, before = await opened()

@@ -141,7 +141,7 @@ class System:
             gateway = Gateway(client=partial(Client, "test"))
             await gateway.open()
             try:
-                return (await AsgiRequest(gateway, "GET", f"stream/{session}", trilogue_sender="test")).body
+                return (await AsgiRequest(gateway, "GET", f"stream/{session}", member="test")).body
             finally:
                 await gateway.close()
 

@@ -103,7 +103,7 @@ def over_http(system: System, requests: list[tuple]) -> list[AsgiRequest]:
         await gateway.open()
         try:
             return [
-                await AsgiRequest(gateway, method, path, body, trilogue_sender=member, **headers)
+                await AsgiRequest(gateway, method, path, body, member=member, **headers)
                 for member, method, path, body, headers in requests
             ]
         finally:

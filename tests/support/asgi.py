@@ -4,14 +4,29 @@ from __future__ import annotations
 
 import asyncio
 import json
+from functools import lru_cache
 from typing import Any
 from urllib.parse import unquote
 
+from in_process_system import TOKEN
+from trilogue.cluster.gateway import Gateway, owner_token
+
+
+@lru_cache
+def as_owner(system_token: str, name: str = "anonymous") -> dict[str, str]:
+    """Return the header with an owner's token, which also outlasts the tests that move the clock."""
+    return {"authorization": f"Bearer {owner_token(system_token, name, valid_s=1e9)}"}
+
 
 class AsgiRequest:
-    """An awaitable request in flight. A `value` that is not bytes is sent as JSON. In header names, `_` stands for `-`."""
+    """An awaitable request in flight. A `value` that is not bytes is sent as JSON. In header names, `_` stands for `-`.
 
-    def __init__(self, app: Any, method: str, path: str, value: Any = b"", peer: str = "127.0.0.1", **headers: object) -> None:
+    To a gateway without key files, it carries an owner's token with the name `member`, unless it has an `authorization`.
+    """
+
+    def __init__(
+        self, app: Any, method: str, path: str, value: Any = b"", member: object = "anonymous", **headers: object
+    ) -> None:
         self.status, self.headers, self.body = 0, dict[str, str](), b""
         self.has_room = asyncio.Event()  # Clear this event to simulate a full socket buffer.
         self.has_room.set()
@@ -20,11 +35,13 @@ class AsgiRequest:
             {"type": "http.request", "body": value if type(value) is bytes else json.dumps(value).encode()}
         )
         headers = {"host": "localhost", "content_type": "application/json", **headers}
+        if isinstance(app, Gateway) and not app._keys and "authorization" not in headers:
+            headers |= as_owner(app._system_tokens()[0] if app._open_in else TOKEN, str(member))
         path, _, query = path.partition("?")
         path = path if path.startswith("/") else f"/v1/{path}"
         scope = {
             "type": "http", "method": method, "path": unquote(path), "raw_path": path.encode(),
-            "query_string": query.encode(), "client": (peer, 1),
+            "query_string": query.encode(), "client": ("127.0.0.1", 1),
             "headers": [(name.replace("_", "-").encode(), str(text).encode()) for name, text in headers.items()],
         }  # fmt: skip
         self.task = asyncio.ensure_future(app(scope, self._incoming.get, self._take))

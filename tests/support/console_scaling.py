@@ -24,6 +24,7 @@ import httpx
 
 from trilogue.client import Client, DurableList
 from trilogue.cluster import App, TerminalError
+from trilogue.cluster.gateway import owner_token
 
 app = App("shop")
 BURST = 1_000
@@ -55,7 +56,8 @@ def system_with(count: int) -> Iterator[httpx.Client]:
                 address = process.stdout.readline().split(" at ")[1].partition(",")[0]
                 url = process.stdout.readline().split()[-1]
                 asyncio.run(fill(address, Path(root, "data", "token"), count))
-                with httpx.Client(base_url=f"{url}/console/", timeout=60, trust_env=False) as http:
+                headers = {"authorization": f"Bearer {owner_token(Path(root, 'data', 'token').read_text())}"}
+                with httpx.Client(base_url=f"{url}/console/", headers=headers, timeout=60, trust_env=False) as http:
                     yield http
             finally:
                 process.terminate()

@@ -31,15 +31,15 @@ IN_NODE = """
 import { connect } from "./trilogue.js"
 import { sqliteStorage } from "./sqlite_storage.mjs"
 
-const [scenario, step, url, argument] = process.argv.slice(1)
-const options = { url, storage: sqliteStorage("storage.db") }
+const [scenario, step, url, token, argument] = process.argv.slice(1)
+const options = { url, token, storage: sqliteStorage("storage.db") }
 console.log(JSON.stringify(await (await import(scenario))[step](connect, options, JSON.parse(argument))))
 """
-IN_BROWSER = """async ([source, step, url, argument, deadlineMs]) => {
+IN_BROWSER = """async ([source, step, url, token, argument, deadlineMs]) => {
   const { connect } = await import(`${url}/trilogue.js`)
   const scenario = await import(`data:text/javascript,${encodeURIComponent(source)}`)
   const late = new Promise((_, reject) => setTimeout(() => reject(new Error(`${step} hangs`)), deadlineMs))
-  return JSON.stringify(await Promise.race([scenario[step](connect, { url }, JSON.parse(argument)), late]))
+  return JSON.stringify(await Promise.race([scenario[step](connect, { url, token }, JSON.parse(argument)), late]))
 }"""
 
 
@@ -81,7 +81,8 @@ def run_on_sqlite(gateway, release, folder, step, argument, content=None):
         with database:
             database.execute("CREATE TABLE records (key TEXT PRIMARY KEY, value TEXT)")
             database.executemany("INSERT INTO records VALUES (?, ?)", (content or {}).items())
-        command = [NODE, "--input-type=module", "--eval", IN_NODE, SCENARIO.as_uri(), step, gateway.url, json.dumps(argument)]
+        arguments = SCENARIO.as_uri(), step, gateway.url, gateway.token(), json.dumps(argument)
+        command = [NODE, "--input-type=module", "--eval", IN_NODE, *arguments]
         done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=DEADLINE_S)
         assert done.returncode == 0, done.stderr
         return json.loads(done.stdout), dict(database.execute("SELECT key, value FROM records ORDER BY key"))
@@ -94,7 +95,8 @@ def run_on_indexeddb(gateway, release, folder, step, argument, content=None):
         context = browser.new_context(storage_state=state)
         page = context.new_page()
         page.goto(f"{gateway.url}/healthz")
-        result = page.evaluate(IN_BROWSER, [SCENARIO.read_text(), step, gateway.url, json.dumps(argument), DEADLINE_S * 1000])
+        arguments = SCENARIO.read_text(), step, gateway.url, gateway.token(), json.dumps(argument), DEADLINE_S * 1000
+        result = page.evaluate(IN_BROWSER, [*arguments])
         state = context.storage_state(indexed_db=True)
     return json.loads(result), json.loads(json.dumps(state).replace(gateway.url, GATEWAY))
 

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import tempfile
 from collections.abc import AsyncIterator, Callable
 from functools import partial
 from typing import Any
 
 from asgi import AsgiRequest
-from local_system.gateway import SECRET, token_of
+from local_system.gateway import KEY_FILE, token_of
 from trilogue.client import Client
 from trilogue.cluster.gateway import Gateway
 
@@ -21,14 +20,12 @@ BOUND_S = 5
 
 @contextlib.asynccontextmanager
 async def keyed_gateway(client: Callable[..., Client]) -> AsyncIterator[Gateway]:
-    with tempfile.NamedTemporaryFile("w") as key:
-        print(SECRET, file=key, flush=True)
-        gateway = Gateway(client=client, keys=[key.name])
-        await gateway.open()
-        try:
-            yield gateway
-        finally:
-            await gateway.close()
+    gateway = Gateway(client=client, keys=[KEY_FILE])
+    await gateway.open()
+    try:
+        yield gateway
+    finally:
+        await gateway.close()
 
 
 def holder(gateway: Gateway, name: str, **claims: Any) -> Http:

@@ -70,7 +70,7 @@ def running(target: LoadTarget, scratch: Path) -> Iterator[RunningGateway]:
         write_whole(file, text.encode())
     parse_gateway_options("0", [key], None)
     rates = dict.fromkeys(("requests_per_s", "bytes_per_s", "connections_max"), ENDLESS)
-    token = issue_token(secret, "bench", {"read": ["*"], "write": ["*"], "grant": ["*"], **rates})
+    token = issue_token(secret, "bench", dict.fromkeys(("read", "write", "grant"), ({"prefix": ""},)) | rates)
     command = [sys.executable, "-m", "trilogue.cluster", "gateway", "--port=0", f"--key={key}", f"--address={target.address}"]
     environment = os.environ | {"TRILOGUE_TOKEN_FILE": str(token_file)}
     with subprocess.Popen(command, env=environment, stdout=subprocess.PIPE) as process:

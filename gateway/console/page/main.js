@@ -69,7 +69,7 @@ function signInForm(refusal) {
   }
   return h("form.card.padded.sign-in", { onsubmit },
     h("h1", "Sign in"),
-    h("p.faint", "This gateway needs a token that was signed with its key. The console keeps it only in this tab."),
+    h("p.faint", "Open the link that the gateway printed when it started, or paste a token, which only this tab keeps."),
     h("label.field", h("b", "Token"),
       h("input", { name: "token", type: "password", required: true, pattern: " *[!-~]+ *", autocomplete: "off" })),
     hasToken() && h("p.error", { role: "alert" }, sentence(refusal.message)),
@@ -84,7 +84,7 @@ function bar(isSignedIn) {
       h("img", { src: "icon.svg", alt: "", width: 24, height: 24 }), h("span", "trilogue")),
     isSignedIn && h("nav", me.data.watch && tab("system", "System"), tab("actors", "Actors"),
       me.data.watch && [tab("calls", "Calls"), tab("failures", "Failures")], tab("sessions", "Sessions")),
-    isSignedIn && me.data.tokens && h("div.member", h("span.faint", named(me.data.name)), button("Sign out", leave)),
+    isSignedIn && h("div.member", h("span.faint", named(me.data.name)), button("Sign out", leave)),
   ]
 }
 
@@ -110,7 +110,17 @@ function draw() {
   }
 }
 
-addEventListener("hashchange", navigate)
+/** Signs in with the token in the URL, if there is one. */
+function takeToken() {
+  const token = new URLSearchParams(location.hash.slice(1)).get("token")
+  if (!location.hash.startsWith("#token=") || !token) return false
+  history.replaceState(null, "", "#/")
+  signIn(token)
+  return true
+}
+
+addEventListener("hashchange", () => takeToken() ? restart() : navigate())
 addEventListener("redraw", draw)
 addEventListener("refresh", refresh)
+takeToken()
 restart()

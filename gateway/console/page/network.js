@@ -1,5 +1,6 @@
 // Requests to the gateway, the token, and the polling that keeps a view current.
 
+import { claimsOf } from "../trilogue/tokens.js"
 import { redraw } from "./dom.js"
 import { parse } from "./json.js"
 
@@ -7,10 +8,23 @@ const SILENCE_MAX_MS = 60_000
 const LATE_MS = 4000
 const RETRY_MS = 2000
 const TOKEN = `trilogue ${new URL(".", import.meta.url).pathname} token`
+const CHAT = `trilogue ${new URL("..", import.meta.url).pathname}`
 
-export const hasToken = () => sessionStorage.getItem(TOKEN) !== null
+/** The owner signs in once, for the chat page and the console. Returns where the chat page keeps such a token, if it has one. */
+function sharedKey() {
+  const key = `${CHAT} token ${localStorage.getItem(CHAT)}`
+  return claimsOf(localStorage.getItem(key) ?? "").trilogue === "owner" ? key : ""
+}
+
+const savedToken = () => sessionStorage.getItem(TOKEN) ?? localStorage.getItem(sharedKey())
+export const hasToken = () => savedToken() !== null
 export const signIn = token => sessionStorage.setItem(TOKEN, token)
-export const signOut = () => sessionStorage.removeItem(TOKEN)
+
+export function signOut() {
+  sessionStorage.removeItem(TOKEN)
+  const shared = sharedKey()
+  if (shared) for (const key of [shared, CHAT]) localStorage.removeItem(key)
+}
 
 /** Returns an idempotency key. `crypto.randomUUID` is missing on pages without HTTPS. */
 export const newKey = () => `console-${crypto.getRandomValues(new BigUint64Array(2)).join("-")}`
@@ -35,8 +49,8 @@ export class Failure extends Error {
 }
 
 async function request(path, { headers, body } = {}) {
-  const token = sessionStorage.getItem(TOKEN)
-  const credentials = token === null ? { "trilogue-sender": "console" } : { authorization: `Bearer ${token}` }
+  const token = savedToken()
+  const credentials = token === null ? {} : { authorization: `Bearer ${token}` }
   // An actor's id is in the path of a public route, which a proxy may rewrite.
   const sentPath = path.startsWith("../v1/") ? { "trilogue-path": path.slice("..".length).split("?")[0] } : {}
   let response, text

@@ -37,7 +37,9 @@ export async function connect(options) {
   const { url, getToken, member, storage } = checkOptions(options, OPTIONS)
   checkFeatures()
   const root = checkUrl(url)
-  if (getToken !== undefined && typeof getToken !== "function") throw new TypeError("getToken must be a function")
+  if (typeof getToken !== "function") {
+    throw new TypeError("getToken must be a function that returns a token, such as the one that `trilogue tokens http` prints")
+  }
   if (member !== undefined && (typeof member !== "string" || !member)) throw new TypeError("member must be a name")
   const tokens = new Tokens(getToken, member)
   if (!tokens.member) await tokens.headers()
@@ -95,7 +97,7 @@ class Client {
   async send(room, value, { create = false } = {}) {
     const entry = { id: newId(), room: checkName(room), value: checkJson(value), create }
     this.#engine.own.wrote(room)
-    await this.#database.write(tx => outbox.enqueue(tx, entry), "durable")
+    await this.#engine.refusals.track(entry.id, this.#database.write(tx => outbox.enqueue(tx, entry), "durable"))
     return entry.id
   }
 
@@ -141,12 +143,14 @@ class Client {
   }
 
   async outbox() {
-    return (await this.#database.read(outbox.allEntries)).map(outbox.publicEntry)
+    const entries = (await this.#database.read(outbox.allEntries)).map(outbox.publicEntry)
+    for (const { id, problem } of entries) if (problem) this.#engine.refusals.forget(id)
+    return entries
   }
 
   /** @param {string} id */
   retry(id) {
-    return this.#database.write(tx => outbox.retry(tx, checkName(id, "an entry's id")), "durable")
+    return this.#engine.refusals.track(id, this.#database.write(tx => outbox.retry(tx, checkName(id, "an entry's id")), "durable"))
   }
 
   /** @param {string} id */
@@ -255,7 +259,7 @@ class Client {
         for (const kind of ["position", "suspect", "stale"]) if ((await tx.all(kind)).length) return false
         return true
       })
-      if (isIdle && this.state === "online") return
+      if (isIdle && this.state === "online") return this.#engine.refusals.raise()
       if (rings === progress.rings) await progress.wait(closed)
     }
     throw closedError()
@@ -265,7 +269,8 @@ class Client {
     this.#engine.publish([{ type: "reconnect" }])
   }
 
-  close({ forget = false } = {}) {
-    return this.#engine.close(forget)
+  async close({ forget = false } = {}) {
+    await this.#engine.close(forget)
+    this.#engine.refusals.raise()
   }
 }

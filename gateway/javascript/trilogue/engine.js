@@ -17,6 +17,7 @@ import { IndexedDbStorage } from "./indexeddb_storage.js"
 import { Leader } from "./leader.js"
 import { MemoryStorage } from "./memory_storage.js"
 import { countersOf, discard } from "./outbox.js"
+import { Refusals } from "./refusals.js"
 import { takeOverReleasedPage } from "./released_page.js"
 import { RoomList } from "./room_list.js"
 import { forgetRooms } from "./rooms.js"
@@ -39,6 +40,7 @@ export class Engine {
    * @type {Map<string, { resolve(result: unknown): void, reject(error: Error): void }>}
    */
   calls = new Map()
+  refusals = new Refusals()
   /** Rings after each change of the state or the database. */
   progress = new Bell()
   #closing = new AbortController()
@@ -233,6 +235,7 @@ export class Engine {
     }
     this.#leader?.notice(notice)
     this.#settleCall(notice)
+    this.#settleMessage(notice)
     if (this.state === "closed") return
     switch (notice.type) {
       case "change":
@@ -273,6 +276,15 @@ export class Engine {
     if (!call || !problem) return
     this.database.write(tx => discard(tx, id)).catch(error => this.#report(error))
     call.reject(new TrilogueError(problem))
+  }
+
+  /** @param {Notice} notice */
+  #settleMessage(notice) {
+    if (notice.type === "delivered") this.refusals.forget(notice.detail.id)
+    if (notice.type === "discarded") this.refusals.forget(notice.id)
+    if (notice.type !== "refused") return
+    if (this.#listeners.get("refused")?.size) this.refusals.forget(notice.entry.id)
+    else this.refusals.note(notice.entry)
   }
 
   /** @param {Events["signal"]} signal */

@@ -29,11 +29,11 @@ export class Tokens {
   /** @type {Promise<void> | undefined} */
   #renewal
 
-  /** @param {(() => string | Promise<string>) | undefined} getToken @param {string | undefined} member */
+  /** @param {() => string | Promise<string>} getToken @param {string | undefined} member */
   constructor(getToken, member) {
     this.#getToken = getToken
     /** Empty until the first token has named the member. */
-    this.member = member ?? (getToken ? "" : "anonymous")
+    this.member = member ?? ""
   }
 
   /**
@@ -41,7 +41,6 @@ export class Tokens {
    * @returns {Promise<Record<string, string>>}
    */
   async headers() {
-    if (!this.#getToken) return { "trilogue-sender": encodeURIComponent(this.member) }
     if (this.#token) this.renewIfDue()
     else await this.#renew()
     return { authorization: `Bearer ${this.#token}` }
@@ -79,7 +78,7 @@ export class Tokens {
   async #fetch() {
     let token
     try {
-      token = await this.#getToken?.()
+      token = await this.#getToken()
     } catch (cause) {
       throw Object.assign(failure("no-token", `getToken has failed: ${cause}`), { cause })
     }

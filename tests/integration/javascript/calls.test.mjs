@@ -1,4 +1,4 @@
-// Calls to a real actor, and the manual's first example, through the gateway without a key of test_javascript_calls.py.
+// Calls to a real actor, and the manual's first example, through the gateway without a key file of test_javascript_calls.py.
 
 import assert from "node:assert/strict"
 import { readFileSync } from "node:fs"
@@ -13,6 +13,7 @@ test("the manual's first example prints its message", async t => {
   const code = manual.match(/```js\n(.*?)```/s)[1]
     .replace("http://127.0.0.1:4437/trilogue.js", import.meta.resolve("../../../gateway/javascript/trilogue.js"))
     .replace("http://127.0.0.1:4437", url)
+    .replace("TOKEN", process.env.ANNS_TOKEN)
   const printed = new Promise(resolve => t.mock.method(console, "log", (...values) => resolve(values)))
   const { client } = await import(`data:text/javascript,${encodeURIComponent(`${code}\nexport { client }`)}`)
   t.after(() => client.close())
@@ -20,7 +21,7 @@ test("the manual's first example prints its message", async t => {
 })
 
 test("calls run once and in order, even if they are slow or their response is lost, and failures reject", async t => {
-  const client = await connect({ url, member: "Zoë" })
+  const client = await connect({ url, getToken: () => process.env.ZOES_TOKEN })
   t.after(() => client.close())
   await client.synced()
   const realFetch = fetch

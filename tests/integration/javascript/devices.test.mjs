@@ -17,7 +17,7 @@ let draws = 0
 
 const pick = list => list[createHmac("sha256", SEED).update(String(draws++)).digest().readUInt32BE() % list.length]
 
-function tokenOf(sub, trilogue = { read: ["*"], write: ["*"], grant: ["*"], requests_per_s: 10_000 }) {
+function tokenOf(sub, trilogue = { read: [{ prefix: "" }], write: [{ prefix: "" }], grant: [{ prefix: "" }], requests_per_s: 10_000 }) {
   const parts = [{ alg: "HS256" }, { sub, trilogue, exp: Date.now() / 1000 + 3600 }]
   const signed = parts.map(part => Buffer.from(JSON.stringify(part)).toString("base64url")).join(".")
   return `${signed}.${createHmac("sha256", SECRET).update(signed).digest("base64url")}`

@@ -10,7 +10,7 @@ import { connect } from "../../../gateway/javascript/trilogue.js"
 import { sqliteStorage } from "../../support/javascript/sqlite_storage.mjs"
 
 const { GATEWAY_URL: url, SECRET, SCRATCH } = process.env
-const ALL = { read: ["*"], write: ["*"], trim: ["*"], grant: ["*"] }
+const ALL = { read: [{ prefix: "" }], write: [{ prefix: "" }], trim: [{ prefix: "" }], grant: [{ prefix: "" }] }
 const realFetch = fetch
 const upTo = count => Array.from({ length: count }, (_, index) => index + 1)
 const valuesOf = messages => messages.map(message => message.value)
@@ -117,7 +117,7 @@ test("a deleted room refuses messages until it is created again", async t => {
   assert.deepEqual(valuesOf(await ann.messages("deleted")), ["under the old producer"])
   await ann.request("DELETE", "v1/stream/deleted")
   await ann.send("deleted", "refused")
-  await ann.synced()
+  await assert.rejects(ann.synced(), { type: "not-found" })
   assert.deepEqual((await ann.outbox()).map(entry => entry.problem.type), ["not-found"])
   await assert.rejects(ann.call("Nothing", "a", "b"), { type: "not-found", status: 404 })
 })
@@ -136,7 +136,7 @@ test("a grant brings a room with its signals, and a revocation takes it away", a
   await admin.request("POST", "v1/grants/eve", { granted: null })
   await until(async () => !await eve.room("granted"))
   await eve.send("granted", "too late")
-  await eve.synced()
+  await assert.rejects(eve.synced(), { type: "forbidden" })
   assert.deepEqual((await eve.outbox()).map(entry => entry.problem.type), ["forbidden"])
   await assert.rejects(eve.messages("granted"), { type: "forbidden" })
 })

@@ -8,7 +8,7 @@ import { test } from "node:test"
 import { connect } from "../../../gateway/javascript/trilogue.js"
 
 const { GATEWAY_URL: url, SECRET, SEEN_FILE } = process.env
-const MEMBER = { read: ["*"], write: ["*"] }
+const MEMBER = { read: [{ prefix: "" }], write: [{ prefix: "" }] }
 
 function tokenOf(sub, trilogue, seconds) {
   const parts = [{ alg: "HS256" }, { sub, trilogue, exp: Math.ceil(Date.now() / 1000) + seconds }]
@@ -29,7 +29,7 @@ test("a call streams across an expired token and a reload, and a manager approve
     if (request.headers?.["last-event-id"]) resolve()
     return realFetch(address, request)
   })
-  const [boss, reloaded] = [await open(t, "boss", { ...MEMBER, trim: ["Agent/*"] }), await open(t, "ann")]
+  const [boss, reloaded] = [await open(t, "boss", { ...MEMBER, trim: [{ prefix: "Agent/" }] }), await open(t, "ann")]
   const { seq } = await reloaded.start("Agent", "a/ü", "run")
   const lifetime = { seconds: 3 }
   const approve = async () => {

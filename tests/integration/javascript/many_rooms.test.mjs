@@ -20,7 +20,7 @@ function tokenOf(sub, rights) {
 }
 
 async function ask(method, path, value, member = "host") {
-  const token = tokenOf(member, { read: ["*"], write: ["*"], trim: ["*"], grant: ["*"] })
+  const token = tokenOf(member, { read: [{ prefix: "" }], write: [{ prefix: "" }], trim: [{ prefix: "" }], grant: [{ prefix: "" }] })
   const headers = { "authorization": `Bearer ${token}`, "content-type": "application/json" }
   const response = await realFetch(`${url}/v1/${path}`, { method, headers, body: JSON.stringify(value) })
   assert.ok(response.ok, await response.text())

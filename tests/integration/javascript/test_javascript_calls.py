@@ -1,4 +1,4 @@
-"""The JavaScript client with a real worker, through a gateway without a key."""
+"""The JavaScript client with a real worker, through a gateway without a key file."""
 
 from __future__ import annotations
 
@@ -44,4 +44,5 @@ def test_the_client_calls_actors_and_runs_the_manual_s_example(tmp_path: Path) -
         worker = scripts.command("handlers", "run", "counting:app")
         with gateway.http() as http:
             eventually(lambda: "Counter" in http.get("openapi.json").text, DEADLINE_S, lambda: worker.output)
-        run_node_tests(Path(__file__).with_name("calls.test.mjs"), GATEWAY_URL=gateway.url)
+        tokens = {"ANNS_TOKEN": gateway.token("ann"), "ZOES_TOKEN": gateway.token("Zoë")}
+        run_node_tests(Path(__file__).with_name("calls.test.mjs"), GATEWAY_URL=gateway.url, **tokens)

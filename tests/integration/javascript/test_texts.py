@@ -190,9 +190,9 @@ def test_the_sync_stream_has_every_text_in_its_events_and_previews(site: Site) -
             await asyncio.gather(*(client.post("live", text.encode()) for text in texts))
 
     site.http.put("stream/live", headers={"content-type": "application/json"}).raise_for_status()
-    site.http.post("read", json={"live": 0}, headers={"trilogue-sender": "eve"}).raise_for_status()
-    site.http.post("read", json=dict.fromkeys(ROOMS, 0), headers={"trilogue-sender": "eve"}).raise_for_status()
-    with site.http.stream("GET", "sync", headers={"trilogue-sender": "eve"}) as response:
+    site.http.post("read", json={"live": 0}, headers=site.gateway.bearer("eve")).raise_for_status()
+    site.http.post("read", json=dict.fromkeys(ROOMS, 0), headers=site.gateway.bearer("eve")).raise_for_status()
+    with site.http.stream("GET", "sync", headers=site.gateway.bearer("eve")) as response:
         parts = response.iter_bytes()
         while not view.is_ready:
             view.feed(next(parts))
@@ -208,7 +208,9 @@ def test_the_javascript_client_gets_every_text_and_orders_rooms_by_the_original_
     script = Path(__file__).with_name("texts.test.mjs")
     site.http.put("stream/corrected", json=["posted"]).raise_for_status()
     site.scripts.command("send", "corrected", "written").finish()
-    run_node_tests(script, GATEWAY_URL=site.gateway.url, TEXTS=str(path), SENT_AT_MS=str(SENT_AT_MS))
+    run_node_tests(
+        script, GATEWAY_URL=site.gateway.url, TOKEN=site.gateway.token(), TEXTS=str(path), SENT_AT_MS=str(SENT_AT_MS)
+    )
 
 
 def test_an_imported_message_has_its_original_time_for_every_reader(site: Site) -> None:
@@ -227,7 +229,8 @@ def test_an_imported_message_has_its_original_time_for_every_reader(site: Site) 
 def test_the_chat_page_and_the_console_show_every_text_and_the_original_time(site: Site) -> None:
     with sync_playwright() as playwright, playwright.chromium.launch(**chromium()) as browser:
         page = browser.new_context(locale="en-US").new_page()
-        page.add_init_script("localStorage.setItem('trilogue /', 'anonymous')")
+        page.goto(f"{site.gateway.url}/#token={site.gateway.token()}")
+        expect(page.locator("#me")).to_have_text("anonymous", timeout=DEADLINE_S * 1000)
         for address, selector, step in (("/#session=", "#messages", 1), ("/console/#/session?name=", ".messages", -1)):
             for room in ("send-untyped", "batch-json", "edit-json", "import-untyped"):
                 page.goto("about:blank")

@@ -7,7 +7,7 @@ import { test } from "node:test"
 import { connect } from "../../../gateway/javascript/trilogue.js"
 
 test("texts are exact, fetched or stored, and an old import is the last room", async t => {
-  const client = await connect({ url: process.env.GATEWAY_URL })
+  const client = await connect({ url: process.env.GATEWAY_URL, getToken: () => process.env.TOKEN })
   t.after(() => client.close())
   await client.synced()
   for (const [room, texts] of Object.entries(JSON.parse(readFileSync(process.env.TEXTS, "utf8")))) {
@@ -32,7 +32,7 @@ test("texts are exact, fetched or stored, and an old import is the last room", a
 })
 
 test("an edit is shown as its editor wrote it, whoever sent the original", async t => {
-  const client = await connect({ url: process.env.GATEWAY_URL })
+  const client = await connect({ url: process.env.GATEWAY_URL, getToken: () => process.env.TOKEN })
   t.after(() => client.close())
   const room = "corrected"
   await client.join(room)
@@ -48,7 +48,8 @@ test("an edit is shown as its editor wrote it, whoever sent the original", async
       await client.edit(room, seq, value)
       assert.deepEqual(await shown(seq), value)
     }
-    const request = { method: "PUT", headers: { "content-type": "application/json" }, body: '"posted"' }
+    const headers = { "content-type": "application/json", authorization: `Bearer ${process.env.TOKEN}` }
+    const request = { method: "PUT", headers, body: '"posted"' }
     assert.ok((await fetch(new URL(`v1/message/${room}/${seq}`, process.env.GATEWAY_URL), request)).ok)
     await client.edit(room, seq % 3 + 1, "fetches the edits")
     assert.equal(await shown(seq), '"posted"')

@@ -80,7 +80,7 @@ class GatewaySystemRun(SystemRun):
         state, values, head, position, epoch, sent = "missing", dict[int, Any](), 0, 0, 0, list[int]()
 
         async def ask(status: int, *request: Any, **headers: object) -> AsgiRequest:
-            answer = await self._ask(*request, trilogue_sender=name, **headers)
+            answer = await self._ask(*request, member=name, **headers)
             self._expect(f"{request} {headers} when it is {state}", answer.status, status)
             return answer
 

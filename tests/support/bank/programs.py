@@ -29,6 +29,7 @@ from campaigns.processes import respawn_when_killed
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.client import Client
 from trilogue.cluster import TerminalError
+from trilogue.cluster.gateway import owner_token
 from trilogue.durable.workers.worker import HandlerWorker
 
 WORKERS_MAX = 2
@@ -140,7 +141,8 @@ async def call_over_http(http: httpx.AsyncClient, gateways: list[str], dice: Ran
 
 async def run(config: Config) -> None:
     if config.gateways:
-        async with httpx.AsyncClient(timeout=None, trust_env=False) as http:
+        headers = {"authorization": f"Bearer {owner_token(Path(config.token_file).read_text(), config.name)}"}
+        async with httpx.AsyncClient(headers=headers, timeout=None, trust_env=False) as http:
             dice = Random(f"{config.seed} {config.name}")
             await LoggingCaller(config, partial(call_over_http, http, config.gateways, dice)).run()
         return

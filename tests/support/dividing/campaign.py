@@ -27,6 +27,7 @@ from dividing.traffic import Traffic
 from local_system.system import COMMAND_TIMEOUT_S
 from local_system.waiting import eventually
 from trilogue.client import Client, TrilogueError
+from trilogue.cluster.gateway import owner_token
 from trilogue.cluster.running.locate import locate
 from trilogue.cluster.running.status import gather
 
@@ -130,7 +131,8 @@ async def main(data: Path, root: Path, seed: int, kills: int, *counts: int) -> N
                 eventually, lambda: bank.has_started.is_set() or growing.done(), COMMAND_TIMEOUT_S, "it starts"
             )
             traffic = Traffic(client, Random(seed), lambda: not growing.done(), pause_s=0.2)
-            producers = (traffic.keep_producing(f"producer-{k}", bank.url) for k in range(2))
+            bearer = {"authorization": f"Bearer {owner_token(known.token, 'anonymous')}"}
+            producers = (traffic.keep_producing(f"producer-{k}", bank.url, bearer) for k in range(2))
             await asyncio.gather(growing, traffic.keep_sending("ann"), *producers)
             assert (anomalies := await traffic.anomalies(COMMAND_TIMEOUT_S)) == [], anomalies[:10]
         assert (await client.heads(["old"])) == {"old": OLD_FRAMES}

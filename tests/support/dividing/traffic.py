@@ -41,12 +41,12 @@ class Traffic:
             self.acked += [(session, (await ack).seq, body) for session, body, ack in burst]
             await asyncio.sleep(dice.uniform(0, self._pause_s))
 
-    async def keep_producing(self, writer: str, url: Callable[[], str]) -> None:
+    async def keep_producing(self, writer: str, url: Callable[[], str], bearer: dict[str, str]) -> None:
         """Send numbered requests to a gateway, and repeat each until it succeeds. They go to a session of their own."""
         import httpx
 
         session, number = f"talk-{writer}", 0
-        async with httpx.AsyncClient(timeout=30, headers={"content-type": "text/plain"}) as http:
+        async with httpx.AsyncClient(timeout=30, headers={"content-type": "text/plain", **bearer}) as http:
 
             async def insist(method: str, **request) -> None:
                 while True:

@@ -3,6 +3,8 @@
 import * as fc from "fast-check"
 import { readFileSync, writeFileSync } from "node:fs"
 
+import "./signed_in.mjs"
+
 const PACKAGE = "node_modules/@durable-streams/server-conformance-tests/dist/"
 const PATIENCE_MS = 300_000
 const DEADLINES = [

@@ -2,9 +2,9 @@
 import { DurableStream, IdempotentProducer, stream } from "@durable-streams/client"
 import { setTimeout as sleep } from "node:timers/promises"
 
-const url = process.argv[2], errors = []
-const handle = await DurableStream.create({ url, contentType: "application/json" })
-const readers = ["sse", "long-poll"].map(async live => Array.fromAsync((await stream({ url, offset: "-1", live })).jsonStream()))
+const url = process.argv[2], headers = { authorization: `Bearer ${process.env.TOKEN}` }, errors = []
+const handle = await DurableStream.create({ url, headers, contentType: "application/json" })
+const readers = ["sse", "long-poll"].map(async live => Array.fromAsync((await stream({ url, headers, offset: "-1", live })).jsonStream()))
 const producer = new IdempotentProducer(handle, "writer", { autoClaim: true, onError: error => errors.push(String(error)) })
 
 let written = 0, goesOn = true

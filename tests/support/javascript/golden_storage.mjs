@@ -12,6 +12,11 @@ async function until(condition) {
   while (!await condition()) await new Promise(resolve => setTimeout(resolve, POLL_MS))
 }
 
+async function tokenOf(url, ownersToken, name) {
+  const request = { method: "POST", headers: { authorization: `Bearer ${ownersToken}` } }
+  return (await (await realFetch(`${url}/v1/token/${encodeURIComponent(name)}`, request)).json()).token
+}
+
 /** Replaces `fetch`. It records the changes that reach the gateway, so that a test can repeat them on a new system. */
 class Network {
   requests = []
@@ -81,7 +86,7 @@ class User {
   }
 
   async asBob(method, room, type, body) {
-    const headers = { "content-type": type, "trilogue-sender": "bob", ...(body && { "message-headers": '{"mood":"fine"}' }) }
+    const headers = { "content-type": type, authorization: `Bearer ${await this.tokenOf("bob")}`, ...(body && { "message-headers": '{"mood":"fine"}' }) }
     const response = await fetch(`${this.url}/v1/stream/${encodeURIComponent(this.named(room))}`, { method, headers, body })
     if (!response.ok) throw new Error(await response.text())
   }
@@ -99,6 +104,7 @@ async function receive(user) {
   for (const room of ["lost-request", "lost-response", "lost-response, not joined"]) {
     await user.send(room, "delivered", { create: true })
   }
+  client.on("refused", () => {})
   await user.send("missing", "refused")
   await client.synced()
   await client.edit(named("kitchen"), 3, "corrected")
@@ -145,18 +151,20 @@ async function shownOffline(client) {
 }
 
 /** Fills the storage, and returns the record that `resume` and the test need. */
-export async function store(connect, { url, storage }, scope) {
+export async function store(connect, { url, storage, token }, scope) {
   const network = new Network()
   const user = new User(url, scope)
   const member = `Zoë-${scope}`
-  user.client = await connect({ url, storage, member })
+  user.tokenOf = name => tokenOf(url, token, name)
+  const own = await user.tokenOf(member), getToken = () => own
+  user.client = await connect({ url, storage, member, getToken })
   await receive(user)
   network.isLossy = true
   await leaveCalls(user, network)
   await user.client.close()
 
   network.hasStream = false
-  user.client = await connect({ url, storage, member })
+  user.client = await connect({ url, storage, member, getToken })
   await leaveMessages(user, network)
   const offline = await shownOffline(user.client)
   await user.client.close()
@@ -165,12 +173,13 @@ export async function store(connect, { url, storage }, scope) {
 }
 
 /** Opens the storage offline, then goes online, and sends "later" to each room. Returns what the user sees. */
-export async function resume(connect, { url, storage }, { member, writtenAtMs, messages }) {
+export async function resume(connect, { url, storage, token }, { member, writtenAtMs, messages }) {
+  const own = await tokenOf(url, token, member), getToken = () => own
   const realNow = Date.now
   const shiftMs = writtenAtMs + RESUMED_AFTER_MS - realNow()
   Date.now = () => realNow() + shiftMs
   globalThis.fetch = () => Promise.reject(new TypeError("offline"))
-  const client = await connect({ url, storage, member })
+  const client = await connect({ url, storage, member, getToken })
   const delivered = []
   client.on("delivered", detail => delivered.push(detail))
   const offline = await shownOffline(client)
@@ -187,7 +196,7 @@ export async function resume(connect, { url, storage }, { member, writtenAtMs, m
   const outbox = await client.outbox()
   await client.close()
 
-  const otherDevice = await connect({ url, storage: "memory", member })
+  const otherDevice = await connect({ url, storage: "memory", member, getToken })
   await otherDevice.synced()
   const positions = Object.fromEntries((await otherDevice.rooms()).map(room => [room.name, room.position]))
   await otherDevice.close()

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict"
 
 import { connect } from "../../../gateway/javascript/trilogue.js"
-import { FakeGateway } from "./fake_gateway.mjs"
+import { FakeGateway, tokenOf } from "./fake_gateway.mjs"
 import { sqliteStorage } from "./sqlite_storage.mjs"
 
 const STEP_MS = 50
@@ -67,7 +67,7 @@ export function worldOf(t) {
   }
 
   async function open(options) {
-    const client = await connect({ url: "http://gateway.invalid", member: "ann", ...options })
+    const client = await connect({ url: "http://gateway.invalid", member: "ann", getToken: () => tokenOf(undefined, 1e7), ...options })
     client.on("error", error => errors.push(error))
     clients.push(client)
     return client

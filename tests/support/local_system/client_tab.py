@@ -7,18 +7,20 @@ from typing import Any
 
 from playwright.sync_api import Page
 
+from local_system.bare import TOKEN
 from local_system.devtools import PlainPage
 from local_system.waiting import eventually
+from trilogue.cluster.gateway import owner_token
 
 DEADLINE_S = 180
 CONNECT = """
-  const [module, member] = argument, { fetch } = window
+  const [module, member, token] = argument, { fetch } = window
   Object.assign(window, { errors: [], heard: [], listen: () => void client.on("message", ({ value }) => heard.push(value)) })
   window.fetch = (url, options) => {
     if (String(url).includes("/v1/sync")) window.stream = options.signal
     return fetch(url, options)
   }
-  window.client = await (await import(module)).connect({ url: location.origin, member })
+  window.client = await (await import(module)).connect({ url: location.origin, member, getToken: () => token })
   client.on("error", error => errors.push(String(error)))
   await client.synced()
 """
@@ -26,14 +28,14 @@ LEADS = "window.stream?.aborted === false"
 
 
 class ClientTab:
-    """Connects to the gateway at `url`, which has no key. It runs the client in the folder `code`, or else the gateway's."""
+    """Connects as the owner to the gateway at `url`. It runs the client in the folder `code`, or else the gateway's."""
 
     def __init__(self, page: Page | PlainPage, url: str, member: str, code: Path | None = None) -> None:
         self.page = page
         if code:
             self.page.route(f"{url}/code/**", lambda route: route.fulfill(path=code / route.request.url.partition("/code/")[2]))
         self.page.goto(f"{url}/healthz")
-        self.run(CONNECT, [f"{url}{'/code' if code else ''}/trilogue.js", member])
+        self.run(CONNECT, [f"{url}{'/code' if code else ''}/trilogue.js", member, owner_token(TOKEN, member)])
 
     def run(self, statements: str, argument: Any = None) -> Any:
         """Run the body of an async function, which has the parameter `argument`."""

@@ -47,7 +47,7 @@ class NodeCluster:
 
     def _http_options(self):
         (key := self.machines.root / "key").write_text(SECRET)
-        return "--http", f"0.0.0.0:{GATEWAY_PORT}", "--http-key", str(key)
+        return "--http", f"0.0.0.0:{GATEWAY_PORT}", "--http-key", str(key), "--http-certificate", "off"
 
     def start_gateway(self, machine):
         self.machines.trilogue(machine, "up", *self._http_options())

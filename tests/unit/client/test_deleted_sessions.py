@@ -22,7 +22,7 @@ async def over_http(system: System, method: str, path: str) -> AsgiRequest:
     gateway = Gateway(client=system.new_client)
     await gateway.open()
     try:
-        return await AsgiRequest(gateway, method, path, trilogue_sender="alice")
+        return await AsgiRequest(gateway, method, path, member="alice")
     finally:
         await gateway.close()
 

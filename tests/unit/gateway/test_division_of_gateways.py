@@ -15,7 +15,7 @@ from trilogue.cluster.gateway import Gateway
 async def test_producers_and_live_streams_continue(system, counts):
     gateway = Gateway(client=system.new_client)
     await gateway.open()
-    http, sessions = partial(AsgiRequest, gateway, trilogue_sender="alice"), SESSIONS[:8]
+    http, sessions = partial(AsgiRequest, gateway, member="alice"), SESSIONS[:8]
     for session in sessions:
         await http("PUT", f"stream/{session}")
     streams = [http("GET", f"stream/{session}?offset=-1&live=sse") for session in sessions]

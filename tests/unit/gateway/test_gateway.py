@@ -8,7 +8,6 @@ import gzip
 import itertools
 import json
 import signal
-import tempfile
 import time
 import zlib
 from collections.abc import AsyncIterator, Callable
@@ -26,9 +25,9 @@ from fastapi import FastAPI
 from hypothesis import given
 from hypothesis import strategies as st
 
-from asgi import AsgiRequest, producer
+from asgi import AsgiRequest, as_owner, producer
 from in_process_system import TOKEN, System, in_system
-from local_system.gateway import SECRET, token_of
+from local_system.gateway import KEY_FILE, SECRET, token_of
 from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.protocol.format.records import Properties
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
@@ -51,11 +50,9 @@ SSE = "stream/s?offset=-1&live=sse"
 @contextlib.asynccontextmanager
 async def serving(system: System, *, has_key: bool = False, **options: Any) -> AsyncIterator[Callable[..., AsgiRequest]]:
     """Yield a function that sends requests to a gateway, on which the session `s` exists."""
-    with tempfile.NamedTemporaryFile("w") as key:
-        print(SECRET, file=key, flush=True)
-        gateway = Gateway(client=system.new_client, keys=[key.name] * has_key, **options)
-        await gateway.open()
-    await AsgiRequest(gateway, "PUT", "stream/s", **bearer("maker"))
+    gateway = Gateway(client=system.new_client, keys=[KEY_FILE] * has_key, **options)
+    await gateway.open()
+    await AsgiRequest(gateway, "PUT", "stream/s", member="maker", **(bearer("maker") if has_key else {}))
     yield partial(AsgiRequest, gateway)
     await gateway.close()
 
@@ -114,7 +111,7 @@ async def test_a_retry_through_another_gateway_is_a_duplicate_only_with_the_same
         both = await asyncio.gather(*(one("POST", "stream/s", 1, **producer(0)) for one in (http, other)))
         assert sorted((one.status, int(one.headers["stream-next-offset"])) for one in both) == [(200, 1), (204, 1)]
         assert (await other("POST", "stream/s", 2, **producer(0))).status == 409
-        assert (await other("POST", "stream/s", 2, **producer(0), trilogue_sender="bob")).status == 200
+        assert (await other("POST", "stream/s", 2, **producer(0), member="bob")).status == 200
 
 
 @in_system
@@ -122,9 +119,9 @@ async def test_a_retry_through_another_gateway_is_a_duplicate_only_with_the_same
 async def test_exactly_one_of_many_posts_with_the_same_if_match_header_succeeds(system: System) -> None:
     async with serving(system) as http:
         post = partial(http, "POST", "stream/s", if_match=f'"{0:016}"', **producer(0))
-        statuses = [one.status for one in await asyncio.gather(*(post(k, trilogue_sender=k) for k in range(9)))]
+        statuses = [one.status for one in await asyncio.gather(*(post(k, member=k) for k in range(9)))]
         assert sorted(statuses) == [200] + [412] * 8
-        assert (await post(winner := statuses.index(200), trilogue_sender=winner)).status == 204
+        assert (await post(winner := statuses.index(200), member=winner)).status == 204
         assert await system.bodies("s") == [b"%d" % winner]
 
 
@@ -182,7 +179,7 @@ async def test_requests_beyond_the_memory_limit_for_bodies_wait_and_are_all_stor
     async with serving(system, limits=Limits(http_bodies_bytes_max=4000)) as http:
         await http("PUT", "stream/b", content_type="a/b")
         post = partial(http, "POST", "stream/b", content_type="a/b", content_length=1000)
-        posts = [post(bytes([k]) * 1000, trilogue_sender=k % 8) for k in range(24)]
+        posts = [post(bytes([k]) * 1000, member=k % 8) for k in range(24)]
         await asyncio.sleep(0)
         assert sum(one.was_read for one in posts) == 4
         assert [one.status for one in await asyncio.gather(*posts)] == [204] * 24
@@ -286,7 +283,10 @@ async def test_a_shutdown_signal_ends_the_live_responses_of_a_mounted_gateway(sy
     app.mount("/chat", gateway)
     handlers = {number: signal.signal(number, lambda number, _: signals.append(number)) for number in (SIGINT, SIGTERM)}
     try:
-        async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost/chat/v1/") as http:
+        transport = httpx.ASGITransport(app)
+        async with httpx.AsyncClient(
+            transport=transport, base_url="http://localhost/chat/v1/", headers=as_owner(TOKEN)
+        ) as http:
             created = await asyncio.gather(*(http.put(f"stream/{name}") for name in "st"))
             assert [one.headers["location"] for one in created] == [f"http://localhost/chat/v1/stream/{name}" for name in "st"]
             reading = asyncio.create_task(http.get(SSE))
@@ -435,13 +435,9 @@ async def test_readers_above_the_connection_limit_wait_in_a_bounded_queue_withou
 
 
 @in_system
-async def test_a_gateway_without_a_jwt_key_refuses_requests_that_are_not_local(system: System) -> None:
-    """Remote peers, foreign host names, proxies and unlisted origins are refused."""
-    proxied = [{name: "192.0.2.7"} for name in ("forwarded", "via", "x_real_ip", "x_forwarded_for", "x_forwarded_host")]
+async def test_only_the_listed_origins_may_read_responses(system: System) -> None:
     async with serving(system, origins=["https://friend.example"]) as http:
-        for stranger in ({"peer": "10.0.0.1"}, {"host": "evil.example:4437"}, {"origin": "https://evil.example"}, *proxied):
-            refused = await http("POST", "stream/s", 1, **stranger)
-            assert (refused.status, refused.headers.get("access-control-allow-origin")) == (403, None)
+        assert "access-control-allow-origin" not in (await http("GET", "stream/s", origin="https://evil.example")).headers
         answer = await http("GET", "stream/s", origin="https://friend.example")
         assert (answer.json, answer.headers["access-control-allow-origin"]) == ([], "https://friend.example")
 
@@ -458,7 +454,7 @@ def test_only_complete_unexpired_tokens_signed_by_a_configured_key_are_accepted(
 
     def name_in(token: str, at_s: float = now_s) -> str | int:
         try:
-            return members.rights_of({b"authorization": f"Bearer {token}".encode()}, at_s).name
+            return members.credentials_of({b"authorization": f"Bearer {token}".encode()}, at_s).rights.name
         except BadRequest as bad:
             return bad.response.status
 

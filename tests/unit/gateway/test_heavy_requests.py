@@ -9,7 +9,6 @@ import json
 import os
 import signal
 import sys
-import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -20,7 +19,7 @@ import pydantic
 
 from asgi import AsgiRequest
 from in_process_system import System, in_system
-from local_system.gateway import SECRET, token_of
+from local_system.gateway import KEY_FILE, token_of
 from trilogue.cluster import App, read_only
 from trilogue.cluster.gateway import Gateway
 
@@ -45,14 +44,12 @@ class Series:
 @contextlib.asynccontextmanager
 async def serving(system: System) -> AsyncIterator[tuple[Callable[..., AsgiRequest], ...]]:
     """Yield a gateway's HTTP clients for two members."""
-    with tempfile.NamedTemporaryFile("w") as key:
-        print(SECRET, file=key, flush=True)
-        gateway = Gateway(client=system.new_client, keys=[key.name])
-        await gateway.open()
-        try:
-            yield tuple(partial(AsgiRequest, gateway, authorization=f"Bearer {token_of(name)}") for name in ("ann", "bob"))
-        finally:
-            await gateway.close()
+    gateway = Gateway(client=system.new_client, keys=[KEY_FILE])
+    await gateway.open()
+    try:
+        yield tuple(partial(AsgiRequest, gateway, authorization=f"Bearer {token_of(name)}") for name in ("ann", "bob"))
+    finally:
+        await gateway.close()
     assert children() == []
 
 

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import json
 import re
-import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass, replace
 from functools import partial
@@ -21,7 +20,7 @@ from opentelemetry.trace import INVALID_SPAN, NoOpTracer, NoOpTracerProvider
 
 from asgi import AsgiRequest, producer
 from in_process_system import System, in_system
-from local_system.gateway import SECRET, token_of
+from local_system.gateway import KEY_FILE, token_of
 from trilogue.client import DEFAULT_LIMITS, disable_tracing, enable_tracing
 from trilogue.client.direct.mutation_requests import MutationSender
 from trilogue.cluster import App, TerminalError, read_only
@@ -59,13 +58,11 @@ async def opened(system: System, **options: Any) -> AsyncIterator[Gateway]:
     """Yield a gateway with a key. The session `s` exists, and `Till` is in the catalogue but has no worker."""
     async with system.working(app):
         pass
-    with tempfile.NamedTemporaryFile("w") as key:
-        print(SECRET, file=key, flush=True)
-        gateway = Gateway(client=system.new_client, keys=[key.name], **options)
-        await gateway.open()
-        await AsgiRequest(gateway, "PUT", "stream/s", **bearer())
-        yield gateway
-        await gateway.close()
+    gateway = Gateway(client=system.new_client, keys=[KEY_FILE], **options)
+    await gateway.open()
+    await AsgiRequest(gateway, "PUT", "stream/s", **bearer())
+    yield gateway
+    await gateway.close()
 
 
 @contextlib.asynccontextmanager

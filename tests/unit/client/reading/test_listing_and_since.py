@@ -14,7 +14,7 @@ import pytest
 
 from asgi import AsgiRequest
 from in_process_system import TOKEN, System, in_system
-from local_system.gateway import SECRET, token_of
+from local_system.gateway import KEY_FILE, token_of
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.session.log_time import LogTime
@@ -63,10 +63,8 @@ async def spaced(system):
 
 @contextlib.asynccontextmanager
 async def http(system, **rights):
-    with tempfile.NamedTemporaryFile("w") as key:
-        print(SECRET, file=key, flush=True)
-        gateway = Gateway(client=system.new_client, keys=[key.name])
-        await gateway.open()
+    gateway = Gateway(client=system.new_client, keys=[KEY_FILE])
+    await gateway.open()
     yield partial(AsgiRequest, gateway, authorization=f"Bearer {token_of('ann', 7200, **rights)}")
     await gateway.close()
 

@@ -80,6 +80,7 @@ TABLE = [
     Row("GET", "badges", FILTERED, shows=ROOM),
     Row("GET", "retention", NOBODY),
     Row("GET", "me", FILTERED),
+    Row("POST", "token/other", NOBODY),
     Row("GET", "grants/NAME", FILTERED, shows=ROOM),
     Row("GET", "grants/other", NOBODY),
     Row("POST", "grants/NAME", NOBODY, {ROOM: "write"}),

@@ -41,9 +41,9 @@ def members_with(path: Path, content: str | bytes, **policy: Any) -> Members:
     return Members([path], DEFAULT_LIMITS, TokenPolicy(**policy))
 
 
-def accepts(members: Members, token: str, later_s: float = 0) -> bool:
+def accepts(members: Members, token: str) -> bool:
     try:
-        return members.rights_of({b"authorization": f"Bearer {token}".encode()}, time.time() + later_s).name == "auth0|ann"
+        return members.credentials_of({b"authorization": f"Bearer {token}".encode()}, time.time()).rights.name == "auth0|ann"
     except BadRequest as bad:
         if bad.response.status != 401:
             raise
@@ -88,7 +88,7 @@ def test_audience_and_issuer_must_match(tmp_path: Path) -> None:
 def test_without_a_configured_audience_a_jwt_with_an_aud_claim_is_accepted_only_with_a_shared_secret(tmp_path: Path) -> None:
     assert accepts(members_with(tmp_path / "secret", SECRET), token(aud="chat"))
     assert not accepts(members_with(tmp_path / "public", pem_of(PRIVATE["ES256"])), token("ES256", aud="chat"))
-    with pytest.raises(InvalidSettings, match="needs a key"):
+    with pytest.raises(InvalidSettings, match="the issuer's key"):
         Members([], DEFAULT_LIMITS, TokenPolicy(["chat"]))
 
 
@@ -105,10 +105,22 @@ def test_keys_are_selected_by_key_id_from_a_reloaded_jwks(tmp_path: Path) -> Non
     assert [accepts(members, one) for one in (old, new, token("RS256", "other"))] == [True, False, False]
     path.write_text(json.dumps({"keys": [jwk_of("RS256", kid="old"), jwk_of("ES256", kid="new")]}))
     assert [accepts(members, one) for one in (new, old)] == [True, True]
-    for later_s, damaged in enumerate(('{"keys": [', "", "upstream connect error or disconnect/reset before headers"), 1):
-        path.write_text(damaged)
-        assert [accepts(members, one, 2 * later_s) for one in (old, new)] == [True, True]
-    path.write_text(json.dumps({"keys": [jwk_of("ES256", kid="new")]}))
-    assert [accepts(members, one, 10) for one in (old, new)] == [False, True]
-    path.write_text('{"keys": []}')
-    assert not accepts(members, new, 12)
+    for content, wanted in (
+        ('{"keys": [', [False, False]),
+        (page := "upstream connect error or disconnect/reset before headers", [False, False]),
+        (json.dumps({"keys": [jwk_of("ES256", kid="new")]}), [False, True]),
+        ("", [False, False]),
+        (page, [False, False]),
+        ('{"keys": []}', [False, False]),
+    ):
+        path.write_text(content)
+        members.reload()
+        assert [accepts(members, one) for one in (old, new)] == wanted
+        assert not accepts(members, jwt.encode({"sub": "auth0|ann", "exp": time.time() + 60, "trilogue": {}}, page))
+
+
+def test_a_token_of_another_algorithm_is_told_both_algorithms(tmp_path: Path) -> None:
+    members = members_with(tmp_path / "key", secret := SECRET * 2)
+    with pytest.raises(BadRequest) as refusal:
+        members.credentials_of({b"authorization": f"Bearer {jwt.encode({}, secret, 'HS512')}".encode()}, 0)
+    assert b"its algorithm is 'HS512', but this gateway's key is for HS256" in refusal.value.response.body

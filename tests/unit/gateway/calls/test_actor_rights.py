@@ -6,7 +6,6 @@ import asyncio
 import base64
 import contextlib
 import json
-import tempfile
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -19,7 +18,7 @@ import pytest
 
 from asgi import AsgiRequest, producer
 from in_process_system import TOKEN, System, in_system
-from local_system.gateway import SECRET, token_of
+from local_system.gateway import KEY_FILE, token_of
 from trilogue.client import (
     CallFailed,
     Client,
@@ -104,13 +103,11 @@ def client_of(system: System, name: str = "ann", *, sender: str | None = None, *
 
 
 @contextlib.asynccontextmanager
-async def serving(system: System, *, has_key: bool = True) -> AsyncIterator[Callable[..., AsgiRequest]]:
-    with tempfile.NamedTemporaryFile("w") as key:
-        print(SECRET, file=key, flush=True)
-        gateway = Gateway(client=system.new_client, keys=[key.name] * has_key)
-        await gateway.open()
-        yield partial(AsgiRequest, gateway)
-        await gateway.close()
+async def serving(system: System) -> AsyncIterator[Callable[..., AsgiRequest]]:
+    gateway = Gateway(client=system.new_client, keys=[KEY_FILE])
+    await gateway.open()
+    yield partial(AsgiRequest, gateway)
+    await gateway.close()
 
 
 def member(http: Callable[..., AsgiRequest], name: str = "ann", **rights: Any) -> Callable[..., AsgiRequest]:
@@ -212,18 +209,16 @@ async def test_each_party_may_do_exactly_what_the_table_says(system):
         return response.status < 400
 
     owner = Client("ann", address=",".join(system.known.addresses), token=TOKEN)
-    async with system.working(app), owner, serving(system) as keyed, serving(system, has_key=False) as keyless:
+    async with system.working(app), owner, serving(system) as keyed:
         for party in PARTIES:
             async with contextlib.nullcontext(owner) if party == SYSTEM else client_of(system, **RIGHTS[party]) as client:
                 for name, (allowed, action) in NATIVE.items():
                     await check(party, name, allowed, partial(natively, client, action))
-            http = partial(keyless, trilogue_sender="ann") if party == SYSTEM else member(keyed, **RIGHTS[party])
-            for name, (allowed, *request) in HTTP.items():
-                await check(party, f"HTTP {name}", allowed, partial(over_http, http, *request))
+            for name, (allowed, *request) in HTTP.items() if party != SYSTEM else ():
+                await check(party, f"HTTP {name}", allowed, partial(over_http, member(keyed, **RIGHTS[party]), *request))
         assert wrong == []
-        for http in (keyless, member(keyed)):
-            methods = {path.rpartition("/")[2] for path in (await http("GET", "openapi.json")).json["paths"]}
-            assert methods & {"note", "who", "credit", "audit"} == {"note", "who"}
+        methods = {path.rpartition("/")[2] for path in (await member(keyed)("GET", "openapi.json")).json["paths"]}
+        assert methods & {"note", "who", "credit", "audit"} == {"note", "who"}
 
 
 @in_system
@@ -467,9 +462,11 @@ async def test_a_restricted_callers_key_is_its_own_on_every_route(system):
 @in_system
 async def test_a_call_is_not_run_again_when_another_kind_of_token_repeats_it(system):
     """The calls that an earlier release has stored for members look like those of the system's token."""
-    async with system.working(app), serving(system) as http, serving(system, has_key=False) as keyless:
-        unrestricted = partial(keyless, trilogue_sender="ann")
-        for key, routes in {"1": (unrestricted, member(http)), "2": (member(http), unrestricted)}.items():
-            for route in routes:
-                assert (await route("POST", "actor/Wallet/a/note", {"text": key}, idempotency_key=key)).status == 200
+    unrestricted = Client("ann", address=",".join(system.known.addresses), token=TOKEN)
+    async with system.working(app), serving(system) as http, unrestricted:
+        note = unrestricted.actor(Wallet, "a").note
+        await note.options(key="1")("1")
+        for key in "12":
+            assert (await member(http)("POST", "actor/Wallet/a/note", {"text": key}, idempotency_key=key)).status == 200
+        await note.options(key="2")("2")
         assert await log_of(system) == ["1 by ann", "2 by ann"]

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import enum
 import json
-import tempfile
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from datetime import date
@@ -23,14 +22,14 @@ import pydantic
 import pytest
 from fastapi import FastAPI
 
-from asgi import AsgiRequest
-from in_process_system import System, in_system
-from local_system.gateway import SECRET, token_of
+from asgi import AsgiRequest, as_owner
+from in_process_system import TOKEN, System, in_system
+from local_system.gateway import KEY_FILE, token_of
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.cli.commands import actor_calls as commands
 from trilogue.cli.operations import actor_calls
 from trilogue.cli.operations.actor_calls import CommandLineCall
-from trilogue.client import CallTimeout, ConflictingKey, TrilogueError, UsageError
+from trilogue.client import CallTimeout, Client, ConflictingKey, TrilogueError, UsageError
 from trilogue.cluster import App, Context, TerminalError, read_only
 from trilogue.cluster.gateway import Gateway
 from trilogue.durable.catalogue import publishing
@@ -131,12 +130,10 @@ class Account:
 
 @contextlib.asynccontextmanager
 async def serving(system: System, *, has_key: bool = False, **options: Any) -> AsyncIterator[Callable[..., AsgiRequest]]:
-    with tempfile.NamedTemporaryFile("w") as key:
-        print(SECRET, file=key, flush=True)
-        gateway = Gateway(client=system.new_client, keys=[key.name] * has_key, **options)
-        await gateway.open()
-        yield partial(AsgiRequest, gateway)
-        await gateway.close()
+    gateway = Gateway(client=system.new_client, keys=[KEY_FILE] * has_key, **options)
+    await gateway.open()
+    yield partial(AsgiRequest, gateway)
+    await gateway.close()
 
 
 def bearer(name: str = "bob", **rights: Any) -> dict[str, str]:
@@ -201,8 +198,9 @@ async def test_an_idempotency_key_works_across_python_http_and_the_command_line(
         assert await ann.deposit.options(key="python")(Decimal("10.50")) == Decimal("10.50")
         assert (await http("POST", path + "deposit", {"amount": 1}, idempotency_key="http")).json == "11.50"
         assert (await http("POST", path + "deposit", {"amount": 10.5}, idempotency_key="python")).json == "10.50"
-        assert await ann.deposit.options(key="http")(Decimal(1)) == Decimal("11.50")
-        assert (await ann.deposit.options(key="http").start(Decimal(1))).seq == 2
+        async with Client("anonymous", address=",".join(system.known.addresses), token=TOKEN) as same_name:
+            deposit = same_name.actor(Account, "ann").deposit.options(key="http")
+            assert (await deposit(Decimal(1)), (await deposit.start(Decimal(1))).seq) == (Decimal("11.50"), 2)
         wanted = CommandLineCall("Account", "ann", "deposit", ["amount=10.50"], key="python")
         assert (await actor_calls.call(system.known, wanted, 60))["result"] == "10.50"
 
@@ -214,7 +212,7 @@ async def test_an_idempotency_key_works_across_python_http_and_the_command_line(
         for method, amount in (("deposit", 10), ("withdraw", 10.5), ("deposit?one_way=true", 10.5)):
             assert (await http("POST", path + method, {"amount": amount}, idempotency_key="python")).status == 409
         with pytest.raises(ConflictingKey):
-            await ann.deposit.options(key="http")(Decimal(2))
+            await ann.deposit.options(key="python")(Decimal(2))
     assert len(await system.bodies("Account/ann")) == 3
     with pytest.raises(CallTimeout, match="is a worker running"):
         await actor_calls.call(system.known, wanted, 0.3)
@@ -291,7 +289,7 @@ async def test_the_result_of_a_pending_call_can_be_fetched_later_from_its_locati
     await deploy(system, app)
     path = f"actor/Account/{quote('a/b ?é', safe='')}"
     async with serving(system) as http:
-        started = await http("POST", f"{path}/who", prefer="respond-async", trilogue_sender="bob")
+        started = await http("POST", f"{path}/who", prefer="respond-async", member="bob")
         late = await http("POST", f"{path}/deposit", {"amount": 2}, prefer="wait=0")
         one_way = await http("POST", f"{path}/deposit?one_way=true", {"amount": 3})
         await system.client.actor(Account, "a/b ?é").deposit.start(Decimal("0.50"))
@@ -310,7 +308,7 @@ async def test_a_call_still_waiting_when_a_mounted_gateway_stops_responds_with_t
     await deploy(system, app)
     (outer := FastAPI()).mount("/api", gateway := Gateway(client=system.new_client, origins=["http://shop"]))
     async with httpx.AsyncClient(transport=httpx.ASGITransport(outer), base_url="http://localhost") as http:
-        headers = {"prefer": "wait=240", "origin": "http://shop"}
+        headers = {"prefer": "wait=240", "origin": "http://shop", **as_owner(TOKEN)}
         waiting = asyncio.create_task(http.post("/api/v1/actor/Account/a/b/who", headers=headers))
         while not waiting.done():
             gateway.end_streams()
@@ -356,10 +354,10 @@ async def test_the_openapi_document_shows_only_what_the_token_may_use(system):
         async def paths(**rights: Any) -> set[str]:
             return {*(await http("GET", "openapi.json", **bearer(**rights))).json["paths"]}
 
-        assert await paths(read=["[A-B]cc*/ann"], write=[]) == {
+        assert await paths(read=["Acc*"], write=[]) == {
             "/v1/actor/Account/{id}/statement", "/v1/result/Account/{id}/{seq}", "/v1/result/Account/{id}/{seq}/events",
         }  # fmt: skip
-        assert await paths(read=["Account", "Account/", "room-*"], write=["Z?hler/x"]) == {
+        assert await paths(read=["Account", "Account/", "room-*"], write=["Zähler/x"]) == {
             "/v1/actor/Z%C3%A4hler/{id}/one",
             "/v1/result/Z%C3%A4hler/{id}/{seq}/cancel",
             "/v1/result/Z%C3%A4hler/{id}/{seq}/signals/{name}",

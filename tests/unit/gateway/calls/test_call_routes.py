@@ -210,7 +210,7 @@ async def test_mistakes_are_named_and_leave_the_call_waiting(system):
             response = await http("POST", path, value)
             assert (response.status, cause in response.json["detail"]) == (status, True), (path, response.body)
         assert [(await http("GET", path)).headers["allow"] for path in (approval, f"{call}/cancel")] == ["POST", "POST"]
-        assert (await http("POST", approval, True, trilogue_sender="anybody")).json == {"stored": True}
+        assert (await http("POST", approval, True, member="anybody")).json == {"stored": True}
         assert (await http("GET", call)).json == "paid"
     await gateway.close()
 

@@ -15,10 +15,10 @@ import jsonschema
 import pytest
 
 from asgi import AsgiRequest
-from in_process_system import System, in_system
+from in_process_system import TOKEN, System, in_system
 from odd_actors import app
 from redis_server import missing
-from trilogue.cluster.gateway import Gateway
+from trilogue.cluster.gateway import Gateway, owner_token
 
 GENERATOR = Path(sys.prefix, "openapi_generator/bin/openapi-python-client")
 
@@ -48,8 +48,9 @@ async def test_the_generated_client_has_every_operation_and_its_calls_work(syste
         assert sum(hasattr(one, "asyncio_detailed") for one in modules) == sum(map(len, document["paths"].values()))
         assert {"move", "order", "trees", "defaults", "tuples"} <= {path.rpartition("/")[2] for path in document["paths"]}
 
+        transport = {"transport": httpx.ASGITransport(gateway)}
         models, shop, item = package.models, package.api.shop, package.api.shop_item
-        async with package.Client("http://localhost", httpx_args={"transport": httpx.ASGITransport(gateway)}) as client:
+        async with package.AuthenticatedClient("http://localhost", owner_token(TOKEN), httpx_args=transport) as client:
             body = models.ShopMoveBody.from_dict({"address": {"city": "Oslo"}})
             assert (await shop.shop_move.asyncio("a/b", client=client, body=body)).city == "Oslo"
             body = models.ShopClashBody.from_dict({"problem": {"text": "a"}, "error": {"text": "b"}})

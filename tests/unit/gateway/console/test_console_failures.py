@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-import tempfile
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Any
@@ -15,7 +14,7 @@ import pytest
 
 from asgi import AsgiRequest
 from in_process_system import TOKEN, System, in_system
-from local_system.gateway import SECRET, token_of
+from local_system.gateway import KEY_FILE, token_of
 from trilogue.cli.commands.sessions import _text_of
 from trilogue.cli.commands.timeline_text import timeline_lines
 from trilogue.client import Client, Forbidden, Rights, new_token
@@ -95,15 +94,13 @@ class Console:
 async def serving(system: System) -> AsyncIterator[Console]:
     bugs.add("typo")
     effects.clear()
-    with tempfile.NamedTemporaryFile("w") as key:
-        print(SECRET, file=key, flush=True)
-        gateway = Gateway(client=system.new_client, keys=[key.name])
-        await gateway.open()
-        try:
-            async with system.working(app):
-                yield Console(gateway, **OPERATOR)
-        finally:
-            await gateway.close()
+    gateway = Gateway(client=system.new_client, keys=[KEY_FILE])
+    await gateway.open()
+    try:
+        async with system.working(app):
+            yield Console(gateway, **OPERATOR)
+    finally:
+        await gateway.close()
 
 
 async def timeline(system: System, actor_id: str = "17", before: int | None = None, limit: int = 200) -> Any:

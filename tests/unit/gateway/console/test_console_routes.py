@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-import tempfile
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -18,7 +17,7 @@ import pytest
 
 from asgi import AsgiRequest
 from in_process_system import System, in_system
-from local_system.gateway import SECRET, token_of
+from local_system.gateway import KEY_FILE, token_of
 from trilogue.client import DurableDict, DurableList
 from trilogue.cluster import App, Context, DeadLetter, RetryPolicy, TerminalError, retried
 from trilogue.cluster.gateway import Gateway
@@ -100,15 +99,13 @@ class Console:
 @contextlib.asynccontextmanager
 async def serving(system: System, *, has_key: bool = False, origins: tuple[str, ...] = ()) -> AsyncIterator[Console]:
     is_down["bank"] = True
-    with tempfile.NamedTemporaryFile("w") as key:
-        print(SECRET, file=key, flush=True)
-        gateway = Gateway(client=system.new_client, keys=[key.name] * has_key, origins=origins)
-        await gateway.open()
-        try:
-            async with system.working(app):
-                yield Console(gateway)
-        finally:
-            await gateway.close()
+    gateway = Gateway(client=system.new_client, keys=[KEY_FILE] * has_key, origins=origins)
+    await gateway.open()
+    try:
+        async with system.working(app):
+            yield Console(gateway)
+    finally:
+        await gateway.close()
 
 
 # ---------------------------------------------------------------------- the timeline

@@ -53,7 +53,7 @@ for (const [name, refuse] of Object.entries(SIZE_REFUSALS)) {
     const id = await client.send("a", large)
     await client.send("a", 2)
     await within(100, assert.rejects(client.call("Room", "a", "remove", { name: large }), { type: "too-large" }))
-    await within(100, client.synced())
+    await within(100, assert.rejects(client.synced(), { type: "too-large" }))
     assert.deepEqual([gateway.values("a"), (await client.outbox())[0].problem.type], [[1, 2], "too-large"])
     globalThis.fetch = passing
     await client.retry(id)

@@ -65,9 +65,25 @@ test("a send creates its room only if it is asked to", async t => {
   const client = await online()
   await client.send("a", 1)
   await client.send("b", 2, { create: true })
-  await within(1000, client.synced())
+  await within(1000, assert.rejects(client.synced(), { type: "not-found" }))
   assert.deepEqual([...gateway.rooms.keys()], ["b"])
   assert.deepEqual((await client.outbox()).map(entry => entry.problem.type), ["not-found"])
+})
+
+test("a refusal that nobody has seen fails the next synced or close, once", async t => {
+  const { online, pass, within } = worldOf(t)
+  const waysToSee = [undefined, client => client.outbox(), client => client.synced().catch(() => {})]
+  for (const end of ["synced", "close"]) {
+    for (const see of [...waysToSee, "listener"]) {
+      const client = await online()
+      if (see === "listener") client.on("refused", () => {})
+      for (const value of [1, 2]) await client.send("missing", value)
+      await pass(1000)
+      if (typeof see === "function") await within(1000, see(client))
+      if (!see) await within(2000, assert.rejects(client[end](), { type: "not-found", message: /2 of the messages.*missing/ }))
+      await within(2000, client[end]())
+    }
+  }
 })
 
 test("a failing room delays no other, and discarding its message frees it", async t => {
@@ -189,6 +205,7 @@ test("mistakes are rejected at once, with their cause", async t => {
     [async () => client.on("messages", () => {}), /no event "messages"/],
     [() => open({ url: "localhost:4437" }), /gateway's address/],
     [() => open({ token: "x" }), /no option "token"/],
+    [() => open({ getToken: undefined }), /trilogue tokens http/],
     [() => open({ storage, member: "bob" }), /belongs to ann/],
   ]
   for (const [mistake, cause] of mistakes) await assert.rejects(mistake, cause)

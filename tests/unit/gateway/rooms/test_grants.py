@@ -286,7 +286,7 @@ async def test_a_member_with_3000_rooms_lists_them_in_pages_beside_its_patterns(
     async with keyed_gateway(system.new_client) as gateway:
         changes = dict.fromkeys([*granted, *(f"missing-{k}" for k in range(300))], "read")
         assert (await holder(gateway, "admin", grant=["*"])("POST", "grants/ann", changes)).status == 204
-        ann, listed, after = member(gateway, "ann", read=["lobby", "*-public", "room-0001"]), [], ""
+        ann, listed, after = member(gateway, "ann", read=["lobby", "room-0004-*", "room-0001"]), [], ""
         while after is not None:
             page = (await ann("GET", f"sessions?limit=700&after={after}")).json
             listed += [row["session"] for row in page["sessions"]]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import tempfile
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from functools import partial
@@ -16,7 +15,7 @@ import pytest
 
 from asgi import AsgiRequest
 from in_process_system import TOKEN, System, in_system
-from local_system.gateway import SECRET, token_of
+from local_system.gateway import KEY_FILE, token_of
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.session import readers
 from trilogue.client import Client, Forbidden, Rights, new_token
@@ -30,10 +29,8 @@ from trilogue.gateway.rooms.signals import SIGNALS_AT_ONCE, SIGNALS_PER_S
 @contextlib.asynccontextmanager
 async def posting(system: System) -> AsyncIterator[Callable[..., AsgiRequest]]:
     """Yield a function that posts to a gateway, as ann unless it is told otherwise."""
-    with tempfile.NamedTemporaryFile("w") as key:
-        print(SECRET, file=key, flush=True)
-        gateway = Gateway(client=system.new_client, keys=[key.name])
-        await gateway.open()
+    gateway = Gateway(client=system.new_client, keys=[KEY_FILE])
+    await gateway.open()
     yield partial(AsgiRequest, gateway, "POST", authorization=bearer("ann"))
     await gateway.close()
 
@@ -77,7 +74,6 @@ async def test_bad_signals_are_refused_and_reach_nobody(system: System) -> None:
     async with posting(system) as post, listening(system.new_client()) as got:
         for status, path, value, headers in (
             (403, "room", 1, {"authorization": bearer("eve", write="other")}),
-            (403, "room", 1, {"trilogue_sender": "bob"}),
             (401, "room", 1, {"authorization": ""}),
             (403, "~read/ann", 1, {}),
             (400, "", 1, {}),

@@ -19,7 +19,7 @@ from trilogue.cluster.gateway import Gateway
 async def serving(system: System, *keys: Path) -> AsyncIterator[Callable[..., AsgiRequest]]:
     gateway = Gateway(client=system.new_client, keys=keys)
     await gateway.open()
-    yield partial(AsgiRequest, gateway, **({} if keys else {"trilogue_sender": "alice"}))
+    yield partial(AsgiRequest, gateway, **({} if keys else {"member": "alice"}))
     await gateway.close()
 
 

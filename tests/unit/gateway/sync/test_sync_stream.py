@@ -8,7 +8,6 @@ import contextlib
 import hashlib
 import json
 import random
-import tempfile
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from typing import Any
@@ -17,7 +16,7 @@ import pytest
 
 from asgi import AsgiRequest
 from in_process_system import TOKEN, System, in_system
-from local_system.gateway import SECRET, token_of
+from local_system.gateway import KEY_FILE, token_of
 from sizes import sizes
 from sync_events import SyncView
 from trilogue.actors.protocol.errors import UsageError
@@ -80,10 +79,8 @@ class Chat:
 
 @contextlib.asynccontextmanager
 async def chatting(system: System, **options: Any) -> AsyncIterator[Chat]:
-    with tempfile.NamedTemporaryFile("w") as key:
-        print(SECRET, file=key, flush=True)
-        gateway = Gateway(client=system.new_client, keys=[key.name], **options)
-        await gateway.open()
+    gateway = Gateway(client=system.new_client, keys=[KEY_FILE], **options)
+    await gateway.open()
     yield Chat(gateway)
     await gateway.close()
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import random
-import tempfile
 from dataclasses import dataclass, field
 from datetime import timedelta
 
@@ -12,8 +11,7 @@ import pytest
 
 from asgi import AsgiRequest
 from in_process_system import TOKEN, in_system
-from local_system.gateway import SECRET as GATEWAY_KEY
-from local_system.gateway import token_of
+from local_system.gateway import KEY_FILE, token_of
 from trilogue import App, CallFailed, Context, NoResult, RetryPolicy, TerminalError, retried
 from trilogue.actors.protocol.format.handler_sessions import VALUES
 from trilogue.actors.protocol.format.records import EXPIRY, Expiry
@@ -325,10 +323,8 @@ async def remove_with_restricted_token(system, how: str) -> None:
 
 
 async def remove_over_http(system, how: str) -> None:
-    with tempfile.NamedTemporaryFile("w") as key:
-        print(GATEWAY_KEY, file=key, flush=True)
-        gateway = Gateway(client=system.new_client, keys=[key.name])
-        await gateway.open()
+    gateway = Gateway(client=system.new_client, keys=[KEY_FILE])
+    await gateway.open()
     token = token_of("alice", 7200, read=["*"], write=["*"], trim=["*"])
     path = "stream/Order/1" if how == "delete" else "message/Order/1/1"
     method, body = ("PUT", "redacted") if how == "replace" else ("DELETE", b"")

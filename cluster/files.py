@@ -42,7 +42,7 @@ from trilogue.actors.protocol.format.setbacks import Setbacks
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.actors.protocol.layout import Layouts
 from trilogue.actors.protocol.limits import STORES_MAX
-from trilogue.actors.protocol.retention_policy import GracePeriod, RetentionPolicy, RetentionRule, grace_of, rules_of
+from trilogue.actors.protocol.retention_policy import RetentionPolicy, RetentionRule, rules_of
 from trilogue.actors.release import RELEASE
 from trilogue.actors.runtime import system_calls
 from trilogue.actors.runtime.clocks import wall_us
@@ -115,7 +115,6 @@ class ClusterRecord(NamedTuple):
         first_stores: The number of stores at the first start. The partitions begin on those stores.
         keep_s, keep_bytes: The retention limits, or 0 to keep everything.
         keep_rules: The retention rules in force, which override those limits. See `fields_of` for their stored form.
-        keep_grace: Set while `keep_rules` still includes rules that the user has omitted (``config.omitted_rules``).
         urls: The stores' URLs (``settings``), without passwords.
         changes: The record's version, raised by every change and start. If the machines' copies differ, the highest wins.
         drained: The machines on which no store or SessionActor may run.
@@ -162,7 +161,6 @@ class ClusterRecord(NamedTuple):
     token_changes: int = 0
     unmigrated: tuple[str, ...] = ()
     keep_rules: tuple[RetentionRule, ...] = ()
-    keep_grace: GracePeriod | None = None
     divisions: tuple[int, ...] = ()
     is_adding_copies: bool = False
     backed_up_ms: int = 0
@@ -221,11 +219,6 @@ class ClusterRecord(NamedTuple):
     @property
     def retention(self) -> RetentionPolicy:
         return RetentionPolicy(self.keep_rules, self.keep_s, self.keep_bytes)
-
-    @property
-    def asked_rules(self) -> tuple[RetentionRule, ...]:
-        """The retention rules that the user has last given."""
-        return self.keep_rules if self.keep_grace is None else self.keep_grace.asked
 
     def url_of(self, store: str) -> str:
         """Return the URL of the store's log, or "" for the default: a directory in the data directory."""
@@ -336,8 +329,7 @@ def _record_of(fields: Mapping[str, Any]) -> ClusterRecord:
     later = {name: value for name, value in fields.items() if name not in ClusterRecord._fields}
     if (kept := values.pop("keep_rules", None)) is not None:
         values |= {name: fields.get(name) or kept[name] for name in ("keep_s", "keep_bytes")}
-        values["keep_rules"] = rules_of(kept["rules"])
-        values["keep_grace"] = grace_of(kept["grace"]) if "grace" in kept else None
+        values["keep_rules"] = rules_of(kept["rules"])  # Rules that an earlier release was about to end (`grace`) stay.
     return made_of(ClusterRecord, {**values, "places": places, "later": later})
 
 
@@ -347,11 +339,8 @@ def fields_of(record: ClusterRecord) -> dict[str, Any]:
     If there are retention rules, `keep_s` and `keep_bytes` move into the field `keep_rules`. An earlier release preserves that
     field but does not read it. That release therefore sees no limits and deletes nothing. If it saw the limits without the
     rules, it would delete messages that a rule keeps.
-
-    `keep_grace` moves there too. A release that knows only the rules drops it, and the omitted rules then stay in force.
     """
     fields = record._asdict()
-    grace = fields.pop("keep_grace")
     for name in ("divisions", "is_adding_copies", "backed_up_ms", "restore_id", "ray_moves", "drill_id", *Setbacks._fields):
         if not fields[name]:
             del fields[name]
@@ -359,9 +348,6 @@ def fields_of(record: ClusterRecord) -> dict[str, Any]:
         del fields["encrypts"]
     if rules := fields.pop("keep_rules"):
         kept = {"rules": [*map(list, rules)], "keep_s": record.keep_s, "keep_bytes": record.keep_bytes}
-        if grace is not None:
-            omitted = [[[*rule], until_s, [*ahead]] for rule, until_s, ahead in grace.omitted]
-            kept["grace"] = [[*map(list, grace.asked)], omitted]
         fields |= {"keep_s": 0, "keep_bytes": 0, "keep_rules": kept}
     return {**fields.pop("later"), **fields, "places": record.places._asdict() if record.places is not None else None}
 

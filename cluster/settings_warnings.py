@@ -9,10 +9,6 @@ class SettingsWarning(UserWarning):
     """A setting is accepted, but is probably not what the user wants."""
 
 
-class UnitWarning(SettingsWarning):
-    """A number without a unit is so small that a larger unit was probably meant."""
-
-
-def warn(message: str, category: type[SettingsWarning] = UnitWarning) -> None:
+def warn(message: str, category: type[SettingsWarning] = SettingsWarning) -> None:
     """Issue a warning, attributed to the first caller outside this package."""
     warn_caller(message, category)

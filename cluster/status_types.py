@@ -217,17 +217,10 @@ class RetentionRuleStatus(TypedDict):
     last: int
 
 
-class OmittedRuleStatus(RetentionRuleStatus):
-    """A rule that the newest list omits or overrides."""
-
-    until_s: int  # the Unix time at which it ends
-
-
 class RetentionStatus(TypedDict):
-    """The retention settings. The numbers are None if no actor reports them, and a list is present only if it is not empty."""
+    """The retention settings. The numbers are None if no actor reports them, and `rules` is present only if it is not empty."""
 
     rules: NotRequired[list[RetentionRuleStatus]]  # the rules in force
-    omitted: NotRequired[list[OmittedRuleStatus]]
     keep_s: int | None
     keep_bytes: int | None
 

@@ -10,8 +10,6 @@ from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.ids import HIDDEN
 
 RULES_MAX: Final = 32
-GRACE_SINCE: Final = 9
-"""The first wire version whose Supervisors keep omitted rules for a grace period."""
 
 
 class RetentionRule(NamedTuple):
@@ -54,24 +52,6 @@ class RetentionPolicy(NamedTuple):
         return next((rule for rule in self.rules if matches(session, rule.pattern)), None)
 
 
-class OmittedRule(NamedTuple):
-    """A rule that the newest list omits or overrides, and that lasts until the Unix time `until_s`.
-
-    `ahead` has the patterns that may take precedence over it.
-    """
-
-    rule: RetentionRule
-    until_s: int
-    ahead: tuple[str, ...]
-
-
-class GracePeriod(NamedTuple):
-    """The rules that the user has `asked` for, and the `omitted` rules that still protect their sessions."""
-
-    asked: tuple[RetentionRule, ...]
-    omitted: tuple[OmittedRule, ...]
-
-
 def rules_of(items: Any) -> tuple[RetentionRule, ...]:
     """Build rules from an array of [pattern, keep_s, last]. Raises `ProtocolError` for any other shape."""
     if not isinstance(items, list | tuple) or len(items) > RULES_MAX or not all(map(_is_rule, items)):
@@ -82,21 +62,6 @@ def rules_of(items: Any) -> tuple[RetentionRule, ...]:
 def _is_rule(item: Any) -> bool:
     is_typed = isinstance(item, list | tuple) and [*map(type, item)] == [str, int, int]
     return is_typed and all(0 <= number < 1 << 40 for number in item[1:])
-
-
-def grace_of(items: Any) -> GracePeriod:
-    """Build a `GracePeriod` from nested arrays. Raises `ProtocolError` for any other shape."""
-    match items:
-        case [asked, [*omitted]] if omitted:
-            return GracePeriod(rules_of(asked), tuple(map(_omitted_of, omitted)))
-    raise ProtocolError("the omitted retention rules have an unknown shape")
-
-
-def _omitted_of(item: Any) -> OmittedRule:
-    match item:
-        case [rule, int(until_s), [*ahead]] if 0 <= until_s < 1 << 36 and {*map(type, ahead)} <= {str}:
-            return OmittedRule(rules_of([rule])[0], until_s, tuple(ahead))
-    raise ProtocolError("an omitted retention rule has an unknown shape")
 
 
 def policy_in(status: Mapping[str, Any]) -> RetentionPolicy:

@@ -65,12 +65,11 @@ KeepRules = Annotated[
     option(
         "PATTERN=WHAT",
         "Keep matching sessions for a time ('chat-*=1y'), `forever`, or by count (`last:100`, `1h+last:100`); repeatable. "
-        "The first match wins, and overrides --keep-for and --keep-bytes. Replaces all earlier rules; `none` clears them.",
+        "The first match wins, and overrides --keep-for and --keep-bytes. Other rules stay; PATTERN=none removes one.",
     ),
 ]
-ConfirmKeep = Annotated[
-    bool,
-    flag("End the rules that --keep omits now. By default they last another day if messages depend on them.", "--confirm-keep"),
+ExpireRestored = Annotated[
+    bool, flag("At the first start of restored data, let retention delete what has become too old.", "--expire-restored")
 ]
 Listen = Annotated[
     str | None,
@@ -149,7 +148,7 @@ def up(
     keep_for: KeepForText = None,
     keep_bytes: KeepBytesText = None,
     keep: KeepRules = None,
-    confirm_keep: ConfirmKeep = False,
+    expire_restored: ExpireRestored = False,
     data: Data = None,
     listen: Listen = None,
     ray_address: RayAddress = None,
@@ -206,7 +205,7 @@ def up(
         mutual=mutual,
         spread=spread,
         keep=keep or None,
-        confirm_keep=confirm_keep,
+        expire_restored=expire_restored,
     )
     refuse_root(settings.data)
     state_left = partial(_state_left, settings.data, move)
@@ -267,6 +266,8 @@ def _print_started(result: UpResult, apps: AppChanges, links: list[str]) -> None
         optional += [f"           {line}" for line in links]
     if apps.started:
         optional.append(f"  apps     {', '.join(app.target for app in apps.started)}")
+    if result.other_rules:
+        optional.append(f"  kept     {result.other_rules}   (PATTERN=none removes a rule)")
     if apps.kept:
         optional.append(f"  kept     {', '.join(app.target for app in apps.kept)}   (unchanged, and started with the system)")
     for one in apps.forgotten:

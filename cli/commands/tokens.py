@@ -66,7 +66,7 @@ def new(
         connections,
         subscriptions,
         requests_per_s,
-        size_of("--bytes-per-s", bytes_per_s),
+        size_of("--bytes-per-s", bytes_per_s, needs_unit=False),
         valid_s and round(time.time()) + valid_s,
     )
     write_limited_token(address, data, rights, to)

@@ -16,18 +16,16 @@ from typing import Any, NamedTuple
 from trilogue.actors.protocol.errors import LaunchError, NotAuthorized, SettingsDiffer, TrilogueError, Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.actors.protocol.retention_policy import GRACE_SINCE
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.cli.operations.project_records import yield_to_up
-from trilogue.cluster.config.descriptions import grace_in_words
 from trilogue.cluster.config.hosts import is_same_address
-from trilogue.cluster.config.keep_rules import options_text
+from trilogue.cluster.config.keep_rules import NAMED_RULES_SINCE, check_removed, options_text
 from trilogue.cluster.config.placement import machine_of
-from trilogue.cluster.config.settings import Settings, changes, check_running, option_text, settings_of
-from trilogue.cluster.config.settings import changed as changed_record
+from trilogue.cluster.config.settings import Settings, changes, check_running, option_text, rules_after, settings_of
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import (
     LAUNCHER,
+    ClusterRecord,
     RayRun,
     RunFile,
     actor_names,
@@ -82,7 +80,8 @@ class UpResult(NamedTuple):
     overshadowed: str  # the previous default system's data directory if that system is still running, otherwise ""
     changed: dict[str, tuple[Any, Any]]  # the settings that changed on a running system: {name: (before, now)}
     http: str = ""  # the URL of the gateway that `up` started, if any
-    warning: str = ""  # about omitted retention rules, or a `trilogue dev` that hides this system
+    warning: str = ""  # about a `trilogue dev` that hides this system
+    other_rules: str = ""  # the retention rules that stay although `--keep` has not named them
 
     @property
     def report(self) -> dict[str, Any]:
@@ -106,7 +105,7 @@ def up(settings: Settings, ray_address: str | None, timeout_s: float, progress: 
     """
     result = _up(settings, ray_address, timeout_s, progress)
     if result.run.started_by == "up":
-        result = result._replace(warning="; ".join(filter(None, (result.warning, yield_to_up(settings.data)))))
+        result = result._replace(warning=yield_to_up(settings.data))
     with reporting_applied_changes(result):
         return _add_copies_and_partitions(result, settings, timeout_s, progress)
 
@@ -158,7 +157,7 @@ def _up(settings: Settings, ray_address: str | None, timeout_s: float, progress:
             return _start(settings, ray_address, timeout_s, progress)
         check_same(settings, run_file, None if joins else ray_address)
         overshadowed = _other_system(settings.data)
-        changed, warning = _change(settings, run_file, timeout_s, progress)
+        changed, other_rules = _change(settings, run_file, timeout_s, progress)
         if joins:
             run_file = _record_addresses_on_machines(run_file)
         else:  # Fetch the current addresses: the run file lacks a new actor until the Supervisor has connected to it.
@@ -168,7 +167,7 @@ def _up(settings: Settings, ray_address: str | None, timeout_s: float, progress:
             run_file = replace(run_file, actors=known | _current_addresses(run_file))
         if run_file.started_by == "up" and (users := _default_run_file_for(settings.data)) is not None:
             run_file.write(users)  # Commands without --data use the system of the last `up`.
-        return UpResult(run_file, True, overshadowed, changed, warning=warning)
+        return UpResult(run_file, True, overshadowed, changed, other_rules=other_rules)
 
 
 def _has_other_head(run_file: RunFile, ray_address: str | None) -> bool:
@@ -222,27 +221,27 @@ def _record_addresses_on_machines(run_file: RunFile) -> RunFile:
     return run_file
 
 
-def _request_for(settings: Settings, system: LocatedSystem) -> tuple[dict[str, Any], str]:
-    """Return the settings for a CHANGE request that the leading Supervisor understands, and a warning or "".
-
-    A Supervisor without grace periods gets the omitted retention rules as ordinary rules.
-    """
+def _request_for(settings: Settings, system: LocatedSystem) -> dict[str, Any]:
+    """Return the settings for a CHANGE request that the leading Supervisor understands."""
     requested = changes(settings)
-    if settings.keep_rules is None and not settings.confirm_keep:
-        return requested, ""
+    if settings.keep_rules is None and settings.removed_rules is None:
+        return requested
     status = wait_for(lambda: _with_supervisor(run(gather_running(system))), DEFAULT_LIMITS.come_back_ms)
     if not status or (supervisor := leading(status["actors"])) is None or (record := record_in(status)) is None:
         raise LaunchError("no Supervisor responds, so the retention rules were not changed: see `trilogue status`")
-    if supervisor["version"] >= GRACE_SINCE:
-        return requested | ({"confirm_keep": True} if settings.confirm_keep else {}), ""
-    if settings.keep_rules is None:
-        raise SettingsDiffer("the Supervisor runs an earlier release: give --confirm-keep together with all --keep rules")
-    record = changed_record(record, requested | {"confirm_keep": settings.confirm_keep})
-    if record.keep_grace is None:
-        return requested, ""
-    omitted = options_text(one.rule for one in record.keep_grace.omitted)
-    advice = "to end that, repeat this command after the Supervisor's upgrade, or with --confirm-keep"
-    return requested | {"keep_rules": record.keep_rules}, f"{omitted} stays in force, or messages would be deleted: {advice}"
+    check_removed(record.keep_rules, settings.removed_rules or ())
+    if supervisor["version"] >= NAMED_RULES_SINCE:
+        return requested
+    requested.pop("removed_rules", None)
+    return requested | {"keep_rules": rules_after(settings, record), "confirm_keep": True}
+
+
+def _other_rules(settings: Settings, record: ClusterRecord | None) -> str:
+    """Return the rules that stay although `--keep` has not named them, as options, or ""."""
+    if record is None or not (settings.keep_rules or settings.removed_rules):
+        return ""
+    others = [rule for rule in record.keep_rules if rule not in (settings.keep_rules or ())]
+    return options_text(others) if others else ""
 
 
 def _with_supervisor(status: SystemStatus) -> SystemStatus | None:
@@ -254,10 +253,10 @@ def _change(
 ) -> tuple[dict[str, tuple[Any, Any]], str]:
     """Send any new settings to the Supervisor, and wait until all partitions are open.
 
-    Return {setting: (before, now)}, and a warning about omitted retention rules or "".
+    Return {setting: (before, now)}, and the result of `_other_rules`.
     """
     system = LocatedSystem.of(run_file)
-    requested, warning = _request_for(settings, system)
+    requested = _request_for(settings, system)
     changed = run(request_supervisor(system, MessageType.CHANGE, requested)) if requested else {}
     was, now = changed.get("stores", (0, 0))
     new = [store_name(number) for number in range(was + 1, now + 1)]
@@ -273,7 +272,7 @@ def _change(
         subject = "the settings are applied, but a new actor or a partition" if changed else "the system is up, but a partition"
         raise LaunchError(f"{subject} is not open yet: see `{shell_command_line('status', '--data', run_file.data)}`")
     shown = {name: (was, now) for name, (was, now) in changed.items() if name in requested or name == "keep_rules"}
-    return shown, warning or grace_in_words(record_in(status), run_file.data)
+    return shown, _other_rules(settings, record_in(status))
 
 
 def _start(settings: Settings, ray_address: str | None, timeout_s: float, progress: Progress) -> UpResult:
@@ -281,6 +280,9 @@ def _start(settings: Settings, ray_address: str | None, timeout_s: float, progre
     users = _default_run_file_for(settings.data)
     if ray_address is not None:
         settings = sized_for_cluster(settings)
+    if settings.removed_rules:
+        stored = read_record(settings.data)
+        check_removed(stored.keep_rules if stored is not None else (), settings.removed_rules)
     check_free(settings)
 
     def on_ray_started(ray_run: RayRun) -> None:
@@ -307,7 +309,7 @@ def _start(settings: Settings, ray_address: str | None, timeout_s: float, progre
     written = find_run_file(settings.data)
     if written is None:
         raise LaunchError(f"the system of {settings.data} was stopped while it was starting: start it again")
-    return UpResult(written, False, overshadowed, {}, warning=grace_in_words(desired.record, written.data))
+    return UpResult(written, False, overshadowed, {}, other_rules=_other_rules(settings, desired.record))
 
 
 def check_same(settings: Settings, run_file: RunFile, ray_address: str | None) -> None:

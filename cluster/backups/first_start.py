@@ -5,6 +5,8 @@
 2. If the settings give the first store another disk or a Redis server, the restored store is copied there with its identity.
 3. The original stays until the record names the new location. So a failed start can be repeated, also with other settings. Its
    copy is recognised by its identity and incarnation, and is made again.
+4. Retention by age follows the clock, and could empty the restored data. So the start needs the user's consent, unless no
+   message can be that old. A limit among the options is no consent, because a service passes it at every start.
 """
 
 from __future__ import annotations
@@ -12,7 +14,6 @@ from __future__ import annotations
 import contextlib
 import os
 import shutil
-import time
 import uuid
 from pathlib import Path
 from typing import Final
@@ -26,31 +27,38 @@ from trilogue.actors.journal.media.redis_address import parse_redis_url
 from trilogue.actors.journal.medium import JournalBroken, JournalFull
 from trilogue.actors.protocol.errors import DirectoryInUse, DirectoryUnusable, ServerUnusable, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.protocol.retention_policy import RetentionRule
+from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.private_files import copy_file
 from trilogue.actors.runtime.system_calls import sync_path
-from trilogue.cluster.backups.manifest import FOLDER
+from trilogue.cluster.backups.manifest import FOLDER, time_of
+from trilogue.cluster.config.keep_rules import options_text
 from trilogue.cluster.config.placement import own_directory
-from trilogue.cluster.config.quantities import ALL, FOREVER, time_text
+from trilogue.cluster.config.quantities import FOREVER, time_text
 from trilogue.cluster.files import ClusterRecord, store_names
-from trilogue.cluster.terminal import duration
 
 REGISTER: Final = "register.db"
 FORMER_STORE_ADVICE: Final = "a restored system must never meet its former stores, so move them away, or name others"
 
 
-def retention_warning(record: ClusterRecord) -> str:
-    """Return what the record's retention by age does to restored data, or "" if it has none."""
-    policy = record.retention
-    limits_s = [keep_s for keep_s in (policy.keep_s, *(rule.keep_s for rule in policy.rules)) if keep_s]
+def retention_danger(record: ClusterRecord) -> str:
+    """Return why rule 4 refuses to start restored data with this record, or "" if it does not."""
+
+    def is_due(keep_s: int) -> bool:
+        # A move brings messages that were stored before the system was created.
+        return keep_s > 0 and (record.moved_us > 0 or record.created <= time_of(max(0, wall_us() // 1000 - 1000 * keep_s)))
+
+    due = [rule for rule in record.keep_rules if is_due(rule.keep_s)]
+    limits_s = [rule.keep_s for rule in due]
+    options = [options_text(RetentionRule(rule.pattern) for rule in due)] if due else []
+    if is_due(record.keep_s):
+        limits_s.append(record.keep_s)
+        options.append(f"--keep-for {FOREVER}")
     if not limits_s:
         return ""
-    age = f", and this backup is {duration(time.time() - record.backed_up_ms / 1000)} old" if record.backed_up_ms else ""
-    options = f"--keep-for {FOREVER}"
-    if policy.rules:  # A size limit would delete what the rules have protected from it.
-        options += (f" --keep-bytes {ALL}" if record.keep_bytes else "") + " --keep none --confirm-keep"
     return (
-        f"retention deletes restored messages that are older than {time_text(min(limits_s))} within seconds of the start{age}: "
-        f"to keep them, start the restored data with `{options}`"
+        f"retention would delete the restored messages that are older than {time_text(min(limits_s))}, so the first start "
+        f"needs a decision: `trilogue up` with `{' '.join(options)}` keeps them, and with `--expire-restored` deletes them"
     )
 
 

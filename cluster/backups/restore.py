@@ -12,7 +12,7 @@ from trilogue.actors.runtime import system_calls
 from trilogue.actors.runtime.private_files import private
 from trilogue.actors.runtime.system_calls import sync_path
 from trilogue.cluster.backups.checking import verify_backup
-from trilogue.cluster.backups.first_start import retention_warning
+from trilogue.cluster.backups.first_start import retention_danger
 from trilogue.cluster.backups.manifest import APPS, FOLDER, RECORD, TOKEN, BackupManifest, manifests_in, time_of
 from trilogue.cluster.backups.pieces import bad_copies, bad_pieces
 from trilogue.cluster.backups.places import BackupPlace, Directory, is_backup, read_file, read_manifest
@@ -56,7 +56,7 @@ def restore_backup(place: BackupPlace, data: Path, bars: Bars, at: datetime | No
                 else:
                     _unpack(place, path, manifest, directory, bars)
     if (record := read_record(data)) is not None:
-        warnings.append(retention_warning(record))
+        warnings.append(retention_danger(record))
     if manifest is not None:
         warnings += [manifest.doubt, _stores_warning(manifest, data)]
     return {

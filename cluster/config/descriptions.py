@@ -1,16 +1,13 @@
 """The sentences in which `trilogue status` describes a system's placement and retention."""
 
-import time
 from collections.abc import Mapping
 from types import MappingProxyType
 
 from trilogue.actors.journal.media.redis_address import parse_redis_url
 from trilogue.actors.protocol.errors import counted
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, RetentionRule
-from trilogue.cluster.config.keep_rules import options_text
 from trilogue.cluster.config.quantities import bytes_text, time_text
 from trilogue.cluster.config.settings import COPIES_DEFAULT, LOOPBACK
-from trilogue.cluster.files import ClusterRecord
 from trilogue.cluster.terminal import shell_command_line
 
 
@@ -60,21 +57,6 @@ def describe_policy(policy: RetentionPolicy) -> list[str]:
     if policy.rules and policy.rules[-1].pattern == "*":
         return lines
     return [*lines, f"other sessions: {others}" if lines else others]
-
-
-def grace_in_words(record: ClusterRecord | None, data: str | None) -> str:
-    """Return a warning if omitted retention rules are about to end, and an empty string otherwise."""
-    if record is None or record.keep_grace is None:
-        return ""
-    ends = ", ".join(
-        f"{options_text([one.rule])} until {time.strftime('%Y-%m-%d %H:%M UTC', time.gmtime(one.until_s))}"
-        for one in record.keep_grace.omitted
-    )
-    confirm = shell_command_line("up", *(("--data", data) if data else ()), "--confirm-keep")
-    return (
-        f"the new --keep list omits or overrides rules that keep messages. They stay in force for a day ({ends}), and then "
-        f"those messages are deleted. To keep them, give --keep again with these rules; to delete them now: `{confirm}`"
-    )
 
 
 def _describe_rule(rule: RetentionRule) -> str:

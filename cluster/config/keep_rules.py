@@ -1,15 +1,16 @@
-"""Parses, checks and formats the retention rules of `--keep PATTERN=WHAT`. Rules:
+"""Parses, applies and formats the retention rules of `--keep PATTERN=WHAT`. Rules:
 
-1. WHAT is a duration, `forever`, `last:N`, or a duration and `last:N` joined by `+`.
+1. WHAT is a duration, `forever`, `last:N`, a duration and `last:N` joined by `+`, or `none`, which removes the rule.
 2. A rule that can never apply is refused, because its author expects it to protect or delete something.
-3. The rules are always replaced as a whole. New rules may not omit an existing `forever` rule if its sessions would then lose
-   messages, unless the user confirms that. ``omitted_rules`` protects the sessions of other rules.
+3. A rule that is not named stays, and keeps its sessions, except those for which a new rule has a narrower pattern.
+4. So overlapping rules keep their order, unless both are named. An order that this does not decide is refused.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import combinations
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import InvalidSession, InvalidSettings
@@ -17,22 +18,34 @@ from trilogue.actors.protocol.ids import HIDDEN, check_session
 from trilogue.actors.protocol.pattern_relations import covers, may_overlap
 from trilogue.actors.protocol.retention_policy import RULES_MAX, RetentionPolicy, RetentionRule
 from trilogue.cluster.config.quantities import FOREVER, KeepFor, seconds_of, time_text
+from trilogue.cluster.terminal import shell_word
 
 NONE: Final = "none"
+EVERY_RULE: Final = ""
+"""Among the removed patterns, this stands for `--keep none`."""
+NAMED_RULES_SINCE: Final = 16
+"""The Supervisor of an earlier wire version replaces all rules with those of a request."""
 LAST_MESSAGES_MAX: Final = 10**12
 EXAMPLES: Final = "'tokens-*=1h', 'order-*=forever', 'log-*=last:100' or 'log-*=1h+last:100'"
 
 Keep = str | Sequence[str] | Mapping[str, KeepFor]
 
 
-def parse_rules(keep: Keep) -> tuple[RetentionRule, ...]:
-    """Parse {pattern: what} or "PATTERN=WHAT" strings, in order. `none` gives no rules. Raises `InvalidSettings`."""
+def parse_rules(keep: Keep) -> tuple[tuple[RetentionRule, ...], tuple[str, ...]]:
+    """Parse {pattern: what} or "PATTERN=WHAT" strings into rules, in order, and removed patterns. Raises `InvalidSettings`."""
     if isinstance(keep, Mapping):
-        pairs: Iterable[tuple[Any, Any]] = keep.items()
+        pairs: list[tuple[Any, Any]] = [*keep.items()]
     else:
         texts = [*keep] if isinstance(keep, list | tuple) else [keep]
-        pairs = [] if [str(text).strip().lower() for text in texts] == [NONE] else map(_split, texts)
-    rules = tuple(_rule(*pair) for pair in pairs)
+        if len(texts) == 1 and _is_none(texts[0]):
+            return (), (EVERY_RULE,)
+        pairs = [*map(_split, texts)]
+    for pattern, _ in pairs:
+        _check_pattern(pattern)
+    rules = tuple(_rule(pattern, what) for pattern, what in pairs if not _is_none(what))
+    removed = tuple(pattern for pattern, what in pairs if _is_none(what))
+    if both := [rule.pattern for rule in rules if rule.pattern in removed]:
+        raise InvalidSettings(f"--keep both sets and removes {both[0]!r}: give each pattern once")
     if len(rules) > RULES_MAX:
         raise InvalidSettings(f"--keep is given {len(rules)} times: give at most {RULES_MAX} rules, with wider patterns")
     for k, rule in enumerate(rules):
@@ -42,7 +55,11 @@ def parse_rules(keep: Keep) -> tuple[RetentionRule, ...]:
                 f"{options_text([rule])} would never apply, because {options_text([earlier])} comes first and matches the "
                 f"same sessions: {advice}"
             )
-    return rules
+    return rules, removed
+
+
+def _is_none(text: object) -> bool:
+    return isinstance(text, str) and text.strip().lower() == NONE
 
 
 def _split(text: object) -> tuple[str, str]:
@@ -54,7 +71,6 @@ def _split(text: object) -> tuple[str, str]:
 
 def _rule(pattern: str, what: KeepFor) -> RetentionRule:
     option = f"--keep {pattern!r} ="
-    _check_pattern(pattern)
     if not isinstance(what, str):
         return RetentionRule(pattern, seconds_of(what, option))
     terms = [term.strip() for term in what.split("+")]
@@ -87,24 +103,68 @@ def _check_pattern(pattern: str) -> None:
         raise InvalidSettings(f"--keep {pattern!r}: give each rule its own --keep, and match a = in a name with ?")
 
 
-def check_change(before: Sequence[RetentionRule], now: RetentionPolicy) -> None:
-    """Raise `InvalidSettings` if the policy `now` omits a `forever` rule and could delete messages of its sessions (rule 3)."""
-    named = {rule.pattern for rule in now.rules}
-    for rule in before:
-        if rule.is_forever and rule.pattern not in named and _may_delete(now, rule.pattern):
+def changed_rules(
+    policy: RetentionPolicy, named: Sequence[RetentionRule] | None, removed: Sequence[str]
+) -> tuple[RetentionRule, ...]:
+    """Return the rules after a change (rules 3 and 4). `policy` already has the new limits. Raises `InvalidSettings`."""
+    if EVERY_RULE in removed:
+        _check_removal_of_all(policy)
+        return ()
+    if named is not None and not named and not removed and policy.rules:
+        raise InvalidSettings(f"`keep` names no rule: leave it out to keep {options_text(policy.rules)}, or pass {NONE!r}")
+    given = {rule.pattern: rule for rule in named or ()}
+    stored = {rule.pattern: rule for rule in policy.rules if rule.pattern not in removed}
+    if not given or stored.keys() <= given.keys():
+        return (*(given or stored).values(),)
+    left = stored | given
+    if len(left) > RULES_MAX:
+        raise InvalidSettings(
+            f"that makes {len(left)} rules, and at most {RULES_MAX} are allowed: remove some with PATTERN={NONE}"
+        )
+    pairs = [_in_order(one, other, given, stored) for one, other in combinations(left, 2) if may_overlap(one, other)]
+    rules: list[RetentionRule] = []
+    while left:
+        waiting = {later for earlier, later in pairs if earlier in left}
+        first = next((pattern for pattern in left if pattern not in waiting), None)
+        if first is None or (first in given and any(covers(rule.pattern, first) for rule in rules)):
+            raise _unclear_order(policy.rules)
+        rules.append(left.pop(first))
+    return (*rules,)
+
+
+def _in_order(one: str, other: str, given: Mapping[str, RetentionRule], stored: Mapping[str, RetentionRule]) -> tuple[str, str]:
+    """Return two overlapping patterns, the one that takes precedence first. If only one is stored, it is `one`."""
+    for rules in (given, stored):
+        if one in rules and other in rules:
+            return (one, other) if [*rules].index(one) < [*rules].index(other) else (other, one)
+    if covers(one, other):
+        return other, one
+    if covers(other, one) or given[other][1:] == stored[one][1:]:
+        return one, other
+    raise _unclear_order([stored[one]])
+
+
+def _unclear_order(stored: Sequence[RetentionRule]) -> InvalidSettings:
+    return InvalidSettings(
+        f"some sessions match both a new rule and {options_text(stored)}, and only the first match applies: "
+        "give the existing rules too, in the order that you mean"
+    )
+
+
+def _check_removal_of_all(policy: RetentionPolicy) -> None:
+    for rule in policy.rules:
+        if policy.keep_bytes or (policy.keep_s and (rule.last or not 0 < rule.keep_s <= policy.keep_s)):
             raise InvalidSettings(
-                f"--keep replaces all rules, and without {options_text([rule])} those sessions would lose messages: repeat "
-                "that rule, or add --confirm-keep to delete them now"
+                f"without {options_text([rule])}, --keep-for or --keep-bytes could delete messages that it keeps: switch "
+                f"those limits off, or remove each rule by name, as with --keep {shell_word(f'{rule.pattern}={NONE}')}"
             )
 
 
-def _may_delete(policy: RetentionPolicy, pattern: str) -> bool:
-    for rule in policy.rules:
-        if rule.is_forever and covers(rule.pattern, pattern):
-            return False
-        if not rule.is_forever and may_overlap(rule.pattern, pattern):
-            return True
-    return bool(policy.keep_s or policy.keep_bytes)
+def check_removed(rules: Sequence[RetentionRule], removed: Sequence[str]) -> None:
+    """Raise `InvalidSettings` if a removed pattern has no rule, because the rule that was meant would go on deleting."""
+    if unknown := {*removed} - {EVERY_RULE, *(rule.pattern for rule in rules)}:
+        known = f"the rules are {options_text(rules)}" if rules else "there are no rules"
+        raise InvalidSettings(f"--keep: no rule has the pattern {min(unknown)!r}, so nothing was changed; {known}")
 
 
 def options_text(rules: Iterable[Sequence[Any]]) -> str:

@@ -1,7 +1,7 @@
 """Parses durations, times and sizes as people type them, and formats them in the same notation.
 
-Retention deletes messages permanently. So an ambiguous value (`6M`, `1,5h`, `3 months`) is refused with an explanation, and a
-small number without a unit gets a `UnitWarning`.
+Retention deletes messages permanently. So an ambiguous value (`6M`, `1,5h`, `3 months`) is refused with an explanation, and
+so is a number without a unit.
 """
 
 from __future__ import annotations
@@ -14,19 +14,13 @@ from typing import Final
 
 from trilogue.actors.printable import printable_text
 from trilogue.actors.protocol.errors import InvalidSettings
-from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.cluster.config.dates import read_moment
-from trilogue.cluster.settings_warnings import SettingsWarning, UnitWarning, warn  # noqa: F401  # Users filter by this path.
 
 # The ClusterRecord stores 0 for "keep everything". Users may not pass 0, because it could also mean "keep nothing".
 FOREVER, ALL = "forever", "all"
 KEEP_S_MAX: Final = 36_500 * 86_400
 KEEP_BYTES_MAX: Final = 1 << 60
 TEXT_CHARACTERS_MAX: Final = 80
-# If a number has no unit and is below these values, the user probably meant a larger unit.
-PLAUSIBLE_KEEP_S_MIN: Final = 3_600
-PLAUSIBLE_CAPACITY_BYTES_MIN: Final = 1_000_000
-PLAUSIBLE_SIZE_BYTES_MIN: Final = 1_000
 
 SECONDS: Final = {"d": 86_400, "h": 3_600, "m": 60, "s": 1}
 BYTES: Final = {
@@ -40,8 +34,8 @@ BYTES: Final = {
     "KB": 10**3,
     "B": 1,
 }
-KeepFor = str | float | timedelta
-KeepBytes = str | int
+KeepFor = str | timedelta
+KeepBytes = str
 
 _TIME_UNITS: Final = {
     name: Fraction(seconds)
@@ -127,59 +121,35 @@ def _terms(text: str) -> list[tuple[Fraction, str]]:
 
 
 def seconds_of(value: KeepFor, option: str = "--keep-for") -> int:
-    """Convert a string, `timedelta` or number to seconds, rounded up. `forever` gives 0. Raises `InvalidSettings`."""
-    value = plain_number(value)
-    seconds: Fraction | float = math.nan
-    cause, is_number = "", isinstance(value, int | float) and not isinstance(value, bool)
-    if isinstance(value, str):
-        if value.strip().lower() == FOREVER:
-            return 0
-        try:
-            seconds = parse_duration(value)
-        except ValueError as error:
-            cause = f" ({error})"
-    elif isinstance(value, timedelta):
-        seconds = value.total_seconds()
-    elif is_number:
-        seconds = value
+    """Convert a string or a `timedelta` to seconds, rounded up. `forever` gives 0. Raises `InvalidSettings`."""
+    if str(value).strip().lower() == FOREVER:
+        return 0
+    try:
+        seconds, cause = value.total_seconds() if isinstance(value, timedelta) else parse_duration(str(value)), ""
+    except ValueError as error:
+        seconds, cause = 0, f" ({error})"
     if not 1 <= seconds <= KEEP_S_MAX:
         advice = f"write how long, as in 30d, 12h, 90m or 45s (1s to {KEEP_S_MAX // 86_400}d), or {FOREVER}"
         raise InvalidSettings(f"{option} {_shown(value)}: {advice}{cause}")
-    if is_number and seconds < PLAUSIBLE_KEEP_S_MIN:
-        warn(f"{option} {value} has no unit, so it means {value} seconds: write {value}d for days, or {value}s to confirm")
     return math.ceil(seconds)
 
 
 def bytes_of(value: KeepBytes) -> int:
     """Parse a `--keep-bytes` value into bytes, or 0 for `all`. Raises `InvalidSettings`."""
-    if isinstance(value, str) and value.strip().lower() == ALL:
-        return 0
-    effect = ", and nearly all messages will be deleted"
-    return size_of("--keep-bytes", value, f", or {ALL}", warn_below_bytes=PLAUSIBLE_CAPACITY_BYTES_MIN, effect=effect)
+    return 0 if str(value).strip().lower() == ALL else size_of("--keep-bytes", value, f", or {ALL}")
 
 
-def size_of(
-    option: str, value: str | int, or_else: str = "", *, warn_below_bytes: int = PLAUSIBLE_SIZE_BYTES_MIN, effect: str = ""
-) -> int:
-    """Convert a string or a whole number to bytes, rounded down. Raises `InvalidSettings`.
-
-    A value without a unit that is below `warn_below_bytes` gets a `UnitWarning`. `effect` tells the user the consequence.
-    """
-    value = plain_number(value)
-    size: Fraction | float = 0
-    cause = ""
-    if isinstance(value, str):
-        try:
-            size = parse_size(value)
-        except ValueError as error:
-            cause = f" ({error})"
-    elif isinstance(value, int | float) and not isinstance(value, bool) and value % 1 == 0:
-        size = value
+def size_of(option: str, value: str, or_else: str = "", *, needs_unit: bool = True) -> int:
+    """Convert a size to bytes, rounded down. Raises `InvalidSettings`."""
+    text = str(value).strip()
+    try:
+        size, cause = parse_size(text), ""
+    except ValueError as error:
+        size, cause = Fraction(0), f" ({error})"
+    if size and needs_unit and not text[-1].isalpha():
+        size, cause = Fraction(0), " (the unit is missing)"
     if not 1 <= size <= KEEP_BYTES_MAX:
-        raise InvalidSettings(f"{option} {_shown(value)}: write how much, as in 50GiB, 500MB or 1000000{or_else}{cause}")
-    if size < warn_below_bytes and (number := str(value).strip())[-1].isdecimal():
-        advice = f"write {number}MB or {number}GB for more, or {number}B to confirm"
-        warn(f"{option} {number} has no unit, so it means {int(size)} bytes{effect}: {advice}")
+        raise InvalidSettings(f"{option} {_shown(value)}: write how much, as in 50GiB or 500MB{or_else}{cause}")
     return int(size)
 
 

@@ -34,15 +34,12 @@ from trilogue.actors.protocol.limits import COPIES_MAX, STORES_MAX
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.protocol.retention_policy import RetentionRule, rules_of
 from trilogue.actors.runtime import system_calls
-from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.text_files import read_text
 from trilogue.client.addresses import host_problem, shown_address
 from trilogue.client.paths import absolute_data_path
-from trilogue.cluster.config.keep_rules import Keep, options_text, parse_rules
-from trilogue.cluster.config.omitted_rules import with_rules, without_expired
+from trilogue.cluster.config.keep_rules import EVERY_RULE, NONE, Keep, changed_rules, options_text, parse_rules
 from trilogue.cluster.config.partitions import check_growth, partitions_for
 from trilogue.cluster.config.quantities import (
-    PLAUSIBLE_CAPACITY_BYTES_MIN,
     KeepBytes,
     KeepFor,
     bytes_of,
@@ -72,7 +69,8 @@ CHANGEABLE_AT_RESTART: Final = ("cpus", "memory", "tls", "mutual")
 """Settings that can change only at a restart."""
 REDUNDANCY: Final = ("copies", "stores", "min_copies", "spare_sessions")
 """Settings that change together when data with one copy gets more."""
-CHANGEABLE: Final = (*REDUNDANCY, "keep_s", "keep_bytes", "keep_rules", "on")
+OF_RULES: Final = ("keep_rules", "removed_rules")
+CHANGEABLE: Final = (*REDUNDANCY, "keep_s", "keep_bytes", *OF_RULES, "on")
 """Settings that can change while the system runs."""
 LOOPBACK: Final = ("127.0.0.1", "localhost", "::1")
 ANY_HOST: Final = ("0.0.0.0", "::")
@@ -88,7 +86,8 @@ class Settings:
 
     `keep_s` and `keep_bytes` are 0 to keep everything. `urls` are the stores' locations; "" is the default directory. `on`
     lists the labels and resources that a Ray node needs. Ray reserves `cpus` and `memory` for each store and SessionActor.
-    `confirm_keep` ends omitted retention rules at once.
+    `keep_rules` and `removed_rules` change only the rules with those patterns. `expire_restored` lets retention by age apply to
+    restored data.
     """
 
     data: Path
@@ -111,7 +110,8 @@ class Settings:
     data_moved: bool = False
     spread: bool | None = None  # deprecated: see ``spread``
     keep_rules: tuple[RetentionRule, ...] | None = None
-    confirm_keep: bool = False
+    removed_rules: tuple[str, ...] | None = None
+    expire_restored: bool = False
 
 
 def settings_of(
@@ -135,7 +135,7 @@ def settings_of(
     data_moved: bool = False,
     spread: bool | None = None,
     keep: Keep | None = None,
-    confirm_keep: bool = False,
+    expire_restored: bool = False,
 ) -> Settings:
     """Validate the options and return `Settings`. `stores` is a count, or one URL per store. Raises `InvalidSettings`."""
     directory = _data_directory(data, name)
@@ -144,6 +144,7 @@ def settings_of(
     if stores is not None and not isinstance(stores, int):
         urls = _normal_urls(map(str, stores), directory)
         stores = len(urls)
+    rules, removed = parse_rules(keep) if keep is not None else (None, ())
     settings = Settings(
         data=directory,
         partitions=plain_number(partitions),
@@ -153,8 +154,9 @@ def settings_of(
         spare_sessions=plain_number(spare_sessions),
         keep_s=seconds_of(keep_for) if keep_for is not None else None,
         keep_bytes=bytes_of(keep_bytes) if keep_bytes is not None else None,
-        keep_rules=parse_rules(keep) if keep is not None else None,
-        confirm_keep=_checked_flag("confirm_keep", confirm_keep),
+        keep_rules=(rules or None) if removed else rules,
+        removed_rules=removed or None,
+        expire_restored=_checked_flag("expire_restored", expire_restored),
         urls=urls,
         listen=listen,
         allow_tmpfs=allow_tmpfs,
@@ -163,7 +165,7 @@ def settings_of(
         cpus=plain_number(cpus),
         spread=spread,
         mutual=bool(mutual) if tls in (ON, OFF) else mutual,
-        memory=_memory_bytes(memory),
+        memory=size_of("--memory", memory) if memory is not None else None,
         tls=_tls_directory(tls),
         data_moved=_checked_flag("data_moved", data_moved),
     )
@@ -191,12 +193,6 @@ def _data_directory(data: str | os.PathLike[str] | None, name: str | None) -> Pa
         return absolute_data_path(data)
     home = data_home()
     return home.with_name(f"{home.name}-{name}") if name else home
-
-
-def _memory_bytes(memory: KeepBytes | None) -> int | None:
-    if memory is None:
-        return None
-    return size_of("--memory", memory, warn_below_bytes=PLAUSIBLE_CAPACITY_BYTES_MIN)
 
 
 def _tls_directory(tls: str | os.PathLike[str] | None) -> str | None:
@@ -290,7 +286,6 @@ def open_data(settings: Settings, nodes: int | None = None) -> tuple[ClusterReco
     if record.is_from_backup and not record.unmigrated and not (settings.data / "token").exists():
         record = record._replace(drill_id=secrets.token_hex(8))
         write_record(settings.data, record)
-    record = without_expired(record, wall_us() // 1_000_000)
     record = _apply(settings, record, 1 if nodes is None or settings.spread is False else nodes)
     if nodes is not None:
         record = apply_spread(record, settings.spread, nodes)
@@ -382,7 +377,7 @@ def _apply(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterReco
         )
     if stores < copies:
         raise InvalidSettings(f"{copies} copies need as many stores: --stores {copies} at least")
-    may_change = {name: getattr(settings, name) for name in {*CHANGEABLE_AT_RESTART, *CHANGEABLE} - {"stores", "keep_rules"}}
+    may_change = {name: getattr(settings, name) for name in {*CHANGEABLE_AT_RESTART, *CHANGEABLE} - {"stores", *OF_RULES}}
     changed: dict[str, Any] = {"min_copies": min(record.min_copies, copies)}
     changed |= {name: value for name, value in may_change.items() if value is not None}
     if record.places is None and nodes > 1:
@@ -392,7 +387,7 @@ def _apply(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterReco
     if settings.stores is not None:
         changed["stores_asked"] = True
     record = record._replace(urls=urls, stores=stores, first_stores=record.first_stores or stores, **changed)
-    record = with_rules(record, settings.keep_rules, wall_us() // 1_000_000, is_confirmed=settings.confirm_keep)
+    record = record._replace(keep_rules=rules_after(settings, record))
     if record.mutual and not record.tls:
         raise InvalidSettings("--mutual needs certificates: give --tls DIR, too")
     least = min(LEAST_COPIES, record.copies)
@@ -400,6 +395,12 @@ def _apply(settings: Settings, record: ClusterRecord, nodes: int) -> ClusterReco
         bounds = f"a whole number from {least} to {record.copies}" if least < record.copies else str(least)
         raise InvalidSettings(f"--min-copies {record.min_copies}: with {record.copies} copies give {bounds}")
     return record
+
+
+def rules_after(settings: Settings, record: ClusterRecord) -> tuple[RetentionRule, ...]:
+    """Return the record's retention rules as the settings change them. Raises `InvalidSettings`."""
+    limits = {name: value for name in ("keep_s", "keep_bytes") if (value := getattr(settings, name)) is not None}
+    return changed_rules(record.retention._replace(**limits), settings.keep_rules, settings.removed_rules or ())
 
 
 def leaves_one_copy(settings: Settings, record: ClusterRecord) -> bool:
@@ -426,13 +427,13 @@ def changed(record: ClusterRecord, requested: Mapping[Any, Any]) -> ClusterRecor
     """Return a running system's record with the `requested` settings applied. Raises `UsageError` or `SettingsDiffer`."""
     requested = {**requested}
     rules = rules_of(requested.pop("keep_rules")) if "keep_rules" in requested else None
-    is_confirmed = _checked_flag("confirm_keep", requested.pop("confirm_keep", False))
     requested = {
         name: tuple(map(str, value)) if isinstance(value, list | tuple) else value for name, value in requested.items()
     }
-    if not all(name in CHANGEABLE and type(value) is (tuple if name == "on" else int) for name, value in requested.items()):
+    lists = "on", "removed_rules"
+    if not all(name in CHANGEABLE and type(value) is (tuple if name in lists else int) for name, value in requested.items()):
         raise UsageError(f"only {', '.join(CHANGEABLE)} of a running system can be changed")
-    return _apply(Settings(Path("the data"), keep_rules=rules, confirm_keep=is_confirmed, **requested), record, 1)
+    return _apply(Settings(Path("the data"), keep_rules=rules, **requested), record, 1)
 
 
 def stores_for(copies: int, nodes: int) -> int:
@@ -494,6 +495,9 @@ def option_text(name: str, value: Any) -> str:
         "keep_s": lambda: f"--keep-for {time_text(value)}",
         "keep_bytes": lambda: f"--keep-bytes {bytes_text(value)}",
         "keep_rules": lambda: options_text(value),
+        "removed_rules": lambda: " ".join(
+            f"--keep {shell_word(NONE if one == EVERY_RULE else f'{one}={NONE}')}" for one in value
+        ),
         "tls": lambda: f"--tls {shell_word(value or OFF)}",
         "mutual": lambda: "--mutual" if value else "--no-mutual",
         "cpus": lambda: f"--cpus {value:g}",

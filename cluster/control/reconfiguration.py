@@ -6,10 +6,9 @@
    gets the new tokens as soon as one of its actors is seen again.
 3. An actor is stopped only to evacuate a machine, to rebalance, or to scale down. SessionActors are stopped one at a time. A
    store is stopped only when no partition needs it and it is no longer a voter. Until then, it is recreated if it dies.
-4. The leading Supervisor ends omitted retention rules when their time is up. It ignores a short-lived jump of its clock.
-5. Data that grows from one copy is marked in the record until all its copies and voters are complete. The writers and the
+4. Data that grows from one copy is marked in the record until all its copies and voters are complete. The writers and the
    `RegisterKeeper` do the work, so any Supervisor can end it.
-6. A change first asks Ray for the machines, with a deadline. So without Ray's head it is refused, and does not wait.
+5. A change first asks Ray for the machines, with a deadline. So without Ray's head it is refused, and does not wait.
 """
 
 import asyncio
@@ -23,10 +22,8 @@ from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.timing.log_clock import SteadyClock
-from trilogue.actors.runtime.clocks import boot_us, wall_us
+from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.process import aligned_delay_s, spawn
-from trilogue.cluster.config.omitted_rules import without_expired
 from trilogue.cluster.config.placement import (
     drained,
     misplaced_supervisor,
@@ -51,7 +48,6 @@ class Reconfigurer:
         self._leadership, self._coordinator = watcher.leadership, watcher.coordinator
         self._changing = asyncio.Lock()
         self._usable: set[str] = set()  # the machines that Ray reports as live and that are not drained
-        self._clock = SteadyClock(wall_us(), boot_us(), self._state.limits)
         self._writer_pace = WriterPace()
         self.growth = Growth(self._state.limits)
 
@@ -66,9 +62,7 @@ class Reconfigurer:
                 state.is_current.set()
                 coordinator.publish()
             await asyncio.sleep(aligned_delay_s(state.limits.machines_look_ms / 1000))
-            now_s = self._clock.read(wall_us(), boot_us()).clock_us // 1_000_000
             if self._leadership.leads and state.is_current.is_set():
-                await self._end_omitted_rules(now_s)
                 await self._end_adding_copies()
                 # A system on loopback cannot use other machines: stores there could not reach its actors.
                 if state.desired.host not in LOOPBACK:
@@ -104,13 +98,6 @@ class Reconfigurer:
         if not await self._load_newest():
             raise Unavailable(f"nothing was changed: {self._state.problem}")
         return await self.change(change)
-
-    async def _end_omitted_rules(self, now_s: int) -> None:
-        if self._state.desired.record.keep_grace is not None:
-            try:
-                await self.change(lambda record: without_expired(record, now_s))
-            except TrilogueError as error:
-                logger.info("cannot end the omitted retention rules: %s", error)
 
     async def _end_adding_copies(self) -> None:
         record = self._state.desired.record

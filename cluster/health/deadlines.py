@@ -6,11 +6,10 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from trilogue.cluster.config.descriptions import grace_in_words
 from trilogue.cluster.config.placement import machine_of
 from trilogue.cluster.health import kinds
 from trilogue.cluster.health.kinds import BACKUP_AGE_HOURS_MAX, FREE_SHARE_MIN, HealthProblem
-from trilogue.cluster.running.status import record_in, stores_in
+from trilogue.cluster.running.status import stores_in
 from trilogue.cluster.status_types import AnyActorStatus, SystemStatus
 from trilogue.cluster.terminal import duration, size
 
@@ -32,7 +31,7 @@ _CREDENTIALS: Final = {
 
 
 def deadline_problems(found: SystemStatus) -> Iterator[HealthProblem]:
-    """Yield the problems of space, backups, credentials and retention rules."""
+    """Yield the problems of space, backups and credentials."""
     for name, store in stores_in(found["actors"]).items():
         free_bytes, total_bytes = store.get("disk_bytes_free"), store.get("disk_bytes")
         if free_bytes is not None and total_bytes and free_bytes < FREE_SHARE_MIN * total_bytes:
@@ -42,9 +41,6 @@ def deadline_problems(found: SystemStatus) -> Iterator[HealthProblem]:
     if (backup := found.get("last_backup")) and backup["age_s"] > 3600 * BACKUP_AGE_HOURS_MAX:
         yield kinds.BACKUP_OLD.problem(f"the last backup is {duration(backup['age_s'])} old")
     yield from _of_credentials(found["actors"])
-    if grace := grace_in_words(record_in(found), found["data"]):
-        sentence, _, remedy = grace.partition(". To keep them")
-        yield kinds.RETENTION_RULES_ENDING.problem(sentence, f"to keep them{remedy}")
 
 
 def _of_credentials(actors: Mapping[str, AnyActorStatus]) -> Iterator[HealthProblem]:

@@ -236,11 +236,6 @@ TOKEN_EXPIRING: Final = _add(ProblemKind(
     "replace its file with one from `trilogue tokens new`",
     topic="tokens", fails=(),
 ))
-RETENTION_RULES_ENDING: Final = _add(ProblemKind(
-    "retention_rules_ending", "warning", "5m", "omitted retention rules end within a day, and their messages are then deleted",
-    "`trilogue status` shows how to keep them",
-    topic="retention", fails=(),
-))
 FAILED_CALLS_EXPIRING: Final = _add(ProblemKind(
     "failed_calls_expiring", "warning", "5m", "failed calls of {group} expire within a week, and cannot be resumed after that",
     "`trilogue calls --status failed` lists them, and says how to resume them",

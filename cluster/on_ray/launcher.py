@@ -34,17 +34,18 @@ from trilogue.client.connection.discovery import (
     remember,
 )
 from trilogue.cluster import files
-from trilogue.cluster.config.descriptions import grace_in_words
 from trilogue.cluster.config.hosts import is_same_address
 from trilogue.cluster.config.keep_rules import Keep
 from trilogue.cluster.config.quantities import KeepBytes, KeepFor
 from trilogue.cluster.config.settings import (
+    OF_RULES,
     REDUNDANCY,
     Settings,
     changes,
     check_running,
     leaves_one_copy,
     option_text,
+    rules_after,
     settings_of,
     system_name,
 )
@@ -65,7 +66,6 @@ from trilogue.cluster.ray_support.node_tasks import setup_s
 from trilogue.cluster.running.changes import add_copies, grow
 from trilogue.cluster.running.locate import LocatedSystem, wait_for
 from trilogue.cluster.running.status import gather, record_in
-from trilogue.cluster.settings_warnings import SettingsWarning, warn
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import run, shell_command_line
 
@@ -203,12 +203,12 @@ def launch(
     name: str | None = None,
     on: str | Sequence[str] | None = None,
     cpus: float | None = None,
-    memory: str | int | None = None,
+    memory: str | None = None,
     tls: str | os.PathLike[str] | None = None,
     mutual: bool | None = None,
     timeout_s: float = 60,
     keep: Keep | None = None,
-    confirm_keep: bool = False,
+    expire_restored: bool = False,
     in_process: bool = False,
     data_moved: bool = False,
 ) -> Cluster:
@@ -235,9 +235,9 @@ def launch(
             enough to take over the partitions of any node.
         min_copies: The fewest copies that a partition needs to continue when stores are missing and no spare store is left.
             With fewer copies, the partition waits. Default: `copies`.
-        keep_for: Delete messages older than this: a `timedelta`, seconds, or a string such as "30d", "12h", "90m" or "45s".
+        keep_for: Delete messages older than this: a `timedelta`, or a string such as "30d", "12h", "90m" or "45s".
             "forever" removes the limit.
-        keep_bytes: Delete a partition's oldest messages when the partition exceeds this size: bytes, or a string such as
+        keep_bytes: Delete a partition's oldest messages when the partition exceeds this size: a string such as
             "50GiB" or "500MB". "all" removes the limit.
         data: The data directory on each machine. Default: `$XDG_DATA_HOME/trilogue`.
         listen: The "HOST:PORT" where the actors listen, on consecutive ports from PORT (0 picks free ports). Default:
@@ -249,16 +249,17 @@ def launch(
         on: Use only Ray nodes with this label ("KEY=VALUE") or resource ("NAME"). If you pass several, a node must have all of
             them. "any" removes the restriction. Nodes that an autoscaler may release get stores only if they match.
         cpus: The CPUs that Ray reserves for each store and SessionActor. Default: 0.
-        memory: The memory that Ray reserves for each store and SessionActor, in bytes or as a string. Default: 1 MiB.
+        memory: The memory that Ray reserves for each store and SessionActor, such as "1GiB". Default: 1 MiB.
         tls: "on", "off", or a directory of certificates on each machine (see `trilogue certs`). With "on", the default for
             new data, connections beyond loopback are encrypted, and a client needs only its token.
         mutual: Whether clients must present a certificate too.
         timeout_s: Seconds to wait for startup, and for any progress while copies or partitions are added. The time in which
             nodes install the job's `runtime_env` does not count.
         keep: Retention rules by session name, such as `{"tokens-*": "1h", "order-*": "forever", "log-*": "last:100"}`. The
-            first matching rule overrides `keep_for` and `keep_bytes`. The rules replace all earlier ones; `{}` clears them.
-            If messages depend on an omitted rule, `launch` warns, and that rule lasts another day.
-        confirm_keep: Whether to end omitted rules at once, which deletes their messages.
+            first matching rule overrides `keep_for` and `keep_bytes`. Earlier rules with other patterns stay, and the value
+            "none" removes a pattern's rule.
+        expire_restored: Let retention delete the restored messages that have become too old. Without it, the first start of
+            restored data raises `InvalidSettings` if there may be such messages.
         in_process: Run the system in threads of this process, without Ray. New data then gets one partition and one synced
             copy. The system stops with this process, and its data can later start on Ray.
         data_moved: Whether `data` replaces the directory from which it was copied. Without this, a copy refuses to start if it
@@ -291,7 +292,7 @@ def launch(
         data_moved=data_moved,
         spread=spread,
         keep=keep,
-        confirm_keep=confirm_keep,
+        expire_restored=expire_restored,
     )
     if spread is not None:
         warn_deprecated(f"launch(spread={spread})", spread_advice(spread))
@@ -304,11 +305,9 @@ def launch(
         cluster = _find_or_start_in_process(settings, timeout_s)
     else:
         cluster = _find_or_start(settings, ray_address, timeout_s, data_is_given=data is not None)
-    with contextlib.ExitStack() as stack:  # A warning filter may turn the warning into an exception.
+    with contextlib.ExitStack() as stack:
         stack.push(cluster)
         cluster._grow(settings, timeout_s)
-        if warning := grace_in_words(cluster._desired.record, cluster._desired.data):
-            warn(f"{warning}, or launch(confirm_keep=True)" if cluster._created else warning, SettingsWarning)
         stack.pop_all()
     return cluster
 
@@ -443,10 +442,13 @@ def _check_settings(settings: Settings, desired: Desired) -> None:
     """Raise `SettingsDiffer` unless the running system has these settings."""
     address = join_address(desired.host, desired.places.ports.get(files.store_name(1), 0))
     check_running(settings, desired.record, address)
-    asked = desired.record._replace(keep_rules=desired.record.asked_rules)
-    growing = REDUNDANCY if leaves_one_copy(settings, asked) else ()
+    record = desired.record
+    growing = REDUNDANCY if leaves_one_copy(settings, record) else ()
+    has_other_rules = rules_after(settings, record) != record.keep_rules
     if differ := {
-        name: value for name, value in changes(settings).items() if name not in growing and value != getattr(asked, name)
+        name: value
+        for name, value in changes(settings).items()
+        if (has_other_rules if name in OF_RULES else name not in growing and value != getattr(record, name))
     }:
         options = " ".join(option_text(name, value) for name, value in differ.items())
         raise SettingsDiffer(

@@ -23,6 +23,7 @@ from trilogue.actors.journal.media.redis_address import WITNESS, parse_redis_url
 from trilogue.actors.protocol.errors import (
     DirectoryInUse,
     DirectoryUnusable,
+    InvalidSettings,
     LaunchError,
     NotAuthorized,
     ServerUnusable,
@@ -220,8 +221,6 @@ def check_free(settings: Settings) -> None:
 
         migrate_data(settings.data)
     _check_start(settings, record)
-    if record.is_from_backup and (warning := first_start.retention_warning(record)):
-        warn(warning, SettingsWarning)
     for directory in (Path(own_directory(record, name, settings.data)) for name in store_names(record)):
         if directory.is_dir():
             _lock_when_free(directory, settings.allow_tmpfs, DEFAULT_LIMITS.directory_lock_wait_ms).release()
@@ -251,6 +250,8 @@ def _check_start(settings: Settings, record: ClusterRecord) -> None:
     if record.places is None:
         _check_disk(settings)
     if record.is_from_backup:
+        if not settings.expire_restored and (danger := first_start.retention_danger(record)):
+            raise InvalidSettings(danger)
         first_start.check_directories(str(settings.data), record)
         if (settings.data / FOLDER).exists() and any(map(record.server_of, store_names(record))):
             first_start.check_servers(settings.data, record, redis_credentials())

@@ -295,11 +295,7 @@ def _retention(actors: Sequence[SupervisorStatus | SessionActorStatus]) -> Reten
     policy = policy_in(known)
     if not policy.rules:
         return {"keep_s": policy.keep_s, "keep_bytes": policy.keep_bytes}
-    retention = policy_as_json(policy)
-    record = record_of(known.get("record", {})) if known["role"] == "supervisor" else None
-    if record is not None and record.keep_grace is not None:
-        retention["omitted"] = [{**one.rule._asdict(), "until_s": one.until_s} for one in record.keep_grace.omitted]
-    return cast(RetentionStatus, retention)
+    return cast(RetentionStatus, policy_as_json(policy))
 
 
 def _partition(

@@ -126,12 +126,11 @@ def test_the_restore_command_takes_the_backup_unless_it_is_cut_short(release, tm
 
 
 @pytest.mark.parametrize("release", golden.releases_with("travels"))
-@pytest.mark.filterwarnings("ignore:retention deletes")
 def test_a_place_with_a_manifest_is_continued_and_keeps_its_state(release, tmp_path):
     files, bars = golden.unpack(release, tmp_path, ("backup",)), SimpleNamespace(advance=lambda *_: None)
     place = open_place(str(files.backup))
     old = restore_backup(place, tmp_path / "restored", bars)
-    with launch(in_process=True, data=tmp_path / "restored", allow_tmpfs=True):
+    with launch(in_process=True, data=tmp_path / "restored", allow_tmpfs=True, expire_restored=True):
         report = run(write_backup(locate(None, tmp_path / "restored"), place, bars, keep_s=3_000_000_000))
     earlier = int("earlier_state" in files.features)
     assert report["states"][earlier] == old["made_at"]
@@ -141,13 +140,12 @@ def test_a_place_with_a_manifest_is_continued_and_keeps_its_state(release, tmp_p
 
 
 @pytest.mark.parametrize("release", golden.releases_with("earlier_state"))
-@pytest.mark.filterwarnings("ignore:retention deletes")
 def test_an_earlier_state_of_a_backup_is_restored_without_what_followed_it(release, tmp_path):
     files, bars = golden.unpack(release, tmp_path, ("backup",)), SimpleNamespace(advance=lambda *_: None)
     made_at = datetime.fromisoformat(files.facts["earlier state"])
     restore_backup(open_place(str(files.backup)), tmp_path / "restored", bars, made_at)
     with (
-        launch(in_process=True, data=tmp_path / "restored", allow_tmpfs=True) as system,
+        launch(in_process=True, data=tmp_path / "restored", allow_tmpfs=True, expire_restored=True) as system,
         SyncClient(address=system.address, token=golden.TOKEN) as client,
     ):
         assert client.heads(["Trip/short", "Payment/refused"]) == {"Trip/short": 1, "Payment/refused": 0}

@@ -88,7 +88,7 @@ def test_an_export_from_before_the_division_is_continued_without_a_gap_or_a_dupl
     opened.command("verify", "--export", export)
 
 
-def test_an_omitted_retention_rule_lasts_its_day(opened):
+def test_a_retention_rule_that_the_release_was_about_to_end_stays(opened):
     assert {tuple(rule) for rule in opened.client.retention().rules} == {("invoice-*", 365 * 86_400, 0), ("typing-*", 3600, 0)}
 
 

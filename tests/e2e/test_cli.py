@@ -13,7 +13,6 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
-from unittest.mock import ANY
 
 import psutil
 import pytest
@@ -467,19 +466,18 @@ def test_running_up_with_new_settings_changes_the_running_system(running: Shell)
     assert "each message needs 2: add a machine" in running("drain", machine[0]["machine"], code=1).stderr
 
 
-def test_up_warns_about_an_omitted_retention_rule_until_the_user_confirms(running: Shell) -> None:
-    def retention() -> dict[str, Any]:
-        return json.loads(running("status", "--json").stdout)["retention"]
+def test_up_changes_only_the_retention_rules_that_it_names(running: Shell) -> None:
+    def patterns() -> list[str]:
+        return [rule["pattern"] for rule in json.loads(running("status", "--json").stdout)["retention"].get("rules", ())]
 
     up = "up", "--data", str(running.data)
-    rule = {"pattern": "invoice-*", "keep_s": 365 * 86_400, "last": 0}
-    assert "warning" not in running(*up, "--keep", "invoice-*=1y", "--keep-for", "7d").stderr
-    assert "--keep 'invoice-*=365d' until" in running(*up, "--keep", "none").stderr
-    assert "--confirm-keep" in running("status").stdout
-    found = retention()
-    assert (found["rules"], found["omitted"]) == ([rule], [rule | {"until_s": ANY}])
-    assert "warning" not in running(*up, "--confirm-keep").stderr
-    assert {*retention()} == {"keep_s", "keep_bytes"}
+    running(*up, "--keep", "invoice-*=1y", "--keep-for", "7d")
+    assert "kept     --keep 'invoice-*=365d'" in running(*up, "--keep", "typing-*=1h").stdout
+    assert "remove each rule by name" in running(*up, "--keep", "none", code=2).stderr
+    assert "no rule has the pattern 'typng-*'" in running(*up, "--keep", "typng-*=none", code=2).stderr
+    assert patterns() == ["invoice-*", "typing-*"]
+    running(*up, "--keep", "invoice-*=none", "--keep", "typing-*=none")
+    assert patterns() == []
 
 
 def test_down_stops_every_process_and_keeps_the_data(running: Shell) -> None:

@@ -3,7 +3,7 @@
 import json
 import os
 import shutil
-import warnings
+import time
 from contextlib import contextmanager
 from types import SimpleNamespace
 
@@ -13,8 +13,8 @@ from backed_up import in_process
 from backed_up.in_process import NO_BARS, bodies_of, contents, fill, flip, restored, started
 from local_system.waiting import eventually
 from s3_server import PREFIX
-from trilogue.client import Corrupt, DirectoryUnusable, HistoryTrimmed, SettingsDiffer
-from trilogue.cluster.backups import restoring, writing
+from trilogue.client import Corrupt, DirectoryUnusable, HistoryTrimmed, InvalidSettings, SettingsDiffer
+from trilogue.cluster.backups import first_start, restoring, writing
 from trilogue.cluster.backups.places import Directory
 from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import run
@@ -342,20 +342,27 @@ def test_a_restore_that_is_killed_at_its_end_can_be_repeated(trilogue, back_up, 
     assert "not empty" in trilogue("restore", "backup", "--data", "new", fails=True)
 
 
-def test_a_restore_and_the_first_start_warn_of_retention_and_their_advice_works(trilogue, back_up):
-    with started("data", keep_for="1d", keep_bytes="1GiB", keep={"room": "2h"}) as client:
+def test_restored_data_starts_only_after_a_decision_on_what_retention_would_delete(trilogue, back_up, tmp_path, monkeypatch):
+    retention = {"keep_for": "1d", "keep": {"room": "2h", "bills": "1y"}}
+    with started("data", **retention) as client:
         fill(client, "room", 1)
         back_up()
-    [warning] = trilogue("restore", "backup", "--data", "new")["warnings"]
-    assert "older than 2h" in warning
-    assert "`--keep-for forever --keep-bytes all --keep none --confirm-keep`" in warning
-    with pytest.warns(UserWarning, match="older than 2h"), started("backup"):
+    assert trilogue("restore", "backup", "--data", "young")["warnings"] == []
+    with started("young"):
         pass
-    with (
-        warnings.catch_warnings(action="error", category=UserWarning),
-        started("new", keep_for="forever", keep_bytes="all", keep={}, confirm_keep=True) as client,
-    ):
-        assert client.retention() == ((), 0, 0)
+    monkeypatch.setattr(first_start, "wall_us", lambda: time.time_ns() // 1000 + 2 * 86_400 * 10**6)
+    [warning] = trilogue("restore", "backup", "--data", "new")["warnings"]
+    assert "`--keep 'room=forever' --keep-for forever`" in warning
+    before = contents(tmp_path / "backup")
+    for data, settings in (("new", {}), ("new", retention), ("new", {"keep_for": "forever"}), ("backup", {})):
+        with pytest.raises(InvalidSettings, match="older than 2h"), started(data, **settings):
+            pass
+    assert contents(tmp_path / "backup") == before
+    with started("new", keep_for="forever", keep={"room": "forever"}) as client:
+        assert client.retention() == ((("room", 0, 0), ("bills", 365 * 86_400, 0)), 0, 0)
+    for settings in ({"expire_restored": True}, {}):
+        with started("backup", **settings) as client:
+            assert client.retention().keep_s == 86_400
 
 
 def test_a_backup_in_s3_survives_a_failed_run_and_never_shows_the_credentials(trilogue, back_up, s3):

@@ -438,14 +438,6 @@ def test_a_backup_of_two_days_ago(operator, system):
     operator.hears("backup_old")
 
 
-@causes("retention_rules_ending")
-def test_an_omitted_retention_rule(operator):
-    for pattern in ("orders/*", "rooms/*"):
-        with launch(data=operator.data, in_process=True, allow_tmpfs=True, keep_for="1d", keep={pattern: "7d"}):
-            if pattern == "rooms/*":
-                operator.hears("retention_rules_ending")
-
-
 @causes("disk_almost_full")
 def test_a_disk_with_a_tenth_left(operator, monkeypatch):
     usage = shutil.disk_usage(operator.root)

@@ -97,7 +97,7 @@ class FeaturesRun(SystemRun):
                 *([one, *rng.choice(LIMITS_OF_RULES)] for one in rng.sample(["log-*", "token-*", "*-1"], 3)),
             ]
             record.policies.append(Policy(rules, keep_s := rng.choice((0, 2, 3_600)), now()))
-            change = {"keep_rules": rules, "keep_s": keep_s, "confirm_keep": True}
+            change = {"keep_rules": rules, "keep_s": keep_s}
             while await _ask(SUPERVISOR, MessageType.CHANGE, change) is None:  # noqa: ASYNC110
                 await asyncio.sleep(0.1)
             for name in self.system.sessions:

@@ -5,7 +5,6 @@ import io
 import json
 import subprocess
 import sys
-import warnings
 from datetime import timedelta
 
 import pytest
@@ -42,7 +41,7 @@ def test_valid_durations_are_parsed(tmp_path, typed, seconds):
     ("typed", "size"),
     [
         ("50G", 50 * 10**9), ("50Gi", 50 << 30), ("50 g", 50 * 10**9), ("512Mi", 512 << 20), ("2 terabytes", 2 * 10**12),
-        ("1 GibiByte", 1 << 30), ("4.1GB", 4_100_000_000), ("1P", 10**15), ("2_000_000", 2_000_000), (50e9, 50 * 10**9),
+        ("1 GibiByte", 1 << 30), ("4.1GB", 4_100_000_000), ("1P", 10**15), ("2_000_000B", 2_000_000),
     ],
 )  # fmt: skip
 def test_valid_sizes_are_parsed(tmp_path, typed, size):
@@ -66,28 +65,11 @@ def test_an_ambiguous_quantity_is_refused_with_its_cause(tmp_path, name, typed, 
         settings_of(data=tmp_path, **{name: typed})
 
 
-@pytest.mark.parametrize(
-    ("name", "typed", "meaning"),
-    [("keep_bytes", "50", "50 bytes"), ("keep_bytes", 50_000, "50000 bytes"), ("memory", 512, "512 bytes"),
-     ("keep_for", 30, "30 seconds")],
-)  # fmt: skip
-def test_a_small_number_without_a_unit_gives_a_warning_that_points_to_the_calling_line(tmp_path, name, typed, meaning):
-    with pytest.warns(UserWarning, match=f"has no unit, so it means {meaning}") as caught:
+@pytest.mark.parametrize("name", ["keep_for", "keep_bytes", "memory"])
+@pytest.mark.parametrize("typed", [30, "50", 0.5, 86_400.0, 1 << 30, "2_000_000"])
+def test_a_number_without_a_unit_is_refused_whatever_its_size(tmp_path, name, typed):
+    with pytest.raises(InvalidSettings, match="the unit is missing"):
         settings_of(data=tmp_path, **{name: typed})
-    assert caught[0].filename == __file__
-
-
-def test_a_quantity_with_a_unit_or_a_plausible_value_causes_no_warning(tmp_path):
-    with warnings.catch_warnings():
-        warnings.simplefilter("error")
-        assert settings_of(data=tmp_path, keep_bytes="50B", keep_for="30s", memory=1 << 30).keep_bytes == 50
-        assert settings_of(data=tmp_path, keep_bytes="1000000", keep_for=timedelta(seconds=5)).keep_s == 5
-
-
-def test_the_command_line_prints_the_warning_as_one_line(capsys):
-    assert cli.run(["up", "--keep-bytes", "50", "--partitions", "0"]) == 2  # The invalid second option prevents a start.
-    warning, _ = capsys.readouterr().err.splitlines()
-    assert warning.startswith("warning: --keep-bytes 50 has no unit, so it means 50 bytes, and nearly all messages will be")
 
 
 def test_every_command_shows_its_help_and_names_a_missing_argument(capsys):

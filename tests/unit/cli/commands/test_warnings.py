@@ -64,9 +64,6 @@ def test_names_and_patterns_that_select_nothing_are_reported(system, errors_of, 
     assert "'Till/on' selects no state" in errors_of("handlers", "rebuild", "tills:app", "Till/one", "Till/on", code=2)
     for command in ("delete", "forget"):
         assert "give one name, and no pattern" in errors_of(command, "Till/*", code=2)
-    (tmp_path / "rows.csv").write_text("session,sender,body\nroom,ann,a\nsecret,ann,b\n")
-    said = errors_of("import", tmp_path / "rows.csv", "--exclude", "secert", "--exclude", "r*", "--exclude", "ro*")
-    assert said.count("matches no message") == said.count("'secert' matches no message") == 1
 
 
 def test_a_repeated_option_with_one_value_is_reported(errors_of, tmp_path):

@@ -95,8 +95,8 @@ def config_of(record: ClusterRecord) -> SessionConfig:
         ({"on": ["any", "store"]}, "--on 'any'"),
         ({"cpus": 1.5}, "--cpus 1.5: Ray reserves a fraction of one"),
         ({"cpus": -1}, "--cpus -1"),
-        ({"memory": "all"}, "--memory all: write how much, as in 50GiB, 500MB or 1000000"),
-        ({"keep_bytes": "0"}, "--keep-bytes 0: write how much, as in 50GiB, 500MB or 1000000, or all"),
+        ({"memory": "all"}, "--memory all: write how much, as in 50GiB or 500MB"),
+        ({"keep_bytes": "0"}, "--keep-bytes 0: write how much, as in 50GiB or 500MB, or all"),
     ],
 )
 def test_invalid_settings_are_refused_in_one_line(tmp_path: Path, values: dict[str, Any], named: str) -> None:
@@ -590,11 +590,10 @@ def test_unreachable_redis_server_blocks_startup_only_for_a_new_store(tmp_path: 
     ("requested", "seconds"),
     [
         ("30d", 2_592_000), ("12h", 43_200), ("90m", 5_400), ("45s", 45), (" 1s ", 1), ("forever", 0),
-        (60, 60), (1.5, 2), (timedelta(days=1), 86_400), (timedelta(milliseconds=1_001), 2), ("36500d", KEEP_S_MAX),
+        (timedelta(days=1), 86_400), (timedelta(milliseconds=1_001), 2), ("36500d", KEEP_S_MAX),
     ],
 )  # fmt: skip
-@pytest.mark.filterwarnings("ignore:.*has no unit")
-def test_durations_are_accepted_as_strings_timedeltas_or_seconds(requested: Any, seconds: int) -> None:
+def test_durations_are_accepted_as_strings_or_timedeltas(requested: Any, seconds: int) -> None:
     assert seconds_of(requested) == seconds
 
 
@@ -616,17 +615,16 @@ def test_invalid_duration_is_refused_in_one_line_with_examples(requested: Any) -
     ("requested", "size"),
     [
         ("50GiB", 50 << 30), ("500MB", 500_000_000), ("1.5GiB", 3 << 29), ("10 kib", 10_240), ("2tb", 2 * 10**12),
-        ("1TiB", 1 << 40), ("1000000", 1_000_000), ("7B", 7), (4096, 4096), ("all", 0),
+        ("1TiB", 1 << 40), ("7B", 7), ("all", 0),
     ],
 )  # fmt: skip
-@pytest.mark.filterwarnings("ignore:.*has no unit")
-def test_size_accepts_a_number_with_a_unit_or_plain_bytes(requested: Any, size: int) -> None:
+def test_size_accepts_a_number_with_a_unit(requested: Any, size: int) -> None:
     assert bytes_of(requested) == size
 
 
 @pytest.mark.parametrize("requested", ["0", "", "GiB", "-5MB", "5 gigs", "0.1B", "forever", "9" * 30, 0, -1, True, 1.5])
 def test_invalid_size_is_refused_in_one_line_with_examples(requested: Any) -> None:
-    with pytest.raises(InvalidSettings, match=r"as in 50GiB, 500MB or 1000000, or all"):
+    with pytest.raises(InvalidSettings, match=r"as in 50GiB or 500MB, or all"):
         bytes_of(requested)
 
 

@@ -18,8 +18,6 @@ from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster import actor_classes
-from trilogue.cluster.config import omitted_rules, settings
-from trilogue.cluster.control import reconfiguration
 from trilogue.cluster.control.supervisor import Supervisor
 from trilogue.cluster.files import ClusterRecord, Desired, Places, RayRun, RunFile, read_run_file
 from trilogue.cluster.running.locate import connection_to
@@ -383,34 +381,23 @@ def test_retention_rules_reach_only_actors_that_can_read_them(monkeypatch: pytes
             await request_to(supervisor, MessageType.CHANGE, {"keep_rules": rules[:1]})
         with pytest.raises(Refused, match=r"more partitions need a newer release on every machine: upgrade .*session-1"):
             await request_to(supervisor, MessageType.CHANGE, {"partitions": 8})
-        await request_to(supervisor, MessageType.CHANGE, {"keep_rules": [], "keep_s": 0, "keep_bytes": 0})
+        await request_to(supervisor, MessageType.CHANGE, {"removed_rules": [""], "keep_s": 0, "keep_bytes": 0})
         await until(lambda _: world.actors["session-0"].plan[4:] == [0, 0], supervisor)
 
     in_world(test)
 
 
-@pytest.mark.parametrize("ended_by", ["time", "confirmation"])
-def test_the_supervisor_ends_an_omitted_retention_rule(monkeypatch: pytest.MonkeyPatch, ended_by: str) -> None:
-    """A clock that is wrong for a minute does not end it."""
-    wall_s = 2_000_000_000
-    monkeypatch.setattr(omitted_rules, "GRACE_S", 120)
-    for module in (settings, reconfiguration):
-        monkeypatch.setattr(module, "wall_us", lambda: int(1e6 * (wall_s + asyncio.get_running_loop().time())))
-    monkeypatch.setattr(reconfiguration, "boot_us", lambda: int(1e6 * asyncio.get_running_loop().time()))
-
+def test_the_supervisor_changes_only_the_retention_rules_that_a_request_names() -> None:
     async def test(world: World, supervisor: Supervisor) -> None:
-        nonlocal wall_s
         await until(all_connected, supervisor)
-        await request_to(supervisor, MessageType.CHANGE, {"keep_rules": [["bill-*", 9_000, 0]], "keep_s": 60})
-        await request_to(supervisor, MessageType.CHANGE, {"keep_rules": []})
-        wall_s += 86_400
-        await asyncio.sleep(60)
-        wall_s -= 86_400
-        assert world.actors["session-1"].plan[4:] == [60, 0, [["bill-*", 9_000, 0]]]
-        if ended_by == "confirmation":
-            await request_to(supervisor, MessageType.CHANGE, {"confirm_keep": True})
-        await asyncio.sleep(70 if ended_by == "time" else 1)
-        assert (world.actors["session-1"].plan[4:], world.written.record.keep_grace) == ([60, 0], None)
+        bills, typing = ["bill-*", 9_000, 0], ["typing-*", 60, 0]
+        await request_to(supervisor, MessageType.CHANGE, {"keep_rules": [bills], "keep_s": 60})
+        await request_to(supervisor, MessageType.CHANGE, {"keep_rules": [typing]})
+        await until(lambda _: world.actors["session-1"].plan[4:] == [60, 0, [bills, typing]], supervisor)
+        with pytest.raises(Refused, match="names no rule"):
+            await request_to(supervisor, MessageType.CHANGE, {"keep_rules": []})
+        await request_to(supervisor, MessageType.CHANGE, {"removed_rules": ["bill-*"]})
+        await until(lambda _: world.actors["session-1"].plan[4:] == [60, 0, [typing]], supervisor)
 
     in_world(test)
 

@@ -140,7 +140,7 @@ def verify(weights: int, updates: int, kills: int) -> None:
         system.down()
         system.data = system.root / "restored"
         assert (done := system.run("restore", backup)).returncode == 0, done.stderr
-        system.up()
+        system.up("--expire-restored")
         with working(system):
             check_weights(expected, updates)
             assert train(updates + 1) == updates + 1

@@ -376,5 +376,5 @@ def _sender_rows(segment: int, session: str, entry: RecentSession) -> Iterator[t
 
 
 def _key_rows(segment: int, session: str, entry: RecentSession) -> Iterator[tuple[Any, ...]]:
-    for key, (seq, stored_at_us, digest, _) in sorted((entry.keys or {}).items()):
+    for key, (seq, stored_at_us, digest, *_) in sorted((entry.keys or {}).items()):
         yield (segment, session, key, seq, stored_at_us, digest, crc_of(session, key, seq, stored_at_us, digest))

@@ -388,6 +388,32 @@ class PartitionIndex:
                 break
         return found
 
+    def runs_without_bodies(self, session: str, after: int, limit: int, bytes_max: int, read: ReadRecord) -> list[Run] | int:
+        """Like `runs`, with senders and erasures alone. It reads one record of each sender, up to about `bytes_max`."""
+        if after + 1 < (first := self.first_available(session)):
+            return first
+        found: list[Run] = []
+        sender_ids: dict[int, str] = {}  # By their CRC.
+        upto, last_edited = after + limit, self.last_edited(session)
+        for location in self._locations_from(session, after + 1):
+            if after >= upto or bytes_max <= 0:
+                break
+            if location.sender not in sender_ids:
+                run = self._run_at(session, location, read, is_part=False, needs_bodies=False)
+                if isinstance(run, TrimmedRun):
+                    return found or run.first_seq + run.messages
+                sender_ids[location.sender] = run.sender_id
+                bytes_max -= location.size
+            skipped = after + 1 - location.first_seq
+            count = min(upto - after, location.messages - skipped)
+            edits = self._in_force(session, after + 1, count) if after < last_edited else {}
+            run = Run(
+                RUN, session, sender_ids[location.sender], location.first_n + skipped, after + 1, 0, [0] * count, [b""] * count
+            )
+            found += edited(run, {seq: None for seq, edit in edits.items() if edit.erases})
+            after += count
+        return found
+
     def _run_at(
         self, session: str, location: RecordLocation, read: ReadRecord, *, is_part: bool, needs_bodies: bool
     ) -> Run | TrimmedRun:

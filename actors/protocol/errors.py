@@ -18,8 +18,8 @@ therefore passes positional arguments to ``super().__init__``.
     │   ├── MessageTooLarge       the body exceeds `body_bytes_max`
     │   ├── InvalidImport         the input of an import has bad rows, or cannot be read
     │   └── InvalidSettings       invalid partitions, copies, stores or address
-    ├── ConflictingKey            the idempotency key was already used in this session with a different body
-    ├── ConflictingRetry          the number was already used with a different body, by another `write` or a copied outbox
+    ├── ConflictingKey            the idempotency key was already used in this session for a different message
+    ├── ConflictingRetry          the number was already used, by another `write` or a copied outbox
     ├── ImportConflict            a session has other messages at the seqs of an import, or is closed
     ├── UnexpectedSeq             the session does not end at `expected_seq`, but at `last_seq`: nothing was changed
     ├── OutboxInUse               another process holds the outbox file
@@ -128,9 +128,9 @@ class InvalidSettings(UsageError, ValueError):
 
 
 class ConflictingRetry(TrilogueError):
-    """The message's number was already used for a different body. This message was **not** stored.
+    """The message's number was already used for another message. This message was **not** stored.
 
-    If `write` raises this, another client used the number first. If `send` raises it, the outbox file was copied or restored.
+    If `write` raises this, another call used the number first. If `send` raises it, the outbox file was copied or restored.
     The client then sends later messages under a new sender id, with new numbers.
     """
 
@@ -143,7 +143,7 @@ class ImportConflict(TrilogueError):
 
 
 class ConflictingKey(TrilogueError):
-    """The idempotency key was used in this session within the last 24 hours for a message with a different body.
+    """The idempotency key was used in this session within the last 24 hours for a message with another body or other headers.
 
     This message was **not** stored. Later messages from the same sender are not affected. If `send_batch` raises this, the
     sender has already used the key for a different batch, and no message of this batch was stored.

@@ -14,6 +14,7 @@ Rules:
 6. While lookups keep finding that sessions are new, the names of existing sessions are loaded into a Bloom filter in the
    background. Later new sessions then need no lookup (``uncached_names``).
 7. Small lookups that are ordered in one iteration of the event loop are joined, unless they ask about the same session.
+8. The original of each requested key is read too, so that a repeat's headers can be compared with it.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from typing import Any, Final
 
 from trilogue.actors.net.request_strategies import next_batch_items, retry_until
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
-from trilogue.actors.protocol.format.idempotency_keys import KnownKey
+from trilogue.actors.protocol.format.idempotency_keys import UNREAD_HEADERS, KnownKey
 from trilogue.actors.protocol.format.records import Properties
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.invariants import require
@@ -43,9 +44,11 @@ from trilogue.actors.protocol.sequencing.uncached_names import UncachedNames
 from trilogue.actors.protocol.timing.log_clock import Times
 from trilogue.actors.replication.replicated_log import ReplicatedLog, StoresBehind
 from trilogue.actors.runtime.process import end_process, spawn
+from trilogue.actors.session.page_reads import PageReads
 
 PAGE_NAMES_MAX: Final = 1_024
 JOINED_SESSIONS_MAX: Final = 64
+HEADER_READS_MAX: Final = 64
 BEHIND_WAIT_S: Final = 20.0
 _STATE_TYPES: Final = [int, dict, bool, dict, bool]
 
@@ -78,6 +81,7 @@ class Lookups:
         self, log: ReplicatedLog, limits: Limits, notify: Callable[[LookupResultEvent], None], now_us: Callable[[], int]
     ) -> None:
         self._log = log
+        self._pages = PageReads(log)
         self._notify = notify
         self._now_us = now_us
         self._turn_states_max = limits.turn_states_max
@@ -128,10 +132,27 @@ class Lookups:
                 if covered > self._log.committed:
                     _end(covered)
                 require(covered >= upto and 0 < len(states) <= len(batch), "a store returns the requested states")
+                await self._read_headers(asked, states)
                 found.update(zip((one.session for one in asked), states, strict=False))
                 asked = asked[len(states) :]
                 batch = asked[: next_batch_items(len(states))]
         return found
+
+    async def _read_headers(self, asked: list[SessionStateQuery], states: list[StoredSessionState]) -> None:
+        """Give each requested key in `states` the headers of its message (rule 8). Raises `Unavailable`."""
+
+        async def read(session: str, keys: dict[str, KnownKey], key: str) -> None:
+            [headers] = await self._pages.headers(session, keys[key].seq, 1)
+            keys[key] = keys[key]._replace(headers=headers)
+
+        used = [
+            (one.session, state.keys, key)
+            for one, state in zip(asked, states, strict=False)
+            for key in one.keys
+            if key in state.keys
+        ]
+        for at in range(0, len(used), HEADER_READS_MAX):
+            await asyncio.gather(*(read(*one) for one in used[at : at + HEADER_READS_MAX]))
 
     async def _ask_until_indexed(self, upto: int, asked: list[SessionStateQuery]) -> _States:
         """Repeat a request for as long as rule 3 allows. Raises `Unavailable` after that."""
@@ -168,7 +189,7 @@ async def _ask(log: ReplicatedLog, upto: int, asked: list[SessionStateQuery]) ->
 def _parse_session_state(item: Any) -> StoredSessionState:
     if type(item) is list and [*map(type, item[: len(_STATE_TYPES)])] == _STATE_TYPES:
         last_seq, last_n, whole, keys, keys_whole, *more = item
-        known_keys = {key: KnownKey(*known) for key, known in keys.items()}
+        known_keys = {key: KnownKey(*known)._replace(headers=UNREAD_HEADERS) for key, known in keys.items()}
         return StoredSessionState(last_seq, last_n, whole, known_keys, keys_whole, *map(Properties._make, more))
     raise ProtocolError("a session state from a store has an unknown shape")
 

@@ -23,6 +23,7 @@ from trilogue.actors.protocol.sequencing.mutations import (
     Mutation,
     MutationOutcome,
     MutationResult,
+    compare_headers,
     mutation_of,
     resolve_duplicate,
 )
@@ -182,6 +183,13 @@ class MutationRequests:
         found = await self._partition.originals(asker.connection, [wanted])
         require(found != [[]], f"number {mutation.n} of {mutation.sender_id!r} was assigned but is not in the log")
         answer = resolve_duplicate(mutation, duplicate, found[0]) if found else MutationResult(MutationOutcome.UNAVAILABLE)
+        if answer.outcome == MutationOutcome.DUPLICATE and answer.seq:
+            try:
+                async with asker.connection.turn():
+                    stored = await self._partition.headers(mutation.session, answer.seq, len(mutation.bodies))
+                answer = compare_headers(mutation, answer, stored)
+            except (Unavailable, Refused):
+                answer = MutationResult(MutationOutcome.UNAVAILABLE)
         self._respond(asker, mutation, answer)
 
     def _respond(self, asker: _Asker, mutation: Mutation, answer: MutationResult) -> None:

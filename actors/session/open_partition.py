@@ -236,6 +236,10 @@ class OpenPartition:
         """Read the runs after seq `after` from a store, as arrays. Return the first available seq if they were trimmed."""
         return self._pages.read(WantedPage(session, after, limit, size_bytes))
 
+    def headers(self, session: str, first_seq: int, count: int) -> Awaitable[list[bytes | None]]:
+        """See `PageReads.headers`."""
+        return self._pages.headers(session, first_seq, count)
+
     async def originals(self, asker: Connection, wanted: list[tuple[str, str, int, int]]) -> list[list[Numbered]]:
         """Read the records for the first few (session, sender_id, first_n, last_n). Return [] if no store responds."""
         log = self.log

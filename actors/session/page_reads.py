@@ -13,11 +13,14 @@ import asyncio
 from typing import Any, Final, NamedTuple, cast
 
 from trilogue.actors.protocol.errors import TrilogueError
+from trilogue.actors.protocol.format.headers import compared_headers
+from trilogue.actors.protocol.format.records import ERASED, NO_BODIES, run_of
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.replication.replicated_log import ReplicatedLog, StoresBehind
 from trilogue.actors.runtime.process import spawn
 
 SHORT_PAGE_MESSAGES_MAX: Final = 128
+HEADERS_PAGE_BYTES: Final = 256 * 1024
 SHARED_PAGES_MAX: Final = 64  # Larger groups gain little, and keep the SessionActor idle while the store reads them.
 
 Page = list[Any] | int
@@ -44,7 +47,7 @@ class PageReads:
         """Return the page. Raises `Unavailable` if no store responds."""
         page: Page | None = None
         log = self._log
-        if query.limit <= SHORT_PAGE_MESSAGES_MAX:
+        if query.limit <= SHORT_PAGE_MESSAGES_MAX and query.size_bytes != NO_BODIES:
             loop = asyncio.get_running_loop()
             if not self._wanted:
                 loop.call_soon(self._send)
@@ -53,6 +56,19 @@ class PageReads:
         if page is None:
             return cast(Page, await log.ask(MessageType.RUNS, log.partition, log.committed, *query))
         return page
+
+    async def headers(self, session: str, first_seq: int, count: int) -> list[bytes | None]:
+        """Return each message's `compared_headers`, or None if it is erased or trimmed. Raises `Unavailable`."""
+        found: list[bytes | None] = []
+        while (left := count - len(found)) > 0:
+            page = await self.read(WantedPage(session, (seq := first_seq + len(found)) - 1, left, HEADERS_PAGE_BYTES))
+            if isinstance(page, int) or not page:
+                found += [None] * (min(left, page - seq) if isinstance(page, int) else left)
+                continue
+            for run in map(run_of, page):
+                packed = run.headers or [b""] * len(run.bodies)
+                found += [None if run.kind == ERASED else compared_headers(one) for one in packed]
+        return found
 
     def _send(self) -> None:
         wanted, self._wanted = self._wanted, []

@@ -20,6 +20,8 @@ from trilogue.actors.net.framing import array_head, pack_item
 from trilogue.actors.net.server import respond_later
 from trilogue.actors.protocol.errors import InvalidRange, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.records import (
+    NO_BODIES,
+    NO_BODIES_SINCE,
     TRIM,
     TrimRecord,
     message_count,
@@ -48,12 +50,17 @@ class Reads:
         match arguments:
             case [session, after, limit]:
                 size_bytes = self._limits.history_bytes_max
-            case [session, after, limit, size_bytes] if type(size_bytes) is int and size_bytes > 0:
-                pass
+            case [session, after, limit, size_bytes] if type(size_bytes) is int and size_bytes >= NO_BODIES:
+                if size_bytes == NO_BODIES and self._partition.log.stores_older_than(NO_BODIES_SINCE):
+                    size_bytes = self._limits.history_bytes_max
             case _:
                 raise UnknownShape
         is_seq = type(after) is int and after >= 0
-        if is_seq and self._answer_from_cache(connection, request, session, after, limit, size_bytes):
+        if (
+            is_seq
+            and size_bytes != NO_BODIES
+            and self._answer_from_cache(connection, request, session, after, limit, size_bytes)
+        ):
             return
         check_read(self._partition, session, after, limit)
         respond_later(connection, request, partial(self._history, connection, session, after, limit, size_bytes))
@@ -103,7 +110,7 @@ class Reads:
         def admit(heads: list[int]) -> tuple[int, SessionTail | None]:
             [head] = heads
             depth = limit if after is None else head - after
-            return head, partition.tails.admit(session, head, depth) if depth <= limit else None
+            return head, partition.tails.admit(session, head, depth) if depth <= limit and size_bytes != NO_BODIES else None
 
         head, tail = await partition.load([session], admit)
         start = max(0, head - limit) if after is None else after

@@ -14,7 +14,7 @@ from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.wire_messages import ACKED, Code, MessageType
 from trilogue.actors.protocol.ids import sender_of
 from trilogue.actors.protocol.rights import Rights
-from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
+from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite, check_write_ids
 from trilogue.actors.protocol.sequencing.refusals import gap_or_closed_refusal
 from trilogue.actors.protocol.sequencing.restricted_calls import (
     is_call,
@@ -31,7 +31,6 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
     RefusedEffect,
     RunRefusal,
     check_runs,
-    has_keys,
 )
 from trilogue.actors.session.class_names import ClassNames
 from trilogue.actors.session.open_partition import OpenPartition
@@ -95,8 +94,8 @@ class Submissions:
             raise UnknownShape
         [runs] = arguments
         has_columns = check_runs(runs, self._partition.limits)
-        if has_columns and any(map(has_keys, runs)):
-            raise ProtocolError("a WRITE must not have idempotency keys")
+        if has_columns:
+            check_write_ids(runs)
         write = PendingWrite(connection, request, runs)
         if connection.principal is None:
             self._write(write, runs, has_columns)

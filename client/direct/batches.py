@@ -29,7 +29,14 @@ from trilogue.actors.protocol.errors import (
     Unavailable,
     UnexpectedSeq,
 )
-from trilogue.actors.protocol.format.headers import BatchHeaders, Content, HeadedBody, pack_headers, unpack_headers
+from trilogue.actors.protocol.format.headers import (
+    BatchHeaders,
+    Content,
+    HeadedBody,
+    compared_headers,
+    pack_headers,
+    unpack_headers,
+)
 from trilogue.actors.protocol.format.idempotency_keys import digest_of
 from trilogue.actors.protocol.ids import POSITIONS, check_key, check_writable, producer_id_of
 from trilogue.actors.protocol.messages import Ack
@@ -187,8 +194,9 @@ class Batches:
 
 
 def _digest_of_call(mutation: Mutation, sender: str) -> bytes:
-    """Return a digest that identifies a `send_batch` call. It omits headers, because duplicate detection ignores them."""
-    return digest_of(msgpack.packb([mutation.session, sender, mutation.if_head, mutation.bodies]))
+    """Return a digest that identifies a `send_batch` call."""
+    batch = [(body, compared_headers(headers)) for body, headers in mutation.batch]
+    return digest_of(msgpack.packb([mutation.session, sender, mutation.if_head, batch]))
 
 
 def _check_outcome(mutation: Mutation, result: MutationResult, key: str | None) -> None:

@@ -4,21 +4,25 @@ They bypass the outbox. Rules:
 
 1. Runs that are posted for a partition in one event loop iteration are sent in order, in one WRITE request if they fit.
 2. Like any request, a WRITE is retried until its deadline. This is safe because each number is stored only once.
-3. If a number is taken by a trimmed message, the SessionActor reports a duplicate even if the new body differs. So after a
-   duplicate, `write` reads the stored body and compares it.
-4. Runs with and without headers never share a WRITE.
+3. Each call of `Client.write` has a write id, by which the SessionActor tells its retries from other calls. If a call ends
+   without a response, this client's next call with the same arguments is its repeat, and gets its id.
+4. A duplicate without a write id may be another caller's, so the stored message is read. The library's own writes compare its
+   body. A call that had to omit its id for an older SessionActor compares its send time.
 5. A run is posted for one log. If a division ends that log, the run's outcome is `Divided`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from time import time_ns
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
+from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import (
     ConflictingRetry,
     Forbidden,
@@ -27,22 +31,43 @@ from trilogue.actors.protocol.errors import (
     TrilogueError,
     Unavailable,
 )
-from trilogue.actors.protocol.format.headers import Content, run_columns
+from trilogue.actors.protocol.format.headers import Content, HeadedBody, body_in, compared_headers, run_columns
+from trilogue.actors.protocol.format.idempotency_keys import digest_of
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType, error_of, is_final
 from trilogue.actors.protocol.ids import sender_id_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Ack
-from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, RunOutcome
-from trilogue.actors.protocol.sequencing.sequencer import MESSAGE_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES, RUN_ITEMS
+from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID, WRITE_ID_PREFIX, WRITE_IDS_SINCE, RunOutcome
+from trilogue.actors.protocol.sequencing.sequencer import MESSAGE_OVERHEAD_BYTES, RECORD_OVERHEAD_BYTES
+from trilogue.actors.protocol.sequencing.sequencer_events import SUBMITTED_HEADERS, SUBMITTED_KEYS, SUBMITTED_TIMES, has_keys
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.connection.queries import History
 from trilogue.client.connection.routes import Divided
 
 UNKNOWN = "may be stored (repeat the call to find out)"
+UNANSWERED_WRITES_MAX: Final = 1_024
+"""The maximum number of calls that a client remembers because they got no response (rule 3)."""
 OnOutcome = Callable[[RunOutcome | TrilogueError], object]
 """A callback that receives a run's outcome, or the error that left the outcome unknown."""
 _Response = tuple[tuple[int, int, int], list[RunOutcome | TrilogueError]]
-_Posted = tuple[list[Any], bool, int, OnOutcome]  # A run, whether it has headers, its size in a request, and its callback.
+
+
+@dataclass(slots=True)
+class _Call:
+    """A call of `Client.write` and its repeats: the run with the write id, and how often that was sent."""
+
+    run: list[Any]
+    attempts: int = 0
+
+    def prepare(self, connection: Connection) -> None:
+        """Note an attempt. Once the run may be stored without its id, the id proves nothing, so it is never put back."""
+        self.attempts += 1
+        if connection.version < WRITE_IDS_SINCE:
+            headers = self.run[SUBMITTED_HEADERS:]
+            self.run[SUBMITTED_KEYS:] = [[None], *headers] if headers else []
+
+
+_Posted = tuple[list[Any], int, OnOutcome, _Call | None]  # A run, its size in a request, its callback, and its call.
 
 
 class _Write(NamedTuple):
@@ -51,7 +76,13 @@ class _Write(NamedTuple):
     log: int
     runs: list[list[Any]]
     callbacks: list[OnOutcome]
+    calls: list[_Call]
     deadline: float
+
+    def prepare(self, connection: Connection) -> None:
+        """Prepare the runs for an attempt on this connection."""
+        for call in self.calls:
+            call.prepare(connection)
 
 
 class Writes:
@@ -69,19 +100,52 @@ class Writes:
         self._is_closed = False
         self._stored_on = 0, 0, 0  # From the latest response, for its acks: (epoch, number of copies, number of machines).
         self._callers: set[asyncio.Future[Any]] = set()
+        self._unanswered = deque[tuple[tuple[Any, ...], _Call]](maxlen=UNANSWERED_WRITES_MAX)  # With their arguments.
+
+    async def write_once(self, session: str, sender: str, n: int, content: Content) -> Ack:
+        """Implement `Client.write` (rule 3). The caller has validated the arguments."""
+
+        def arguments() -> tuple[Any, ...]:
+            headers = content.headers if isinstance(content, HeadedBody) else b""
+            return session, sender, n, digest_of(body_in(content)), compared_headers(headers)
+
+        wanted = arguments() if self._unanswered else ()
+        if earlier := next((entry for entry in self._unanswered if entry[0] == wanted), None):
+            self._unanswered.remove(earlier)
+            _, call = earlier
+        else:
+            columns = run_columns([content], [WRITE_ID_PREFIX + secrets.token_urlsafe(16)])
+            call = _Call([session, sender_id_of(sender, SHARED_ID), n, [time_ns() // 1000], *columns])
+        try:
+            return await self.write(session, sender, n, content, call=call)
+        except (Unavailable, asyncio.CancelledError):
+            self._unanswered.append((wanted or arguments(), call))
+            raise
 
     async def write(
-        self, session: str, sender: str, n: int, content: Content, outbox_id: str = SHARED_ID, layout: Layout | None = None
+        self,
+        session: str,
+        sender: str,
+        n: int,
+        content: Content,
+        outbox_id: str = SHARED_ID,
+        layout: Layout | None = None,
+        call: _Call | None = None,
     ) -> Ack:
-        """Implement `Client.write`. The caller has validated the arguments. `layout` is as for `History`."""
+        """Store one message, or raise as `Client.write` does. Without `call`, a stored equal body counts as a success.
+
+        `layout` is as for `History`.
+        """
         sender_id = sender_id_of(sender, outbox_id)
-        body = content if isinstance(content, bytes) else content.body
         while True:
             log = (layout or await self._links.layout()).log_of(session)
             done: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
             self._callers.add(done)
             done.add_done_callback(self._callers.discard)
-            self.post(log, session, sender_id, n, [content], partial(self._resolve, done))
+            if call is None:
+                self.post(log, session, sender_id, n, [content], partial(self._resolve, done))
+            else:
+                self._enqueue(log, (call.run, RECORD_OVERHEAD_BYTES + len(content), partial(self._resolve, done), call))
             written, (epoch, copies, machines) = await done
             if layout is not None or not isinstance(written, Divided):
                 break
@@ -95,7 +159,7 @@ class Writes:
         if written.code not in (Code.OK, Code.CONFLICTING_RETRY):
             raise error_of(written.code, f"{what} was refused: {Code(written.code).name}")
         may_be_foreign = written.duplicate and outbox_id == SHARED_ID  # Nobody else writes under any other id.
-        if written.code or (may_be_foreign and not await self._is_stored(session, written.number, body, what, layout)):
+        if written.code or (may_be_foreign and not await self._is_own(session, written.number, content, call, what, layout)):
             raise ConflictingRetry(f"{what} is taken: read the session's new messages, and retry with the next free number")
         self._links.heads.note(session, written.number)
         return Ack(session, written.number, sender, sender_id, n, copies, epoch, written.duplicate, machines)
@@ -105,11 +169,14 @@ class Writes:
         times = [time_ns() // 1000]
         if len(bodies) > 1 or type(bodies[0]) is not bytes:
             run = [session, sender_id, first_n, times * len(bodies), *run_columns(bodies, [])]
-            has_headers, size_bytes = len(run) > RUN_ITEMS, _content_bytes(run)
+            size_bytes = _content_bytes(run)
         else:
             run = [session, sender_id, first_n, times, bodies]
-            has_headers, size_bytes = False, MESSAGE_OVERHEAD_BYTES + len(bodies[0])
-        self._waiting[log].append((run, has_headers, RECORD_OVERHEAD_BYTES + size_bytes, notify))
+            size_bytes = MESSAGE_OVERHEAD_BYTES + len(bodies[0])
+        self._enqueue(log, (run, RECORD_OVERHEAD_BYTES + size_bytes, notify, None))
+
+    def _enqueue(self, log: int, posted: _Posted) -> None:
+        self._waiting[log].append(posted)
         if log not in self._due:
             self._due.add(log)
             self._loop.call_soon(self._send_due, log)
@@ -124,14 +191,22 @@ class Writes:
         if not done.done():
             done.set_result((outcome, self._stored_on))
 
-    async def _is_stored(self, session: str, seq: int, body: bytes, what: str, layout: Layout | None) -> bool:
+    async def _is_own(
+        self, session: str, seq: int, content: Content, call: _Call | None, what: str, layout: Layout | None
+    ) -> bool:
+        """Return whether the duplicate at `seq` is the caller's own message (rule 4)."""
+        if call is not None and (has_keys(call.run) or call.attempts == 1):
+            return has_keys(call.run)
         self._links.heads.note(session, seq)
         try:
-            return [one.body for one in await History(self._links, layout).history(session, seq - 1, 1, None)] == [body]
+            found = await History(self._links, layout).history(session, seq - 1, 1, None)
         except HistoryTrimmed:
             return False
         except (Unavailable, Forbidden) as error:
             raise Unavailable(f"{what} {UNKNOWN}: {error}") from None
+        if call is None:
+            return [one.body for one in found] == [body_in(content)]
+        return bool([one.sent_at_us for one in found] == call.run[SUBMITTED_TIMES])
 
     def send(self, log: int) -> bool:
         """Send the log's posted runs now, as far as `writes_at_once_max` allows. Return whether any were sent."""
@@ -141,7 +216,8 @@ class Writes:
             write = _Write(log, *self._take(waiting), self._links.deadline())
             self._in_flight[log] += 1
             link = None if self._links.has_ended(log) else self._links.link(log)
-            if link is not None and link.is_readable and len(write.runs[0]) == RUN_ITEMS and not self._in_tasks[log]:
+            if link is not None and link.connection is not None and link.is_readable and not self._in_tasks[log]:
+                write.prepare(link.connection)
                 link.ask_now(_read, partial(self._responded, write), MessageType.WRITE, write.runs)
             else:
                 self._ask_in_task(write)
@@ -166,10 +242,12 @@ class Writes:
             self._tasks.spawn(self._ask(write), "trilogue-write")
 
     async def _ask(self, write: _Write) -> None:
-        log, runs, _, deadline = write
+        log, runs, _, calls, deadline = write
         outcomes: list[RunOutcome | TrilogueError]
         try:
-            response = await self._links.ask(log, _read, MessageType.WRITE, runs, deadline=deadline)
+            response = await self._links.ask(
+                log, _read, MessageType.WRITE, runs, check=write.prepare if calls else None, deadline=deadline
+            )
             self._stored_on, outcomes = response
         except TrilogueError as error:
             outcomes = [error] * len(runs)
@@ -182,21 +260,23 @@ class Writes:
             notify(outcome)
         self.send(write.log)
 
-    def _take(self, waiting: deque[_Posted]) -> tuple[list[list[Any]], list[OnOutcome]]:
+    def _take(self, waiting: deque[_Posted]) -> tuple[list[list[Any]], list[OnOutcome], list[_Call]]:
         """Dequeue the runs of the next WRITE, which holds at most one run per session and sender."""
         runs: dict[tuple[str, str], list[Any]] = {}
         callbacks: list[OnOutcome] = []
+        calls: list[_Call] = []
         room = self._limits.submit_bytes_max
-        _, all_have_headers, _, _ = waiting[0]
         while waiting and room > 0:
-            run, has_headers, size_bytes, notify = waiting[0]
-            if has_headers != all_have_headers or (sender := (run[0], run[1])) in runs:  # rule 4
+            run, size_bytes, notify, call = waiting[0]
+            if (sender := (run[0], run[1])) in runs:
                 break
             waiting.popleft()
             runs[sender] = run
             callbacks.append(notify)
+            if call is not None:
+                calls.append(call)
             room -= size_bytes
-        return [*runs.values()], callbacks
+        return [*runs.values()], callbacks, calls
 
 
 def _content_bytes(run: list[Any]) -> int:

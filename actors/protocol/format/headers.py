@@ -4,7 +4,8 @@
    bytes. For a message without headers, these bytes are empty.
 2. The packed headers count towards every limit that the body counts towards.
 3. If any message of a run has headers, the run has one extra item that lists them. Other runs do not have this item.
-4. Headers are not a part of a message's identity: a retry or a repeated key is compared by its body alone.
+4. A repeated key must have the same headers as its original, apart from the trace context (`compared_headers`). A sender's own
+   retry under the same number is compared by its body alone.
 5. An import marks a message of `Client.write` by packing its headers, even if there are none, as msgpack's longest kind of
    map. No sender may use that encoding, and every release reads the same headers from it (``provenance``).
 """
@@ -17,6 +18,7 @@ from typing import Any, Final
 import msgpack
 
 from trilogue.actors.protocol.errors import InvalidHeaders, ProtocolError
+from trilogue.actors.protocol.format.idempotency_keys import digest_of
 
 HEADERS_MAX: Final = 64
 HEADER_NAME_BYTES_MAX: Final = 255
@@ -25,6 +27,7 @@ HEADERS_BYTES_MAX: Final = 8_192
 
 
 _LONG_MAP: Final = b"\xdf"
+_TRACE_CONTEXT: Final = frozenset({"traceparent", "tracestate"})
 
 Headers = Mapping[str, str]
 BatchHeaders = Headers | Sequence[Headers | None] | None
@@ -80,6 +83,12 @@ def _size_of(text: object, what: str) -> int:
 def unpack_headers(packed: bytes) -> dict[str, str]:
     """Return the headers that `pack_headers` has packed."""
     return msgpack.unpackb(packed) if packed else {}
+
+
+def compared_headers(packed: bytes) -> bytes:
+    """Return a digest of the headers that a repeat must share with its original, in any order (rule 4). Empty if none."""
+    pairs = sorted(pair for pair in unpack_headers(packed).items() if pair[0] not in _TRACE_CONTEXT)
+    return digest_of(msgpack.packb(pairs)) if pairs else b""
 
 
 def with_import_mark(packed: bytes) -> bytes:

@@ -5,8 +5,9 @@
    the same decision.
 2. A message that repeats a key with the same body is acked with the original's seq, whatever its own n and sender are. Its n is
    logged as an alias of that seq, so that the sender's numbering has no gap.
-3. A message that repeats a key with a different body is refused permanently. Dropping the message would lose it silently, and
-   storing it would break the key's guarantee. Bodies are compared by a 128-bit digest.
+3. A message that repeats a key with a different body or different headers is refused permanently. Dropping it would lose it
+   silently, and storing it would break the key's guarantee. Both are compared by a 128-bit digest. The headers of a call, or
+   of an original that is erased or trimmed, may not be compared.
 4. A duplicate does not extend a key's lifetime.
 5. Deleting a message with its session frees its key. Trimming or erasing it does not.
 6. The lifetime of a long call's key starts when the call ends. A store reports that start in place of `stored_at_us`
@@ -22,6 +23,8 @@ from typing import NamedTuple
 DIGEST_BYTES = 16
 ERASED_DIGEST = b""
 """What `digest_of` returns for a body that was erased after its key had expired. Compaction keeps no digest of it."""
+UNREAD_HEADERS = b"?"
+"""In `KnownKey.headers`: the original must be read before a repeat is compared with it. An index does not keep headers."""
 
 
 class KnownKey(NamedTuple):
@@ -35,6 +38,7 @@ class KnownKey(NamedTuple):
     stored_at_us: int
     digest: bytes
     record: int = 0
+    headers: bytes | None = None  # The message's `compared_headers`, `UNREAD_HEADERS`, or None if any headers count as equal.
 
 
 NO_MESSAGE = KnownKey(0, 0, b"")

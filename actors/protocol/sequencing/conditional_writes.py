@@ -6,6 +6,8 @@ one is refused. Rules:
 1. Each WRITE is a separate `Source`, so the responses to two callers on one connection are never mixed up.
 2. A WRITE has at most one run per sender and session, and is answered when all its messages have an outcome.
 3. A run counts as refused if any of its messages is refused, and as a duplicate if any of its messages was stored before.
+4. A run of one message may have a random *write id*, which is stored as its idempotency key, so readers never see it. If its
+   number is taken, it is a duplicate only if the session has that key. Otherwise it is refused, whatever its body.
 """
 
 from __future__ import annotations
@@ -15,10 +17,20 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS
-from trilogue.actors.protocol.sequencing.sequencer_events import SUBMITTED_BODIES, AckedEffect, RefusedEffect, RunRefusal
+from trilogue.actors.protocol.sequencing.sequencer_events import (
+    SUBMITTED_BODIES,
+    SUBMITTED_KEYS,
+    AckedEffect,
+    RefusedEffect,
+    RunRefusal,
+    has_keys,
+)
 
 SHARED_ID: Final = "0" * OUTBOX_ID_HEX_DIGITS
 """Takes the place of the outbox id in conditional writes, so that all clients with one sender name share a sender_id."""
+WRITE_ID_PREFIX: Final = "\N{PENCIL} "
+WRITE_IDS_SINCE: Final = 16
+"""The first wire version whose SessionActors accept write ids. The stores of every version keep them."""
 
 
 class RunOutcome(NamedTuple):
@@ -31,6 +43,14 @@ class RunOutcome(NamedTuple):
     code: int
     number: int
     duplicate: bool
+
+
+def check_write_ids(runs: list[list[Any]]) -> None:
+    """Raise `ProtocolError` if a run of a WRITE has any other key than a write id (rule 4)."""
+    for run in filter(has_keys, runs):
+        keys = run[SUBMITTED_KEYS]
+        if len(keys) != 1 or not keys[0].startswith(WRITE_ID_PREFIX):
+            raise ProtocolError("a WRITE must not have idempotency keys")
 
 
 class PendingWrite:

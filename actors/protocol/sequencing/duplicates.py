@@ -3,7 +3,8 @@
 1. A retry with the same body is acked with the original's seq. If the number was abandoned, the retry is acked with seq 0,
    whatever its body. If the original repeated an idempotency key, the ack has the seq of the key's first message, and is marked
    `REPEATED_KEY`. If the original was trimmed, there is no body to compare, and the retry is acked with the original's seq.
-2. A message with a different body is refused permanently. The other messages of its run are not affected.
+2. A message with a different body is refused permanently. The other messages of its run are not affected. A
+   conditional write is also refused if another call has taken its number (``conditional_writes``).
 3. If no store could be read, the retry is refused temporarily.
 """
 
@@ -44,7 +45,7 @@ def resolve_retry(retry: Retry, records: list[Numbered] | None) -> list[Effect]:
         seq, stored = originals[n]
         duplicate = REPEATED_KEY if n in aliases else True
         submitted = digest_of(body) if n in aliases and body is not None else body
-        if stored is not None and submitted is not None and submitted != stored:
+        if retry.is_foreign or (stored is not None and submitted is not None and submitted != stored):
             text = f"number {n} of this outbox was used for another message, because the outbox was copied or restored: "
             text += "this message was not stored; send it again, and it is sent under a new id"
             refusals.append(RunRefusal(session, sender_id, n, 1, Code.CONFLICTING_RETRY, text, n))

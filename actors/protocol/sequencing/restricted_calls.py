@@ -1,7 +1,7 @@
 """What a SessionActor or a gateway enforces when a token with rights writes to a durable actor. Pure. Rules:
 
 1. Each call of such a *restricted* caller is stored with a header, the *mark*. The caller cannot prevent that, and the worker
-   decides by it. Headers are not a part of a message's identity, so a retry is recognized whether or not it was marked before.
+   decides by it. The headers of calls are not compared, so a repeat is recognized whether or not it was marked before.
 2. A call is recognized by its form alone. So it is also marked if it is stored before its class is deployed.
 3. Mutations are not marked. No caller stores a call as a mutation, so the worker treats each such call as restricted.
 4. A restricted caller cannot call under a name of the form `@GROUP/SESSION`, which is that of an actor or a handler.

@@ -36,8 +36,8 @@ from collections.abc import Iterator, Sequence
 from itertools import accumulate, groupby
 from typing import Any, Final
 
-from trilogue.actors.protocol.format.headers import joined, split
-from trilogue.actors.protocol.format.idempotency_keys import KnownKey, digest_of, new_upto
+from trilogue.actors.protocol.format.headers import Content, HeadedBody, body_in, compared_headers, joined, split
+from trilogue.actors.protocol.format.idempotency_keys import NO_MESSAGE, UNREAD_HEADERS, KnownKey, digest_of, new_upto
 from trilogue.actors.protocol.format.records import (
     ALIAS,
     BODIES,
@@ -70,6 +70,7 @@ from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code
 from trilogue.actors.protocol.ids import has_epochs, partition_of
 from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.limits import KIB, Limits
+from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
 from trilogue.actors.protocol.sequencing.copies import Copy, decide_copy
 from trilogue.actors.protocol.sequencing.duplicates import resolve_retry
 from trilogue.actors.protocol.sequencing.message_cache import Tails
@@ -81,7 +82,7 @@ from trilogue.actors.protocol.sequencing.refusals import (
     too_large,
     unavailable,
 )
-from trilogue.actors.protocol.sequencing.restricted_calls import keys_to_use, own_keys
+from trilogue.actors.protocol.sequencing.restricted_calls import is_call, keys_to_use, own_keys
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     SUBMITTED_BODIES,
     SUBMITTED_FIELDS,
@@ -114,9 +115,6 @@ from trilogue.actors.protocol.timing.log_clock import Times, ago
 RECORD_OVERHEAD_BYTES = 640
 MESSAGE_OVERHEAD_BYTES = 16
 """Upper bounds on the bytes that names, numbers and timestamps take in a frame: per record, and per message."""
-
-RUN_ITEMS: Final = SUBMITTED_FIELDS
-"""The length of a submitted run without keys, for the clients that build such runs."""
 
 _MUTATION = object()  # the placeholder `Source` for the records of a mutation; these records get no acks
 _FRAME_INDEX: Final = 0  # in an item of `Sequencer._in_frames`, which is a plain tuple because every frame has one
@@ -334,8 +332,11 @@ class Sequencer:
         refusals: list[RunRefusal] = []
         state = states.hot.get(session)
         unknown = state is None or sender_id not in state.last_n or session in states.awaited
-        owned = own_keys(run)
+        write_id = keys[0] if type(source) is PendingWrite else None
+        owned = [] if write_id else own_keys(run)
         wanted = [*keys, *owned] if owned else keys
+        if write_id and state is not None and first_n > state.last_n.get(sender_id, first_n):
+            wanted = []  # The number is free, so the id is unused.
         over_us = ago(self._jumps, now_us, self._key_honoured_us)
         if owned and state is not None and state.keys and session not in states.awaited:
             states.doubt_keys(state, wanted, self._committed_records, self._committed, over_us)
@@ -348,7 +349,8 @@ class Sequencer:
             keys = keys_to_use(run, owned, state.keys or {}, over_us, state.properties.after)
         last_n = state.last_n[sender_id]
         if (known := min(len(bodies), last_n - first_n + 1)) > 0:
-            effects += self._retry(Retry(source, session, sender_id, first_n, bodies[:known]))
+            is_foreign = write_id is not None and not (state.keys or {}).get(write_id, NO_MESSAGE).seq
+            effects += self._retry(Retry(source, session, sender_id, first_n, bodies[:known], is_foreign))
             first_n += known
             sent_at_us = sent_at_us[known:]
             bodies = bodies[known:]
@@ -369,9 +371,9 @@ class Sequencer:
                 expected += numbered
                 continue
             original = known_keys[keys[at]]
-            if digest_of(bodies[at]) != original.digest:
+            if other := _difference(session, contents[at], original):
                 key = run[SUBMITTED_KEYS][at - len(bodies)]  # As the sender gave it.
-                text = f"key {key!r} was used in session {session!r} for another message: use a new key"
+                text = f"key {key!r} was used in session {session!r} for {other}: use a new key"
                 refusals.append(RunRefusal(session, sender_id, expected, 1, Code.CONFLICTING_KEY, text, original.seq))
                 at += 1
                 break
@@ -445,7 +447,7 @@ class Sequencer:
             state.last_seq, state.properties = copy.last_seq, decision.properties
             self._queue(session, state, decision.records, copy.size_bytes)
             for key, known in decision.keys.items():
-                states.note_key(session, state, key, known._replace(record=state.last_record))
+                states.note_key(session, state, key, known._replace(record=state.last_record, headers=UNREAD_HEADERS))
         return len(copies)
 
     def load_for(self, copies: Sequence[Copy], waiter: Any) -> list[Effect]:
@@ -505,7 +507,8 @@ class Sequencer:
             self.waiting_bytes += size
             for k, (key, body) in enumerate(zip(keys, bodies, strict=True)):
                 if key is not None:
-                    known = KnownKey(first_seq + k, stored_at_us, digest_of(body), state.last_record)
+                    compared = compared_headers(headers[k]) if headers else b""
+                    known = KnownKey(first_seq + k, stored_at_us, digest_of(body), state.last_record, compared)
                     self._states.note_key(session, state, key, known)
         if headers:
             self._waiting[-1] += (headers,)
@@ -808,6 +811,14 @@ class Sequencer:
         key = (retry.source, retry.session, retry.sender_id, retry.first_n)
         due_before, before = self._retries.get(key, (0, retry))
         self._retries[key] = max(due, due_before), max(before, retry, key=lambda one: len(one.bodies))
+
+
+def _difference(session: str, repeat: Content, original: KnownKey) -> str:
+    """Describe the original of a repeated key if it is not the same message, or return ""."""
+    if digest_of(body := body_in(repeat)) != original.digest:
+        return "another message"
+    headers = compared_headers(repeat.headers) if isinstance(repeat, HeadedBody) else b""
+    return "" if original.headers in (None, headers) or is_call(session, body) else "a message with other headers"
 
 
 def _unavailable(item: list[Any]) -> RunRefusal:

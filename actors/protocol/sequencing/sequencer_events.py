@@ -151,6 +151,7 @@ class Retry(NamedTuple):
     sender_id: str
     first_n: int
     bodies: list[bytes] | list[None]  # None if the sender abandoned this message number
+    is_foreign: bool = False  # True if the write id shows that another call has stored this number.
 
     @property
     def last_n(self) -> int:

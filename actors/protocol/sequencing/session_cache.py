@@ -26,7 +26,7 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.format.handler_sessions import may_be_actor
-from trilogue.actors.protocol.format.idempotency_keys import NO_MESSAGE, KnownKey
+from trilogue.actors.protocol.format.idempotency_keys import NO_MESSAGE, UNREAD_HEADERS, KnownKey
 from trilogue.actors.protocol.format.records import NO_PROPERTIES
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import Limits
@@ -124,6 +124,11 @@ class _Awaited:
         self.size_bytes = 0
 
 
+def _is_incomplete(cached: KnownKey | None, keys_whole: bool) -> bool:
+    """Return whether a key must be looked up, given its cached entry."""
+    return not keys_whole if cached is None else cached.headers == UNREAD_HEADERS
+
+
 def with_expired_keys_unused(asked: SessionStateQuery, told: StoredSessionState, over_us: int) -> StoredSessionState:
     """Mark the requested keys that a store has not renewed as unused, so that `doubt_keys` does not request them again."""
     expired = [key for key in asked.keys if key in told.keys and told.keys[key].stored_at_us <= over_us]
@@ -177,8 +182,8 @@ class SessionStates:
         if sender_id and (state is None or sender_id not in state.last_n):
             awaited.senders[sender_id] = None
         if keys:
-            known = state.keys or () if state is not None else ()
-            awaited.keys.update((key, None) for key in keys if key is not None and key not in known)
+            known = state.keys or {} if state is not None else {}
+            awaited.keys.update((key, None) for key in keys if key is not None and _is_incomplete(known.get(key), False))
         awaited.parked.append((source, item))
         awaited.size_bytes += size_bytes
         self.parked_bytes += size_bytes
@@ -262,6 +267,8 @@ class SessionStates:
             for key in keys:
                 if state.keys is None or key not in state.keys:
                     self.note_key(session, state, key, stored_keys.get(key, NO_MESSAGE))
+                elif (cached := state.keys[key]).headers == UNREAD_HEADERS:
+                    state.keys[key] = cached._replace(headers=stored_keys.get(key, NO_MESSAGE).headers)
             for sender_id in senders:
                 if sender_id not in state.last_n:
                     state.last_n[sender_id] = last_n.get(sender_id, 0)
@@ -319,8 +326,8 @@ class SessionStates:
     @staticmethod
     def lacks(state: SessionState, keys: Iterable[str | None]) -> bool:
         """Return whether any of these keys must be looked up in a store."""
-        known = state.keys or ()
-        return not state.keys_whole and any(key is not None and key not in known for key in keys)
+        known = state.keys or {}
+        return any(key is not None and _is_incomplete(known.get(key), state.keys_whole) for key in keys)
 
     def note_key(self, session: str, state: SessionState, key: str, known: KnownKey) -> None:
         """Cache which message of the session used this key, or `NO_MESSAGE` if no message did."""

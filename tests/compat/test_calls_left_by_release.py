@@ -4,7 +4,7 @@ import pytest
 
 import releases
 from evaluating import EVALUATE_LINES, program, until
-from local_system.bare import NEW, TOKEN, BareSystem
+from left_data import left_by
 
 pytestmark = [pytest.mark.part("gate"), pytest.mark.case(*releases.MIDDLE, marks=pytest.mark.part("programs"))]
 
@@ -145,21 +145,15 @@ def release(request):
 
 @pytest.fixture(scope="module")
 def new(release, tmp_path_factory):
-    """Let the release make all calls. Return a program of this code, whose worker has replaced the release's."""
-    folder = tmp_path_factory.mktemp("left")
-    released = releases.install(release, folder / "code")
-    record = NEW._replace(copies=1, min_copies=1)
-    with BareSystem(folder, stores=1, sessions=1, record=record) as system, pytest.MonkeyPatch.context() as patch:
-        system.start("store-1", "session-0")
-        system.take("session-0")
-        system.until("session-0", state="open")
-        patch.setenv("TRILOGUE_ADDRESS", ",".join(system.addresses))
-        patch.setenv("TRILOGUE_TOKEN_FILE", str(folder / "token"))
-        (folder / "token").write_text(TOKEN)
-        with program(PROGRAM, None, "current") as new, program(PROGRAM, released, "release") as old:
+    """Return a program of this code, whose worker has replaced the release's."""
+
+    def leave(code_of):
+        with program(PROGRAM, code_of(release), "release") as old:
             leave_calls(old)
-            new("(workers := app.start())")
-            yield new
+
+    with left_by(release, "calls", leave, tmp_path_factory.mktemp("left")), program(PROGRAM, None, "current") as new:
+        new("(workers := app.start())")
+        yield new
 
 
 def leave_calls(old):

@@ -30,7 +30,7 @@ with SyncClient("carol", address=sys.argv[1], token=sys.argv[2], connect_timeout
 
 
 def test_forms_and_times_outlast_a_rollback(tmp_path) -> None:
-    released = releases.install(releases.V0_7, tmp_path / "released")
+    released = releases.install(releases.V0_8, tmp_path / "released")
     sent_at_us = time.time_ns() // 1000 - 60_000_000
     placed = [PlacedMessage("ann/" + "0" * 32, sent_at_us, b"draft", pack_headers(one)) for one in ({"a": "b"}, None, None)]
 
@@ -53,4 +53,4 @@ def test_forms_and_times_outlast_a_rollback(tmp_path) -> None:
             done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
             assert done.returncode == 0, done.stderr
             assert json.loads(done.stdout) == [["3.10", {"a": "b"}]] + [["3.10", {}]] * (seq - 1) + [["draft", {}]] * (3 - seq)
-    assert found == [(form, sent_at_us) for form in (BodyForm.WRITTEN, BodyForm.UNKNOWN, BodyForm.WRITTEN)]
+    assert found == [(BodyForm.WRITTEN, sent_at_us)] * 3

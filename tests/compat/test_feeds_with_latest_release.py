@@ -1,4 +1,4 @@
-"""Workers get their messages during an upgrade, although only newer SessionActors filter the feed."""
+"""Workers get their messages during an upgrade."""
 
 import pytest
 
@@ -25,7 +25,7 @@ if True:
 
 @pytest.mark.parametrize("older", ["worker", "system"])
 def test_a_worker_handles_its_sessions_among_others(older, tmp_path, monkeypatch):
-    released = releases.install(releases.V0_7, tmp_path / "code")
+    released = releases.install(releases.V0_8, tmp_path / "code")
     monkeypatch.setenv("TRILOGUE_TOKEN_FILE", str(tmp_path / "data" / "token"))
     with program(PROGRAM, released if older == "system" else None) as system:
         address = system(f"(system := launch(data={str(tmp_path / 'data')!r}, in_process=True, allow_tmpfs=True)).address")

@@ -9,6 +9,7 @@ import pytest
 
 import golden
 import golden_javascript
+import left_data
 
 ARCHIVES = sorted(golden.FOLDER.glob("*/*.tar.xz"))
 ABSOLUTE_PATH = re.compile(rb"/(?:tmp|var|home|root|usr|opt|srv|mnt|work|Users|private)/[ -~]*")
@@ -32,7 +33,9 @@ def private_details(name, content):
     return found
 
 
-@pytest.mark.parametrize("path", ARCHIVES, ids=lambda path: f"{path.parent.name}/{path.name}")
+@pytest.mark.parametrize(
+    "path", [*ARCHIVES, *sorted(left_data.FOLDER.iterdir())], ids=lambda path: f"{path.parent.name}/{path.name}"
+)
 def test_archives_contain_no_private_data(path):
     """Private data means a path, an address, a file owner or a real secret."""
     with tarfile.open(path, "r:xz") as archive:

@@ -29,7 +29,7 @@ def test_states_that_another_python_has_stored_load_equal(path):
     assert stored_states.differing(json.loads(path.read_text())) == []
 
 
-@pytest.mark.parametrize("release", releases.since(releases.V0_3))
+@pytest.mark.parametrize("release", releases.UPGRADABLE)
 def test_a_release_loads_the_states_of_this_code(release, tmp_path):
     (tmp_path / "states.json").write_bytes(run("store"))
     run("check", tmp_path / "states.json", code=[releases.install(release, tmp_path / "release")])

@@ -2,7 +2,7 @@
 
 import releases
 from evaluating import EVALUATE_LINES, IMPORT_INTERNALS, program, until
-from local_system.bare import NEW, TOKEN, BareSystem
+from left_data import left_by
 
 PROGRAM = f"""
 import asyncio, collections, json, sys, time
@@ -38,27 +38,22 @@ with SyncClient(connect_timeout_s=300) as client:
 """
 
 
-def test_the_calls_that_the_release_has_suspended_are_replayed_once(tmp_path, monkeypatch):
-    released = releases.install(releases.V0_7, tmp_path / "code")
-    with BareSystem(tmp_path, stores=1, sessions=1, record=NEW._replace(copies=1, min_copies=1)) as system:
-        system.start("store-1", "session-0")
-        system.take("session-0")
-        system.until("session-0", state="open")
-        monkeypatch.setenv("TRILOGUE_ADDRESS", ",".join(system.addresses))
-        monkeypatch.setenv("TRILOGUE_TOKEN_FILE", str(tmp_path / "token"))
-        (tmp_path / "token").write_text(TOKEN)
-        with program(PROGRAM, None) as new, program(PROGRAM, released) as old:
-            old("(workers := app.start())")
-            for key in "stuck", "waiting":
-                assert old(f"client.actor(Order, {key!r}).run.start().seq") == 1
-                until(old, f"asyncio.run(suspension({key!r})) == ['reminder', 'approval']")
-            assert old("call('stuck').signal('approval')") is True
-            until(old, "asyncio.run(suspension('stuck')) == ['reminder']")
-            old("workers.stop()")
+def leave(code_of):
+    with program(PROGRAM, code_of(releases.V0_7)) as old:
+        old("(workers := app.start())")
+        for key in "stuck", "waiting":
+            assert old(f"client.actor(Order, {key!r}).run.start().seq") == 1
+            until(old, f"asyncio.run(suspension({key!r})) == ['reminder', 'approval']")
+        assert old("call('stuck').signal('approval')") is True
+        until(old, "asyncio.run(suspension('stuck')) == ['reminder']")
+        old("workers.stop()")
 
-            new("(workers := app.start())")
-            until(new, "call('stuck').done() and runs['waiting'] == 1")
-            new("workers.stop()")
-            new("(workers := app.start())")
-            assert new("call('waiting').signal('approval'), call('waiting').result()") == [True, "approved"]
-            assert new("call('stuck').result(), runs, steps") == ["approved", {"stuck": 1, "waiting": 2}, []]
+
+def test_the_calls_that_the_release_has_suspended_are_replayed_once(tmp_path):
+    with left_by(releases.V0_7, "suspensions", leave, tmp_path), program(PROGRAM, None) as new:
+        new("(workers := app.start())")
+        until(new, "call('stuck').done() and runs['waiting'] == 1")
+        new("workers.stop()")
+        new("(workers := app.start())")
+        assert new("call('waiting').signal('approval'), call('waiting').result()") == [True, "approved"]
+        assert new("call('stuck').result(), runs, steps") == ["approved", {"stuck": 1, "waiting": 2}, []]

@@ -10,10 +10,7 @@ from pathlib import Path
 
 import pytest
 
-import releases
 from local_system.bare import PATIENCE_S, TOKEN, BareSystem, serving
-from trilogue.client import Unavailable
-from trilogue.cluster import import_messages
 
 pytestmark = [pytest.mark.guarantee("G16"), pytest.mark.long]
 ROWS, FIRST_SEQ = 60_000, 1_000_001
@@ -56,25 +53,3 @@ def test_an_import_completes_despite_kills_of_the_importer_the_writer_and_a_stor
             assert head < FIRST_SEQ + ROWS - 1
             assert importer.wait(PATIENCE_S) == 0
         check_stored(system, ROWS)
-
-
-def test_import_needs_an_upgraded_writer_but_no_upgraded_store(tmp_path: Path) -> None:
-    released, path = releases.install(releases.PREVIOUS, tmp_path / "released"), input_file(tmp_path, 500)
-    with BareSystem(tmp_path, stores=3, sessions=2) as system:
-        options = {"address": ",".join(system.addresses), "token": TOKEN}
-        system.start(*system.stores, "session-0", code=released)
-        system.start("session-1")
-        system.take("session-0")
-        system.until("session-0", state="open")
-        with pytest.raises(Unavailable, match=r"too old .* upgrade"):
-            import_messages(path, **options)
-        system.kill("session-0")
-        system.take("session-1")
-        system.until("session-1", state="open")
-        assert import_messages(path, **options).stored == 500
-        system.kill("session-1")
-        system.start("session-0", code=released)
-        system.take("session-0")
-        system.until("session-0", state="open")
-        check_stored(system, 500)
-    assert system.parse_errors() == []

@@ -131,7 +131,7 @@ def test_a_store_whose_redis_server_crashed_is_used_again_once_redis_is_back(new
 
 @pytest.mark.part("gate")
 @pytest.mark.guarantee("G1", "G2", "G3", "G4", "G5")
-@pytest.mark.parametrize("release", [releases.PREVIOUS, *releases.since(releases.V0_5)])
+@pytest.mark.parametrize("release", releases.UPGRADABLE)
 def test_actors_of_the_previous_release_are_upgraded_one_by_one_under_load(release: str, tmp_path: Path) -> None:
     """Each release's writer works with stores of both releases."""
     released = releases.install(release, tmp_path / "released")

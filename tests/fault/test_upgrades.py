@@ -124,18 +124,17 @@ def test_a_cluster_of_an_earlier_release_is_upgraded_machine_by_machine_under_lo
             machines.start_ray(machine)
         machines.up(1, "--partitions", "2")
         sender = Sender(machines, 2)
-        caller = None if release == releases.PREVIOUS else Sender(machines, 2, "steady_caller")
+        caller = Sender(machines, 2, "steady_caller")
         running = [until_installed_code_runs(machines)]
         for machine, upgrade in ((3, upgrade_drained), (1, upgrade_in_place), (2, upgrade_drained)):
             upgrade(machines, machine)
             running.append(until_installed_code_runs(machines))
             print(f"machine {machine}, {upgrade.__name__}: the longest wait for an ack was {sender.until_acked():.2f} s")
-            if caller:
-                print(f"machine {machine}, {upgrade.__name__}: the longest wait for a result was {caller.until_acked():.2f} s")
+            print(f"machine {machine}, {upgrade.__name__}: the longest wait for a result was {caller.until_acked():.2f} s")
         old, new = running[0], running[-1]
         assert old != new
         assert running == [old, old | new, old | new, new]
-        calls = caller and caller.check()  # This cannot wait until the end, because `down` stops the worker.
+        calls = caller.check()  # This cannot wait until the end, because `down` stops the worker.
 
         machines.trilogue(1, "down")  # The current `up` must also accept the files that the upgrade left on each machine.
         machines.up(1)
@@ -143,11 +142,10 @@ def test_a_cluster_of_an_earlier_release_is_upgraded_machine_by_machine_under_lo
         result = sender.check()
         print(f"{result['messages']} messages were checked")
         assert result["wrong"] == []
-        if calls:
-            print(f"{calls['calls']} calls were checked")
-            assert calls["wrong"] == []
-            state = json.loads(machines.trilogue(1, "state", "Counter", "all"))
-            assert state == {"count": calls["calls"], "total": calls["total"]}
+        print(f"{calls['calls']} calls were checked")
+        assert calls["wrong"] == []
+        state = json.loads(machines.trilogue(1, "state", "Counter", "all"))
+        assert state == {"count": calls["calls"], "total": calls["total"]}
         machines.trilogue(1, "verify")
 
 
@@ -177,9 +175,9 @@ def until_workers_and_gateway_run_installed_code(machines: Machines) -> set[str]
     return {code for _, _, code in running}
 
 
-@pytest.mark.case(*releases.since(releases.V0_4), marks=pytest.mark.fixed)
+@pytest.mark.case(*releases.UPGRADABLE, marks=pytest.mark.fixed)
 @pytest.mark.guarantee("G1", "G2", "G3", "G5")
-@pytest.mark.parametrize("release", releases.since(releases.V0_4))
+@pytest.mark.parametrize("release", releases.UPGRADABLE)
 def test_a_system_with_ray_workers_and_a_gateway_is_upgraded_machine_by_machine(release: str, tmp_path: Path) -> None:
     """Ray restarts each worker from the release's pickle. One app is a module, and the other is shipped from a main program."""
     released = releases.install(release, tmp_path)

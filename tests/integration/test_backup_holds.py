@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-import releases
 from local_system.bare import NEW, TOKEN, BareSystem, serving
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.replication.cuts import HoldEnd
@@ -35,21 +34,17 @@ def test_a_writer_is_confirmed_while_it_cannot_commit_but_not_without_a_quorum(t
         assert not HoldEnd(*system.ask("session-0", MessageType.END_HOLD)[0]).is_confirmed
 
 
-@pytest.mark.parametrize("trouble", ["an earlier release", "the metadata quorum is lost"])
-def test_a_cut_that_cannot_be_proven_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, trouble: str) -> None:
+def test_a_cut_that_cannot_be_proven_says_why(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     record = NEW._replace(partitions=2)
     monkeypatch.setattr(backup_cut, "record_in", lambda _: record)
-    is_old = trouble == "an earlier release"
     with BareSystem(tmp_path, stores=3, sessions=2, record=record) as system:
-        system.start(*system.stores, "session-0")
-        system.start("session-1", code=releases.install(releases.V0_3, tmp_path / "old") if is_old else None)
+        system.start(*system.stores, *system.sessions)
         for partition, name in enumerate(system.sessions):
             system.take(name, partition)
             system.until(name, state="open")
-        if not is_old:
-            system.kill("store-1", "store-2")
+        system.kill("store-1", "store-2")
         cut = asyncio.run(read_cut(LocatedSystem(system.addresses, TOKEN, None)))
-        assert cut.doubt.startswith(trouble)
+        assert cut.doubt.startswith("the metadata quorum is lost")
         assert [*cut.ends] == [0, 1]
         assert system.parse_errors() == []
 

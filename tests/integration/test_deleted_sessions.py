@@ -5,13 +5,9 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
-import pytest
-
-import releases
 from local_system.bare import NEW, PATIENCE_S, TOKEN, BareSystem
-from local_system.waiting import eventually
 from local_system.working import working
-from trilogue.client import HistoryTrimmed, SyncClient
+from trilogue.client import SyncClient
 from trilogue.cluster import App, Context, Event
 
 ONE_COPY = NEW._replace(copies=1, min_copies=1)
@@ -57,20 +53,3 @@ def test_a_new_writer_knows_what_was_deleted(tmp_path: Path) -> None:
             assert [(ack.seq, ack.duplicate) for ack in acks] == [(3, True), (4, False)]
             assert [one.seq for one in client.history("t")] == client.table("t")["seq"].to_pylist() == [3, 4]
             assert next(client.subscribe("s")).body == b"waiting"
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("old", ["store-1", "session-0"])
-def test_forgetting_trims_while_an_actor_is_too_old_to_keep_the_waiting_messages(tmp_path: Path, old: str) -> None:
-    code = releases.install(releases.V0_2, tmp_path / "old")
-    with BareSystem(tmp_path, stores=1, record=ONE_COPY) as system:
-        for name in ("store-1", "session-0"):
-            system.start(name, code=code if name == old else None)
-        system.take("session-0")
-        eventually(lambda: system.status("session-0").get("state") == "open", PATIENCE_S, "the partition opens")
-        forget_the_first_of_two_messages(system)
-        with client_of(system) as client:
-            with pytest.raises(HistoryTrimmed):
-                client.history("s")
-            assert [one.body for one in client.sync({"s": 1})] == [b"waiting"]
-        assert system.parse_errors() == []

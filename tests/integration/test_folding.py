@@ -273,7 +273,7 @@ def test_the_text_of_a_deleted_session_leaves_all_files_and_its_name_can_be_used
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", ["", releases.V0_3], ids=["current", "0.3.0"])
+@pytest.mark.parametrize("release", ["", releases.V0_8], ids=["current", "0.8.0"])
 def test_a_new_handler_group_gets_each_remaining_message_of_a_folded_log(folded: FoldingSystem, release: str) -> None:
     trimmed = dict(folded.ledger.heads, **{KEPT: 0})
     folded.ledger.write(1)

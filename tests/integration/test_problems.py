@@ -400,13 +400,10 @@ def test_two_programs_with_one_name(operator, system):
 
 
 @causes("workers_outdated")
-def test_a_worker_of_an_earlier_release_makes_failed_calls_unknown(operator, system):
-    code = releases.install(releases.V0_6, operator.root / "old")
+def test_a_worker_of_an_earlier_release_is_reported(operator, system):
+    code = releases.install(releases.V0_8, operator.root / "old")
     with worker_process(operator, OLD_APP, next_version.environment(code)):
         assert operator.hears("workers_outdated", by=EVERYWHERE) == [0, 0, 1]
-        for command in ("calls --status failed", "handlers status"):
-            assert "new failed calls are unknown" in operator.run(*command.split())[1]
-        assert operator.run("calls", "--status", "failed", "--json")[1]["outdated_groups"] == ["shop"]
 
 
 # ---------------------------------------------------------------------- deadlines
@@ -465,7 +462,7 @@ def bare_system(operator, monkeypatch, old_code=None):
 
 @causes("upgrade_unfinished", "clock", "actors_missing", "no_majority", "partition_closed")
 def test_an_old_store_a_wrong_clock_and_lost_stores(operator, monkeypatch):
-    with bare_system(operator, monkeypatch, releases.install(releases.V0_4, operator.root / "old")) as bare:
+    with bare_system(operator, monkeypatch, releases.install(releases.V0_8, operator.root / "old")) as bare:
         operator.hears("upgrade_unfinished")
         bare.set_clocks(3_600)
         operator.hears("clock")

@@ -7,9 +7,8 @@ from pathlib import Path
 
 import pytest
 
-import releases
 from local_system.bare import NEW, PATIENCE_S, BareSystem
-from retention_model import RetentionModel, first_available
+from retention_model import RetentionModel
 from sizes import full_size
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client import RetentionRule
@@ -45,25 +44,3 @@ def test_each_new_writer_deletes_only_what_its_rules_allow(tmp_path: Path, kills
                 model.change()
             start_writer(number)
             asyncio.run(send_and_check())
-
-
-@pytest.mark.long
-def test_retention_rules_wait_until_an_old_store_is_upgraded(tmp_path: Path) -> None:
-    async def firsts(*, sends: bool) -> list[int]:
-        async with asyncio.timeout(PATIENCE_S), system.client("ann") as client:
-            for session in ("order-1", "other") * sends:
-                await client.send(session, b"body")
-            while not sends and await first_available(client, "other") == 1:  # noqa: ASYNC110
-                await asyncio.sleep(0.05)
-            return [await first_available(client, session) for session in ("order-1", "other")]
-
-    record = NEW._replace(keep_bytes=1, keep_rules=(RetentionRule("order-*"),), copies=1, min_copies=1)
-    with BareSystem(tmp_path, stores=1, sessions=1, record=record, limits=LOOKS_OFTEN) as system:
-        system.start("store-1", code=releases.install(releases.PREVIOUS, tmp_path / "old"))
-        system.start("session-0")
-        system.take("session-0")
-        system.until("session-0", retention_waits_for=["store-1"])
-        assert asyncio.run(firsts(sends=True)) == [1, 1]
-        system.restart("store-1")
-        assert asyncio.run(firsts(sends=False)) == [1, 2]
-        assert system.parse_errors() == []

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import json
 import pickle  # noqa: TID251  # Ray uses pickle
+import re
 import subprocess
 import sys
 from collections.abc import Awaitable
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,13 +16,12 @@ import pytest
 
 import next_version
 import releases
-from asgi import AsgiRequest, producer
+from left_data import one_store
 from local_system.bare import NEW, TOKEN, BareSystem
 from trilogue.actors.config import SessionConfig, StoreConfig
 from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.protocol.errors import TrilogueError, VersionMismatch
 from trilogue.cluster.files import Desired, Places
-from trilogue.cluster.gateway import Gateway
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.running.status import gather
 
@@ -83,33 +82,16 @@ def test_processes_of_two_versions_work_together_across_takeovers(tmp_path: Path
     assert system.parse_errors() == [], "no process may send a message that its peer cannot parse"
 
 
-@pytest.mark.long
-def test_large_bodies_are_refused_until_the_stores_are_upgraded(tmp_path: Path) -> None:
-    released, large = releases.install(releases.PREVIOUS, tmp_path / "released"), b"x" * (2 << 20)
-
-    async def post(seq: int, body: bytes) -> int:
-        gateway = Gateway(client=lambda limits: system.client("gateway", limits=limits))
-        await gateway.open()
-        ask = partial(AsgiRequest, gateway, content_type="text/plain; charset=utf-8")
-        assert (await ask("PUT", "stream/room")).status in (200, 201)
-        status = (await ask("POST", "stream/room", body, **producer(seq), content_type="text/plain")).status
-        await gateway.close()
-        return status
-
-    with BareSystem(tmp_path, stores=3, sessions=2) as system:
-        system.start("store-1", "session-1", code=released)
-        system.start("store-2", "store-3", "session-0")
-        system.take("session-0")
-        system.until("session-0", state="open", copies=3)
-        assert [run(post(0, body)) for body in (large, b"small")] == [413, 200]
-        system.restart("store-1")
-        eventually(lambda: run(post(1, large)) == 200, "the upgraded store is connected")
-        system.restart("store-1", released)
-        system.kill("session-0")
-        system.take("session-1")
-        system.until("session-1", state="open", copies=3)
-        assert [run(post(2, body)) for body in (large, b"again")] == [413, 200]
-        assert send_with(system, released, "read") == [b"small", large, b"again", b"read"]
+@pytest.mark.parametrize("release", [releases.PREVIOUS, releases.V0_7])
+def test_a_client_of_an_unsupported_release_is_told_to_upgrade(tmp_path: Path, release: str) -> None:
+    program = (
+        "import sys; from trilogue.client import SyncClient; SyncClient('a', address=sys.argv[1], token=sys.argv[2]).open()"
+    )
+    with one_store(tmp_path) as system:
+        command = [sys.executable, "-c", program, ",".join(system.addresses), TOKEN]
+        environment = next_version.environment(releases.install(release, tmp_path / "released"))
+        done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=600)
+    assert re.search(r"(VersionMismatch|NotAuthorized): .* is too old .* upgrade it", done.stderr), done.stderr
 
 
 def test_both_versions_can_load_objects_passed_through_ray(later: Path) -> None:

@@ -92,21 +92,26 @@ def releases_with(*features: str) -> list[str]:
 def unpack(release: str, root: Path, parts: Iterable[str] = ("data", "outbox", "export")) -> Golden:
     """Unpack these archives, such as "data" or "backup", of a release's files into `root`."""
     for part in parts:
-        with tarfile.open(FOLDER / release / f"{part}.tar.xz", "r:xz") as archive:
-            for member in archive:
-                path = root / member.name
-                path.parent.mkdir(parents=True, exist_ok=True)
-                content = archive.extractfile(member)
-                if path.suffix == ".json":
-                    path.write_bytes(content.read().replace(ROOT.encode(), json.dumps(str(root))[1:-1].encode()))
-                else:
-                    _write_sparse(content, path)
-                path.chmod(member.mode)
+        extract(FOLDER / release / f"{part}.tar.xz", root)
     record = {"facts": {}} | _record_of(release)
     record["sessions"] = {name: [Sent(*one) for one in messages] for name, messages in record["sessions"].items()}
     record["keys"] = [Keyed(*one) for one in record["keys"]]
     record["unsent"] = [tuple(one) for one in record["unsent"]]
     return Golden(release, root, **record)
+
+
+def extract(archive_path: Path, root: Path) -> None:
+    """Unpack one archive into `root`."""
+    with tarfile.open(archive_path, "r:xz") as archive:
+        for member in archive:
+            path = root / member.name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            content = archive.extractfile(member)
+            if path.suffix == ".json":
+                path.write_bytes(content.read().replace(ROOT.encode(), json.dumps(str(root))[1:-1].encode()))
+            else:
+                _write_sparse(content, path)
+            path.chmod(member.mode)
 
 
 def clock(directory: Path, now_s: int = SOON_AFTER_S) -> Path:

@@ -29,10 +29,12 @@ V0_6 = "e8dc598"
 V0_7 = "04bdfd5"
 """The ancestor of version 0.7.0 (e8dfdb2) that wrote its golden files. It has the same source and the same surface."""
 V0_8 = "e16404c"
-"""Version 0.8.0."""
-UPGRADABLE = (PREVIOUS, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8)
-"""The releases that can run beside the current code, the oldest first."""
-MIDDLE = (*UPGRADABLE[2:-2], V0_4_GOLDEN, V0_5_WITHOUT_BUNDLES)
+"""The ancestor of version 0.8.0 (6759d466) that wrote its golden files. It has the same source and the same surface."""
+ALL = (FIRST, PREVIOUS, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8)
+"""The releases whose data must open, the oldest first."""
+UPGRADABLE = (V0_8,)
+"""The releases that can run beside the current code."""
+MIDDLE = (*ALL[3:-2], V0_4_GOLDEN, V0_5_WITHOUT_BUNDLES)
 """All but the three oldest and the two newest releases. The gate omits most of their cases, to keep its length."""
 PROGRAMS = {
     FIRST: ("golden_scenario", "make_eventful_stores"),
@@ -83,7 +85,7 @@ PROGRAMS[V0_8] = (*PROGRAMS[V0_7], "golden_sale_scenario")
 
 def since(first: str) -> tuple[str, ...]:
     """Return this release and all later ones. A test of these guards each new release too, and keeps the earlier ones."""
-    return UPGRADABLE[UPGRADABLE.index(first) :]
+    return ALL[ALL.index(first) :]
 
 
 def git(*arguments: str) -> bytes:

@@ -1,17 +1,15 @@
-"""A small call that is half done survives a rollback to release 0.3.0, and the next upgrade."""
+"""A small call that is half done survives an upgrade, and a rollback to the latest release."""
 
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 
-import pytest
-
 import next_version
 import releases
-from local_system.bare import NEW, PATIENCE_S, TOKEN, BareSystem
+from left_data import left_by, one_store
+from local_system.bare import PATIENCE_S
 
 PROGRAM = """
 import asyncio, json, os, sys, time
@@ -69,25 +67,25 @@ with SyncClient("mover", connect_timeout_s=300) as client, app.start():
 """
 
 
-@pytest.mark.parametrize("versions", ["new old new", pytest.param("old new old", marks=pytest.mark.long)])
-def test_workers_of_both_versions_continue_each_others_call_and_repeat_nothing(tmp_path, monkeypatch, versions):
-    released = releases.install(releases.V0_3, tmp_path / "released")
-    reports = {"step": [], "seen": [], "items": []}
-    with BareSystem(tmp_path, stores=1, sessions=1, record=NEW._replace(copies=1, min_copies=1)) as system:
-        system.start("store-1", "session-0")
-        system.take("session-0")
-        system.until("session-0", state="open")
-        monkeypatch.setenv("TRILOGUE_ADDRESS", ",".join(system.addresses))
-        monkeypatch.setenv("TRILOGUE_TOKEN_FILE", str(tmp_path / "token"))
-        (tmp_path / "token").write_text(TOKEN)
-        for stage, version in enumerate(versions.split()):
-            environment = next_version.environment(released) if version == "old" else os.environ
-            command = [sys.executable, "-c", PROGRAM, str(stage)]
-            done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
-            assert done.returncode == 0, done.stderr
-            for kind, value in map(json.loads, done.stdout.splitlines()):
-                reports[kind].append(value)
+def run_stage(stage, code=None):
+    command, environment = [sys.executable, "-c", PROGRAM, str(stage)], next_version.environment(code)
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+    assert done.returncode == 0, done.stderr
+    return [*map(json.loads, done.stdout.splitlines())]
 
+
+def test_a_call_of_a_release_without_journals_continues_and_repeats_nothing(tmp_path):
+    with left_by(releases.V0_3, "move", lambda code_of: run_stage(0, code_of(releases.V0_3)), tmp_path) as lines:
+        assert_done_once(lines + run_stage(1) + run_stage(2))
+
+
+def test_workers_of_both_versions_continue_each_others_call_and_repeat_nothing(tmp_path):
+    with one_store(tmp_path):
+        assert_done_once(run_stage(0) + run_stage(1, releases.install(releases.V0_8, tmp_path / "released")) + run_stage(2))
+
+
+def assert_done_once(lines):
+    reports = {kind: [value for its, value in lines if its == kind] for kind in ("step", "seen", "items")}
     first, second, third = reports["seen"]
     assert first == second[: len(first)]
     assert second == third[: len(second)]

@@ -1,0 +1,82 @@
+"""A call that a release has left waiting continues under edited code, and after a rollback to the latest release."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+import next_version
+import releases
+from left_data import left_by, one_store
+from local_system.bare import PATIENCE_S
+
+PROGRAM = """
+import asyncio, enum, json, os, sys
+from dataclasses import dataclass, field
+from trilogue import App, Context, SyncClient
+app, stage, price = App("plans"), int(sys.argv[1]), int(sys.argv[2])
+Extra = enum.Enum("Extra", "TV PHONE")
+
+@app.actor
+@dataclass
+class Wallet:
+    paid: list[int] = field(default_factory=list)
+    def charge(self, amount: int) -> int:
+        self.paid.append(amount)
+        return amount
+    def add(self, extra: Extra) -> str:
+        self.paid.append(extra.value)
+        return extra.name
+
+@app.actor
+@dataclass
+class Plan:
+    async def run(self, ctx: Context) -> list[int]:
+        wallet, receipts = ctx.actor(Wallet, "1"), []
+        extras = [*Extra][:: -1 if stage % 2 else 1]
+        assert [await wallet.add(one) for one in extras] == [one.name for one in extras]
+        for month in range(4):
+            wallet.charge(100 * price)
+            receipts.append(await wallet.charge(price))
+            if month == stage < 3:
+                os._exit(0)
+            if sys.argv[3] == "waits":
+                await ctx.sleep("month", 0)
+        return receipts
+
+with SyncClient("planner", connect_timeout_s=300) as client, app.start():
+    handle = client.actor(Plan, "1").run.options(key="once").start()
+    print(json.dumps([handle.result(300), app.state(client, "Wallet/1").paid]))
+"""
+
+
+PRICES = [10, 12, 12, 14]
+PAID = [PRICES, [1, 2, 1000, 10, 1200, 12, 1200, 12, 1400, 14]]
+
+
+def run_month(month, loop, code=None):
+    command, environment = [sys.executable, "-c", PROGRAM, str(month), str(PRICES[month]), loop], next_version.environment(code)
+    done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+    assert done.returncode == 0, done.stderr
+    return done.stdout
+
+
+@pytest.mark.guarantee("G12")
+@pytest.mark.parametrize("loop", ["waits", "runs"])
+def test_each_month_is_paid_once_at_the_price_of_its_time(tmp_path, loop):
+    def leave(code_of):
+        for month in (0, 1):
+            run_month(month, loop, code_of(releases.V0_6))
+
+    with left_by(releases.V0_6, f"plan-that-{loop}", leave, tmp_path):
+        run_month(2, loop)
+        assert json.loads(run_month(3, loop)) == PAID
+
+
+@pytest.mark.guarantee("G12")
+def test_each_month_is_paid_once_through_a_rollback(tmp_path):
+    with one_store(tmp_path):
+        for month, code in enumerate((None, releases.install(releases.V0_8, tmp_path / "released"), None)):
+            run_month(month, "waits", code)
+        assert json.loads(run_month(3, "waits")) == PAID

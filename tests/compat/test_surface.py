@@ -1,4 +1,4 @@
-"""The public surface may only grow. The end-to-end tests check the JSON keys of commands against the same snapshot."""
+"""The snapshot of the public surface is up to date. The end-to-end tests check the JSON keys of commands against the same snapshot."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def found():
 
 def test_nothing_public_was_removed_or_reordered(found):
     if broken := breaks(snapshot(), found):
-        pytest.fail("\n  ".join(["These changes break released programs. Keep the old form as an alias:", *broken]), False)
+        pytest.fail("\n  ".join(["These changes can break programs. Undo them, or update the snapshot:", *broken]), False)
 
 
 def test_the_snapshot_is_up_to_date(found):

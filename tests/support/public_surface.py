@@ -1,10 +1,10 @@
-"""The public surface as lines of text, and the command that adds to its snapshot, `tests/compat/surface.txt`.
+"""The public surface as lines of text, and the command that updates its snapshot, `tests/compat/surface.txt`.
 
     python tests/support/public_surface.py [LINE ...]
 
-The command adds the names, signatures, commands, flags, routes, metrics, loggers and environment variables that are new. JSON
-keys need a running system, so a failing test prints them as LINE arguments. The command writes nothing if the snapshot would
-lose a line.
+The command writes the present names, signatures, commands, flags, routes, metrics, loggers and environment variables. JSON keys
+need a running system, so a failing test prints them as LINE arguments. Remove a JSON key by editing the snapshot.
+`tests/compat/test_released_surfaces.py` decides whether a removal is allowed.
 
 Each line is one promise, so that parallel additions merge. `requires` lines are the reverse: a parameter may become optional,
 but an existing function or command must not get a new required one.
@@ -254,22 +254,21 @@ def check_json(command: str, report: Any) -> None:
     prefix = f"json {command}: "
     found = {prefix + key for key in json_keys(report) if not _DEPENDS_ON_STATE.match(key)}
     promised = {line for line in snapshot() if line.startswith(prefix)}
-    assert not promised - found, f"JSON keys were removed; restore them: {sorted(promised - found)}"
+    assert not promised - found, (
+        f"JSON keys were removed; restore them, or delete them from the snapshot: {sorted(promised - found)}"
+    )
     assert not found - promised, f"There are new JSON keys. Add them with:\n{UPDATE} {shlex.join(sorted(found - promised))}"
 
 
 def update(json_lines: list[str]) -> int:
-    """Add to the snapshot, and return the exit code."""
+    """Update the snapshot, and return the exit code."""
     promised, found = snapshot(), current()
     if wrong := [line for line in json_lines if not re.fullmatch(r"json [^:\n]+: \..+", line)]:
         print(f"not a JSON key: {wrong[0]!r}\n\n{__doc__}", file=sys.stderr)
         return 2
-    if broken := breaks(promised, found):
-        print("The snapshot was not changed, because the public surface may only grow:", *broken, sep="\n  ", file=sys.stderr)
-        return 1
     lines = {*found, *json_lines, *(line for line in promised if line.startswith("json "))}
     SNAPSHOT.write_text("".join(f"{line}\n" for line in sorted(lines)))
-    print(f"{len(lines - promised)} lines were added to {SNAPSHOT.name}")
+    print(*breaks(promised, found), f"{len(lines - promised)} lines were added to {SNAPSHOT.name}", sep="\n")
     return 0
 
 

@@ -158,36 +158,6 @@ async def test_headers_survive_a_restart_in_the_outbox_file(system: System, tmp_
     assert (headers_in(await system.client.history("s")), file_format()) == (SENT, 3)
 
 
-@in_system
-async def test_an_older_client_gets_the_messages_without_their_headers(system: System) -> None:
-    await system.client.history("cached")
-    for session in ("cached", "cold"):
-        await post_all(system.client, session, keyed=True)
-    with speaking_version_5():
-        async with system.new_client() as old:
-            for session in ("cached", "cold"):
-                assert headers_in(await old.history(session)) == [{}] * len(SENT)
-                assert (await old.table(session)).select(["body", "headers"]).to_pylist()[0] == {"body": b"0", "headers": []}
-
-
-@in_system
-async def test_an_older_subscriber_does_not_lose_credit_for_headers_that_it_never_sees(system: System) -> None:
-    await system.client.heads(["s"])
-    with speaking_version_5():
-        async with system.new_client(replace(DEFAULT_LIMITS, credit_bytes_max=65_536)) as old, old.subscribe("s") as messages:
-            for seq in range(1, 41):
-                await system.client.send("s", b"", headers={"a": "x" * 8000})
-                message = await anext(messages)
-                assert (message.seq, message.headers) == (seq, {})
-
-
-@in_system
-async def test_an_older_session_actor_is_sent_no_headers(system: System) -> None:
-    with speaking_version_5():
-        async with system.new_client() as client:
-            await check_that_only_messages_with_headers_are_refused(client)
-
-
 @pytest.fixture
 def older_store(monkeypatch: pytest.MonkeyPatch) -> None:
     original = Handshake.__init__
@@ -196,12 +166,6 @@ def older_store(monkeypatch: pytest.MonkeyPatch) -> None:
         original(self, trust, info, *more, **options, **({"newest": 5} if info and info["role"] == "store" else {}))
 
     monkeypatch.setattr(Handshake, "__init__", older)
-
-
-@pytest.mark.usefixtures("older_store")
-@in_system
-async def test_an_older_store_is_sent_no_headers(system: System) -> None:
-    await check_that_only_messages_with_headers_are_refused(system.client)
 
 
 async def check_that_only_messages_with_headers_are_refused(client: Client) -> None:

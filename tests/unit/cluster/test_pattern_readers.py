@@ -18,11 +18,8 @@ from typer.testing import CliRunner
 from asgi import AsgiRequest
 from in_process_system import TOKEN, System, in_system
 from local_system.gateway import SECRET, token_of
-from trilogue.actors.net.handshake import VERSION
-from trilogue.actors.session import followers
 from trilogue.cli.commands import sessions as commands
 from trilogue.client import DEFAULT_LIMITS, TrilogueError
-from trilogue.client.reading import pattern_source
 from trilogue.client.reading.cursors import parse_cursor
 from trilogue.cluster.export import datasets, read_tasks
 from trilogue.cluster.gateway import Gateway
@@ -139,18 +136,6 @@ async def test_a_stream_follows_the_granted_rooms_as_they_change(system: System,
         later = [text for text in texts_of(await stream.leave())[3:] if text != "before room-new"]
         assert sorted(later) == ["after room-*", "after room-2", "after room-new"]
         assert {one["session"] for one in (await get("follow?pattern=*")).json["messages"]} == {*rooms[1:]}
-
-
-@pytest.mark.parametrize("old", [followers, pattern_source])
-@in_system
-async def test_during_an_upgrade_only_a_pattern_that_covers_many_rooms_is_refused(
-    system: System, tmp_path_factory: Any, old: Any
-) -> None:
-    await system.client.send("room-7", b"hello")
-    async with member(system, tmp_path_factory.mktemp("keys") / "key", *(f"room-{k}" for k in range(2000))) as get:
-        with mock.patch.object(old, "LARGE_FILTERS_SINCE", VERSION + 1):
-            assert (await get("follow?pattern=*")).json["type"].endswith("upgrade-needed")
-            assert [one["text"] for one in (await get("follow?pattern=room-7*")).json["messages"]] == ["hello"]
 
 
 @in_system

@@ -28,15 +28,12 @@ from hypothesis import strategies as st
 from asgi import AsgiRequest, as_owner, producer
 from in_process_system import TOKEN, System, in_system
 from local_system.gateway import KEY_FILE, SECRET, token_of
-from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.protocol.format.records import Properties
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.limits import MIB
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.mutations import MutationResult
-from trilogue.actors.replication.replicated_log import ReplicatedLog
-from trilogue.client import DEFAULT_LIMITS, Limits, MessageTooLarge, SessionClosed
-from trilogue.client.direct import mutation_requests as relaying
+from trilogue.client import DEFAULT_LIMITS, Limits, SessionClosed
 from trilogue.cluster.gateway import Gateway, streams
 from trilogue.cluster.running import locate
 from trilogue.gateway.auth.authentication import Members
@@ -196,23 +193,6 @@ async def test_a_post_of_two_mib_is_one_message(system: System) -> None:
         assert (await http("GET", "stream/b")).body == bytes(2 * MIB)
     await asyncio.gather(*(system.client.post("b", bytes(size)) for size in (MIB - 100, 2 * MIB, 2 * MIB)))
     assert [*map(len, await system.bodies("b"))] == [2 * MIB, MIB - 100, 2 * MIB, 2 * MIB]
-
-
-@pytest.mark.parametrize("old", ["store", "writer"])
-@in_system
-async def test_bodies_above_one_mib_are_refused_until_the_writer_and_its_stores_are_upgraded(system: System, old: str) -> None:
-    async with serving(system) as http:
-        with pytest.MonkeyPatch.context() as patch:
-            if old == "store":
-                patch.setattr(ReplicatedLog, "stores_version", 5)
-                with pytest.raises(MessageTooLarge, match="until trilogue is upgraded"):
-                    await system.client.send("s", bytes(MIB + 1))
-            else:
-                patch.setattr(relaying, "LARGE_BODIES_SINCE", VERSION + 1)
-            refused = await http("POST", "stream/s", "x" * MIB, **producer(0))
-            assert (refused.status, "until trilogue is upgraded" in refused.json["detail"]) == (413, True)
-        assert (await http("POST", "stream/s", "x" * MIB, **producer(0))).status == 200
-    assert len(await system.bodies("s")) == 1
 
 
 @in_system

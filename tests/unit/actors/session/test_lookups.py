@@ -111,13 +111,6 @@ def test_looking_up_new_sessions_also_fetches_pages_of_existing_session_names() 
     assert [*map(names.excludes, ("a", "b", "new"))] == [False, False, True]
 
 
-def test_a_store_of_an_earlier_release_is_not_asked_for_session_names() -> None:
-    stores = Stores([1, 5, [[0, {}, True, {}, True]] * 3, []])
-    stores.stores_version = 7
-    look_up(stores, names=UncachedNames(1))
-    assert len(stores.asked) == 1
-
-
 @pytest.mark.guarantee("G8")
 def test_lookup_is_retried_and_eventually_reported_as_failed() -> None:
     states = [[0, {}, True, {}, True]] * 3

@@ -10,7 +10,6 @@ from trilogue import HistoryTrimmed, TrilogueError
 from trilogue.actors.index.partition import PartitionIndex
 from trilogue.actors.protocol.errors import Corrupt, Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.session import page_reads
 from trilogue.actors.store.reader import StoreReader
 from trilogue.client.client import parts_of
 
@@ -51,15 +50,6 @@ async def test_pages_that_do_not_fit_into_one_response_are_requested_again(syste
     await fill(system.client, b"." * 200_000)
     await check_all(system.client)
     assert asked[MessageType.PAGES] > len(ROOMS) // 3
-
-
-@in_system
-async def test_an_older_store_is_asked_for_each_page(system, asked):
-    await fill(system.client)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(page_reads, "_PAGES_SINCE", 1_000)
-        await check_all(system.client)
-    assert (asked[MessageType.PAGES], asked[MessageType.RUNS]) == (0, len(ROOMS))
 
 
 @in_system

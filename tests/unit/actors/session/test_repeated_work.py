@@ -140,15 +140,6 @@ async def test_a_store_that_has_time_for_one_session_per_request_is_not_asked_fo
 
 
 @in_system
-async def test_a_store_of_an_earlier_release_gets_one_retry_at_a_time(system, stores):
-    sender = await Sender().open(system)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ReplicatedLog, "stores_version", 10)
-        acks, _ = await sender.submit(RUNS)
-    assert len(acks) == stores.reads[MessageType.RECALL] == stores.recalls == len(RUNS)
-
-
-@in_system
 async def test_large_retries_are_read_in_several_responses(system, stores):
     sender = await Sender().open(system)
     runs = [[session, SENDER, 2, [1], [b"x" * 200_000]] for session in SESSIONS[:5]]

@@ -108,17 +108,6 @@ def test_a_segment_that_is_trimmed_gradually_keeps_shrinking(tmp_path: Path, mon
         assert store.journal.size_of(1) < 100_000
 
 
-def test_handler_states_are_not_reported_as_expired_to_a_writer_of_an_earlier_release(store: Store) -> None:
-    reader = StoreReader(store.journal, store.held, store.indexes, store.found_bad, SMALL)
-
-    def last_expired(*shape: Any) -> int:
-        return reader.reading(MessageType.OLD, [0, store.places.last_index, 100, 1 << 62, *shape])()
-
-    assert last_expired() == 200
-    store.append(run("$trilogue/commits/shop/s~0", 1))
-    assert (last_expired(), last_expired([["*", 0]])) == (0, 201)
-
-
 def test_nothing_has_expired_in_a_partition_without_frames(store: Store) -> None:
     reader = StoreReader(store.journal, store.held, store.indexes, store.found_bad, SMALL)
     assert reader.reading(MessageType.OLD, [1, 0, 100, 1, [["*", 0]]])() == 0

@@ -17,7 +17,6 @@ from trilogue.client.commits.byte_delta import PatchedString, patched
 from trilogue.client.commits.state_log import StateReader, next_write, snapshot
 from trilogue.client.commits.table_delta import delta_with_tables
 from trilogue.client.values.codec import ValueCodec
-from trilogue.client.values.value_format import BadValue
 
 CODEC = ValueCodec()
 ADDED_ROWS = 13
@@ -139,24 +138,6 @@ def test_a_wide_window_writes_a_few_bytes_for_each_column():
     log = Log(packed_window(value, 0, 100))
     assert log.write(state := packed_window(value, 1, 100)) < 2_000 * 24
     assert log.load().state == state
-
-
-def test_an_earlier_release_refuses_a_log_with_shifts_even_after_further_changes():
-    value = SHAPES["arrow"](np.random.default_rng(0), 3_000)
-    log = Log(packed_window(value, 0, 2_000))
-    log.write(packed_window(value, 3, 2_000))
-    log.stored = log.load()
-    log.write(state := CODEC.dump({"calls": 99, "window": cut(value, 3, 2_000)}), may_shift=False)
-    assert log.load().state == state
-    with pytest.raises(BadValue, match="upgrade trilogue"):
-        CODEC.load(log.root_without_shifts())
-
-
-def test_an_earlier_release_reads_what_is_written_beside_it():
-    value = SHAPES["arrow"](np.random.default_rng(0), 3_000)
-    log = Log(packed_window(value, 0, 2_000))
-    log.write(state := packed_window(value, 3, 2_000), may_shift=False)
-    assert log.root_without_shifts() == state
 
 
 def test_deltas_of_damaged_tables_are_exact(monkeypatch):

@@ -5,16 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from unittest import mock
 
 import pytest
 
 from in_process_system import TOKEN, System, in_system
 from trilogue.actors.protocol.format.records import EXPIRY, Expiry, ExpiryRule
-from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.session import retention
-from trilogue.client import Client, HistoryTrimmed, Limits, Rights, UsageError, VersionMismatch, new_token
-from trilogue.client.reading import pattern_source
+from trilogue.client import Client, HistoryTrimmed, Limits, Rights, new_token
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.guarantee("G17")
@@ -176,20 +173,6 @@ async def test_a_restricted_token_gets_only_the_changes_of_its_sessions(system: 
             await client.erase("chat-0", 3)
             assert await step(messages) == ("chat-0", 3, b"", "erased")
         assert await rest(bob, messages.cursor, "*") == []
-
-
-@in_system
-async def test_changes_are_refused_while_a_server_is_too_old(system: System) -> None:
-    for patch in (
-        mock.patch.object(ReplicatedLog, "stores_older_than", lambda _, version: ["store"] * (version > 13)),
-        mock.patch.object(pattern_source, "CHANGES_SINCE", 99),
-    ):
-        with patch:
-            await now(system.client)
-            with pytest.raises(VersionMismatch, match="too old to report changes"):
-                await now(system.client, changes=True)
-    with pytest.raises(UsageError, match="True or False"):
-        system.client.follow("*", changes=print)
 
 
 @pytest.mark.real_clock

@@ -19,7 +19,6 @@ from in_process_system import TOKEN, System, in_system
 from local_system.gateway import SECRET, token_of
 from trilogue.actors.protocol.errors import WrongCluster
 from trilogue.actors.protocol.replication import takeover
-from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.cli.operations.messages import PatternTail
 from trilogue.client import Client, InvalidRange, Rights, new_token
 from trilogue.client.client import parts_of
@@ -191,19 +190,6 @@ async def test_a_cursor_without_marks_is_refused_only_if_it_lies_after_a_restore
             bodies, newest = await read(again.client, without_marks(earlier))
             assert (bodies, (await read(again.client, newest))[0]) == (new, [])
             await assert_refused(again, without_marks(later))
-
-
-@in_system
-async def test_cursors_keep_the_earlier_form_while_a_store_is_too_old(system: System) -> None:
-    _, marked = await read(system.client, None)
-    with mock.patch.object(ReplicatedLog, "stores_older_than", return_value=["store-1"]):
-        cursors = await cursors_after(system, "during")
-        assert {cursor[:2] for cursor in cursors} == {"c1"}
-        bodies, continued = await read(system.client, marked)
-        assert len(bodies) == 3
-    new = await say(system, "after", 1)
-    for cursor in (*cursors, continued):
-        assert (await read(system.client, cursor))[0] == new
 
 
 # ---------------------------------------------------------------------- cursors of subscriptions

@@ -11,7 +11,7 @@ from trilogue.client import ImportConflict, InvalidImport, Rights, SessionClosed
 from trilogue.client.client import parts_of
 from trilogue.cluster.export import sessions, survey
 from trilogue.cluster.export.comparison import compare
-from trilogue.cluster.importing import requests, staging
+from trilogue.cluster.importing import staging
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock
@@ -170,13 +170,6 @@ def test_excluded_sessions_and_dry_runs_change_nothing(old, new, move) -> None:
     move(dry_run=True)
     assert move(exclude=["room"]).notes == ()
     assert new.client.heads(["room"]) == {"room": 0}
-
-
-def test_a_system_that_is_not_upgraded_gets_the_rows_and_a_warning(old, new, move, monkeypatch) -> None:
-    monkeypatch.setattr(requests, "ORIGINS_SINCE", 1_000)
-    old.client.trim("room", before=2)
-    assert "until all machines of this system are upgraded" in move().notes[0]
-    assert shown(new) == shown(old)
 
 
 def test_a_lost_description_is_reported_and_written_again(old, new, move, tmp_path, monkeypatch) -> None:

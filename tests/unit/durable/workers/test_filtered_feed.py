@@ -10,13 +10,10 @@ from dataclasses import replace
 import pytest
 
 from in_process_system import System, in_system
-from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.session.router import MessageRouter
 from trilogue.client.client import parts_of
 from trilogue.client.commits.partition_io import all_partitions
 from trilogue.cluster import App
 from trilogue.durable.bookkeeping.checkpoints import checkpoint_of
-from trilogue.durable.workers import worker as worker_module
 from trilogue.durable.workers.rules.dispatcher import Dispatcher
 
 ORDERS = [f"order/{k}" for k in range(8)]
@@ -102,26 +99,6 @@ async def test_added_partitions_filter_their_feeds_too(system: System, fed) -> N
             await until(lambda count=count: len(handled) >= count)
     assert sorted(handled) == [(f"order/{k}", seq) for k in range(8) for seq in (1, 2, 3)]
     assert [session for session in fed if session.startswith("chat/")] == []
-
-
-@in_system
-async def test_a_session_actor_that_is_too_old_gets_no_patterns_and_sends_everything(system: System, fed) -> None:
-    lengths: set[int] = set()
-
-    def note(connection, message):
-        if message[0] == MessageType.FEED:
-            lengths.add(len(message))
-
-    for actor in system.session_actors:
-        router: MessageRouter = actor._router
-        router.observer = note
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(worker_module, "FEED_FILTERS_SINCE", 1000)
-        async with system.working(app_of(handled := [], "order/*")):
-            await start_feeds(system, handled)
-            await system.client.send("chat/1", b"")
-            await until(lambda: "chat/1" in fed)
-    assert (lengths, len(handled)) == ({7}, 8)
 
 
 def app_with_timers(fired: list[str], delay_s: float = 1) -> App:

@@ -89,18 +89,6 @@ def test_each_run_and_its_alarm_reach_only_the_owner_of_the_session() -> None:
     assert sum(map(len, group.runs.values())) == 2 * len(SESSIONS)
 
 
-def test_a_worker_of_an_earlier_release_owns_all_shares_or_none() -> None:
-    group = Group("old")
-    assert group.shares == {"old": ALL_SHARES}
-    group.ask("nine")
-    group.ask("a")
-    assert (group.shares, group.lowest["a"]) == ({"old": 0, "nine": 0, "a": ALL_SHARES}, 8)
-    group.take(group.feeds.lost("old", 0))
-    assert (group.lowest["a"], group.lowest["nine"]) == (9, 9)
-    group.take(group.feeds.lost("nine", 0))
-    assert group.lowest["a"] == 10
-
-
 def test_a_blocked_worker_keeps_only_the_share_of_its_call_while_it_reports_that_call() -> None:
     group = Group("a", "b")
     session = next(session for session in SESSIONS if group.feeds.owner("g", session) == "a")

@@ -1,4 +1,4 @@
-"""The snapshot of the public surface is up to date. The end-to-end tests check the JSON keys of commands against the same snapshot."""
+"""The snapshot of the public surface is up to date. The end-to-end tests check the JSON keys of commands against it."""
 
 from __future__ import annotations
 

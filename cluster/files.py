@@ -503,13 +503,19 @@ def writable_user_run_file() -> Path | None:
 def find_run_file(data: Path | None) -> RunFile | None:
     """Read the run file in `data`, or that of the default system if `data` is None.
 
-    Return None if the file is missing. The default system's file also counts as missing if it is unreadable. Raises the same
-    errors as `read_run_file`.
+    Return None if the file is missing. The default system's file also counts as missing if it is unreadable, and so does one
+    that was copied with a data directory. Raises the same errors as `read_run_file`.
     """
     if data is not None:
-        return read_run_file(data_run_file(absolute_data_path(data)))
+        run = read_run_file(data_run_file(data := absolute_data_path(data)))
+        return None if run is not None and _are_two_directories(data, Path(run.data)) else run
     path = default_run_file()
     return read_run_file(path) if path is not None and os.access(path, os.R_OK) else None
+
+
+def _are_two_directories(first: Path, second: Path) -> bool:
+    """Return whether both are data directories, and not one under two names, as it may have in a container."""
+    return all(os.path.exists(one / "cluster.json") for one in (first, second)) and not first.samefile(second)
 
 
 def read_run_file(path: Path) -> RunFile | None:

@@ -85,6 +85,9 @@ RayAddress = Annotated[
 Move = Annotated[
     bool, flag("Move the running system to the Ray at --ray-address, machine by machine. Repeat it to continue.", "--move")
 ]
+DataMoved = Annotated[
+    bool, flag("The data directory replaces the one from which it was copied, and takes over its stores.", "--data-moved")
+]
 Spread = Annotated[bool | None, typer.Option("--spread/--no-spread", hidden=True)]
 SystemName = Annotated[str | None, option("NAME", "System name; needed for a second system on the same Ray cluster.")]
 NodeFilters = Annotated[
@@ -94,7 +97,7 @@ NodeFilters = Annotated[
 Cpus = Annotated[float | None, option("N", "CPUs that Ray reserves for each store and SessionActor. Default: 0.")]
 MemoryText = Annotated[str | None, option("SIZE", "Memory that Ray reserves per store and SessionActor. Default: 1MiB.")]
 TlsDirectory = Annotated[
-    str | None, option("DIR", "Certificate directory on each machine (see `trilogue certs`). Persists until `--tls off`.")
+    str | None, option("on|off|DIR", "Encrypt beyond loopback (default for new data), never, or with the certificates in DIR.")
 ]
 Mutual = Annotated[bool | None, flag("Require client certificates (mutual TLS).", "--mutual/--no-mutual")]
 HttpAddress = Annotated[
@@ -173,6 +176,7 @@ def up(
     targets: Apps = None,
     workers: AppWorkers = None,
     move: Move = False,
+    data_moved: DataMoved = False,
     forget_app: ForgottenApps = None,
 ) -> None:
     from trilogue.cli.operations import gateway_launcher as gateway
@@ -203,6 +207,7 @@ def up(
         memory=memory,
         tls=tls,
         mutual=mutual,
+        data_moved=data_moved,
         spread=spread,
         keep=keep or None,
         expire_restored=expire_restored,

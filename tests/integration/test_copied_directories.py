@@ -58,6 +58,14 @@ def test_a_copy_does_not_take_a_redis_store_from_its_running_original(new_server
         assert client.send("orders", b"2").seq == 2
 
 
+def test_a_copy_of_a_running_system_does_not_lead_commands_to_it(tmp_path):
+    with started(tmp_path / "original") as client:
+        copy = shutil.copytree(tmp_path / "original", tmp_path / "copy")
+        send = [sys.executable, "-m", "trilogue.cluster", "send", "orders", "test", "--data", copy]
+        assert "nothing is running" in subprocess.run(send, capture_output=True, text=True).stderr
+        assert client.send("orders", b"1").seq == 1
+
+
 def test_a_store_behind_a_link_is_outside_too(tmp_path):
     add(data := tmp_path / "original", b"1")
     (data / "store-1").symlink_to((data / "store-1").rename(tmp_path / "disk"))

@@ -120,5 +120,5 @@ def started(release, directory, *other_parts, in_process=False, up=()):
         if in_process:
             cleanup.enter_context(_in_one_process(system))
         else:
-            system.up(*up)
+            system.up(*up, *(["--expire-restored"] if directory == "backup" else []))
         yield Opened(system, files, cleanup)

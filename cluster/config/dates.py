@@ -45,8 +45,6 @@ def read_datetime(text: str, firsts: set[str] | None = None) -> datetime:
         raise UnclearTime("its end could be a time of day or the offset of a time zone")
     with suppress(ValueError):
         return datetime.fromisoformat(text.upper())
-    from dateutil.parser import parse
-
     text = " ".join(text.split())
     clock = _CLOCK.search(text)
     day, first = _day(f"{text[: clock.start()]} {text[clock.end() :]}" if clock else text)
@@ -55,7 +53,13 @@ def read_datetime(text: str, firsts: set[str] | None = None) -> datetime:
         if len(firsts) > 1:
             raise UnclearTime(f"it begins with the {first}, but an earlier date does not")
     midnight = datetime(day.year, day.month, day.day)
-    return parse(clock["clock"], default=midnight, ignoretz=True).replace(tzinfo=_zone(clock)) if clock else midnight
+    if clock is None:
+        return midnight
+    if clock["clock"][-1].isdigit():  # `dateutil` is far slower, so it reads only AM and PM.
+        return datetime.fromisoformat(f"{day}T{'0' * (clock['clock'][1] == ':')}{clock['clock']}").replace(tzinfo=_zone(clock))
+    from dateutil.parser import parse
+
+    return parse(clock["clock"], default=midnight, ignoretz=True).replace(tzinfo=_zone(clock))
 
 
 def zone_named(name: str) -> tzinfo:

@@ -29,16 +29,16 @@ _Convert = Callable[[Any], Any]
 
 
 class ValueReader:
-    """Converts the scalars of one column. `size_bytes` is about the size of the last value."""
+    """Converts the scalars of one column."""
 
     def __init__(self, field: pa.Field) -> None:
         self._name = field.name
         self._convert = self._of_field(field)
-        self.size_bytes = 0
+        self._size_bytes = 0
 
     def read(self, scalar: pa.Scalar) -> Any:
         """Return the value. Raises `ValueError` if it is too large, or outside Python's range."""
-        self.size_bytes = 0
+        self._size_bytes = 0
         try:
             return self._convert(scalar)
         except OverflowError as error:
@@ -53,8 +53,8 @@ class ValueReader:
 
         def counting(scalar: Any) -> Any:
             value = convert(scalar) if scalar is not None and scalar.is_valid else None
-            self.size_bytes += OBJECT_BYTES + (len(value) if isinstance(value, str | bytes) else 0)
-            if self.size_bytes > VALUE_BYTES_MAX:
+            self._size_bytes += OBJECT_BYTES + (len(value) if isinstance(value, str | bytes) else 0)
+            if self._size_bytes > VALUE_BYTES_MAX:
                 raise ValueError(f"a value in the column {self._name!r} decodes to more than {VALUE_BYTES_MAX // MIB} MiB")
             return value
 

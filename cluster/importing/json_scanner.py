@@ -13,6 +13,8 @@ from typing import Any, Final
 
 VALUE_CHARACTERS_MAX: Final = 8 << 20
 _SPACE: Final = re.compile("[ \t\r\n\ufeff]*")  # Concatenated files have several byte order marks.
+_NEXT_VALUE: Final = re.compile(r"[ \t\r\n:,]*+(?![\]}])")
+_skip: Final = json.JSONDecoder().raw_decode
 
 
 def without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
@@ -108,6 +110,15 @@ class SourceTexts:
     def at(self, keys: Sequence[str | int]) -> str:
         """Return the text of the value to which these keys and indexes lead."""
         if keys and not self._parts:
-            scanner = JsonScanner(self._text)
-            self._parts = {key: SourceTexts(scanner.take()[1]) for key in scanner.entries()}
+            self._parts = dict(self._scan())
         return self._parts[keys[0]].at(keys[1:]) if keys else self._text
+
+    def _scan(self) -> Iterator[tuple[str | int, SourceTexts]]:
+        """The text is valid, so this can be much faster than a `JsonScanner`."""
+        text, start, values = self._text, 1, []
+        while found := _NEXT_VALUE.match(text, start):
+            value, start = _skip(text, found.end())
+            values.append((value, text[found.end() : start]))
+        if text[0] == "[":
+            return ((index, SourceTexts(own)) for index, (_, own) in enumerate(values))
+        return ((key, SourceTexts(own)) for (key, _), (_, own) in zip(values[::2], values[1::2], strict=True))

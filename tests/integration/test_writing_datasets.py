@@ -62,7 +62,7 @@ def test_killed_tasks_and_a_repeated_job_store_each_row_once_and_in_order(system
     assert bodies("ordered-1") == bodies("ordered-2") == [str(k) for k in range(ROWS)]
 
 
-def test_a_repeated_task_that_computes_other_bodies_in_another_order_stores_each_row_once(system: Any, tmp_path: Path) -> None:
+def test_a_repeated_job_that_computes_other_bodies_in_another_order_stores_each_row_once(system: Any, tmp_path: Path) -> None:
     import ray.data
 
     def sample(table: Any) -> Any:
@@ -74,8 +74,8 @@ def test_a_repeated_task_that_computes_other_bodies_in_another_order_stores_each
     dataset = ray.data.from_items(rows_of("sampled"), override_num_blocks=1)
     dataset = dataset.map_batches(sample, batch_size=None, batch_format="pyarrow")
     counts = with_killed_tasks(lambda: write_sessions(dataset, key="id", keep_first=True), "sampled")
-    assert counts["conflicting"] > 20, "no task was repeated"
-    assert counts["stored"] + counts["conflicting"] == ROWS
+    assert counts["already_present"] > 20, "no task was repeated"
+    assert counts["stored"] + counts["already_present"] == ROWS
     stored = bodies("sampled")
     assert sorted(int(body.split()[0]) for body in stored) == list(range(ROWS))
     with pytest.raises(ConflictingKey, match=r"1,?500 rows .* of session 'sampled'.*keep_first"):
@@ -108,6 +108,28 @@ def test_errors_are_not_wrapped_or_ignored_and_an_empty_dataset_is_no_error(syst
         write_sessions([], key="id")
     with pytest.raises(UsageError, match="one column"):
         write_sessions(dataset, key=["room", "id"])
+
+
+@pytest.mark.long
+def test_bodies_and_their_order_do_not_depend_on_the_blocks(system: Any) -> None:
+    import numpy as np
+    import ray.data
+
+    given = [{"type": "join"}, {"type": "pay", "amount": 5}, {"amount": 2.5, "type": "pay"}, "text", np.array([0.5, 1])]
+
+    def write(count: int, blocks: int, **options: Any) -> dict[str, int]:
+        rows = ray.data.range(count, override_num_blocks=blocks)
+        rows = rows.map(
+            lambda row: {"id": row["id"], "at": 2**63 + 255 * row["id"], "session": "mixed", "body": given[row["id"]]}
+        )
+        return write_sessions(rows, key="id", sender="job", **options)
+
+    with pytest.raises(UsageError, match="nulls='omit'"):
+        write(3, 1)
+    assert bodies("mixed") == []
+    assert write(5, 5, order="at")["stored"] == 5
+    assert write(3, 1, nulls="omit")["already_present"] == 3
+    assert bodies("mixed") == ['{"type":"join"}', '{"amount":5,"type":"pay"}', '{"amount":2.5,"type":"pay"}', "text", "[0.5,1]"]
 
 
 @pytest.mark.long

@@ -42,7 +42,8 @@ CROSSES_RAY = {
     "cluster.export.datasets": "Part(address,token,partition,ranges,host,tls)",
     # The tasks of `write_sessions`.
     "cluster.importing.datasets": "write_in_task(table,found,fields) with_buckets(table,fields)",
-    "cluster.importing.block_writer": "Fields(key,order,sender) Written",
+    "cluster.importing.block_writer": "Written",
+    "cluster.importing.block_rows": "Fields(key,order,sender)",
     "client.connection.discovery": "DiscoveredSystem(addresses,token,source,tls) OwnSystem(addresses,token,token_file,tls)",
     # A worker's group, and what its handlers refer to. The functions of a main program are pickled with their globals.
     "client.handlers.calls": "Group Handler(pattern,state,function,is_async) Event Context",

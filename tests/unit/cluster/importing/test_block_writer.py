@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import suppress
+from datetime import UTC, datetime, timedelta, timezone
+from decimal import Decimal
 from typing import Any
 
 import pyarrow as pa
@@ -11,7 +13,8 @@ import pytest
 
 from in_process_system import TOKEN, System, in_system
 from trilogue.client import Client, Limits, Unavailable, Unsent, UsageError
-from trilogue.cluster.importing.block_writer import Fields, write_table
+from trilogue.cluster.importing.block_rows import BlockRow, Fields, Kept, rows_of
+from trilogue.cluster.importing.block_writer import Written, write_rows
 
 pytestmark = pytest.mark.real_clock
 
@@ -20,6 +23,35 @@ ROW = {"session": "s", "sender": "ann", "id": 1, "body": "x"}
 
 def table(*rows: dict[str, Any]) -> pa.Table:
     return pa.Table.from_pylist([ROW | row for row in rows])
+
+
+async def write_table(client: Client, rows: pa.Table, fields: Fields, kept: Kept = ()) -> Written:
+    found = rows_of(rows, fields, kept)
+    return await write_rows(client, sorted(found, key=BlockRow.place) if fields.order else found)
+
+
+def test_a_body_does_not_depend_on_the_other_rows_of_its_block() -> None:
+    at = datetime(2024, 1, 31, 9, 30, tzinfo=UTC)
+    bodies = [
+        {"type": "pay", "amount": 2.5, "fee": Decimal("0.125"), "at": at.astimezone(timezone(timedelta(hours=1)))},
+        {"amount": 5, "type": "pay", "fee": Decimal("1.5"), "at": at, "items": [{"b": 1}, {"a": 2}]},
+        {"type": "join"},
+    ]
+    rows, fields = [{"body": body} for body in bodies], Fields("id", nulls="omit")
+    alone = [found.body for row in rows for found in rows_of(table(row), fields)]
+    assert [found.body for found in rows_of(table(*rows), fields)] == alone
+    assert alone[1:] == [
+        b'{"amount":5,"at":"2024-01-31T09:30:00+00:00","fee":"1.5","items":[{"b":1},{"a":2}],"type":"pay"}',
+        b'{"type":"join"}',
+    ]
+    with pytest.raises(UsageError, match=r"the member 'items' is null, .* nulls='omit' or nulls='keep'"):
+        [*rows_of(table(*rows), Fields("id"))]
+
+
+def test_an_ordered_categorical_is_not_sorted_by_its_text() -> None:
+    ranks = pa.DictionaryArray.from_arrays([0], ["low", "high"], ordered=True)
+    with pytest.raises(UsageError, match="order by a column of numbers"):
+        [*rows_of(table({}).append_column("rank", ranks), Fields("id", order="rank"))]
 
 
 @in_system
@@ -42,7 +74,7 @@ async def test_rows_are_ordered_by_their_column_and_then_by_their_key(system: Sy
 async def test_further_columns_become_headers_and_members(system: System):
     kept = (("headers.thread", "thread"), ("headers.other", "absent"), ("body.text", "body"), ("body.n", "n"))
     rows = table({"thread": "1.100", "n": 2**63 - 1}, {"id": 2, "thread": None, "n": None})
-    await write_table(system.client, rows, Fields("id"), kept)
+    await write_table(system.client, rows, Fields("id", nulls="keep"), kept)
     assert [(one.body, one.headers) for one in await system.client.history("s")] == [
         (b'{"text":"x","n":9223372036854775807}', {"thread": "1.100"}),
         (b'{"text":"x","n":null}', {}),
@@ -75,7 +107,7 @@ async def test_encoded_columns_are_ordered_and_nested_values_become_json(system:
     body = pa.array([[("k", float("nan"))], [("k", 1.0)]], pa.map_(pa.string(), pa.float64()))
     rows = pa.table({"session": pa.RunEndEncodedArray.from_arrays([2], ["s"]), "sender": names, "id": names, "body": body})
     await write_table(system.client, rows, Fields("id", order="id"))
-    assert await system.bodies("s") == [b'{"k":1.0}', b'{"k":null}']
+    assert await system.bodies("s") == [b'{"k":1}', b'{"k":null}']
 
 
 @pytest.mark.parametrize(
@@ -88,7 +120,7 @@ async def test_encoded_columns_are_ordered_and_nested_values_become_json(system:
         ({"sender": None}, "the sender is None"),
         ({"session": "$trilogue/x"}, "reserved"),
         ({"headers": "text"}, "headers is 'text'"),
-        ({"headers": {"a": 1}}, "key '1' of session 's'"),
+        ({"headers": {"a": 1}}, "key 1 of session 's'"),
         ({"body": b"x" * 3_000_000}, "key '1' of session 's'"),
         ({"at": None}, "'at' has nulls"),
         ({"at": [1]}, "cannot be sorted by 'at'"),

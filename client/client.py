@@ -54,9 +54,10 @@ from trilogue.client.commits.stored_calls import CommittedCalls
 from trilogue.client.commits.value_review import freeing_values
 from trilogue.client.connection.discovery import DiscoveredSystem, find
 from trilogue.client.connection.links import Links
+from trilogue.client.connection.outbox_system import OutboxSystem
 from trilogue.client.connection.queries import SEQ_MAX, START, Since, check_count
 from trilogue.client.connection.restores import RESTORED
-from trilogue.client.connection.routes import Routes
+from trilogue.client.connection.routes import OtherSystem, Routes
 from trilogue.client.connection.state import ClientState, ClientStateTracker, States
 from trilogue.client.direct.batches import bodies_of
 from trilogue.client.direct.unread_counts import Badge
@@ -101,6 +102,9 @@ class Client:
     Args:
         sender: The default sender name for `send` and `post`.
         outbox: A file that keeps unacked messages across crashes of this process (G10). By default they are kept in memory.
+            The file belongs to the first system that it is used with, and refuses any other.
+        outbox_moved_to: The id of the system to which the file's system has moved. The file then belongs to that system. A
+            waiting message that the old system had stored without an ack is stored again, unless it has a key.
         address: "host:port", or several separated by commas. By default the client tries the environment, this process's Ray
             cluster and the file that `trilogue up` wrote, in that order.
         token: The token, or a `Path` to its file, which is reread if the token is refused. The default is found like `address`.
@@ -115,6 +119,7 @@ class Client:
         sender: str | None = None,
         *,
         outbox: str | os.PathLike[str] | None = None,
+        outbox_moved_to: str | None = None,
         address: str | None = None,
         token: str | os.PathLike[str] | None = None,
         tls: str | os.PathLike[str] | None = None,
@@ -126,7 +131,10 @@ class Client:
         for name, seconds in (("close_timeout_s", close_timeout_s), ("connect_timeout_s", connect_timeout_s)):
             if isinstance(seconds, str | timedelta | None) or not seconds >= 0:
                 raise UsageError(f"{name}={seconds!r}: pass 0 or more seconds, as a number")
+        if outbox_moved_to is not None and (outbox is None or not isinstance(outbox_moved_to, str) or not outbox_moved_to):
+            raise UsageError(f"outbox_moved_to={outbox_moved_to!r}: pass the id of a system, together with outbox=FILE")
         tracing.apply_environment()
+        self._moved_to = outbox_moved_to
         self._sender = check_sender(sender) if sender is not None else None
         self._path = str(absolute_data_path(outbox)) if outbox is not None else None
         self._find = partial(find, address, token, os.path.abspath(tls) if tls else None)
@@ -137,6 +145,7 @@ class Client:
         self._outbox = Outbox(limits, _fresh_id, lambda: None)  # A placeholder until `open`.
         self._deadlines = Deadlines(self._outbox)
         self._file: OutboxOnDisk | None = None
+        self._file_system: OutboxSystem | None = None
         self._due = Timer(self._expire)  # Fires at the next message deadline.
         self._linger = Timer(self._pump)  # Fires when messages that were delayed for batching must be submitted.
         self._polled: list[Pacer] = []
@@ -916,17 +925,18 @@ class Client:
             await file.open(self._path)
             self._file = file
             self._outbox = file.outbox
+            self._file_system = OutboxSystem(file.outbox, self._moved_to)
         else:
             self._outbox = Outbox(limits, _fresh_id, self._wake, sender)
         lingers_s = limits.send_linger_ms / 1000, limits.post_linger_ms / 1000
         self._outbox.new_pacer = partial(Pacer, *lingers_s, self._linger.at, self._poll_soon)
         self._deadlines = Deadlines(self._outbox)
         self._outbox.failures.on_added = partial(self._sweeping.after, SWEEP_AFTER_S)
-        self._found = await self._find()
+        self._found = await self._find(self._file_system.id if self._file_system is not None else None)
         self._tracker.begin()
         links = self._connect(self._found)
         routes = links.routes
-        await self._reach(routes)
+        await (self._reach(routes) if self._file_system is None else self._try_to_reach(routes, self._file_system))
         routes.restores.check()
         routes.restores.listeners.append(self._on_restored)
         links.begin()
@@ -935,7 +945,7 @@ class Client:
         """Build the components around the outbox. They replace any earlier ones, and keep to the same system."""
         self._tasks = Tasks(_died)
         self._sentinel = self._tasks.spawn(_wait_until_cancelled(), "trilogue-client")
-        routes = Routes(found, self._find, self._limits, self._tasks)
+        routes: Routes = Routes(found, lambda: self._find(routes.cluster), self._limits, self._tasks)
         if self._parts is not None:
             routes.continue_from(self._parts.links.routes)
             self._outbox.unroute()
@@ -953,8 +963,22 @@ class Client:
         await self._parts.close()
         self._connect(self._found).begin()
 
+    async def _try_to_reach(self, routes: Routes, own: OutboxSystem) -> None:
+        """Try once to reach the system of the outbox file, in which messages can wait."""
+        own.check(self._found)
+        routes.cluster = own.id
+        routes.on_reached = own.reached
+        try:
+            async with asyncio.timeout(self._connect_timeout_s):
+                await routes.refresh()
+        except OtherSystem as other:
+            raise own.refusal(other) from None
+        except (TimeoutError, Unavailable):
+            own.not_reached(self._found)
+            routes.cluster = own.id
+
     async def _reach(self, routes: Routes) -> None:
-        """Wait until the system responds. With an outbox file, try only once, since messages can wait in the file."""
+        """Wait until the system responds."""
         deadline = self._loop.time() + self._connect_timeout_s
         problems = ["no answer"]
 
@@ -966,11 +990,10 @@ class Client:
                 raise Unavailable(problems[-1]) from None
 
         try:
-            await retry_until(0.0 if self._outbox.durable else deadline, once, lambda error: problems.append(str(error)))
+            await retry_until(deadline, once, lambda error: problems.append(str(error)))
         except Unavailable as error:
-            if not self._outbox.durable:
-                text = f"the system that {routes.source} names did not answer within {self._connect_timeout_s:g} s: {error}"
-                raise Unavailable(f"{text}; see `trilogue status`, or pass outbox=FILE to have messages sent later") from None
+            text = f"the system that {routes.source} names did not answer within {self._connect_timeout_s:g} s: {error}"
+            raise Unavailable(f"{text}; see `trilogue status`, or pass outbox=FILE to have messages sent later") from None
 
     def _on_restored(self) -> None:
         """Close the client, because the system was restored (``connection.restores``)."""

@@ -83,6 +83,7 @@ class SyncClient:
         sender: str | None = None,
         *,
         outbox: str | os.PathLike[str] | None = None,
+        outbox_moved_to: str | None = None,
         address: str | None = None,
         token: str | os.PathLike[str] | None = None,
         tls: str | os.PathLike[str] | None = None,
@@ -93,6 +94,7 @@ class SyncClient:
         self._client = Client(
             sender,
             outbox=outbox,
+            outbox_moved_to=outbox_moved_to,
             address=address,
             token=token,
             tls=tls,

@@ -1,4 +1,4 @@
-"""Locks a directory for one process, and finds the process that holds a lock.
+"""Locks a directory or an SQLite file for one process, and finds the process that holds a lock.
 
 The lock is on the directory itself, because a cleanup job could delete a lock file and thereby let a second process in. Rules:
 
@@ -16,6 +16,7 @@ from weakref import WeakSet
 
 from trilogue.actors.protocol.errors import DirectoryInUse
 from trilogue.actors.runtime.private_files import private
+from trilogue.actors.runtime.system_calls import lock_against_sqlite
 
 _NETWORK_FILESYSTEMS = frozenset(
     ("9p", "afs", "beegfs", "ceph", "cifs", "gfs2", "lustre", "nfs", "nfs4", "ocfs2", "smb3", "smbfs", "vboxsf", "virtiofs")
@@ -23,7 +24,7 @@ _NETWORK_FILESYSTEMS = frozenset(
 
 
 class DirectoryLock:
-    """An exclusive lock on a directory, held until `release` or process exit."""
+    """An exclusive lock on a directory or a file, held until `release` or process exit."""
 
     __slots__ = ("__weakref__", "_descriptors")
 
@@ -32,7 +33,7 @@ class DirectoryLock:
         _held.add(self)
 
     def release(self) -> None:
-        """Unlock the directory. Harmless when called twice, or in a forked child."""
+        """Release the lock. Harmless when called twice, or in a forked child."""
         while self._descriptors:
             os.close(self._descriptors.pop())
 
@@ -71,6 +72,18 @@ def lock_directory(directory: str | os.PathLike[str]) -> DirectoryLock:
                 os.close(descriptor)
 
 
+def lock_file(path: str) -> DirectoryLock:
+    """Lock an SQLite file, which is created if it is missing. Raises `BlockingIOError` if it is in use, or `OSError`."""
+    descriptor = private(path, os.O_RDWR | os.O_CREAT)
+    lock = DirectoryLock([descriptor])
+    try:
+        lock_against_sqlite(descriptor)
+    except BaseException:
+        lock.release()
+        raise
+    return lock
+
+
 def holder_of(path: str | os.PathLike[str]) -> str:
     """Describe the holder of a lock on `path`: "process 123", or "another process" if unknown.
 
@@ -84,7 +97,7 @@ def holder_of(path: str | os.PathLike[str]) -> str:
         for pid in (pid for _, kind, _, _, pid, locked, *_ in locks if kind != "->" and locked == place):  # "->" marks a waiter
             # Check that this process has the file open. The listed PID may have exited, leaving the lock to a child, and may
             # now belong to an unrelated process.
-            if any(_is_same_file(seen, opened) for opened in os.scandir(f"/proc/{pid}/fd")):
+            if pid != "-1" and any(_is_same_file(seen, opened) for opened in os.scandir(f"/proc/{pid}/fd")):
                 return f"process {pid}"
     except (OSError, ValueError):
         pass

@@ -42,18 +42,19 @@ class OlderFormat(OtherFile):
 
 
 def open_sqlite(
-    path: Path | str | None, kind: FileKind, *rows: tuple[str, tuple[Any, ...]], timeout_s: float = 5.0
+    path: Path | str | None, kind: FileKind, *rows: tuple[str, tuple[Any, ...]], timeout_s: float = 5.0, is_locked: bool = False
 ) -> sqlite3.Connection:
     """Open the file in autocommit mode, or an in-memory database if `path` is None. Use it from one thread at a time.
 
     `rows` are statements that insert the initial rows into a new file. Raises `OtherFile` or `NewerFormat`, which leave the
-    file unchanged, or `sqlite3.Error`.
+    file unchanged, or `sqlite3.Error`. With `is_locked`, the caller has excluded all other users, and SQLite takes no lock.
     """
     if path:
         with contextlib.suppress(OSError):  # SQLite reports an unusable path. It gives the WAL the mode of this file.
             create_file(path)
+    name = f"{Path(path).as_uri()}?vfs=unix-none" if path and is_locked else path or ":memory:"
     database = sqlite3.connect(
-        path or ":memory:", timeout=timeout_s, isolation_level=None, check_same_thread=False, cached_statements=64
+        name, uri=is_locked, timeout=timeout_s, isolation_level=None, check_same_thread=False, cached_statements=64
     )
     try:
         # On macOS, a plain fsync leaves the data in the drive's cache. Other systems ignore this pragma.

@@ -19,6 +19,8 @@ _IS_MACOS: Final = str(sys.platform) == "darwin"
 BOOT_CLOCK: Final[int] = time.CLOCK_MONOTONIC if _IS_MACOS else getattr(time, "CLOCK_BOOTTIME", 7)
 """A clock that never jumps, and keeps running while the machine sleeps."""
 TCP_USER_TIMEOUT: Final[int] = getattr(socket, "TCP_USER_TIMEOUT", 18)  # Only Linux has this option.
+_F_OFD_SETLK: Final = 37  # Linux
+_FLOCK: Final = struct.Struct("hhqqi4x")
 
 # These are defined in macOS's sys/fcntl.h.
 _F_PREALLOCATE: Final = 42
@@ -33,6 +35,18 @@ def sync_file(fd: int) -> None:
     """Make a file or a directory durable. On macOS, a plain fsync would leave the data in the drive's cache."""
     if not (_IS_MACOS and _control(fd, _F_FULLFSYNC, 0)):
         os.fsync(fd)
+
+
+def lock_against_sqlite(fd: int) -> None:
+    """Lock a file, also against SQLite's locks, until this descriptor is closed. Raises `BlockingIOError` if it is locked.
+
+    Unlike a POSIX lock, this one survives when the process closes another descriptor of the file.
+    """
+    if _IS_MACOS:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)  # There, it conflicts with POSIX locks.
+        return
+    fcntl.fcntl(fd, _F_OFD_SETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, 1, 0, 0))
+    fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1)  # /proc/locks names the process only for this lock on the first byte.
 
 
 def sync_path(path: str | os.PathLike[str]) -> None:

@@ -18,9 +18,9 @@ from typing import Final
 
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.runtime.private_files import private
-from trilogue.client.connection.projects import all_projects, enclosing, records_directory
+from trilogue.client.connection.projects import all_projects, enclosing, records_directory, systems_directory
 from trilogue.cluster.file_owners import refuse_root
-from trilogue.cluster.files import data_home, make_directory, read_record
+from trilogue.cluster.files import data_home, make_directory, read_record, write_whole
 from trilogue.cluster.terminal import shell_word
 
 OWNER_FILE: Final = "project"
@@ -114,6 +114,19 @@ def _write_locked(records: Path, project: Path, data: Path, stack: contextlib.Ex
     json.dump({"directory": str(project), "data": str(data)}, file)
     file.flush()
     temporary.rename(records / f"{_digest(project, data)}.json")
+
+
+def record_up(data: Path) -> None:
+    """Record that `up` runs a system on `data`, and forget the directories that are gone. Raises `DirectoryUnusable`."""
+    if (records := systems_directory()) is None:
+        return
+    make_directory(records)
+    for old in records.glob("*.json"):
+        with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
+            if not os.path.exists(json.loads(old.read_bytes())["data"]):
+                old.unlink()
+    data = data.resolve()
+    write_whole(records / f"{_digest(data)}.json", json.dumps({"data": str(data)}).encode())
 
 
 def yield_to_up(data: Path) -> str:

@@ -17,7 +17,8 @@ from trilogue.actors.protocol.errors import LaunchError, NotAuthorized, Settings
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.platforms import check_platform
-from trilogue.cli.operations.project_records import yield_to_up
+from trilogue.cli.operations.project_records import record_up, yield_to_up
+from trilogue.client.connection.projects import systems_of_up
 from trilogue.cluster.config.hosts import is_same_address
 from trilogue.cluster.config.keep_rules import NAMED_RULES_SINCE, check_removed, options_text
 from trilogue.cluster.config.placement import machine_of
@@ -32,6 +33,7 @@ from trilogue.cluster.files import (
     find_run_file,
     make_directory,
     read_record,
+    read_run_file,
     remove_run_files,
     store_name,
     writable_user_run_file,
@@ -77,7 +79,7 @@ class UpResult(NamedTuple):
 
     run: RunFile
     was_running: bool
-    overshadowed: str  # the previous default system's data directory if that system is still running, otherwise ""
+    overshadowed: str  # the data directory of another running system of `up`, or ""
     changed: dict[str, tuple[Any, Any]]  # the settings that changed on a running system: {name: (before, now)}
     http: str = ""  # the URL of the gateway that `up` started, if any
     warning: str = ""  # about a `trilogue dev` that hides this system
@@ -156,7 +158,6 @@ def _up(settings: Settings, ray_address: str | None, timeout_s: float, progress:
         if run_file is None:
             return _start(settings, ray_address, timeout_s, progress)
         check_same(settings, run_file, None if joins else ray_address)
-        overshadowed = _other_system(settings.data)
         changed, other_rules = _change(settings, run_file, timeout_s, progress)
         if joins:
             run_file = _record_addresses_on_machines(run_file)
@@ -165,8 +166,9 @@ def _up(settings: Settings, ray_address: str | None, timeout_s: float, progress:
             record = read_record(settings.data)  # The run file may still list SessionActors that were removed.
             known = {name: at for name, at in run_file.actors.items() if record is None or name in actor_names(record)}
             run_file = replace(run_file, actors=known | _current_addresses(run_file))
-        if run_file.started_by == "up" and (users := _default_run_file_for(settings.data)) is not None:
-            run_file.write(users)  # Commands without --data use the system of the last `up`.
+        overshadowed = _other_system(settings.data)
+        if run_file.started_by == "up" and (users := _register(settings.data)) is not None and not overshadowed:
+            run_file.write(users)
         return UpResult(run_file, True, overshadowed, changed, other_rules=other_rules)
 
 
@@ -277,7 +279,7 @@ def _change(
 
 def _start(settings: Settings, ray_address: str | None, timeout_s: float, progress: Progress) -> UpResult:
     overshadowed = _other_system(settings.data)
-    users = _default_run_file_for(settings.data)
+    users = None if overshadowed else writable_user_run_file()
     if ray_address is not None:
         settings = sized_for_cluster(settings)
     if settings.removed_rules:
@@ -286,8 +288,8 @@ def _start(settings: Settings, ray_address: str | None, timeout_s: float, progre
     check_free(settings)
 
     def on_ray_started(ray_run: RayRun) -> None:
-        # If another system is running, it stays the default for commands until the new system is up.
-        note_start(settings, ray_run, "up", None if overshadowed else users)
+        note_start(settings, ray_run, "up", users)
+        _register(settings.data)
 
     try:
         if ray_address is not None:
@@ -329,22 +331,19 @@ def check_same(settings: Settings, run_file: RunFile, ray_address: str | None) -
 
 
 def _other_system(data: Path) -> str:
-    """If the default system is running and its data directory is not `data`, return that directory. Otherwise return ""."""
-    try:
-        other = find_run_file(None)
-    except TrilogueError:
-        return ""
-    return other.data if other is not None and Path(other.data).resolve() != data.resolve() and is_responding(other) else ""
+    """Return the data directory of another system that `up` has started and that runs, or ""."""
+    for directory, path in systems_of_up().items():
+        with contextlib.suppress(TrilogueError):
+            if directory != data.resolve() and (other := read_run_file(path)) is not None and is_responding(other):
+                return other.data
+    return ""
 
 
-def _default_run_file_for(data: Path) -> Path | None:
-    """Return the user's run file, unless it names a running system of which `data` is a copy: its clients must stay with it."""
-    with contextlib.suppress(TrilogueError):
-        if other := _other_system(data):
-            theirs, own = read_record(Path(other)), read_record(data)
-            if theirs is not None and own is not None and theirs.cluster == own.cluster:
-                return None
-    return writable_user_run_file()
+def _register(data: Path) -> Path | None:
+    """Make the system known to this user's clients and commands, and return the user's run file, if that is writable."""
+    if (users := writable_user_run_file()) is not None:
+        record_up(data)
+    return users
 
 
 def down(address: str | None, data: Path | None, progress: Progress) -> RunFile | None:

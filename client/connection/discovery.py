@@ -22,7 +22,7 @@ from trilogue.actors.text_files import read_text
 from trilogue.client import ownership
 from trilogue.client.addresses import split_addresses
 from trilogue.client.connection.programs import programs_run_file, ray_job
-from trilogue.client.connection.projects import all_run_files, default_run_file
+from trilogue.client.connection.projects import all_run_files, default_run_file, has_several_systems, several_systems
 from trilogue.client.connection.projects import run_file as run_file
 from trilogue.client.connection.ray_calls import await_ray
 from trilogue.client.connection.ray_lookup import ask_supervisors
@@ -65,11 +65,11 @@ class OwnSystem(NamedTuple):
 
 
 _known: dict[str, DiscoveredSystem] = {}
-"""The systems that this process has found or launched, by namespace. The latest one is the default, even after a fork."""
+"""The systems that this process has found or launched, by namespace. A forked child keeps them."""
 test_systems: list[DiscoveredSystem] = []
 """The open systems of `trilogue.testing`. The latest one is used instead of discovery, so tests cannot reach a real system."""
 own_systems: list[OwnSystem] = []
-"""The systems that run in this process, or that this Ray worker was started for. The latest one is the default."""
+"""The systems that run in this process, or that this Ray worker was started for."""
 
 
 def namespace_of(name: str) -> str:
@@ -87,10 +87,20 @@ def own_namespace() -> str:
     return next(reversed(_known), None) or namespace_of(os.environ.get("TRILOGUE_NAME", ""))
 
 
-async def find(address: str | None, token: str | os.PathLike[str] | None, tls: str | None = None) -> DiscoveredSystem:
-    """Return the system's addresses and credentials without connecting to it.
+def own_system() -> OwnSystem:
+    """Return the system in `own_systems`, which must not be empty. Raises `UsageError` if there are several."""
+    if len({one.token_file or one.token for one in own_systems}) > 1:
+        raise several_systems({os.path.dirname(one.token_file): one.addresses for one in own_systems})
+    return own_systems[-1]
 
-    Raises `Unavailable` if no system is found, `NotAuthorized` if the token is missing, `UsageError` for a malformed address.
+
+async def find(
+    address: str | None, token: str | os.PathLike[str] | None, tls: str | None = None, system_id: str | None = None
+) -> DiscoveredSystem:
+    """Return the system's addresses and credentials without connecting to it. `system_id` chooses among several run files.
+
+    Raises `Unavailable` if no system is found, `NotAuthorized` if the token is missing, and `UsageError` for a malformed
+    address or if several systems could be meant.
     """
     for system in reversed(test_systems):
         if address is None or address == ",".join(system.addresses):
@@ -115,8 +125,10 @@ async def find(address: str | None, token: str | os.PathLike[str] | None, tls: s
         if not token:
             raise NotAuthorized(f"{source} names the system, but there is no token: pass token= or set TRILOGUE_TOKEN_FILE")
         return DiscoveredSystem(addresses, token, source, tls)
-    found = own_systems[-1].discovered() if own_systems else await from_ray()
-    path = (programs_run_file() if found is None else None) or default_run_file()
+    if not own_systems and len(_known) > 1:
+        raise several_systems({namespace: one.addresses for namespace, one in _known.items()})
+    found = own_system().discovered() if own_systems else await from_ray()
+    path = (programs_run_file() or default_run_file(system_id)) if found is None else None
     run = _read_run_file(path)
     if found is None and run is None:
         found = await asyncio.to_thread(through_ray_address) if "RAY_ADDRESS" in os.environ else None
@@ -131,6 +143,22 @@ async def find(address: str | None, token: str | os.PathLike[str] | None, tls: s
         'or give address="HOST:PORT" and token=, or set TRILOGUE_ADDRESS and TRILOGUE_TOKEN_FILE'
         + (_ON_RAY if ray_job() else "")
     )
+
+
+def is_named(found: DiscoveredSystem) -> bool:
+    """Return whether the program or its environment has given the system's address."""
+    return found.source in ("address=", "TRILOGUE_ADDRESS")
+
+
+def has_alternatives(found: DiscoveredSystem) -> bool:
+    """Return whether the system was chosen only because the user's other systems do not run."""
+    return os.path.isabs(found.source) and has_several_systems()
+
+
+def recorded_id(found: DiscoveredSystem) -> str | None:
+    """Return the system's id, if it was found through a run file."""
+    run = _read_run_file(Path(found.source)) if os.path.isabs(found.source) else None
+    return run.get("cluster") if run is not None else None
 
 
 def through_ray_address() -> DiscoveredSystem | None:

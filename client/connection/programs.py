@@ -20,7 +20,7 @@ from typing import Final
 from trilogue.actors.runtime.private_files import create_folder, private
 from trilogue.actors.text_files import read_text
 from trilogue.client import ownership
-from trilogue.client.connection.projects import RUN_FILE, is_locked, run_file
+from trilogue.client.connection.projects import RUN_FILE, is_locked, run_file, several_systems
 
 FOLDER_NAME: Final = "programs"
 
@@ -58,17 +58,21 @@ def recorded_program(folder: Path, data: Path) -> Iterator[None]:
 
 
 def programs_run_file() -> Path | None:
-    """In a Ray task or actor, return the run file of the newest system that its program runs (rule 2), if there is one."""
+    """In a Ray task or actor, return the run file of the system that its program runs (rule 2), if there is one.
+
+    Raises `UsageError` if it runs several.
+    """
     if not (job := ray_job()) or (of_up := run_file()) is None:
         return None
-    found: list[tuple[int, Path]] = []
+    found: list[Path] = []
     for record in of_up.with_name(FOLDER_NAME).glob("*.json"):
         with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
             fields = json.loads(read_text(record))
             if is_locked(record) and (fields["job"] == job or _is_ancestor(fields["pid"])):
-                found.append((record.stat().st_mtime_ns, Path(fields["data"]) / RUN_FILE))
-    _, path = max(found, default=(0, None))
-    return path
+                found.append(Path(fields["data"]))
+    if len(found) > 1:
+        raise several_systems({str(data): [] for data in found})
+    return found[0] / RUN_FILE if found else None
 
 
 def _is_ancestor(pid: int) -> bool:

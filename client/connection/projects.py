@@ -1,10 +1,11 @@
 """Chooses among the systems of one user. A *project* is a directory in which `trilogue dev` has run. Rules:
 
-1. Each `trilogue dev` writes a record beside the run file of the last `up`, and locks it while it runs. It changes no other
-   file that names the default system, so systems may stop or be killed in any order.
-2. Inside a project, the default is the system on that project's data. If there is none, it is the system of the last `up`,
-   unless that system has another project's data.
-3. Elsewhere, the default is the newest of the running `trilogue dev` systems and the last `up`.
+1. Each `trilogue dev` writes a record, and locks it while it runs. Each `trilogue up` records its data directory, and writes
+   the user's run file unless that names another running system. So systems may stop or be killed in any order.
+2. Inside a project, the default is the system on that project's data. If there is none, the candidates are the systems of `up`
+   that do not have another project's data. Elsewhere, they are all running `trilogue dev` and all systems of `up`.
+3. Of several candidates, the default is the one with the id that the client already knows, or else the only one that runs.
+   Otherwise there is no default, and the error lists them.
 """
 
 from __future__ import annotations
@@ -13,14 +14,17 @@ import contextlib
 import fcntl
 import json
 import os
+import socket
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
+from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.text_files import read_text
 from trilogue.client.paths import users_directory
 
 RUN_FILE: Final = "run.json"
+PROBE_S: Final = 0.5
 
 
 class Project(NamedTuple):
@@ -76,23 +80,93 @@ def enclosing(projects: Sequence[Project]) -> list[Project]:
     return sorted((one for one in projects if here.is_relative_to(one.directory)), key=lambda one: -len(one.directory.parts))
 
 
-def default_run_file() -> Path | None:
-    """Return the run file of the default system (rules 2 and 3). The file may be missing or stale."""
-    projects, of_up = all_projects(), run_file()
-    if of_up is None or not projects:
-        return of_up
-    up_data, up_started_ns = None, 0
-    with contextlib.suppress(OSError, ValueError, KeyError, TypeError):
-        up_started_ns = of_up.stat().st_mtime_ns
-        up_data = Path(os.path.realpath(json.loads(read_text(of_up))["data"]))
+def systems_directory() -> Path | None:
+    """Return the directory in which each `up` records its data directory, or None if the user has no home."""
+    path = run_file()
+    return path.with_name("systems") if path is not None else None
+
+
+def systems_of_up() -> dict[Path, Path]:
+    """Return the run file of each system that `up` has started, by its data directory. Each may be missing or stale."""
+    if (of_up := run_file()) is None or (records := systems_directory()) is None:
+        return {}
+    found: dict[Path, Path] = {}
+    with contextlib.suppress(OSError):
+        for record in sorted(records.glob("*.json")):
+            if isinstance(data := _fields_of(record).get("data"), str) and os.path.exists(data):
+                found[Path(data)] = Path(data) / RUN_FILE
+    if os.path.exists(of_up):
+        found[Path(os.path.realpath(str(_fields_of(of_up).get("data", of_up))))] = of_up
+    return found
+
+
+def default_run_file(system: str | None = None) -> Path | None:
+    """Return the run file of the default system (rules 2 and 3), which may be stale. `system` is the id of rule 3.
+
+    Raises `UsageError` if several systems could be meant.
+    """
+    projects, paths = all_projects(), systems_of_up()
     if own := next(iter(enclosing(projects)), None):
-        is_foreign = any(one.data == up_data and one.directory != own.directory for one in projects)
-        return own.data / RUN_FILE if is_foreign or os.path.exists(own.data / RUN_FILE) else of_up
-    newest = projects[0]
-    return newest.data / RUN_FILE if newest.is_running and newest.started_ns >= up_started_ns else of_up
+        if os.path.exists(own.data / RUN_FILE):
+            return own.data / RUN_FILE
+        foreign = {one.data for one in projects if one.directory != own.directory}
+        paths = {data: path for data, path in paths.items() if data not in foreign}
+    else:
+        paths |= {one.data: one.data / RUN_FILE for one in projects if one.is_running}
+    runs = {data: _fields_of(path) for data, path in paths.items() if os.path.exists(path)}
+    runs = {data: run for data, run in runs.items() if system is not None and run.get("cluster") == system} or runs
+    if len(runs) > 1:
+        of_dev = {one.data for one in projects if one.is_running}
+        runs = {data: run for data, run in runs.items() if data in of_dev or _is_running(run, runs)} or runs
+    if len(runs) > 1:
+        raise several_systems({str(data): _addresses_in(run) for data, run in runs.items()})
+    return next((paths[data] for data in runs), None)
+
+
+def several_systems(addresses: dict[str, list[str]]) -> UsageError:
+    """Return the error for a choice among the systems with these data directories or names."""
+    listed = ", ".join(f"{data} (at {its[0]})" if its else data for data, its in sorted(addresses.items()))
+    return UsageError(
+        f"several systems could be meant: {listed}; name one with --data DIR in a command, address= in a program, "
+        "or TRILOGUE_ADDRESS"
+    )
+
+
+def _is_running(run: dict[str, Any], runs: dict[Path, dict[str, Any]]) -> bool:
+    """Return whether a port of the system is open. A system that has crashed may have lost some of them to another."""
+    addresses = _addresses_in(run)
+    shared = {address for other in runs.values() if other is not run for address in _addresses_in(other)}
+    for address in [one for one in addresses if one not in shared] or addresses:
+        host, _, port = address.rpartition(":")
+        try:
+            socket.create_connection((host.strip("[]"), int(port)), PROBE_S).close()
+        except TimeoutError:
+            return True  # It may only be overloaded.
+        except (OSError, ValueError, OverflowError):
+            continue
+        return True
+    return False
+
+
+def _addresses_in(run: dict[str, Any]) -> list[str]:
+    addresses = run.get("addresses")
+    return [*map(str, addresses)] if isinstance(addresses, list) else []
+
+
+def _fields_of(path: Path) -> dict[str, Any]:
+    with contextlib.suppress(OSError, ValueError, TypeError):
+        return {**json.loads(read_text(path))}
+    return {}
+
+
+def has_several_systems() -> bool:
+    """Return whether the user has used several systems, running or not, and the working directory selects none."""
+    projects = all_projects()
+    return not enclosing(projects) and len({*systems_of_up(), *(one.data for one in projects if os.path.exists(one.data))}) > 1
 
 
 def all_run_files() -> list[Path]:
-    """Return the run files of all known systems, the default first. Each may be missing or stale."""
-    paths = default_run_file(), run_file(), *(one.data / RUN_FILE for one in all_projects())
-    return [*dict.fromkeys(filter(None, paths))]
+    """Return the run files of all known systems, those that run under `trilogue dev` first. Each may be missing or stale."""
+    projects = all_projects()
+    running = [one.data / RUN_FILE for one in projects if one.is_running]
+    return [*dict.fromkeys([*running, *systems_of_up().values(), *(one.data / RUN_FILE for one in projects)])]

@@ -19,6 +19,7 @@
 7. Routes are kept by log number (``protocol.layout``). If responses have different layouts, the greater one wins. A DIVIDED
    message counts as a response.
 8. Once a connection shows that the system was restored, all connection attempts fail (``restores``).
+9. A client keeps to one system. It uses no connection to another, even if that has taken over an address.
 """
 
 from __future__ import annotations
@@ -55,6 +56,18 @@ class Divided(TrilogueError):
 
     def __init__(self, text: str = "the system's partitions were divided meanwhile: repeat the call") -> None:
         super().__init__(text)
+
+
+class OtherSystem(ProtocolError):
+    """An address belongs to the system with the id `system`, which is not this client's."""
+
+    def __init__(self, address: str, system: str) -> None:
+        super().__init__(address, system)
+        self.address = address
+        self.system = system
+
+    def __str__(self) -> str:
+        return f"{self.address} belongs to another system than this client's: open a new Client for it"
 
 
 class Dialer:
@@ -119,7 +132,8 @@ class Routes:
         self.trust = found.trust
         self.source = found.source
         self.addresses: dict[str, None] = dict.fromkeys(found.addresses)  # In query order.
-        self.cluster: str | None = None
+        self.cluster: str | None = None  # The system's id.
+        self.on_reached: Callable[[str], None] = lambda _: None  # Gets that id with each response to a look-up.
         self.layout: Layout | None = None
         self.on_divided: Callable[[Layout], None] = lambda _: None  # Called when a greater layout replaces a known one.
         self.writers: dict[int, Route] = {}  # By log.
@@ -145,6 +159,7 @@ class Routes:
         self.trust = earlier.trust
         self.addresses = dict(earlier.addresses)
         self.cluster = earlier.cluster
+        self.on_reached = earlier.on_reached
         self.restores = earlier.restores
 
     def note(self, log: int, route: Route) -> None:
@@ -191,7 +206,7 @@ class Routes:
         elif layout != known:
             earlier, later = sorted((known, layout))
             if later.generation <= earlier.generation or later.partitions % earlier.partitions:
-                raise _other_system(address)
+                raise OtherSystem(address, self.cluster or "")
             if later is layout:
                 self.layout = layout
                 self.on_divided(layout)
@@ -284,9 +299,10 @@ class Routes:
             case _:
                 raise ProtocolError(f"{address} sent a WHERE response that this version cannot parse: upgrade the older side")
         if self.cluster not in (None, cluster):
-            raise _other_system(address)
+            raise OtherSystem(address, cluster)
         self._note_layout(address, Layout(partitions, response.get("generation", 0)))
         self.cluster = cluster
+        self.on_reached(cluster)
         others = [a for a in response.get("addresses") or () if isinstance(a, str)]
         for log, writer in response.get("writers", {}).items():
             match writer:
@@ -333,12 +349,15 @@ class Routes:
         self.restores.check()
         connection = await self._dial(address, on_message, on_closed)
         if not self.admits(connection):
-            connection.close("the system was restored")
+            connection.close("it is another system, or was restored")
             self.restores.check()
+            raise OtherSystem(address, connection.peer_info["cluster"])
         return connection
 
     def admits(self, connection: Connection) -> bool:
-        """Return False if a new connection, or an earlier one, shows that the system was restored."""
+        """Return False if a new connection, or an earlier one, shows that the system was restored, or by rule 9."""
+        if self.cluster is not None and connection.peer_info.get("cluster") not in (None, self.cluster):
+            return False
         return self.restores.admits(connection, self.cluster)
 
     async def _dial(self, address: str, on_message: OnMessage, on_closed: OnClosed) -> Connection:
@@ -381,10 +400,6 @@ class Routes:
         self._idle.stop()
         for connection in list(self._kept.values()):
             connection.close("the client closes")
-
-
-def _other_system(address: str) -> ProtocolError:
-    return ProtocolError(f"{address} belongs to another system than this client's: open a new Client for it")
 
 
 def _severity(error: TrilogueError) -> int:

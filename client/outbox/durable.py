@@ -64,6 +64,7 @@ class OutboxCommit(NamedTuple):
     settled: tuple[NumberRow, ...] = ()  # In each sender queue, `given_up` rows below this number can be deleted.
     prune: tuple[int, ...] = ()  # The batches to rewrite without their settled messages.
     attachments: tuple[AttachmentRow, ...] = ()  # Those of `runs`.
+    system: str | None = None  # The file's system, or None to keep it.
 
 
 class OutboxContents(NamedTuple):
@@ -75,6 +76,7 @@ class OutboxContents(NamedTuple):
     given_up: tuple[NumberRow, ...] = ()
     log_is_lost: bool = False  # True if the WAL file was lost, so the last commits may be missing.
     attachments: tuple[AttachmentRow, ...] = ()
+    system: str = ""
 
 
 class FileBatch:
@@ -210,6 +212,8 @@ class FileOutbox(Outbox):
     ) -> None:
         super().__init__(limits, fresh_id, wake, sender)
         self.path = ""
+        self.system = ""  # What the file records about its system (``connection.outbox_system``).
+        self._has_new_system = False
         self.failed: TrilogueError | None = None  # Set after a disk failure; nothing more is written.
         self.disk_tries = 0  # How many times the commit in flight has found the disk full.
         self._start = start
@@ -242,6 +246,7 @@ class FileOutbox(Outbox):
     def restore(self, path: str, stored: OutboxContents) -> None:
         """Restore the state that a previous process saved. Raises `OutboxUnusable` if a message number is missing."""
         self.path = path
+        self.system = stored.system
         self.outbox_id = self._stored_id = stored.outbox_id
         numbers: dict[tuple[str, str, str], int] = {}
         for session, sender, outbox_id, next_n, retired in stored.queues:
@@ -284,6 +289,16 @@ class FileOutbox(Outbox):
         self.forget_idle()
         for queue in self.queues.values():
             queue.conflicted = True  # Queued messages keep their numbers; later messages get a new outbox id.
+
+    def belong_to(self, system: str, *, is_moving: bool) -> None:
+        """Record the file's system. After a move, the same commit renumbers all messages, because it knows no old number."""
+        self.system = system
+        self._has_new_system = True
+        if is_moving:
+            self.forget_idle()
+            for queue in [*self.queues.values()]:
+                self.rename(queue)
+        self.save()
 
     def _adopt(self, queue: SenderQueue) -> None:
         if (queue.session, queue.sender) in self.queues:
@@ -334,7 +349,7 @@ class FileOutbox(Outbox):
 
     @property
     def _has_changes(self) -> bool:
-        return bool(self.dirty or self._rows or self._cursors or self._given_up.due or self._prunable)
+        return bool(self.dirty or self._rows or self._cursors or self._given_up.due or self._prunable or self._has_new_system)
 
     @property
     def idle(self) -> bool:
@@ -385,7 +400,9 @@ class FileOutbox(Outbox):
             settled=self._given_up.settled(rows),
             prune=tuple([one.id for one in prunable]),
             attachments=attachments,
+            system=self.system if self._has_new_system else None,
         )
+        self._has_new_system = False
         self._in_flight = (commit, saving, marks)
         self._start(commit)
 

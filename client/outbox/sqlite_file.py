@@ -9,9 +9,9 @@ thread and executes the commits that ``durable`` prepares. Rules:
    deleted once all its messages are settled.
 3. The numbering of a `retired` queue is never continued. The queue's row stays for as long as a batch may hold one of its
    messages.
-4. One process holds the file, through SQLite's own lock (``locking_mode=EXCLUSIVE``). The lock is released when the process
-   exits, is not inherited by a forked child, and also excludes other SQLite programs. No other code in the process may open the
-   file, because closing any descriptor of it releases the lock.
+4. One process holds the file, through a lock on its own descriptor. The lock is released when the process exits, is not
+   inherited by a forked child, and also excludes other SQLite programs. SQLite's own lock is not used, because the process
+   would lose it whenever any of its code reads the file, as for an archive of the folder.
 5. A batch's CRC is checked before its messages are used.
 6. Only `close` closes a connection. If garbage collection closed it in a forked child, the parent's WAL (``FILE-wal``) would be
    truncated.
@@ -29,6 +29,7 @@ thread and executes the commits that ``durable`` prepares. Rules:
     messages in it.
 
     outbox   one row: the outbox id for new sender queues
+    system   one row: the file's system; the table is missing until that is known
     lanes    (session, sender, outbox_id) -> next_n, retired
     cursors  (name, session) -> seq: the last seq that the named reader has confirmed
     given_up (session, sender, outbox_id, n): a number that no process may send again
@@ -62,7 +63,7 @@ from trilogue.actors.protocol.limits import OUTBOX_LOCK_AGAIN_S, OUTBOX_LOCK_TRI
 from trilogue.actors.protocol.timing.backoff import retry_after_s
 from trilogue.actors.runtime import system_calls
 from trilogue.actors.runtime.green_threads import require_running_threads
-from trilogue.actors.runtime.locks import holder_of
+from trilogue.actors.runtime.locks import DirectoryLock, holder_of, lock_file
 from trilogue.actors.runtime.private_files import create_file
 from trilogue.actors.runtime.sqlite import FileKind, OlderFormat, OtherFile, open_sqlite
 from trilogue.actors.runtime.tasks import Timer, settle
@@ -133,15 +134,15 @@ class OutboxFile:
         if os.path.isdir(self.path):
             raise OutboxUnusable(f"the outbox {self.path} is a directory: name a file, which is created if it does not exist")
         self._log = f"{self.path}-wal"
-        self._database, log_is_lost = _opened(self.path, self._log, fresh_id())
         self._pid = os.getpid()
+        self._locks: list[DirectoryLock] = []  # One more for each time that the file was recreated.
+        log_is_lost = self._open(fresh_id())
         self._may_have_attachments = has_attachments(self._database)  # Spares other files a query in each commit.
-        self._hold()
         if log_is_lost:
             try:
                 self._database.execute("CREATE TABLE IF NOT EXISTS log_is_lost (yes)")
             except sqlite3.Error as error:
-                self._database.close()
+                self.close()
                 raise _unusable(self.path, error) from error
 
     def load(self) -> OutboxContents:
@@ -181,6 +182,9 @@ class OutboxFile:
                 execute("DROP TABLE IF EXISTS log_is_lost")
             if commit.outbox_id is not None:
                 execute("UPDATE outbox SET outbox_id = ?", (commit.outbox_id,))
+            if commit.system is not None:
+                execute("CREATE TABLE IF NOT EXISTS system (id TEXT NOT NULL)")
+                execute("REPLACE INTO system (rowid, id) VALUES (1, ?)", (commit.system,))
             if commit.given_up:
                 self._database.executemany("INSERT OR REPLACE INTO given_up VALUES (?, ?, ?, ?)", commit.given_up)
             if commit.settled:
@@ -248,15 +252,17 @@ class OutboxFile:
         os.link(copy, self.path)  # Unlike a rename, this fails if the path exists by now.
         os.unlink(copy)
         # Keep the old connection open: closing it would remove the new WAL.
-        self._database, _ = _opened(self.path, self._log, None)
-        self._hold()
+        self._open(None)
 
-    def _hold(self) -> None:
-        """Register the open file, and protect its connection from garbage collection, also in a forked child (rule 6)."""
+    def _open(self, outbox_id: str | None) -> bool:
+        """Open and register the file, and return whether its WAL is lost. Protects the connection by rule 6."""
+        self._database, lock, log_is_lost = _opened(self.path, self._log, outbox_id)
+        self._locks.append(lock)
         self._file_id = _file_id_of(self.path)
         _open_files[self._file_id] = self._pid
         # A reference from Python would not be enough: the interpreter drops those when it exits.
         ctypes.pythonapi.Py_IncRef(ctypes.py_object(self._database))
+        return log_is_lost
 
     def cursors(self, name: str) -> dict[str, int]:
         """Return the named reader's confirmed seq for each session. Raises `OutboxUnusable`."""
@@ -282,6 +288,9 @@ class OutboxFile:
             self._database.close()
         except (sqlite3.Error, OSError) as error:
             raise _unusable(self.path, error) from error
+        finally:
+            while self._locks:
+                self._locks.pop().release()
         if _open_files.pop(self._file_id, None) is not None:
             ctypes.pythonapi.Py_DecRef(ctypes.py_object(self._database))
 
@@ -332,8 +341,8 @@ def _file_id_of(path: str) -> _FileId:
     return seen.st_dev, seen.st_ino
 
 
-def _opened(path: str, log: str, outbox_id: str | None) -> tuple[sqlite3.Connection, bool]:
-    """Open and lock the file. Return the connection, and whether the file's WAL is lost.
+def _opened(path: str, log: str, outbox_id: str | None) -> tuple[sqlite3.Connection, DirectoryLock, bool]:
+    """Open and lock the file. Return the connection, the lock, and whether the file's WAL is lost.
 
     A missing file is created with `outbox_id`. Pass None if the file must exist: creating it then fails a `NOT NULL` check.
     """
@@ -343,16 +352,19 @@ def _opened(path: str, log: str, outbox_id: str | None) -> tuple[sqlite3.Connect
         raise OutboxInUse(f"{text}: use another file, or open it in a process that is not a fork (multiprocessing: spawn)")
     for attempt in range(1, OUTBOX_LOCK_TRIES + 1):
         try:
+            if _file_id_of(path) in _open_files:  # Opening it again would end the lock that names this process.
+                raise BlockingIOError
             has_log = os.path.exists(log)
-            database = _open_current(path, outbox_id)
+            database, lock = _open_current(path, outbox_id)
             try:
                 was_open = database.execute("PRAGMA journal_mode").fetchone() == ("wal",)
-                database.execute("BEGIN EXCLUSIVE")  # In exclusive locking mode the lock outlasts the transaction.
-                database.execute("COMMIT")
             except BaseException:
                 database.close()
+                lock.release()
                 raise
-            return database, was_open and not has_log
+            return database, lock, was_open and not has_log
+        except BlockingIOError:
+            pass
         except OtherFile as other:
             text = f"{path} cannot be an outbox: {other}"
             raise OutboxUnusable(f"{text}; use another file (this one is left as it is)") from None
@@ -360,20 +372,27 @@ def _opened(path: str, log: str, outbox_id: str | None) -> tuple[sqlite3.Connect
             raise OutboxUnusable(str(newer)) from None
         except (sqlite3.Error, OSError) as error:
             code = getattr(error, "sqlite_errorcode", None)
-            if code == sqlite3.SQLITE_CANTOPEN:
+            if code == sqlite3.SQLITE_CANTOPEN or isinstance(error, FileNotFoundError | NotADirectoryError | PermissionError):
                 is_there = os.path.isdir(os.path.dirname(path))
                 remedy = "make its directory writable" if is_there else "create its directory"
+                remedy = "make it writable" if os.path.exists(path) else remedy
                 raise OutboxUnusable(f"cannot open the outbox {path}: {remedy}, or use another file") from error
             if code is None or code & 0xFF != sqlite3.SQLITE_BUSY:
                 raise _unusable(path, error) from error
         if attempt < OUTBOX_LOCK_TRIES:
             time.sleep(OUTBOX_LOCK_AGAIN_S * random.random())
-    holder = holder_of(path).replace("another process", "another process, or lies on a file system without locks")
-    raise OutboxInUse(f"the outbox {path} is in use by {holder}: close it there, or use another file")
+    raise OutboxInUse(f"the outbox {path} is in use by {holder_of(path)}: close it there, or use another file")
 
 
-def _open_current(path: str, outbox_id: str | None) -> sqlite3.Connection:
-    connect = partial(open_sqlite, path, _KIND, ("INSERT INTO outbox VALUES (?)", (outbox_id,)), timeout_s=0)
+def _open_current(path: str, outbox_id: str | None) -> tuple[sqlite3.Connection, DirectoryLock]:
+    def connect() -> tuple[sqlite3.Connection, DirectoryLock]:
+        lock = lock_file(path)
+        try:
+            return open_sqlite(path, _KIND, ("INSERT INTO outbox VALUES (?)", (outbox_id,)), is_locked=True), lock
+        except BaseException:
+            lock.release()
+            raise
+
     # If FILE-shm exists, an earlier release may have the file open. So use `migrate`, which checks that release's lock.
     if not (os.path.exists(f"{path}-shm") and os.path.exists(path)):
         with contextlib.suppress(OlderFormat):
@@ -393,9 +412,11 @@ def _load(path: str, database: sqlite3.Connection) -> OutboxContents:
         given_up = database.execute("SELECT * FROM given_up").fetchall()
         log_is_lost = bool(database.execute("SELECT 1 FROM sqlite_master WHERE name = 'log_is_lost'").fetchone())
         attachments = load_attachments(database)
+        has_system = database.execute("SELECT 1 FROM sqlite_master WHERE name = 'system'").fetchone()
+        (system,) = database.execute("SELECT id FROM system").fetchone() if has_system else ("",)
     except (sqlite3.Error, TypeError, ValueError) as error:
         raise _unusable(path, error) from error
-    return OutboxContents(outbox_id, queues, batches, tuple(given_up), log_is_lost, attachments)
+    return OutboxContents(outbox_id, queues, batches, tuple(given_up), log_is_lost, attachments, system)
 
 
 def _runs(path: str, number: int, payload: bytes, crc: int) -> list[StoredRun]:

@@ -96,7 +96,7 @@ def _locate_as_client() -> LocatedSystem:
             raise LaunchError("workers on Ray cannot reach a test system: start the app with the test system's own `start`")
         return LocatedSystem(found.addresses, found.token, None)
     if discovery.own_systems and not os.environ.get("TRILOGUE_ADDRESS"):
-        own = discovery.own_systems[-1]
+        own = discovery.own_system()
         return LocatedSystem(own.addresses, own.discovered().token, None, own.token_file, own.tls)
     return locate(None, None)
 

@@ -1,7 +1,7 @@
 """Locates the running system and sends requests to its actors, for commands and `launch`. Works even when Ray is down.
 
-The location comes from the first of these that exists: `--address`, `--data`, `TRILOGUE_ADDRESS`, the run file of `dev` or of
-the last `up` (``connection.projects``), the run file in the default data directory, the Ray cluster at `RAY_ADDRESS`, the
+The location comes from the first of these that exists: `--address`, `--data`, `TRILOGUE_ADDRESS`, the run file of `dev` or
+`up` (``connection.projects``), the run file in the default data directory, the Ray cluster at `RAY_ADDRESS`, the
 data directory or the Ray cluster of this user's `trilogue node`.
 """
 
@@ -102,7 +102,7 @@ def restart_command(facts: RunFacts) -> str:
 
 def locate(address: str | None, data: Path | None) -> LocatedSystem:
     """Locate the system without contacting it. Raises `Unavailable` if no location is known, `NotAuthorized` if there is no
-    token, and `UsageError` for a malformed address."""
+    token, and `UsageError` for a malformed address or if several systems could be meant."""
     source, named = "--address", address
     if address is None and data is None:
         source, named = "TRILOGUE_ADDRESS", os.environ.get("TRILOGUE_ADDRESS") or None

@@ -4,24 +4,26 @@ import asyncio
 import contextlib
 import itertools
 import os
-from collections.abc import Iterator
+import socket
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
-from trilogue.actors.protocol.errors import DirectoryInUse, Unavailable
-from trilogue.cli.operations.project_records import claiming_data, data_of_this_project, recorded, yield_to_up
+from trilogue.actors.protocol.errors import DirectoryInUse, Unavailable, UsageError
+from trilogue.cli.operations.project_records import claiming_data, data_of_this_project, record_up, recorded, yield_to_up
 from trilogue.client.connection import discovery
-from trilogue.client.connection.projects import all_projects, run_file
+from trilogue.client.connection.projects import run_file
 from trilogue.cluster.config.settings import open_data, settings_of
 from trilogue.cluster.files import RayRun, RunFile, data_home, remove_run_files
 from trilogue.cluster.running.locate import locate
 
-clock = itertools.count(1_000_000)
+ports: dict[str, socket.socket] = {}
+"""The listener of each running system, by its name."""
 
 
 @pytest.fixture(autouse=True)
-def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     for name in ("XDG_STATE_HOME", "XDG_DATA_HOME"):
         monkeypatch.setenv(name, str(tmp_path / name))
     for name in ("TRILOGUE_ADDRESS", "TRILOGUE_TOKEN_FILE", "RAY_ADDRESS"):
@@ -29,10 +31,19 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("a/inner", "b", "c"):
         (tmp_path / name).mkdir(parents=True)
     monkeypatch.chdir(tmp_path)
+    yield
+    while ports:
+        ports.popitem()[1].close()
+
+
+def address_of(name: str) -> str:
+    return f"127.0.0.1:{ports[name].getsockname()[1]}"
 
 
 def started(name: str, data: Path, by: str) -> RunFile:
-    run = RunFile(name, str(data), str(data / "token"), by, RayRun(""), actors={"store-1": f"{name}:1"})
+    if name not in ports:
+        ports[name] = socket.create_server(("127.0.0.1", 0))
+    run = RunFile(name, str(data), str(data / "token"), by, RayRun(""), actors={"store-1": address_of(name)})
     run.write(data / "run.json")
     (data / "token").write_text(name)
     return run
@@ -43,29 +54,34 @@ def dev(name: str, data: Path | None = None, *, is_killed: bool = False) -> Iter
     project = Path(name).resolve()
     run = started(name, data or project / "data", "launch")
     with recorded(project, Path(run.data)):
-        [record] = [one.record for one in all_projects() if one.directory == project]
-        os.utime(record, (next(clock),) * 2)
         yield
+    ports.pop(name).close()
     if not is_killed:
         remove_run_files(run)
 
 
-def up(data: str, folder: str = ".") -> str:
-    run = started("up", Path(data).resolve(), "up")
+def up(data: str, folder: str = ".", name: str = "up") -> str:
+    run = started(name, Path(data).resolve(), "up")
     run.write(run_file())
-    os.utime(run_file(), (next(clock),) * 2)
+    record_up(Path(run.data))
     with contextlib.chdir(folder):
         return yield_to_up(Path(run.data))
 
 
 def reached(folder: str, address: str | None = None) -> str | None:
-    """Return the name of the system that both commands and clients find."""
-    by_command = by_client = None
+    """Return the name of the system that both commands and clients find, or their refusal to choose."""
+
+    def outcome(find: Callable[[], str]) -> str | None:
+        try:
+            return find()
+        except Unavailable:
+            return None
+        except UsageError as error:
+            return str(error)
+
     with contextlib.chdir(folder):
-        with contextlib.suppress(Unavailable):
-            by_command = locate(address, None).token
-        with contextlib.suppress(Unavailable):
-            by_client = asyncio.run(discovery.find(address, None)).token
+        by_command = outcome(lambda: locate(address, None).token)
+        by_client = outcome(lambda: asyncio.run(discovery.find(address, None)).token)
     assert by_command == by_client
     return by_command
 
@@ -79,7 +95,7 @@ def test_projects_keep_their_systems_in_any_order_of_stopping(order: str) -> Non
             own.enter_context(dev(name))
         for stopped in order:
             assert [reached(name) for name in running] == [*running]
-            assert reached(".") == max(running)
+            assert all(address_of(name) in str(reached(".")) for name in [*running, "up"])
             running.pop(stopped).close()
     assert reached(".") == reached("a") == "up"
 
@@ -105,8 +121,30 @@ def test_a_killed_dev_stays_the_default_only_in_its_project_and_until_up_runs_th
 def test_up_beside_dev_warns_and_an_address_finds_the_token_of_either() -> None:
     with dev("a"):
         assert "reach `trilogue dev`" in up("production", "a")
-        assert (reached("a"), reached(".")) == ("a", "up")
-        assert (reached("a", "up:1"), reached(".", "a:1")) == ("up", "a")
+        assert reached("a") == "a"
+        assert (reached("a", address_of("up")), reached(".", address_of("a"))) == ("up", "a")
+
+
+def test_two_running_systems_of_up_are_listed_until_one_has_crashed(tmp_path: Path) -> None:
+    up("shop", name="shop")
+    up("trial", name="trial")
+    assert f"{tmp_path}/shop (at {address_of('shop')}), {tmp_path}/trial (at {address_of('trial')})" in str(reached("."))
+    assert reached(".", address_of("shop")) == "shop"
+    ports.pop("trial").close()
+    assert reached(".") == "shop"
+
+
+def test_a_client_that_knows_its_system_finds_it_among_several() -> None:
+    up("shop", name="shop")
+    with dev("a"):
+        assert [asyncio.run(discovery.find(None, None, None, name)).token for name in ("shop", "a")] == ["shop", "a"]
+
+
+def test_two_systems_in_one_process_are_listed(monkeypatch: pytest.MonkeyPatch) -> None:
+    systems = [discovery.OwnSystem([f"127.0.0.1:{port}"], str(port), f"/data-{port}/token", "") for port in (1, 2)]
+    monkeypatch.setattr(discovery, "own_systems", systems)
+    with pytest.raises(UsageError, match=r"/data-1 .* /data-2 "):
+        asyncio.run(discovery.find(None, None))
 
 
 def claim(name: str) -> tuple[Path, str]:

@@ -22,7 +22,7 @@ from trilogue.actors.text_files import read_text
 from trilogue.client import ownership
 from trilogue.client.addresses import split_addresses
 from trilogue.client.connection.programs import programs_run_file, ray_job
-from trilogue.client.connection.projects import all_run_files, default_run_file, has_several_systems, several_systems
+from trilogue.client.connection.projects import all_run_files, default_run_file, several_systems
 from trilogue.client.connection.projects import run_file as run_file
 from trilogue.client.connection.ray_calls import await_ray
 from trilogue.client.connection.ray_lookup import ask_supervisors
@@ -145,19 +145,14 @@ async def find(
     )
 
 
-def is_named(found: DiscoveredSystem) -> bool:
-    """Return whether the program or its environment has given the system's address."""
-    return found.source in ("address=", "TRILOGUE_ADDRESS")
-
-
-def has_alternatives(found: DiscoveredSystem) -> bool:
-    """Return whether the system was chosen only because the user's other systems do not run."""
-    return os.path.isabs(found.source) and has_several_systems()
+def is_default(found: DiscoveredSystem) -> bool:
+    """Return whether the system was found through a run file. Otherwise the program has named it, or runs it or its Ray."""
+    return os.path.isabs(found.source)
 
 
 def recorded_id(found: DiscoveredSystem) -> str | None:
     """Return the system's id, if it was found through a run file."""
-    run = _read_run_file(Path(found.source)) if os.path.isabs(found.source) else None
+    run = _read_run_file(Path(found.source)) if is_default(found) else None
     return run.get("cluster") if run is not None else None
 
 

@@ -3,8 +3,9 @@
 1. A file records the id of the first system that its client reaches. If none responds, it records the id in the run file that
    discovery has chosen, or else the addresses that were tried.
 2. A client with such a file uses no other system. `moved_to` makes the system with that id the file's own, once it responds.
-3. A file without an id may have waiting messages, also from an earlier release. They go to a system that the program names.
-   They go to a discovered one only if it has a recorded address, or if the file has none and the user has no other system.
+3. A file without an id may have waiting messages, also from an earlier release. They go to a system that the program names or
+   runs. They go to the machine's default system only if it has a recorded address, or if the file has none and the user has no
+   other system.
 """
 
 from __future__ import annotations
@@ -12,7 +13,8 @@ from __future__ import annotations
 from typing import Final
 
 from trilogue.actors.protocol.errors import OutboxUnusable
-from trilogue.client.connection.discovery import DiscoveredSystem, has_alternatives, is_named, recorded_id
+from trilogue.client.connection.discovery import DiscoveredSystem, is_default, recorded_id
+from trilogue.client.connection.projects import has_several_systems
 from trilogue.client.connection.routes import OtherSystem
 from trilogue.client.outbox.durable import FileOutbox
 
@@ -35,12 +37,12 @@ class OutboxSystem:
     def check(self, found: DiscoveredSystem) -> None:
         """Raise `OutboxUnusable` if rule 3 forbids this system."""
         outbox = self._outbox
-        if self.id is not None or not outbox.messages or is_named(found):
+        if self.id is not None or not outbox.messages or not is_default(found):
             return
         addresses = outbox.system.removeprefix(ADDRESSES_MARK)
         if addresses and set(addresses.split(",")).isdisjoint(found.addresses):
             why = f"were posted for the system at {addresses}"
-        elif not addresses and has_alternatives(found):
+        elif not addresses and has_several_systems():
             why = "name no system, and this user has several"
         else:
             return

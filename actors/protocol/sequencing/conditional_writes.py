@@ -49,7 +49,7 @@ def check_write_ids(runs: list[list[Any]]) -> None:
     """Raise `ProtocolError` if a run of a WRITE has any other key than a write id (rule 4)."""
     for run in filter(has_keys, runs):
         keys = run[SUBMITTED_KEYS]
-        if len(keys) != 1 or not keys[0].startswith(WRITE_ID_PREFIX):
+        if len(keys) != 1 or not (keys[0] or "").startswith(WRITE_ID_PREFIX):
             raise ProtocolError("a WRITE must not have idempotency keys")
 
 

@@ -114,6 +114,9 @@ class MemoryMedium:
         if self._disk.owner != self._owner:
             raise JournalBroken(f"another process has taken {self.name}")
 
+    def discard_replaced(self) -> None:
+        """Nothing is kept of a replaced segment."""
+
     def reason_to_end(self, full: bool) -> str:
         """Return a reason to restart, or "" if there is none.
 

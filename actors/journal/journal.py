@@ -380,6 +380,10 @@ class Journal:
         """Whether the caller must poll `reason_to_end`: True if the journal is full or is on a remote server."""
         return self.full or self._medium.is_remote
 
+    def discard_replaced(self) -> None:
+        """See `Medium.discard_replaced`. Call this after erased bodies were removed."""
+        self._medium.discard_replaced()
+
     def reason_to_end(self) -> str:
         """Return the reason why the process must restart and reopen the journal, or "" if none. Blocking and thread-safe."""
         return self._medium.reason_to_end(self.full)

@@ -141,6 +141,9 @@ class Medium(Source, Protocol):
     def draft(self, segment: int) -> Draft:
         """Start writing a new version of a closed segment. Raises `OSError`."""
 
+    def discard_replaced(self) -> None:
+        """Begin to remove whatever the backend still keeps of the segments' earlier versions. This does not block."""
+
     def reason_to_end(self, full: bool) -> str:
         """Implement `Journal.reason_to_end`. `full` is True if the last append ran out of space."""
 

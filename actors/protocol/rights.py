@@ -111,6 +111,8 @@ class Rights:
             case [MessageType.RELAY, _, item]:
                 mutation = mutation_of(item, DEFAULT_LIMITS)
                 return self.relay_refusal(mutation, sender_of(mutation.sender_id))
+            case [MessageType.SENT_BY, _, _, _, session, _, _]:
+                return self._refusal("read", [session])
             case [MessageType.DELETED | MessageType.HEADS_AT, _, _, _, [*sessions], *_]:
                 return self._refusal("read", sessions)
             case [MessageType.HOLDERS | MessageType.FOLLOW | MessageType.SCAN | MessageType.ORIGIN | MessageType.MARK, *_]:

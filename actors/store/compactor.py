@@ -22,6 +22,9 @@
    that has run out of space is repeated after `NO_SPACE_RETRY_S`.
 8. A busy store defers a compaction by rule 1 until it has written half a segment, or for `DEFERRED_S_MAX`. Retention and
    folding advance meanwhile, so one pass does the work of several. At most `DEFERRED_SEGMENTS_MAX` segments wait.
+9. A failover can leave *obsolete* frames, which no index covers. So a log's next erasure compacts their segments too. A frame
+   that was never committed then loses all its bodies. A second copy of a committed frame is remembered, and erased with the
+   first. It keeps its other bodies, because a replay may fall back on it after damage.
 """
 
 from __future__ import annotations
@@ -41,9 +44,12 @@ from trilogue.actors.journal.control_records import Position
 from trilogue.actors.journal.journal import Journal
 from trilogue.actors.journal.media.reserve_file import NO_SPACE
 from trilogue.actors.protocol.errors import Corrupt, Unavailable
-from trilogue.actors.protocol.format.compacted_frame import compact_frame
+from trilogue.actors.protocol.format.compacted_frame import compact_frame, header_of
+from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES
+from trilogue.actors.protocol.format.records import BODIES, EDIT, FIRST_SEQ, KIND
 from trilogue.actors.protocol.format.spans import Link, Span, span_of
 from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.timing.log_clock import expiry_cutoff_us
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.store.contents import StoreContents
@@ -57,6 +63,7 @@ logger = logging.getLogger(__name__)
 DEFERRED_S_MAX: Final = 20.0
 DEFERRED_SEGMENTS_MAX: Final = 2
 STEP_FOLDS: Final = 8
+END_OF_TIME_US: Final = 1 << 63
 URGENT_GAIN_SHARE: Final = 32
 NO_SPACE_RETRY_S: Final = 10.0
 GAIN_BYTES_MIN: Final = 128 * 1024
@@ -283,6 +290,8 @@ class Compactor:
             self.progress_bytes += self._journal.segment_bytes
         yield from self._rewrite(segment, gone_bytes)
         self._erasing = (self._erasing - {segment}) | self._hastened
+        if gone_bytes & HAS_ERASED and not self._erasing:
+            self._journal.discard_replaced()
 
     def _rewrite(self, segment: int, gone_bytes: int) -> Generator[None]:
         journal = self._journal
@@ -345,6 +354,15 @@ class Compactor:
         places = self._places.get(partition)
         return places is not None and places.at(frame_index) == location
 
+    def _was_never_committed(self, frame: bytes) -> bool:
+        """Return whether a committed frame proves that this one is no part of its log."""
+        header = header_of(frame, ANY_FRAME_BYTES)
+        state = self._held.state.partition(header.partition)
+        if (committed := state.crc_and_epoch_at(min(header.index, state.committed_upto))) is None:
+            return False
+        crc, epoch = committed
+        return crc != header.header_crc if header.index <= state.committed_upto else header.epoch < epoch
+
     def _lacks(self, segment: int, moves: Moves) -> bool:
         """Report this segment's unreadable frames for backfill if the store still needs them. Return True if there are any."""
         lacks = False
@@ -370,8 +388,7 @@ class Compactor:
     def _left_of(self, erases: bool, folded: Callable[[PartitionIndex], FoldedRecords]) -> LeftOf:
         """Return the function that compacts a frame.
 
-        The function leaves unindexed frames unchanged. From an obsolete frame, which has been superseded or stored again
-        elsewhere, it removes only the erased bodies.
+        The function leaves unindexed frames unchanged. It changes an obsolete frame only for an erasure (rule 9).
         """
         gone: dict[int, Callable[[int, list[Any]], bool]] = {}
         released_in = self._journal.released_in.copy()  # A segment must lose all of a log's frames, or none.
@@ -383,6 +400,10 @@ class Compactor:
             is_held = self._is_record_at(partition, frame_index, location)
             if index is None or not (is_held or erases):
                 return frame
+            if not is_held:
+                if self._was_never_committed(frame):
+                    return compact_frame(frame, lambda _: True, END_OF_TIME_US, _all_seqs)
+                self.reclaimable.duplicates.setdefault(partition, {}).setdefault(frame_index, set()).add(location.segment)
             if frame_index > min(index.upto, self._held.committed_upto(partition)):
                 if frame_index <= index.upto and has_erased(index, frame):
                     self._postponed[location.segment] = HAS_ERASED
@@ -403,3 +424,7 @@ class Compactor:
             )
 
         return left_of
+
+
+def _all_seqs(item: list[Any]) -> Sequence[int]:
+    return [Edit._make(item).seq] if item[KIND] == EDIT else range(item[FIRST_SEQ], item[FIRST_SEQ] + len(item[BODIES]))

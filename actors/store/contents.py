@@ -145,6 +145,7 @@ class StoreContents:
     def _join(self, join: WriteJoin | JoinRecord, kept: list[Interval], base: int) -> None:
         self._positions_of(join.partition).join(join.first, kept, base)
         if (join.first, join.prev_crc) == RELEASE_BASE:
+            self.places[join.partition].obsolete.clear()
             self.released.append((join.partition, self._segments.pop(join.partition, set())))
 
     def _fill(self, partition: int, index: int, position: Position, base: int, frames: int) -> None:

@@ -165,6 +165,8 @@ class FramePositions:
         self._older: list[tuple[int, PackedPositions]] = []  # (first index, positions) of each group of frames before the chain
         self._sums: dict[int, int] = {}  # index -> total bytes of the `_SUMMED_AT_ONCE` frames starting there
         self._lock = Lock()
+        self.obsolete: set[int] = set()
+        """The segments with frames that were superseded, dropped or stored again. The compactor consumes them."""
 
     @property
     def empty(self) -> bool:
@@ -341,6 +343,7 @@ class FramePositions:
         require(self.base <= index <= self.last_index, "frame {} is outside the chain", index)
         with self._lock:
             self._sums.clear()
+            self.obsolete.update(self._chain.part(index - self.base, len(self._chain)).segments())
             self._chain.cut(index - self.base)
 
     def join(self, first: int, kept: list[Interval], base: int) -> None:
@@ -355,6 +358,8 @@ class FramePositions:
                 if at <= start < at + len(places)
             ]
             require([(at, at + len(places) - 1) for at, places in self._older] == kept, "the kept frames have no positions")
+            for at, places in pieces:
+                self.obsolete.update(_segments_outside(at, places, kept))
             self.base = first
             self._chain = PackedPositions()
             self.last_index = first - 1
@@ -372,6 +377,7 @@ class FramePositions:
                 if (held := self._held(index)) is not None:
                     places, at = held
                     count = min(at, index - first) + 1
+                    self.obsolete.update(places.part(at - count + 1, at + 1).segments() if count > 1 else [places[at].segment])
                     places.place(at - count + 1, at, position)
                 else:
                     start, below = self._older[at] if (at := self._older_at(index)) >= 0 else (0, ())
@@ -432,6 +438,15 @@ class FramePositions:
                 first = base
             self._chain.put_before(places)
             self.base = first
+
+
+def _segments_outside(first: int, places: PackedPositions, kept: list[Interval]) -> Iterator[int]:
+    """Yield the segments of those frames from index `first` on that lie in none of the sorted intervals."""
+    at, end = first, first + len(places)
+    for start, last in (*kept, (end, end)):
+        if at < (stop := min(start, end)):
+            yield from places.part(at - first, stop - first).segments()
+        at = max(at, last + 1)
 
 
 def _first_index(group: tuple[int, PackedPositions]) -> int:

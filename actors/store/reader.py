@@ -38,6 +38,7 @@ from operator import itemgetter
 from time import monotonic
 from typing import Any, TypeVar
 
+from trilogue.actors.index.authors import sent_by
 from trilogue.actors.index.call_keys import CallKeys
 from trilogue.actors.index.disk_index import DiskIndexDamaged
 from trilogue.actors.index.entries import RecordLocation, sender_crc
@@ -94,6 +95,7 @@ READS = (
     MessageType.ORIGIN,
     MessageType.DELETED,
     MessageType.HEADS_AT,
+    MessageType.SENT_BY,
     MessageType.ERASE_NOW,
     MessageType.REWRITTEN,
 )
@@ -250,6 +252,11 @@ class StoreReader:
             case MessageType.DELETED, [int(partition), int(upto), sessions] if _are_strings(sessions):
                 return lambda: self._ask(
                     partition, upto, lambda index, _: [*map(index.deleted_upto, _within_time_slice(sessions))]
+                )
+            case MessageType.SENT_BY, [int(partition), int(upto), str(session), str(sender), int(after)]:
+                start = session, sender, min(after, SEQ_END)
+                return lambda: self._ask(
+                    partition, upto, lambda index, read: sent_by(index, *start, _size_and_time_limit(most), read)
                 )
             case MessageType.HEADS_AT, [int(partition), int(upto), sessions, int(frame)] if _are_strings(sessions):
                 at = max(0, min(frame, upto))

@@ -52,6 +52,7 @@ class Reclaimable:
         # `by_segment` maps a segment to its estimated reclaimable bytes.
         self.counted, self.by_segment = indexes.counted()
         self._counting: dict[int, Iterator[None]] = {}  # The count in progress for each partition.
+        self.duplicates: dict[int, dict[int, set[int]]] = {}  # partition -> frame index -> segments with an unused copy
 
     def is_counted(self, partition: int, upto: int) -> bool:
         """Return whether the partition's trims and erasures up to frame `upto` are counted."""
@@ -64,6 +65,7 @@ class Reclaimable:
     def forget(self, log: int) -> None:
         self.counted.pop(log, None)
         self._counting.pop(log, None)
+        self.duplicates.pop(log, None)
 
     def clear(self) -> None:
         self.counted.clear()
@@ -216,20 +218,32 @@ class Reclaimable:
 
     def _count_deletion(self, index: PartitionIndex, session: str, segments: Container[int]) -> Iterator[None]:
         """If the session was deleted, flag each of `segments` that still contains one of the deleted bodies."""
-        if index.has_folds and index.deleted_upto(session):
-            for segment in self._indexes.disk_index.folds.journal_segments(index.partition, session):
-                if segment in segments:
-                    self.flag_erased(segment)
+        if index.deleted_upto(session):
+            self._flag_unlocated(index, session, 1, segments)
         return self._flag(index, index.frames_of_deleted(session), segments)
 
     def _count_edit(
         self, index: PartitionIndex, session: str, seq: int, segments: Container[int] = ALL_SEGMENTS
     ) -> Iterator[None]:
         """If the message is erased, flag each of `segments` that still contains one of its bodies."""
+        if (edit := index.edit_in_force(session, seq)) is not None and edit.erases:
+            self._flag_unlocated(index, session, seq, segments)
         return self._flag(index, (one.frame_index for one in index.locations_to_erase(session, seq)), segments)
+
+    def _flag_unlocated(self, index: PartitionIndex, session: str, seq: int, segments: Container[int]) -> None:
+        """Flag the segments that may have an erased body which the index cannot locate: in a folded or an obsolete frame."""
+        if index.has_folds and (fold := index.folds.newest(session)) is not None and seq < fold.before:
+            for segment in self._indexes.disk_index.folds.journal_segments(index.partition, session):
+                if segment in segments:
+                    self.flag_erased(segment)
+        obsolete = self._places[index.partition].obsolete
+        while obsolete and segments is ALL_SEGMENTS:
+            self.flag_erased(obsolete.pop())
 
     def _flag(self, index: PartitionIndex, frames: Iterable[int], segments: Container[int]) -> Iterator[None]:
         for frame_index in frames:
+            for segment in self.duplicates.get(index.partition, {}).pop(frame_index, ()):
+                self.flag_erased(segment)
             position = self._places[index.partition].at(frame_index)
             if position is not None and position.segment in segments:
                 gone = self.by_segment.get(position.segment, 0)

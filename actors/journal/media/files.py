@@ -285,6 +285,9 @@ class FilesMedium:
 
     # ------------------------------------------------------------------ monitoring
 
+    def discard_replaced(self) -> None:
+        """Nothing is kept of a replaced segment."""
+
     def reason_to_end(self, full: bool) -> str:
         """If the disk was full and has space again, return that as the reason to restart. Otherwise return ""."""
         has_bytes = full and shutil.disk_usage(self.directory).free >= 2 * self.segment_bytes

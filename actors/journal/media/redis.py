@@ -204,6 +204,7 @@ class RedisMedium:
         self._witness = read_witness(directory)
         self._store = self._witness.store if self._witness is not None else ""  # The store's UUID.
         self._witnessing = threading.Lock()
+        self._owes_rewrite = False
         self._appending = threading.RLock()  # Held during each append or truncation.
         self._stopped: JournalBroken | None = None
         self._changes_seen = 0
@@ -414,6 +415,20 @@ class RedisMedium:
         if problem := self._unconfirmed(proofs):
             raise self._stop(problem)
 
+    def discard_replaced(self) -> None:
+        """Have the server rewrite its append-only file, which still has every earlier write. The next check asks for that."""
+        self._owes_rewrite = True
+
+    def _ask_for_rewrite(self) -> None:
+        self._owes_rewrite = False
+        [response] = self._reads.ask_all([("BGREWRITEAOF",)])
+        if not isinstance(response, RedisErrorReply):
+            return
+        if "in progress" in response.text:  # That rewrite may have begun before the erasure.
+            self._owes_rewrite = True
+        else:
+            logger.warning("%s keeps erased text in its append-only file: allow BGREWRITEAOF (%s)", self.name, response.text)
+
     # ------------------------------------------------------------------ monitoring the server
 
     def reason_to_end(self, full: bool) -> str:
@@ -440,6 +455,8 @@ class RedisMedium:
             owner = self._reads.ask("HGET", self._key, "owner")
             self._reads.recheck()
             self._keep_alive()
+            if self._owes_rewrite:
+                self._ask_for_rewrite()
         except (Unavailable, ServerUnusable, RedisConnectionLost) as error:
             return str(error)
         if self.reserve is not None:

@@ -121,6 +121,14 @@ class FoldedNumbers:
         """Return the value of `Fold.packed`."""
         return zlib_ng.compress(msgpack.packb([self.senders, self._who, self._sizes, [*self._jumps.items()]]))
 
+    def runs(self, fold: Fold) -> Iterator[tuple[str, range]]:
+        """Yield the sender id and the seqs of each piece with messages."""
+        seq = fold.first_seq
+        for who, size in zip(self._who, self._sizes, strict=True):
+            if size > 0:
+                yield self.senders[who].sender_id, range(seq, seq + size)
+                seq += size
+
     def originals(self, fold: Fold, sender_id: str, first_n: int, last_n: int) -> Iterator[Numbered]:
         """Yield records without bodies for the sender's numbers from `first_n` to `last_n`."""
         if (place := self._places.get(sender_id)) is None:

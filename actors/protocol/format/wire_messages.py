@@ -236,6 +236,9 @@ class MessageType(IntEnum):
     # [id, partition, upto, [session …], frame] -> [seq …], for as many sessions as fit: a store reports each session's last seq
     # in the frames up to `frame`
     HEADS_AT = 173
+    # [id, partition, upto, session, sender, after] -> [[seq …], next `after` or None]: a store lists the sender's messages that
+    # are neither erased nor deleted, including trimmed ones. Since version 16
+    SENT_BY = 174
 
     # ---------------------------------------------------------------- a SessionActor to a store: writing
 
@@ -437,6 +440,9 @@ FEED: Final = int(MessageType.FEED)
 DELIVER: Final = int(MessageType.DELIVER)
 RETURNED: Final = int(MessageType.RETURNED)
 
+
+SENT_BY_SINCE: Final = 16
+"""The first wire version whose stores serve SENT_BY."""
 
 RELEASE_BASE: Final = (1, 1)
 """The `first` and `prev_crc` of a JOIN by which a store gives up all its frames of a log.

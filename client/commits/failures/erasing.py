@@ -9,6 +9,8 @@
 4. The notes are erased last, so an interrupted erasure can be repeated. Erasing works on a full disk.
 5. A chain is *forgotten*, and so withdrawn, once the commit of one of its failures is deleted. Every release's `forget` deletes
    the commits, even one that knows no failed calls. This also covers a scheduled call, which has no message. All its notes go.
+6. A worker that dies between a failure's work and its commit leaves *stray* chunks, to which no note refers. A review of all
+   chains erases those that precede the newest commit, because no later commit can refer to them.
 """
 
 from __future__ import annotations
@@ -64,6 +66,7 @@ class LocatedFailures(ActorFailures):
     def __init__(self, session: str) -> None:
         super().__init__(session)
         self.places: dict[Hashable, dict[tuple[Shelf, int], FailureNote]] = {}  # Each chain's, by their shelves and seqs.
+        self.with_work: list[FailureNote] = []
         self._work_ends: dict[Shelf, list[int]] = {shelf: [] for shelf in Shelf}
 
     def add_published(self, shelf: Shelf, first_seq: int, bodies: Sequence[bytes]) -> None:
@@ -77,6 +80,7 @@ class LocatedFailures(ActorFailures):
             ends, end = self._work_ends[note.shelf], manifest_of(note.work).last_seq
             if end and end not in ends[(at := bisect_left(ends, end)) : at + 1]:
                 ends.insert(at, end)
+                self.with_work.append(note)
 
     def end_before(self, failure: FailureNote) -> int:
         """Return the last chunk of the work that precedes this failure's, or 0."""
@@ -158,7 +162,9 @@ async def erase_withdrawn(
     """
     if seq is None:
         removals, actor = await removals_of(access, names, session), LocatedFailures(session)
+        committed_us = await _newest_commit_us(access, names.commits(session))
         await read_failures(access, names, [actor])
+        await _erase_strays(access, names, actor, committed_us)
         chains = actor.chains()
     else:
         actor = _CACHES.setdefault(access.parts, NotesCache(LocatedFailures)).of(names, session)
@@ -172,6 +178,25 @@ async def erase_withdrawn(
     forgotten = {chain.origin for chain in chains if await _is_forgotten(access, names, actor, chain, removals)}
     await erase_chains(access, names, actor, chains, forgotten, amends=amends)
     await _delete_expired(access, kept_sessions(names, session))
+
+
+async def _newest_commit_us(access: PartitionAccess, commits: str) -> int:
+    head = (await access.heads([commits]))[commits]
+    return max([run.stored_at_us async for run in access.runs(SeqRange(commits, max(0, head - 1), head))], default=0)
+
+
+async def _erase_strays(access: PartitionAccess, names: GroupSessionNames, actor: LocatedFailures, committed_us: int) -> None:
+    """Apply rule 6. `actor` has all notes up to the commit of that time."""
+    shelves = {work_of(names, actor.session, shelf): shelf for shelf in Shelf}
+    for name, head in (await access.heads(shelves)).items():
+        kept = [one for note in actor.with_work if note.shelf == shelves[name] for one in manifest_of(note.work).ranges]
+        gaps, after = [], 0
+        for first, last in (*sorted(kept), (head + 1, head)):
+            if after < first - 1:
+                gaps.append(SeqRange(name, after, first - 1))
+            after = max(after, last)
+        runs = [run async for run in access.runs(*gaps) if run.kind != ERASED and run.stored_at_us < committed_us]
+        await erase(access, name, [seq for run in runs for seq in range(run.first_seq, run.first_seq + len(run.bodies))])
 
 
 async def erase_chains(

@@ -8,8 +8,7 @@ from typing import Final
 from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.commits.failures.erasing import erase_withdrawn
-from trilogue.client.commits.failures.kept import read_failures
-from trilogue.client.commits.failures.notes import ActorFailures, all_lists, unpack_listed
+from trilogue.client.commits.failures.notes import all_lists, unpack_listed
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.reading.bulk import SeqRange
 
@@ -29,15 +28,8 @@ async def review_withdrawn(access: PartitionAccess, names: GroupSessionNames) ->
                     edited[class_name] = await _edited_actors(access, class_name)
                 extents = await access.history.extents(sessions)
                 deleted = {one.session for one in entries if one.session in sessions and extents[one.session].deleted_upto}
-                await _review(access, names, deleted | {one for one in sessions if one in edited[class_of(one)]})
-
-
-async def _review(access: PartitionAccess, names: GroupSessionNames, sessions: set[str]) -> None:
-    actors = [*map(ActorFailures, sessions)]
-    await read_failures(access, names, actors)
-    for actor in actors:
-        if actor.by_time:
-            await erase_withdrawn(access, names, actor.session)
+                for session in deleted | {one for one in sessions if one in edited[class_of(one)]}:
+                    await erase_withdrawn(access, names, session)
 
 
 async def _edited_actors(access: PartitionAccess, class_name: str) -> set[str]:

@@ -3,14 +3,28 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from trilogue.actors.index.disk_index import FILE, remove
 from trilogue.actors.protocol.format.body_forms import BodyForm
+from trilogue.actors.protocol.format.compacted_frame import header_of
+from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.format.headers import pack_headers
 from trilogue.actors.protocol.format.idempotency_keys import digest_of
-from trilogue.actors.protocol.format.records import CLEARED, EDIT, KEYED, REVISED, RUN, SKIP, TRIM, Properties, messages_of
+from trilogue.actors.protocol.format.records import (
+    CLEARED,
+    EDIT,
+    KEYED,
+    REVISED,
+    RUN,
+    SKIP,
+    TRIM,
+    Properties,
+    messages_of,
+    pack_records,
+)
 from trilogue.actors.protocol.format.wire_messages import HistoryRange
 from trilogue.actors.protocol.ids import producer_id_of
 from trilogue.actors.protocol.limits import MIB, Limits
@@ -27,9 +41,11 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
     SessionStateQuery,
     StoredSessionState,
 )
+from trilogue.actors.protocol.storage.store_state import FenceRequestEvent, JoinRequestEvent
+from trilogue.actors.store.write_queue import record_of
 from trilogue.client.reading.bulk import unpack_runs
 from trilogue.cluster.verify.log_checker import Findings, PartitionChecker
-from trimmed_store import ANN, Store, run
+from trimmed_store import ANN, FILLER, FOR_EVER, LOG_ID, Store, run
 
 BODIES = [b"one", b"secret", b"three"]
 
@@ -110,6 +126,59 @@ def test_a_body_restored_by_a_backfill_is_erased_again_exactly_once(tmp_path: Pa
         store = store.reopen()
         assert b"secret" not in compact(store)
         assert store.compactor.segments_compacted == compactions
+
+
+@pytest.mark.parametrize("restart", ["no", "with summaries", "without summaries"])
+@pytest.mark.parametrize("copy", ["superseded", "beyond the end", "dropped by a join"])
+def test_the_second_copy_that_a_failover_leaves_is_erased_too(tmp_path: Path, copy: str, restart: str) -> None:
+    store = Store(tmp_path)
+    state = store.held.state.partition(0)
+    in_flight = [(RUN, "s", ANN, 1, 1, 5, [1] * 3, BODIES), (RUN, "t", ANN, 1, 1, 5, [1], [b"later"])]
+
+    def write(epoch: int, index: int, prev_crc: int, committed: int, *records: Any) -> bytes:
+        frame, _ = encode_frame(
+            log_id=LOG_ID, partition=0, epoch=epoch, index=index, prev_crc=prev_crc, count=len(records),
+            committed_upto=committed, payload=pack_records([*records]),
+        )  # fmt: skip
+        state.take(header_of(frame, MIB))
+        store.places.take(index, *store.journal.append([frame]))
+        return frame
+
+    def commit(*records: Any) -> None:
+        for some in records, ():
+            write(2, state.last_index + 1, state.last_crc, state.last_index, *some)
+        store.catch_up()
+
+    def handle(event: Any) -> None:
+        *writes, _ = store.held.state.handle(event)
+        store.held.stored(writes, store.journal.append([record_of(one) for one in writes]))
+
+    for _ in range(20 if copy == "beyond the end" else 0):
+        write(1, state.last_index + 1, state.last_crc, 0)
+    first = write(1, state.last_index + 1, state.last_crc, 0, *in_flight)
+    store.journal.close_segment(1)
+    handle(FenceRequestEvent(None, 1, 0, *FILLER, ""))
+    if copy == "dropped by a join":
+        second, crc = encode_frame(
+            log_id=LOG_ID, partition=0, epoch=1, index=2, prev_crc=state.last_crc, count=0, committed_upto=0, payload=b"\x90"
+        )
+        handle(JoinRequestEvent(None, 1, 0, *FILLER, "", 1, 3, crc, []))
+        store.fill(second, first)
+    else:
+        write(2, 1, 0, 0)
+        commit(*in_flight)
+    store.journal.close_segment(2)
+    if restart != "no":
+        store = store.reopen(summaries=restart == "with summaries")
+        state = store.held.state.partition(0)
+    for session, seq, text in ("s", 2, b"secret"), ("t", 1, b"later"):
+        assert text in compact(store)
+        commit((EDIT, session, seq, 1, 5, None), (REVISED, session, Properties(revision=1), 5))
+        store.compactor.hasten_erasures(0, store.places.last_index, None, FOR_EVER)
+        assert text not in compact(store)
+    store = store.reopen(summaries=False)
+    assert [one.body for found in store.runs("s", 0) for one in messages_of(found)] == [b"one", b"", b"three"]
+    assert (store.journal.damage, problems(store)) == ([], [])
 
 
 def test_trim_frees_the_space_of_edited_bodies(tmp_path: Path) -> None:

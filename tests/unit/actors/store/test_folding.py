@@ -4,10 +4,12 @@ import pytest
 
 from folding_stores import Log, Store
 from sizes import full_size
+from trilogue.actors.index import authors
 from trilogue.actors.protocol.delivery.pattern_pages import RemovedMessages
 from trilogue.actors.protocol.errors import Corrupt
+from trilogue.actors.protocol.format import folds
 from trilogue.actors.protocol.format.compacted_frame import header_of, payload_of_records
-from trilogue.actors.protocol.format.records import FOLD, REVISED, Alias, Run, Skip, unpack_items
+from trilogue.actors.protocol.format.records import EDIT, FOLD, REVISED, Alias, Run, Skip, unpack_items
 from trilogue.actors.protocol.format.spans import ChainFollower
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.cluster.verify.log_checker import Findings, PartitionChecker
@@ -206,7 +208,8 @@ def test_a_store_answers_while_a_flush_has_put_its_folds_both_on_disk_and_in_mem
     check(store, log)
 
 
-def test_a_deletion_erases_folded_bodies_that_were_too_few_to_compact(new_store):
+@pytest.mark.parametrize("removal", ["deletion", "erasure"])
+def test_a_removal_erases_folded_bodies_that_were_too_few_to_compact(new_store, removal):
     log = Log([store := new_store()])
     for k in range(600):
         log.append(log.run("kept" if k % 50 else "trimmed", SENDERS[0]))
@@ -220,10 +223,29 @@ def test_a_deletion_erases_folded_bodies_that_were_too_few_to_compact(new_store)
         return any(b"trimmed 2 " in path.read_bytes() for path in store.directory.glob("journal-*.trl"))
 
     assert has_text()
-    log.append(log.skip("trimmed", SENDERS[0]), log.trim("trimmed", 13), (REVISED, "trimmed", ["", False, 12, 1, 1], 700))
+    if removal == "deletion":
+        log.append(log.trim("trimmed", 13), (REVISED, "trimmed", ["", False, 12, 1, 1], 700))
+    else:
+        log.append((EDIT, "trimmed", 2, 1, 700, None), (REVISED, "trimmed", ["", False, 0, 0, 1], 700))
     log.append()
     store.settle()
     assert not has_text()
+
+
+def test_a_store_finds_the_messages_of_a_sender_whether_or_not_they_are_folded(new_store, monkeypatch):
+    monkeypatch.setattr(authors, "PAGE_MESSAGES_MAX", 7)
+    monkeypatch.setattr(folds, "FULL_PIECES", 40)
+    log = Log([store := new_store()])
+    write(log, 600, aliases=False)
+    fold_everything(log, store)
+    write(log, 100, aliases=False)
+    log.append()
+    for session in SESSIONS:
+        found, after = [], 0
+        while after is not None:
+            seqs, after = store.ask(MessageType.SENT_BY, log.last, session, "bob", after)
+            found += seqs
+        assert found == [seq for seq in log.seqs[session, SENDERS[1]].values() if seq and log.bodies[session][seq - 1]]
 
 
 @pytest.mark.parametrize("is_at_restart", [False, True])

@@ -1,0 +1,57 @@
+"""Finds one sender's messages in a session, including trimmed ones, whose bodies may still be in files and exports."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+import msgpack
+
+from trilogue.actors.index.disk_index import DiskIndexDamaged
+from trilogue.actors.index.entries import ReadRecord
+from trilogue.actors.index.partition import MayContinue, PartitionIndex
+from trilogue.actors.index.session_folds import read_fold
+from trilogue.actors.protocol.format.folds import FoldedNumbers
+from trilogue.actors.protocol.format.records import SENDER_ID, SESSION
+from trilogue.actors.protocol.ids import sender_of
+
+PAGE_MESSAGES_MAX: Final = 1_024
+
+
+def sent_by(
+    index: PartitionIndex, session: str, sender: str, after: int, may_continue: MayContinue, read: ReadRecord
+) -> list[Any]:
+    """Build the SENT_BY response: the sender's next seqs that are neither erased nor deleted, and the next `after` or None."""
+    after = max(after, index.deleted_upto(session))
+    own: list[int] = []
+    is_cut = False
+    for sender_id, seqs in _runs_from(index, session, after + 1, read):
+        if seqs.stop <= after + 1:
+            continue
+        if sender_of(sender_id) == sender:
+            seqs = range(max(seqs.start, after + 1), seqs.stop)[: PAGE_MESSAGES_MAX - len(own)]
+            own += seqs
+        after = seqs[-1]
+        if is_cut := len(own) == PAGE_MESSAGES_MAX or not may_continue(0):
+            break
+    left = [seq for seq in own if (edit := index.edit_in_force(session, seq)) is None or not edit.erases]
+    return [left, after if is_cut else None]
+
+
+def _runs_from(index: PartitionIndex, session: str, seq: int, read: ReadRecord) -> Iterator[tuple[str, range]]:
+    """Yield the sender id and the seqs of each run, from that with `seq` or an earlier one."""
+    folds = []
+    entry = index.folds.newest(session)
+    while entry is not None and entry.before > seq:
+        folds.append(entry)
+        entry = index.folds.newest(session, (entry.after_frame, 0))
+    for entry in reversed(folds):
+        fold = read_fold(session, entry, read)
+        yield from FoldedNumbers.of(fold).runs(fold)
+        seq = fold.before
+    for location in index.entries_from(session, seq):
+        if location.messages and location.first_seq + location.messages > seq:
+            record = msgpack.unpackb(read(session, location))
+            if record[SESSION] != session:
+                raise DiskIndexDamaged(f"another record is where seq {location.first_seq} of session {session!r} should be")
+            yield record[SENDER_ID], range(location.first_seq, location.first_seq + location.messages)

@@ -1,0 +1,38 @@
+"""Erases all of one sender's messages in a session. The stores find them, because only they know who sent a trimmed message."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final
+
+from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.client.reading.bulk import BulkReader, PartitionStores
+
+ERASURES_AT_ONCE_MAX: Final = 32
+
+
+async def erase_sent_by(bulk: BulkReader, session: str, author: str, erase: Callable[[int], Awaitable[None]]) -> int:
+    """Call `erase` with the seq of each of the author's messages that is not erased yet, and return their number."""
+
+    async def page(after: int, stores: PartitionStores) -> tuple[list[int], int | None]:
+        def read(response: Any) -> tuple[list[int], int | None]:
+            match response:
+                case [list(seqs), int() | None as next_after] if next_after is None or next_after > after:
+                    return seqs, next_after
+            raise ProtocolError("the response to SENT_BY is malformed")
+
+        return await stores.ask(read, MessageType.SENT_BY, session, author, after)
+
+    erased = 0
+    after: int | None = 0
+    while after is not None:
+        seqs, after = await bulk.with_stores_of(session, partial(page, after))
+        for at in range(0, len(seqs), ERASURES_AT_ONCE_MAX):
+            for error in await asyncio.gather(*map(erase, seqs[at : at + ERASURES_AT_ONCE_MAX]), return_exceptions=True):
+                if error is not None:
+                    raise error
+        erased += len(seqs)
+    return erased

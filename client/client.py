@@ -60,6 +60,7 @@ from trilogue.client.connection.restores import RESTORED
 from trilogue.client.connection.routes import OtherSystem, Routes
 from trilogue.client.connection.state import ClientState, ClientStateTracker, States
 from trilogue.client.direct.batches import bodies_of
+from trilogue.client.direct.erasing_senders import erase_sent_by
 from trilogue.client.direct.unread_counts import Badge
 from trilogue.client.outbox.bulk_input import Keys, read_messages
 from trilogue.client.outbox.deadlines import Deadlines, check_deadline
@@ -621,13 +622,28 @@ class Client:
         self._owner.check_open()
         await self._edit(session, seq, None, sender)
 
+    async def erase_all(self, session: str, *, sent_by: str, sender: str | None = None) -> int:
+        """Erase every message of the sender `sent_by` in the session, as `erase` does. Returns how many were not erased yet.
+
+        This includes the messages that `trim` or retention has hidden, whose bodies may still be in the stores' files, backups
+        and exports. It needs the rights to read and to trim. After `Unavailable`, repeat the call to finish. Raises
+        `VersionMismatch` until the stores are upgraded from 0.8.0.
+        """
+        self._owner.check_open()
+        parts, name = parts_of(self), self._outbox.name(sender)
+        session, author = check_writable(session), check_sender(sent_by)
+        async with freeing_values(parts, session):
+            return await erase_sent_by(
+                parts.bulk, session, author, lambda seq: parts.mutations.replace(session, seq, None, name)
+            )
+
     async def delete(self, session: str, *, expected_seq: int | None = None, sender: str | None = None) -> bool:
         """Permanently delete the session's messages and properties, as HTTP's DELETE does. Returns False if it does not exist.
 
-        Afterwards the session is open, its idempotency keys are free, and nothing in it is unread. Later messages get later
-        seqs. The stores remove the bodies from their files within about `erase_every_ms`. Handlers skip the deleted messages
-        and keep their states; use `forget` to delete those too. The deletion needs the right to trim. It takes effect after the
-        messages that this client has already posted to the session under the same sender.
+        Afterwards the session is open, its grants have ended, its idempotency keys are free, and nothing in it is unread. Later
+        messages get later seqs. The stores remove the bodies from their files within about `erase_every_ms`. Handlers skip the
+        deleted messages and keep their states; use `forget` to delete those too. The deletion needs the right to trim. It takes
+        effect after the messages that this client has already posted to the session under the same sender.
 
         Raises `UnexpectedSeq` if `expected_seq` is not the last seq; nothing was deleted. After `Unavailable` the deletion may
         still take effect. A repeated call also deletes the messages that have arrived since, unless it has `expected_seq`.
@@ -736,8 +752,9 @@ class Client:
         """Let a gateway's user read the session, and with `write` also write to it. This replaces the user's earlier grant.
 
         Once this returns, every gateway honours the grant for tokens of `member` that have `"grants": true`. `session` is a
-        literal name, never a pattern, and need not exist. The call needs the system's own token. Raises `InvalidSender` or
-        `InvalidSession`. After `Unavailable` the grant may still take effect. It is safe to repeat the call.
+        literal name, never a pattern, and need not exist. The grant ends when the session is deleted. The call needs the
+        system's own token. Raises `InvalidSender` or `InvalidSession`. After `Unavailable` the grant may still take effect. It
+        is safe to repeat the call.
         """
         await parts_of(self).grants.change(member, {check_grantable(session): level_of(write)})
 

@@ -318,6 +318,10 @@ class SyncClient:
         """Permanently erase the body of a message. See `Client.erase`."""
         self._call(lambda: self._client.erase(session, seq, sender=sender))
 
+    def erase_all(self, session: str, *, sent_by: str, sender: str | None = None) -> int:
+        """Erase all messages of one sender in the session, including trimmed ones. See `Client.erase_all`."""
+        return self._call(lambda: self._client.erase_all(session, sent_by=sent_by, sender=sender))
+
     def delete(self, session: str, *, expected_seq: int | None = None, sender: str | None = None) -> bool:
         """Permanently delete the session's messages and properties. Returns False if it does not exist. See `Client.delete`."""
         return self._call(lambda: self._client.delete(session, expected_seq=expected_seq, sender=sender))

@@ -254,9 +254,9 @@ class StoreReader:
                     partition, upto, lambda index, _: [*map(index.deleted_upto, _within_time_slice(sessions))]
                 )
             case MessageType.SENT_BY, [int(partition), int(upto), str(session), str(sender), int(after)]:
-                start = session, sender, min(after, SEQ_END)
+                whose = session, sender, min(after, SEQ_END)
                 return lambda: self._ask(
-                    partition, upto, lambda index, read: sent_by(index, *start, _size_and_time_limit(most), read)
+                    partition, upto, lambda index, read: sent_by(index, *whose, _size_and_time_limit(most), read)
                 )
             case MessageType.HEADS_AT, [int(partition), int(upto), sessions, int(frame)] if _are_strings(sessions):
                 at = max(0, min(frame, upto))

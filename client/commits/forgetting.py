@@ -114,7 +114,7 @@ class _Forgetting:
             if exists
         }
         await access.parts.grants.end(session)
-        upto = await self._delete(session)
+        upto = (await access.parts.mutations.delete_as_forgotten(session)).properties.after
         for group, one in names.items():
             growing = [states_of(one, session, kind) for kind in LogKind] if group in holds else []
             for name in _beside_commits(one, session):

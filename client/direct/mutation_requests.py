@@ -9,6 +9,7 @@
    generation (`life`).
 4. A batch's idempotency key is a producer name, so a new generation frees it. A partial deletion keeps the generation. If it
    has removed the key's batch, the key's next batch uses the producer's next epoch.
+5. The DELETE of a `forget` is sent under the reserved producer name `_FORGETTER`, so that an import can tell it from others.
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.mutations import (
     ANY,
     APPEND,
+    DELETE,
     EPOCH_MAX,
     REPLACE,
     Mutation,
@@ -42,6 +44,7 @@ from trilogue.actors.protocol.sequencing.mutations import (
 from trilogue.client.connection.queries import History, check_head
 
 _CREATOR: Final = "\N{CROWN} creator"  # Outside Latin-1, so no Producer-Id header can name it. Never change it.
+_FORGETTER: Final = "\N{WASTEBASKET} forgetter"  # Likewise.
 _CHANNEL_BYTES: Final = (OUTBOX_ID_HEX_DIGITS - len(RELAYED)) // 2
 _IMPOSSIBLE_HEAD: Final = 2**63 - 1
 _OF_CREATE: Final[dict[int, int]] = {
@@ -131,6 +134,10 @@ class MutationSender:
                 return result._replace(outcome=_OF_CREATE.get(result.outcome, result.outcome))
             properties = result.properties
 
+    async def delete_as_forgotten(self, session: str) -> MutationResult:
+        """Send a DELETE, and record that the session was forgotten (rule 5)."""
+        return await self.of_producer(Mutation(session, DELETE, n=1), "operator", _FORGETTER)
+
     async def created_life(self, session: str, sender: str) -> int | None:
         """Return the session's current generation (`life`) if `sender` created the session, and otherwise None."""
         # Send a mutation that is certain to be refused. The refusal has the last number that this sender used under the
@@ -169,6 +176,11 @@ class MutationSender:
 def creator_id(sender: str, life: int) -> str:
     """Return the sender id that a session has if `sender` has created it in this life (rule 3)."""
     return producer_id_of(sender, _CREATOR, life)
+
+
+def forgetter_id(life: int) -> str:
+    """Return the sender id that a session has if this life of it ended by `forget` (rule 5)."""
+    return producer_id_of("operator", _FORGETTER, life)
 
 
 def _next_epoch_of_key(result: MutationResult) -> int:

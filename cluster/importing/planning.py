@@ -9,7 +9,7 @@
 3. Deleted messages are not stored again, unless the user *revives* their session. They are recognized by a marker, or by their
    seqs if the input is a copy of a system's messages. The input's later messages are stored.
 4. Any other input for a deleted session is *shifted*, so that it follows the deleted seqs. If it is unclear whether an input
-   has deleted messages, that is a conflict.
+   has deleted messages, that is a conflict. It is always unclear after a `forget` or an erasure.
 5. The rows that the export's system has trimmed are skipped, unless the user revives their session. If no row is left to
    compare with, a marker must show that the stored messages have come from that system.
 """
@@ -148,6 +148,8 @@ class Planner:
             await self._requests.has(name, markers.reached(at_head, deleted)) or await self._had_start(name, deleted)
         ):
             raise Conflict(f"was deleted, and the input begins with messages that it had: {_REVIVE}")
+        if found.head == deleted and await self._requests.was_erased(name, found.properties.life):
+            raise Conflict(f"had forgotten or erased messages, which the input may bring back: {_REVIVE}")
         return deleted
 
     async def _had_start(self, session: str, upto: int) -> bool:

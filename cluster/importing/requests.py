@@ -16,6 +16,7 @@ from trilogue.actors.protocol.sequencing.mutations import APPEND, DELETE, REPLAC
 from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER, Placement
 from trilogue.client.calls.large_values import LargeValue, ValueRef
 from trilogue.client.client import Client, parts_of
+from trilogue.client.direct.mutation_requests import forgetter_id
 
 OUTAGE_S_MAX: Final = 120.0
 PAGE_MESSAGES_MAX: Final = 500
@@ -86,6 +87,11 @@ class Requests:
             edits, after = await patiently(partial(bulk.with_stores_of, session, partial(bulk.edits, after=after)))
             for edit in edits:
                 yield edit
+
+    async def was_erased(self, session: str, life: int) -> bool:
+        """Return whether any of the session's messages was erased, or the life before this one has ended by `forget`."""
+        is_forgotten = life > 0 and await self.has(session, forgetter_id(life - 1))
+        return is_forgotten or any([edit.body is None async for edit in self.edits(session)])
 
     async def erase(self, session: str, seq: int) -> None:
         """Erase a message, even a trimmed one."""

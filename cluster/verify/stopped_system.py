@@ -108,9 +108,9 @@ def verify_down(data: Path, bars: Bars) -> dict[str, Any]:
     }
 
 
-def scan_store(data: Path, record: ClusterRecord, name: str, opened: ExitStack) -> ScannedStore | None:
+def scan_store(data: Path, record: ClusterRecord, name: str, opened: ExitStack, *, locks: bool = True) -> ScannedStore | None:
     """Lock and scan the store's log. Return None if the log is not on this machine. Raises `DataError` or `Unavailable`."""
-    medium = _open_medium(data, record, name, opened)
+    medium = _open_medium(data, record, name, opened, locks=locks)
     identity = read_identity(medium, cluster=record.cluster, log_id=record.log_id) if medium is not None else None
     if medium is None or identity is None:
         return None
@@ -122,13 +122,13 @@ def scan_store(data: Path, record: ClusterRecord, name: str, opened: ExitStack) 
     return ScannedStore(name, medium, held, scanner)
 
 
-def _open_medium(data: Path, record: ClusterRecord, name: str, opened: ExitStack) -> Medium | None:
+def _open_medium(data: Path, record: ClusterRecord, name: str, opened: ExitStack, *, locks: bool) -> Medium | None:
     url = record.url_of(name)
     if is_redis(url):
         from trilogue.actors.journal.media.redis import RedisMedium
 
         directory = data / name
-        if directory.is_dir():
+        if locks and directory.is_dir():
             opened.callback(try_lock(directory, allow_tmpfs=True).release)
         medium = RedisMedium(parse_redis_url(url), redis_credentials(), directory, record.cluster, name)
         opened.callback(medium.close)
@@ -136,7 +136,8 @@ def _open_medium(data: Path, record: ClusterRecord, name: str, opened: ExitStack
     directory = Path(own_directory(record, name, data))
     if not directory.is_dir():
         return None
-    opened.callback(try_lock(directory, allow_tmpfs=True).release)
+    if locks:
+        opened.callback(try_lock(directory, allow_tmpfs=True).release)
     return FilesMedium(directory)
 
 

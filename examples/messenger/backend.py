@@ -4,7 +4,6 @@ It believes any name: put your sign-in into `user` before you let others reach i
 current directory.
 """
 
-import glob
 import secrets
 import sqlite3
 import time
@@ -98,10 +97,7 @@ def delete_account() -> tuple[str, int]:
         time.sleep(0.1)
     time.sleep(5)  # until every gateway refuses its messages
     for chat in chats:
-        starts = {found.session: found.first_seq - 1 for found in client().sessions(glob.escape(chat))}
-        for message in client().sync(starts):
-            if message.sender == member and message.edit != "erased":
-                client().erase(chat, message.seq)
+        client().erase_all(chat, sent_by=member)
     client().forget(f"$trilogue/grants/{member}~")
     client().forget(f"~read/{member}")
     client().actor(Account, member).forget()

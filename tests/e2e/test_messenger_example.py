@@ -271,9 +271,9 @@ def test_a_deleted_account_leaves_only_its_id_even_after_interruptions(browser: 
     assert all(is_on_disk(messenger, text) for text in traces)
 
     with SyncClient(**messenger.access) as client:
-        client.trim("chat/cellar[1]", before=2)
+        client.trim("chat/cellar[1]", before=3)
         assert client.unread(gone.id)
-        for owner, name, condition in ("trilogue.SyncClient", "erase", "True"), ("backend", "sql", "'DELETE' in all[0]"):
+        for owner, name, condition in ("trilogue.SyncClient", "erase_all", "True"), ("backend", "sql", "'DELETE' in all[0]"):
             messenger.scripts.start(INTERRUPTED_DELETION.format(owner=owner, name=name, condition=condition)).finish(9)
             assert "no such account" in kim.call("attic", "invite", gone).text
         gone.web("DELETE", "account")

@@ -190,13 +190,12 @@ async def _erase_strays(access: PartitionAccess, names: GroupSessionNames, actor
     shelves = {work_of(names, actor.session, shelf): shelf for shelf in Shelf}
     for name, head in (await access.heads(shelves)).items():
         kept = [one for note in actor.with_work if note.shelf == shelves[name] for one in manifest_of(note.work).ranges]
-        gaps, after = [], 0
-        for first, last in (*sorted(kept), (head + 1, head)):
-            if after < first - 1:
-                gaps.append(SeqRange(name, after, first - 1))
+        after = 0
+        for first, last in (*sorted(kept, key=min), (head + 1, head)):
+            async for run in access.runs(SeqRange(name, after, first - 1)):
+                if run.kind != ERASED and run.stored_at_us < committed_us:
+                    await erase(access, name, range(max(run.first_seq, after + 1), min(run.first_seq + len(run.bodies), first)))
             after = max(after, last)
-        runs = [run async for run in access.runs(*gaps) if run.kind != ERASED and run.stored_at_us < committed_us]
-        await erase(access, name, [seq for run in runs for seq in range(run.first_seq, run.first_seq + len(run.bodies))])
 
 
 async def erase_chains(

@@ -14,6 +14,8 @@ import { positions } from "./positions.js"
 import { ForeignError } from "./responses.js"
 import { changeRoom, getRoom, saveRoom } from "./rooms.js"
 
+const LOST = { type: "lost", status: 0, message: "The server was restored or replaced, and no longer has this message." }
+
 /**
  * Works on all items, so that a failing one blocks no other, and then throws the last failure.
  * @template T @param {Iterable<T>} items @param {(item: T) => Promise<void>} work
@@ -84,12 +86,12 @@ async function suspects(gateway, database) {
   }
   await tryEach(byRoom, async ([room, messages]) => {
     messages.sort((a, b) => a.seq - b.seq)
-    const { missing, problem } = await findMissing(gateway, room, messages)
+    const missing = await findMissing(gateway, room, messages)
     await database.write(async tx => {
       for (const message of messages) {
         const id = message.sentAs ?? ""
         const isDue = missing.includes(message) && await tx.get(keyOf("suspect", id)) && !await getEntry(tx, id)
-        if (isDue) await append(tx, { id, at: message.at, room, value: message.values[0], problem })
+        if (isDue) await append(tx, { id, at: message.at, room, value: message.values[0], problem: LOST })
         tx.remove(keyOf("suspect", id))
       }
       tx.changed(room)
@@ -99,19 +101,17 @@ async function suspects(gateway, database) {
 
 /** @param {Gateway} gateway @param {string} room @param {SuspectRecord["message"][]} sent In the order of their seqs. */
 async function findMissing(gateway, room, sent) {
-  const reason = "The server was restored or replaced"
   const before = sent[sent.length - 1].seq + 1
   try {
     const { messages, firstSeq } = await fetchRange(gateway, room, { before, limit: before - sent[0].seq })
     const own = new Map(messages.filter(one => one.sender === gateway.tokens.member).map(one => [one.seq, one]))
-    const missing = sent.filter(({ seq, sentAs }) => {
+    return sent.filter(({ seq, sentAs }) => {
       const found = own.get(seq)
       return seq >= firstSeq && !(found && (found.edit || idOf(found) === sentAs))
     })
-    return { missing, problem: { type: "lost", status: 0, message: `${reason}, and no longer has this message.` } }
   } catch (error) {
     if (!isRefusal(error)) throw error
-    return { missing: sent, problem: { type: "uncertain", status: 0, message: `${reason}, and may lack this message.` } }
+    return []  // They may have been erased, and a member who has lost the room could not send them again.
   }
 }
 

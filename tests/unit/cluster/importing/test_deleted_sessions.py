@@ -62,13 +62,27 @@ def crash() -> None:
     raise Unavailable("crashed")
 
 
-@pytest.mark.parametrize("how", ["delete", "forget"])
+@pytest.mark.parametrize("how", ["forget", "erase"])
+def test_a_corrected_file_brings_back_no_forgotten_or_erased_row_unasked(room, how) -> None:
+    room.load("ab")
+    if how == "forget":
+        room.client.forget("room")
+    else:
+        room.client.erase("room", 1)
+        room.client.delete("room")
+    with pytest.raises(ImportConflict, match=r"forgotten or erased.*--revive"):
+        room.load("aB")
+    assert room.messages == []
+    room.load("aB", revive=["room"])
+    assert room.messages == [(3, "a"), (4, "B")]
+
+
 @pytest.mark.parametrize(
     ("wrong", "right"), [("ab", "aB"), ("abc", "ab"), ("a", "xyz"), (LONG, [*LONG[:-1], "last"])], ids=range(4)
 )
-def test_a_corrected_file_continues_the_seqs_and_can_be_repeated_and_grown(room, how, wrong, right) -> None:
+def test_a_corrected_file_continues_the_seqs_and_can_be_repeated_and_grown(room, wrong, right) -> None:
     room.load(wrong)
-    getattr(room.client, how)("room")
+    room.client.delete("room")
     assert room.load(right, dry_run=True).preview[0]["seq"] == len(wrong) + 1
     assert [room.load(one).stored for one in (right, right, wrong, [*right, "more"])] == [len(right), 0, 0, 1]
     assert room.messages == [*enumerate([*right, "more"], len(wrong) + 1)]
@@ -79,7 +93,7 @@ def test_no_file_of_any_earlier_life_revives_a_session(room) -> None:
     for bodies in files:
         assert room.load(bodies).stored == len(bodies)
         room.client.send("room", b"live")
-        room.client.forget("room")
+        room.client.delete("room")
     for bodies in files:
         assert "not imported again" in room.load(bodies).notes[0]
         with pytest.raises(ImportConflict, match=r"begins with messages that it had.*--revive"):

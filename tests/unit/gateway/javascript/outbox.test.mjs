@@ -132,6 +132,23 @@ test("after a restore, waiting messages are sent, and lost ones are reported and
   assert.deepEqual((await client.messages("a")).map(message => message.value), ["kept", "waiting", "lost"])
 })
 
+test("after a restore, a message does not return from a room that the member may no longer read", async t => {
+  const { gateway, online, pass, within } = worldOf(t)
+  const room = gateway.room("a")
+  const client = await online()
+  const resets = record(client, "reset")
+  await client.send("a", "erased since")
+  await within(1000, client.synced())
+  gateway.intercept = unreachable
+  gateway.endStreams()
+  await pass(100)
+  room.messages.pop()
+  gateway.system = "restored"
+  gateway.intercept = request => request.route === "stream" ? problem(403, "forbidden") : request.serve()
+  await pass(10_000)
+  assert.deepEqual([resets.length, await client.outbox()], [1, []])
+})
+
 test("a call whose response is lost runs once, and a slow call delays no later one", async t => {
   const { gateway, online, within } = worldOf(t)
   const client = await online()

@@ -443,6 +443,32 @@ async def test_erasing_covers_the_work_of_an_attempt_that_was_never_committed(sy
     await until_off_disk(system, SECRET)
 
 
+@pytest.mark.parametrize("how", ["erase", "delete"])
+@in_system
+async def test_erasing_covers_the_work_of_a_dead_worker_even_if_the_call_then_succeeded(system, how):
+    original, written = failure_keeper.keep_work, asyncio.Event()
+
+    async def never_commit(*arguments):
+        await original(*arguments)
+        written.set()
+        await asyncio.Event().wait()
+
+    async with system.working(app) as worker:
+        await fail(order(system).add, b"another card")
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(failure_keeper, "keep_work", never_commit)
+            call = await order(system).add.start(SECRET)
+            await written.wait()
+            worker.cancel()
+    world.broken.clear()
+    async with system.working(app):
+        await call.result()
+        assert SECRET in await kept(system)
+        await remove(system.client, how, 2)
+        await until_off_disk(system, SECRET)
+        assert (b"another card" in await kept(system)) == (how == "erase")
+
+
 @in_system
 async def test_erasing_covers_copies_that_have_expired(system):
     async with system.working(app):

@@ -70,7 +70,7 @@ from trilogue.client.calls.pending_schedules import ScheduledCall
 from trilogue.client.calls.references import ActorRef, SyncActorRef
 from trilogue.client.client import Client
 from trilogue.client.connection.state import ClientState
-from trilogue.client.direct.unread_counts import Badge
+from trilogue.client.direct.unread_counts import UnreadCount
 from trilogue.client.reading.following import PatternSubscription
 from trilogue.client.reading.subscriptions import Subscription
 from trilogue.client.sync import SyncClient, SyncPatternSubscription, SyncSubscription
@@ -90,7 +90,7 @@ __all__ = [
     "DEFAULT_LIMITS",
     "Edit",
     "SessionInfo",
-    "Badge",
+    "UnreadCount",
     "Rights",
     "new_token",
     "enable_tracing",

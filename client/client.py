@@ -19,7 +19,7 @@ from functools import partial
 from threading import get_ident
 from time import time_ns
 from types import TracebackType
-from typing import TYPE_CHECKING, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, TypeVar
 
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import (
@@ -45,7 +45,6 @@ from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, policy_in
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client import ownership, program_end, tracing
-from trilogue.client.badges import badges
 from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import ActorId
 from trilogue.client.calls.references import ActorRef, new_reference
@@ -61,7 +60,7 @@ from trilogue.client.connection.routes import OtherSystem, Routes
 from trilogue.client.connection.state import ClientState, ClientStateTracker, States
 from trilogue.client.direct.batches import bodies_of
 from trilogue.client.direct.erasing_senders import erase_sent_by
-from trilogue.client.direct.unread_counts import Badge
+from trilogue.client.direct.unread_counts import UnreadCount
 from trilogue.client.outbox.bulk_input import Keys, read_messages
 from trilogue.client.outbox.deadlines import Deadlines, check_deadline
 from trilogue.client.outbox.failures import AnyFuture, error_in, is_seen, mark_seen
@@ -77,6 +76,7 @@ from trilogue.client.reading.following import OnTrimmed, PatternSubscription
 from trilogue.client.reading.listing import list_sessions
 from trilogue.client.reading.pattern_source import check_patterns
 from trilogue.client.reading.subscriptions import MissedMessages, OnChange, Sessions, Subscription
+from trilogue.client.rooms import unread_counts
 
 if TYPE_CHECKING:
     import pyarrow
@@ -188,13 +188,11 @@ class Client:
         the outbox file sends every message that was not yet given up.
 
         `key` is an idempotency key. For 24 hours of log time, the session stores no second message with that key, from any
-        client or sender. The second message's `Ack` has the original's seq, and `duplicate` is true. If the two bodies differ,
-        the second message fails with `ConflictingKey`. Deleting or forgetting the session frees its keys.
+        client or sender. The second message's `Ack` has the original's seq, and `duplicate` is true. If its body or its
+        headers differ, apart from the trace context, it fails with `ConflictingKey`. Deleting the session frees its keys.
 
         `headers` maps text to text, and readers get it as `Message.headers`. A message may have 64 headers, with 8,192 bytes in
-        all. These bytes count towards the body's size limit. Duplicate detection ignores headers, and the stored message keeps
-        its original headers. While a machine runs a release that does not support headers, a message with headers fails with
-        `VersionMismatch`, and nothing is stored.
+        all. These bytes count towards the body's size limit.
 
         Raises `InvalidSession`, `InvalidSender`, `InvalidRange`, `InvalidKey`, `InvalidHeaders`, `MessageTooLarge`, `TypeError`
         (for a str body) or `Overloaded` (the outbox is full: await `drain`). In all these cases nothing was enqueued.
@@ -295,20 +293,17 @@ class Client:
         compare-and-set, read up to number k and then write number k + 1: exactly one concurrent caller succeeds. Messages from
         `send` are numbered separately, and do not take these numbers.
 
-        If number n - 1 is still free, the call raises `NumberTooHigh`. If number n is taken, nothing new is stored:
+        If number n - 1 is still free, the call raises `NumberTooHigh`. If another call has taken number n, it raises
+        `ConflictingRetry`, even if the bodies are equal. In both cases nothing is stored.
 
-        - If that message has the same body, the call succeeds, and `Ack.duplicate` is true. Include a unique id in the body,
-          to tell your write from another caller's.
-        - If it has another body, the call raises `ConflictingRetry`.
-        - If it was trimmed, the call also raises `ConflictingRetry`, even if the message was this call's own.
-
-        The message bypasses the outbox. After `Unavailable` or a cancellation, the message may have been stored; repeat the
-        call to find out. Invalid names, bodies and headers raise the same errors as in `post`.
+        The message bypasses the outbox. After `Unavailable` or a cancellation, it may have been stored. To find out, repeat the
+        call on this client within 24 hours, with the same arguments: `Ack.duplicate` is then true if it was. The client
+        remembers its last 1,024 calls that got no response. Invalid names, bodies and headers raise the errors of `post`.
         """
         self._owner.check_open()
         content = with_headers(self._outbox.check(session, body, sender), headers)
         check_size(len(content), self._limits)
-        write = partial(parts_of(self).writes.write, session, self._outbox.name(sender), check_count("n", n, 1, SEQ_MAX))
+        write = partial(parts_of(self).writes.write_once, session, self._outbox.name(sender), check_count("n", n, 1, SEQ_MAX))
         if (spans := tracer.spans) is None:
             return await write(content)
         span, content = spans.begin_send("write", session, content, self._limits.body_bytes_max)
@@ -338,8 +333,8 @@ class Client:
         After `Unavailable` or a cancellation, the batch may have been stored, so repeat the call. If it was stored, the acks
         have the original seqs and `duplicate` is true, even if the session's last seq has changed. To recognize a repeat, this
         client remembers its last 1,024 calls that got no response. With an idempotency `key`, a repeat is recognized from any
-        client with the same sender name, until the session is deleted. Reusing a key with different bodies raises
-        `ConflictingKey`. The keys of batches are separate from those of `post`.
+        client with the same sender name, until the session is deleted. Reusing a key with different bodies or headers
+        raises `ConflictingKey`. The keys of batches are separate from those of `post`.
 
         Raises `InvalidBatch`, `SessionClosed`, `VersionMismatch` if the session's SessionActor is too old, and the errors of
         `post` for invalid arguments. In these cases the call stored nothing.
@@ -700,51 +695,27 @@ class Client:
     async def read(self, session: str, seq: int | None, *, member: str | None = None) -> None:
         """Record that `member` (by default this client's sender) has read up to `seq`. A position never moves backwards.
 
-        A `seq` of 0 only adds the session to those that `unread` reports for the member, and None removes it from them. What
-        the member has read stays read if it is added again. Raises `InvalidRange` if `seq` is beyond the session's last
+        A `seq` of 0 only adds the session to the member's rooms (see `unread_counts`), and None removes it. What the
+        member has read stays read if it is added again. Raises `InvalidRange` if `seq` is beyond the session's last
         message. After `Unavailable` the position may still be recorded.
         """
         await parts_of(self).positions.read(self._outbox.name(member), {check_session(session): plain_number(seq)})
 
-    async def unread(self, member: str | None = None) -> dict[str, int]:
-        """Return the unread count of each of the member's sessions. The member's own messages and trimmed messages count too.
+    async def unread_counts(
+        self, member: str | None = None, *, read: Sequence[str], session: str | None = None
+    ) -> dict[str, UnreadCount]:
+        """Return the unread count of each room of `member` (by default this client's sender), or only of the room `session`.
 
-        Deleted messages do not count. The counts reflect every `send`, `read` and `delete` that returned before the call, in
-        any client. Sessions that the token may not read are omitted. Raises the same errors as `heads`.
-
-        `badges` returns the counts that the member's devices show.
-        """
-        self._owner.check_open()
-        rights = self._outbox.rights()
-        return await parts_of(self).positions.unread(
-            self._outbox.name(member), rights.may("read") if rights is not None else None
-        )
-
-    @overload
-    async def badges(
-        self, member: str, *, read: Sequence[str], session: str | None = None, details: Literal[False] = False
-    ) -> dict[str, int]: ...
-
-    @overload
-    async def badges(
-        self, member: str, *, read: Sequence[str], session: str | None = None, details: Literal[True]
-    ) -> dict[str, Badge]: ...
-
-    async def badges(
-        self, member: str, *, read: Sequence[str], session: str | None = None, details: bool = False
-    ) -> dict[str, int] | dict[str, Badge]:
-        """Return the unread count that the member's devices show for each of its rooms, or only for the room `session`.
-
-        The member's own messages do not count, nor do read receipts, or erased, trimmed or deleted messages. At most a room's
-        newest 1,000 messages and about 4 MiB are counted. With `details=True`, each value is a `Badge`, which says whether the
-        count is therefore only a lower bound.
+        These are the counts that the member's devices show. The member's own messages do not count, nor do read receipts, or
+        erased, trimmed or deleted messages. At most a room's newest 1,000 messages are counted, and `unread_capped` says
+        whether there may be more.
 
         The rooms are the granted sessions, and the joined ones that match a pattern in `read`. Pass the `read` claim of the
-        member's token there: `[]` if it relies on grants, or `["*"]` for a gateway without a key. The sessions of actors are
-        omitted, unless `session` names one. Rights and errors are as for `grants`.
+        member's token there: `[]` if it relies on grants, or `["*"]` for all. The sessions of actors are omitted, unless
+        `session` names one. A client whose token has rights gets only its own joined sessions that it may read, including
+        those of actors. Raises `Forbidden`, and the errors of `heads`.
         """
-        found = await badges(parts_of(self), member, read, session)
-        return found if details else {room: badge.unread for room, badge in found.items()}
+        return await unread_counts(parts_of(self), self._outbox.name(member), read, session)
 
     # ------------------------------------------------------------------ grants
 

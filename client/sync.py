@@ -23,7 +23,7 @@ from concurrent.futures import CancelledError, Future
 from functools import partial
 from time import monotonic, time_ns
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from trilogue.actors.protocol.errors import ClientClosed, HistoryTrimmed, UsageError
 from trilogue.actors.protocol.format.headers import BatchHeaders, Content, Headers
@@ -42,7 +42,7 @@ from trilogue.client.commits.forgetting import check_not_own_session
 from trilogue.client.connection.queries import START, Since
 from trilogue.client.connection.state import ClientState
 from trilogue.client.direct.batches import bodies_of
-from trilogue.client.direct.unread_counts import Badge
+from trilogue.client.direct.unread_counts import UnreadCount
 from trilogue.client.outbox.bulk_input import Keys, read_messages
 from trilogue.client.outbox.deadlines import check_deadline
 from trilogue.client.outbox.failures import PostFuture
@@ -339,27 +339,11 @@ class SyncClient:
         """Record that `member` has read the session up to `seq`. See `Client.read`."""
         self._call(lambda: self._client.read(session, seq, member=member))
 
-    def unread(self, member: str | None = None) -> dict[str, int]:
-        """Return the member's unread count for each session on its list. See `Client.unread`."""
-        return self._call(lambda: self._client.unread(member))
-
-    @overload
-    def badges(
-        self, member: str, *, read: Sequence[str], session: str | None = None, details: Literal[False] = False
-    ) -> dict[str, int]: ...
-
-    @overload
-    def badges(
-        self, member: str, *, read: Sequence[str], session: str | None = None, details: Literal[True]
-    ) -> dict[str, Badge]: ...
-
-    def badges(
-        self, member: str, *, read: Sequence[str], session: str | None = None, details: bool = False
-    ) -> dict[str, int] | dict[str, Badge]:
-        """Return the unread counts that the member's devices show. See `Client.badges`."""
-        if details:
-            return self._call(lambda: self._client.badges(member, read=read, session=session, details=True))
-        return self._call(lambda: self._client.badges(member, read=read, session=session))
+    def unread_counts(
+        self, member: str | None = None, *, read: Sequence[str], session: str | None = None
+    ) -> dict[str, UnreadCount]:
+        """Return the unread count of each of the member's rooms. See `Client.unread_counts`."""
+        return self._call(lambda: self._client.unread_counts(member, read=read, session=session))
 
     def grant(self, member: str, session: str, *, write: bool = True) -> None:
         """Let a gateway's user read the session, and with `write` also write to it. See `Client.grant`."""

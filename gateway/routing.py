@@ -56,11 +56,11 @@ from trilogue.actors.protocol.sequencing.mutations import APPEND, CREATE, DELETE
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
-from trilogue.client.badges import BadgeScope, badges_in
 from trilogue.client.client import parts_of
 from trilogue.client.direct.read_positions import QueuedPosition
 from trilogue.client.direct.unread_counts import COUNTED_MESSAGES_MAX
 from trilogue.client.outbox.outbox import check_size
+from trilogue.client.rooms import RoomScope, unread_counts_in
 from trilogue.cluster.metrics.gateway_reports import STOPPED, Reporter
 from trilogue.cluster.status_types import GatewayReport
 from trilogue.cluster.terminal import write_lines
@@ -172,8 +172,7 @@ class Gateway:
             "follow": {"GET": self._follow},
             "sync": {"GET": self._sync},
             "signal/": {"POST": lambda call: self._signals.post(call)},
-            "unread": {"GET": self._unread},
-            "badges": {"GET": self._badges},
+            "unread-counts": {"GET": self._unread_counts},
             "read": {"POST": self._read},
             "retention": {"GET": self._retention},
             "me": {"GET": self._me},
@@ -562,26 +561,17 @@ class Gateway:
         check_may_watch(call.rights)
         return json_response(policy_as_json(await self._client.retention()))
 
-    async def _unread(self, call: AdmittedRequest) -> HttpResponse:
-        await call.access.refresh()
-        counts = await self._parts.positions.unread(call.rights.name, partial(call.access.may, "read"))
-        self._charge(call, len(counts))
-        return json_response(counts)
-
-    async def _badges(self, call: AdmittedRequest) -> HttpResponse:
-        query = responses.query_of(call.request, ["session", "details"])
+    async def _unread_counts(self, call: AdmittedRequest) -> HttpResponse:
+        query = responses.query_of(call.request, ["session"])
         sessions = [value for name, value in query if name == "session"]
-        if (details := dict(query).get("details", "false")) not in ("true", "false"):
-            return problem(400, "details must be true or false")
         if len(sessions) > 1:
             return problem(400, "give one session, or none to get all rooms")
         class_names = await self._actors.class_names()
         await call.access.refresh()
-        scope = BadgeScope(call.rights.name, call.access.granted, partial(call.access.may, "read"), class_names)
-        counts, messages = await badges_in(self._parts, scope, sessions[0] if sessions else None)
+        scope = RoomScope(call.rights.name, call.access.granted, partial(call.access.may, "read"), class_names)
+        counts, messages = await unread_counts_in(self._parts, scope, sessions[0] if sessions else None)
         self._charge(call, len(counts) + messages * self._limits.http_request_sessions_max // COUNTED_MESSAGES_MAX)
-        readable = ((session, badge) for session, badge in counts.items() if call.access.may("read", session))
-        return json_response({session: badge._asdict() if details == "true" else badge.unread for session, badge in readable})
+        return json_response({room: count._asdict() for room, count in counts.items() if call.access.may("read", room)})
 
     def _charge(self, call: AdmittedRequest, sessions: int) -> None:
         call.account.budget.spend(call.rights, self._loop.time(), requests=sessions // self._limits.http_request_sessions_max)

@@ -52,6 +52,7 @@ from trilogue.actors.protocol.delivery.pattern_pages import PageBuilder, PageQue
 from trilogue.actors.protocol.errors import Corrupt, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.compacted_frame import find_record
 from trilogue.actors.protocol.format.records import (
+    NO_BODIES,
     Numbered,
     Run,
 )
@@ -186,6 +187,9 @@ class StoreReader:
                 return lambda: self._ask(partition, upto, states)
             case MessageType.RUNS, [int(), int(), str(), int(), int()]:
                 return self.reading(message_type, [*arguments, self._limits.history_bytes_max])
+            case MessageType.RUNS, [int(partition), int(upto), str(session), int(after), int(limit), size] if size == NO_BODIES:
+                page = session, after, limit, self._limits.history_bytes_max
+                return lambda: self._ask(partition, upto, lambda index, read: index.runs_without_bodies(*page, read))
             case MessageType.RUNS, [int(partition), int(upto), str(session), int(after), int(limit), int(size)]:
                 page_bytes = min(size, self._limits.history_bytes_max)
                 return lambda: self._ask(

@@ -24,8 +24,9 @@ from itertools import compress
 from operator import attrgetter, ne
 from typing import Any, Final, NamedTuple, TypeVar
 
-from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, Unavailable, UsageError
-from trilogue.actors.protocol.format.records import Run, messages_in
+from trilogue.actors.net.connection import Connection
+from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, Unavailable, UsageError, VersionMismatch
+from trilogue.actors.protocol.format.records import NO_BODIES, NO_BODIES_SINCE, Run, messages_in
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import check_session, partition_of
 from trilogue.actors.protocol.layout import Layout
@@ -197,7 +198,27 @@ class History:
         """
         return await self._page(_runs_after, session, after, limit, *size)
 
-    async def _page(self, decode: Decode[Item], session: str, after: int, limit: int, *size: int) -> tuple[list[Item], int]:
+    async def page_of_senders(self, session: str, after: int, limit: int) -> tuple[list[Run], int]:
+        """Like `page`, but only the senders and the erasures are certain to be there. So large bodies cost nothing."""
+
+        def check(connection: Connection) -> None:
+            if connection.version < NO_BODIES_SINCE:
+                raise VersionMismatch(f"{connection.peer} cannot omit bodies")
+
+        try:
+            return await self._page(_runs_after, session, after, limit, NO_BODIES, check=check)
+        except VersionMismatch:
+            return await self.page(session, after, limit)
+
+    async def _page(
+        self,
+        decode: Decode[Item],
+        session: str,
+        after: int,
+        limit: int,
+        *size: int,
+        check: Callable[[Connection], None] | None = None,
+    ) -> tuple[list[Item], int]:
         seen = self.links.heads.of(session)
         page_limit = min(limit, self._messages_max)
 
@@ -215,7 +236,7 @@ class History:
             return items, head
 
         items, head = await self.links.ask(
-            session, read, MessageType.HISTORY, session, after, page_limit, *size, layout=self.layout
+            session, read, MessageType.HISTORY, session, after, page_limit, *size, check=check, layout=self.layout
         )
         self.links.heads.note(session, head)
         return items, head
@@ -246,10 +267,6 @@ class History:
         """Like `extents`, for one valid session name."""
         [extent] = await self._extents_chunk([session], self.layout)
         return extent
-
-    async def extents_by_partition(self, groups: list[list[str]], layout: Layout) -> list[list[Extent]]:
-        """Like `extents`. The sessions' names must be valid, and each inner list must be in one partition of `layout`."""
-        return await self._by_partition(groups, layout, self._extents_chunk)
 
     async def _of_each(self, sessions: Iterable[str], ask: AskAbout[Item]) -> dict[str, Item]:
         wanted = list(dict.fromkeys(check_session(session) for session in sessions))

@@ -1,9 +1,8 @@
-"""Read positions and unread counts. Seqs have no gaps, so the unread count is the last seq minus the position. Rules:
+"""Members' read positions. Rules:
 
 1. A member's positions are stored in the ordinary session `~read/NAME`. Each message is a JSON object {session: seq}. A
    session's position is the highest seq recorded for it, and null removes that position. Any other content is ignored.
-2. Counts are never stored. Each call reads the latest positions first and the sessions' heads second, so a count is never too
-   low. Deleted messages count as read.
+2. Counts (``unread_counts``) are never stored. Each call reads the latest positions first, and the sessions' messages second.
 3. When `~read/NAME` gets long, a client appends a snapshot of all positions, in consecutive messages, and trims the older
    messages. Retention does not apply to `~read/NAME`.
 4. A gateway also records when the member joins and leaves, under the key "", which names no session. A device may send what it
@@ -17,7 +16,7 @@ from __future__ import annotations
 import contextlib
 import json
 from collections import OrderedDict
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Container, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import zip_longest
@@ -26,7 +25,6 @@ from typing import Any, Final, NamedTuple
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed, InvalidRange, InvalidSession, SessionClosed, Unavailable
 from trilogue.actors.protocol.ids import POSITIONS, check_sender, check_session, partition_of
-from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.mutations import ANY, APPEND, Mutation, MutationOutcome
 from trilogue.client.connection.queries import SEQ_MAX, History, check_count
 from trilogue.client.direct.mutation_requests import MutationSender
@@ -158,21 +156,6 @@ class Positions:
         self._limits = history.links.limits
         self._kept = OrderedDict[str, _Cached]()  # An LRU cache, by member.
         self._weight = 0
-
-    async def unread(self, member: str, may_read: Callable[[str], object] | None) -> dict[str, int]:
-        """Implement `Client.unread`, restricted to the sessions that `may_read` accepts."""
-        return await self._history.links.across(partial(self._unread, member, may_read))
-
-    async def _unread(self, member: str, may_read: Callable[[str], object] | None, layout: Layout) -> dict[str, int]:
-        known = await self.load(member)
-        positions = [some.copy() for some in known.positions.values()]
-        sessions = [[*filter(may_read, some)] for some in positions]
-        extents = await self._history.extents_by_partition(sessions, layout)
-        return {
-            session: max(0, last_seq - max(some[session], deleted_upto))
-            for some, names, found in zip(positions, sessions, extents, strict=True)
-            for session, (last_seq, deleted_upto) in zip(names, found, strict=True)
-        }
 
     async def read(self, member: str, positions: Mapping[str, int | None]) -> None:
         """Implement `Client.read` for several sessions."""

@@ -1,9 +1,11 @@
-"""The unread count that a member's devices show. The gateway's streams and `Client.badges` both count with this. Rules:
+"""Unread counts. The gateway's streams, `GET /v1/unread-counts` and `Client.unread_counts` all count with this. Rules:
 
 1. A message is unread if it follows the member's position, is from another sender, and is neither erased nor trimmed
    nor a *receipt*: the body `{"seen": SEQ}` in a session `ROOM/seen`, as the chat page writes it (``page/receipts.js``).
 2. Only a room's newest messages are counted, up to a *depth* that depends on the number of the member's rooms. A count that
-   needs more of them, or more than `COUNTED_BYTES_MAX` of bodies, is a lower bound.
+   needs more of them is *capped*: it is a lower bound, and says so.
+3. The size of bodies never changes a count. Small ones are read as history, which the SessionActor caches. Once a page is full,
+   only the senders of the remaining messages are requested, unless bodies decide what counts.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from trilogue.actors.protocol.errors import HistoryTrimmed
+from trilogue.actors.protocol.errors import HistoryTrimmed, Unavailable
 from trilogue.actors.protocol.format.records import messages_of
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.runtime.clocks import EPOCH
@@ -24,17 +26,22 @@ COUNTED_MESSAGES_MAX: Final = 1_000
 COUNTED_MESSAGES_MIN: Final = 100
 MEMBER_COUNTED_MESSAGES_MAX: Final = 300_000
 """A member's rooms share this many messages as the depth of their counts."""
-COUNTED_BYTES_MAX: Final = 4 * 1024 * 1024
 COUNTED_PAGE_BYTES_MAX: Final = 256 * 1024
 BATCH_ROOMS_MAX: Final = 64
 _RECEIPT: Final = re.compile(rb'\s*\{\s*"seen"\s*:\s*\d+\s*\}\s*')
 
 
-class Badge(NamedTuple):
-    """A room's unread count. If `unread_capped` is true, counting has stopped, so there may be more unread messages."""
+class UnreadCount(NamedTuple):
+    """A room's unread count. If `unread_capped` is true, counting has stopped, so there may be more unread messages.
+
+    In a condition, it is false if the room certainly has no unread message.
+    """
 
     unread: int
     unread_capped: bool
+
+    def __bool__(self) -> bool:
+        return self.unread > 0 or self.unread_capped
 
 
 def depth_for(rooms: int) -> int:
@@ -86,11 +93,11 @@ class CountedRoom:
         """Return the number of available messages after a position."""
         return max(0, self.head - max(position, self.first_seq - 1))
 
-    def unread(self, member: str, position: int, depth: int) -> Badge:
+    def unread(self, member: str, position: int, depth: int) -> UnreadCount:
         """Count with the known senders."""
         available = self.available_after(position)
         senders = self.senders[max(0, len(self.senders) - min(available, depth)) :]
-        return Badge(unread_among(senders, member), len(senders) < available)
+        return UnreadCount(unread_among(senders, member), len(senders) < available)
 
 
 async def page_of(history: History, room: CountedRoom, after: int, limit: int) -> list[Message]:
@@ -104,31 +111,34 @@ async def page_of(history: History, room: CountedRoom, after: int, limit: int) -
 
 
 async def read_senders(history: History, room: CountedRoom, count: int) -> None:
-    """Read backwards until the room knows the senders of its newest `count` messages, or too much has been read (rule 2).
-
-    A page that is cut short has the oldest of the requested messages. It waits in `pages` until the newer ones are known, so no
-    message is read twice.
-    """
-    pages: dict[int, list[str | None]] = {}  # By their last seq.
-    fitting = count  # The number of messages that are expected to fit into a page.
-    read_bytes = 0
-    while len(room.senders) < count:
-        upto = room.head - len(room.senders)
-        if upto in pages:
-            room.senders[:0] = pages.pop(upto)
+    """Read until the room knows the senders of its newest `count` messages, or of all that are available."""
+    while (after := max(room.head - count, room.first_seq - 1)) < (upto := room.head - len(room.senders)):
+        try:
+            found = await _senders_between(history, room.name, after, upto)
+        except HistoryTrimmed as trimmed:
+            room.trimmed(trimmed.first_available)
             continue
-        after = max(room.head - count, upto - fitting, room.first_seq - 1, *(last for last in pages if last < upto))
-        if after >= upto or read_bytes > COUNTED_BYTES_MAX:
-            return
-        if messages := await page_of(history, room, after, upto - after):
-            pages[after + len(messages)] = senders_of(messages)
-            read_bytes += sum(len(one.body) for one in messages)
-            fitting = len(messages) if after + len(messages) < upto else 2 * fitting
-        elif after >= room.first_seq - 1:  # No trim explains the empty page.
-            return
+        if room.head - len(room.senders) == upto:  # Otherwise a live room has dropped its oldest senders meanwhile.
+            room.senders[:0] = found
 
 
-async def count_unread(history: History, member: str, positions: Mapping[str, int], depth: int) -> tuple[dict[str, Badge], int]:
+async def _senders_between(history: History, session: str, after: int, upto: int) -> list[str | None]:
+    """Return `senders_of` the messages with `after` < seq <= `upto` (rule 3). Raises `HistoryTrimmed`."""
+    found: list[str | None] = []
+    while (at := after + len(found)) < upto:
+        if found and not may_hold_receipts(session):
+            runs, head = await history.page_of_senders(session, at, upto - at)
+        else:
+            runs, head = await history.page(session, at, upto - at, COUNTED_PAGE_BYTES_MAX)
+        if not runs:
+            raise Unavailable(f"session {session!r} is reported to end at {head}, but had {upto} messages")
+        found += senders_of(message for run in runs for message in messages_of(run))
+    return found[: upto - after]
+
+
+async def count_unread(
+    history: History, member: str, positions: Mapping[str, int], depth: int
+) -> tuple[dict[str, UnreadCount], int]:
     """Return the member's count in each of these sessions, and the number of messages that were read for that."""
 
     async def count(session: str) -> int:
@@ -138,7 +148,7 @@ async def count_unread(history: History, member: str, positions: Mapping[str, in
         counts[session] = room.unread(member, positions[session], depth)
         return len(room.senders)
 
-    counts, messages = dict.fromkeys(positions, Badge(0, False)), 0
+    counts, messages = dict.fromkeys(positions, UnreadCount(0, False)), 0
     extents = await history.extents(positions)
     behind = [session for session, extent in extents.items() if extent.last_seq > positions[session]]
     found = await history.seek(behind, EPOCH)

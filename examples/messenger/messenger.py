@@ -102,6 +102,6 @@ async def notify(event: Event, ctx: Context) -> None:
 
 
 async def push_if_unread(client: Client, member: str, room: str) -> None:
-    badges = await client.badges(member, read=[], session=f"chat/{room}")  # Tokens have only grants, and no patterns.
-    if badges.get(f"chat/{room}"):
+    counts = await client.unread_counts(member, read=[], session=f"chat/{room}")  # Tokens have only grants, and no patterns.
+    if counts.get(f"chat/{room}"):
         push(member, room)

@@ -24,7 +24,7 @@ const CONNECTION_WORDS = {
 const renderSessions = serial(async () => {
   const outbox = await unsentMessages()
   const rooms = (await client.rooms()).filter(room => !holdsReceipts(room))
-  showSessions(rooms.map(room => room.name === chat?.name && isReading() ? { ...room, unread: 0 } : room), outbox, chat?.name)
+  showSessions(rooms.map(room => room.name === chat?.name && isReading() ? { ...room, unread: 0, unreadCapped: false } : room), outbox, chat?.name)
 }, LIST_EVERY_MS)
 
 /** Offers the sessions that the member may read and whose names start with the typed text. */

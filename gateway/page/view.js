@@ -75,7 +75,8 @@ export function showSessions(rooms, outbox, open) {
     }
   }))
   const total = rooms.reduce((sum, room) => sum + room.unread, 0)
-  document.title = `${total ? `(${total}) ` : ""}${open ? `${open} · ` : ""}trilogue`
+  const more = rooms.some(room => room.unreadCapped) ? "+" : ""
+  document.title = `${total ? `(${total}${more}) ` : ""}${open ? `${open} · ` : ""}trilogue`
 }
 
 /** @param {{ session: string, at: number | null }[]} sessions */

@@ -26,8 +26,8 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.client.badges import is_of_actor, is_room
 from trilogue.client.direct.unread_counts import COUNTED_MESSAGES_MAX, depth_for
+from trilogue.client.rooms import is_of_actor, is_room
 from trilogue.gateway.auth.authentication import AdmittedRequest
 from trilogue.gateway.responses import BadRequest
 from trilogue.gateway.sessions.live import LiveReader

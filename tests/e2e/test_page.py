@@ -22,6 +22,7 @@ from local_system.gateway import LocalGateway, token_of
 from local_system.proxy import BadHttpNetwork
 from local_system.waiting import eventually
 from trilogue.client import SyncClient
+from unread import numbers_of
 
 pytestmark = [pytest.mark.part("web"), pytest.mark.starts_first]
 
@@ -496,10 +497,14 @@ def test_sender_sees_its_messages_marked_as_read_once_the_recipient_has_opened_t
     shows(sender, ["one", "two"], ["stored"] * 2)
     link.click()
     shows(sender, ["one", "two"], ["read"] * 2)
-    eventually(lambda: client.unread(phone.member) == {room.name: 0}, DEADLINE_S, "the read position is stored")
+    eventually(
+        lambda: numbers_of(client.unread_counts(phone.member, read=["*"])) == {room.name: 0},
+        DEADLINE_S,
+        "the read position is stored",
+    )
     press(reader, "Leave")
     expect(reader.get_by_role("navigation")).not_to_contain_text(room.name)
-    assert client.unread(phone.member) == {}
+    assert numbers_of(client.unread_counts(phone.member, read=["*"])) == {}
 
 
 @pytest.mark.long

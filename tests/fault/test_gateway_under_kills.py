@@ -27,6 +27,7 @@ from redis_server import missing
 from seeds import seed
 from sizes import full_size
 from trilogue.client import SyncClient
+from unread import numbers_of
 
 pytestmark = [pytest.mark.part("web"), pytest.mark.starts_first]
 
@@ -191,14 +192,14 @@ class UnreadCounts(ThreadWorkload):
         return self._rounds
 
     def _unread(self) -> dict[str, int]:
-        return {name: head - self._positions[name] for name, head in self._heads.items()}
+        return {name: int(not position) for name, position in self._positions.items()}  # Only the first message is Bob's.
 
     def work(self) -> None:
         heads, positions, rng = self._heads, self._positions, random.Random(self.seed)
         with self._gateway.http(self._gateway.token(self._member)) as http:
             request_until_served(http, "POST", "read", json=positions)
             while True:
-                assert request_until_served(http, "GET", "unread").json() == self._unread()
+                assert numbers_of(request_until_served(http, "GET", "unread-counts").json()) == self._unread()
                 if self.is_over.is_set():
                     return
                 for written, read in (rng.sample([*heads], 2) for _ in range(5)):
@@ -211,7 +212,7 @@ class UnreadCounts(ThreadWorkload):
 
     def check(self) -> None:
         print(f"{self._rounds} unread counts were exact")
-        assert self._client.unread(self._member) == self._unread()
+        assert numbers_of(self._client.unread_counts(self._member, read=["*"])) == self._unread()
 
 
 @pytest.mark.case("300-4", marks=pytest.mark.fault("A gateway is killed"))

@@ -69,7 +69,7 @@ def test_retention_keeps_the_newest_handler_state_and_deletes_older_states(tmp_p
             await expire_everything(client)
             assert [await first_available(client, one) for one in ("cart", COMMITS, RESULTS)] == [4, 3, 1]
             async with system.client("ann") as other:
-                assert await other.unread("ann") == {"cart": 1}
+                assert (await parts_of(other).positions.load("ann")).of("cart") == 2
 
             await asyncio.to_thread(take_over, "session-2", 2, Limits(retention_look_ms=50, key_honoured_ms=1_100))
             while await first_available(client, RESULTS) == 1:  # noqa: ASYNC110

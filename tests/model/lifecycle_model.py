@@ -86,8 +86,10 @@ class Model:
         return {(name, seq): row for name, session in self.sessions.items() for seq, row in session.readable().items()}
 
     def unread(self) -> dict[str, int]:
-        sessions = self.sessions
-        return {name: max(0, sessions[name].head - max(seq, sessions[name].deleted)) for name, seq in self.positions.items()}
+        return {
+            name: sum(seq > position and row.body is not None for seq, row in self.sessions[name].readable().items())
+            for name, position in self.positions.items()
+        }
 
     def exported(self, earlier: Rows) -> Rows:
         """Return the rows of an export that had the rows `earlier`. It keeps trimmed messages, but not deleted ones."""

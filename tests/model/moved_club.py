@@ -248,9 +248,9 @@ def everything_in(system: System, calls: list[tuple[str, int]]) -> dict:
             requests.append(("ann", "HEAD", f"stream/{name}", b"", {}))
     for member in MEMBERS:
         account = client.actor(Account, member)
-        seen["member", member] = client.unread(member), client.badges(member, read=["*"]), client.grants(member)
+        seen["member", member] = client.unread_counts(member, read=["*"]), client.grants(member)
         seen["account", member] = account.show(), account.earn.schedules()
-        requests += [(member, "GET", path, b"", {}) for path in ("unread", "badges")]
+        requests.append((member, "GET", "unread-counts", b"", {}))
     for member, seq in calls:
         seen["result", member, seq] = _attempt(lambda: client.actor(Account, member).earn.handle(seq).result())  # noqa: B023
     for room in ROOM_IDS:

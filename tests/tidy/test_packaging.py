@@ -48,7 +48,7 @@ CLIENT_NAMES = {
     "Ack",
     "Edit",
     "SessionInfo",
-    "Badge",
+    "UnreadCount",
     "Message",
     "Limits",
     "DEFAULT_LIMITS",

@@ -91,7 +91,7 @@ class MessageType(IntEnum):
     # [[session, sender_id, n] …]: these numbers were abandoned. The log skips them, and each is ACKED with seq 0
     GIVE_UP = 22
     # [id, session, after, limit] -> [[Run …], last_seq], or [first_available, last_seq] if the first message was trimmed. The
-    # request may end with an approximate size limit in bytes
+    # request may end with an approximate size limit in bytes, or since version 16 `NO_BODIES`
     HISTORY = 23
     # [id, session, last] -> [[Run …], last_seq]: the newest `last` messages
     NEWEST = 24
@@ -115,8 +115,8 @@ class MessageType(IntEnum):
 
     # ---------------------------------------------------------------- a worker or gateway to a SessionActor
 
-    # [id, [run …]] -> [epoch, copies, machines, [[code, first_seq or expected_n, duplicate] …]]: like SUBMIT, but without keys
-    # and with a single response for all runs (``conditional_writes``)
+    # [id, [run …]] -> [epoch, copies, machines, [[code, first_seq or expected_n, duplicate] …]]: like SUBMIT, but with one
+    # response for all runs (``conditional_writes``). A run has no keys, except for a write id since version 16
     WRITE = 91
     # [id, above or None, group, worker, place, places] -> [turn, upto, [packed [Run …] …] or None]: a worker requests the runs
     # that were committed after the frame `above`. It gets them only if it owns the partition, which `turn` reports. `place` is
@@ -302,7 +302,8 @@ class MessageType(IntEnum):
     # qualifies if it is older than `before_us`, or if the frames after it total more than `bytes`. The list identifies a
     # retention rule (`Watermarks.upto_of`). The response is never below that rule's watermark.
     OLD = 52
-    # [id, partition, upto, session, after, limit] or [… bytes] -> [Run …] in seq order, or first_available
+    # [id, partition, upto, session, after, limit] or [… bytes] -> [Run …] in seq order, or first_available. Since
+    # version 16, bytes may be `NO_BODIES`
     RUNS = 53
     # [id, partition, upto, [[session, after, limit, bytes] …]] -> [the response to RUNS …], for as many items as fit
     PAGES = 141

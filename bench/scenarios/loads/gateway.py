@@ -227,7 +227,7 @@ async def fan_out(parent: Parent, gateway: RunningGateway, count: int, messages:
 async def unread(
     parent: Parent, target: LoadTarget, gateway: RunningGateway, count: int, times: int
 ) -> tuple[list[int], Anomalies]:
-    """Time `GET /v1/unread` in ns. Before each request, one message is sent and one read position advances."""
+    """Time `GET /v1/unread-counts` in ns. Before each request, one message is sent and one read position advances."""
     parent.enter("unread", times)
     heads, positions = {f"room-{k}": 1 + k % 3 for k in range(count)}, {f"room-{k}": k % 2 for k in range(count)}
     http = await Http().open(gateway)
@@ -242,9 +242,10 @@ async def unread(
             positions[seen] = heads[seen]
             await client.read(seen, heads[seen], member="bench")
             began_ns = time.monotonic_ns()
-            response = await http.request("GET", "unread")
+            response = await http.request("GET", "unread-counts")
             waits_ns.append(time.monotonic_ns() - began_ns)
-            if wrong := json.loads(response).items() ^ {(name, head - positions[name]) for name, head in heads.items()}:
+            counts = {name: one["unread"] for name, one in json.loads(response).items()}
+            if wrong := counts.items() ^ {(name, head - positions[name]) for name, head in heads.items()}:
                 session, _ = min(wrong)
                 verdict.found("lost", f"the count of {session} is wrong", len(dict(wrong)))
     return waits_ns, verdict

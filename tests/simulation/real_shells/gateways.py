@@ -23,6 +23,7 @@ from trilogue.client import Client, Limits
 from trilogue.client.direct import mutation_requests
 from trilogue.cluster.files import SUPERVISOR
 from trilogue.cluster.gateway import Gateway
+from unread import numbers_of
 
 PATIENT = Limits(http_answer_ms=60_000, positions_messages_max=3, credit_bytes_max=65_536, subscribe_sessions_max=1)
 
@@ -108,13 +109,14 @@ class GatewaySystemRun(SystemRun):
                 )
                 values.update({seq: text}) if text % 2 else values.pop(seq)
             elif what == "u":
-                await ask(204, "POST", "read", {name: (seq := rng.randint(0, head))})
+                seq, reader = rng.randint(0, head), f"reader-of-{name}"
                 position = max(position, seq)
-                self._expect("unread", (await ask(200, "GET", "unread")).json, {name: head - position})
+                await self._ask("POST", "read", {name: seq}, member=reader)
+                counts = numbers_of((await self._ask("GET", "unread-counts", member=reader)).json)
+                self._expect("unread", counts, {name: sum(one > position for one in values)})
             elif what in "cd":
                 await (ask(204, "POST", path, stream_closed="true") if what == "c" else ask(204, "DELETE", path))
                 state = "closed" if what == "c" else "missing"
-                position = position if what == "c" else head  # Deleted messages count as read.
             if state != "missing":
                 self._expect(name, (await ask(200, "GET", path)).body, str([*values.values()]).replace(" ", "").encode())
 

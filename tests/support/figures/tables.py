@@ -359,7 +359,7 @@ def gateway(results: Results) -> Paragraphs:
             f"{number(one['idle_kib_each'])} KiB each, {one['idle_percent']:.1f} % of a core in total",
         ),
         (f"From a POST to each of {sizes['readers']:,} readers, p50 / p99", percentiles(one["crowd_ms"])),
-        (f"`GET /v1/unread` of {sizes['sessions']:,} cached sessions, p50", number(one["unread_ms"]["p50"], "ms")),
+        (f"`GET /v1/unread-counts` of {sizes['sessions']:,} cached sessions, p50", number(one["unread_ms"]["p50"], "ms")),
         (
             f"Processor time per message, with {members // 10:,} and {members:,} members",
             f"{number(few_us)} and {number(all_us, 'µs')}",

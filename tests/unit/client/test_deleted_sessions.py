@@ -14,6 +14,7 @@ from trilogue.cli.operations import messages as commands
 from trilogue.client import Client, ConflictingKey, Forbidden, HistoryTrimmed, Message, Rights, UnexpectedSeq, new_token
 from trilogue.cluster import App, Context, Event, RetryPolicy
 from trilogue.cluster.gateway import Gateway
+from unread import numbers_of
 
 Delete = Callable[[System], Awaitable[object]]
 
@@ -142,17 +143,17 @@ async def test_a_subscription_with_a_new_cursor_starts_in_many_deleted_sessions(
 @in_system
 async def test_keys_are_free_and_nothing_is_unread(system: System, delete: Delete) -> None:
     client = system.client
-    await client.read("s", 0)
+    await client.read("s", 0, member="bob")
     await client.send("s", b"old", key="same body")
     await client.send("s", b"old", key="other body")
     await client.send_batch("s", [b"old"], key="batch")
     await delete(system)
-    assert await client.unread() == (await over_http(system, "GET", "unread")).json == {"s": 0}
+    assert numbers_of(await client.unread_counts("bob", read=["*"])) == {"s": 0}
     for is_repeat in (False, True):
         acks = [await client.send("s", b"old", key="same body"), await client.send("s", b"new", key="other body")]
         acks += await client.send_batch("s", [b"old"], key="batch")
         assert [(ack.seq, ack.duplicate) for ack in acks] == [(seq, is_repeat) for seq in (4, 5, 6)]
-    assert await client.unread() == {"s": 3}
+    assert numbers_of(await client.unread_counts("bob", read=["*"])) == {"s": 3}
 
 
 @in_system
@@ -170,7 +171,7 @@ async def test_a_restricted_token_learns_about_deletions_only_in_its_sessions(sy
 @in_system
 async def test_forgetting_with_waiting_messages_frees_only_the_keys_of_the_earlier_ones(system: System) -> None:
     client = system.client
-    await client.read("s", 0)
+    await client.read("s", 0, member="bob")
     await client.send("s", b"1", key="early")
     await client.send_batch("s", [b"2"], key="same")
     await client.send_batch("s", [b"3", b"4"], key="other")
@@ -178,7 +179,7 @@ async def test_forgetting_with_waiting_messages_frees_only_the_keys_of_the_earli
     await client.send("s", b"7", key="late")
     await by_its_handler(system, 5)
     await check_every_reader_gets(system, [6, 7])
-    assert await client.unread() == {"s": 2}
+    assert numbers_of(await client.unread_counts("bob", read=["*"])) == {"s": 2}
     assert (await client.send("s", b"7", key="late")).duplicate
     assert (await client.send_batch("s", [b"5", b"6"], key="across"))[0].duplicate
     for is_repeat in (False, True):

@@ -14,6 +14,7 @@ from in_process_system import TOKEN, in_system
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client import Client, ConflictingRetry, InvalidRange
 from trilogue.client.reading.cursors import cursor_text
+from unread import numbers_of
 
 
 def with_file(system, name="outbox.db"):
@@ -114,7 +115,7 @@ async def check_since(client):
 
 
 async def check_unread(client):
-    assert await client.unread() == dict.fromkeys(SESSIONS, 30)
+    assert numbers_of(await client.unread_counts("bob", read=["*"])) == dict.fromkeys(SESSIONS, 30)
 
 
 async def check_sync(client):
@@ -137,7 +138,7 @@ CHECKS = [value for name, value in globals().items() if name.startswith("check_"
 async def test_reads_are_whole(system, counts):
     await fill(system.client, 40)
     for session in SESSIONS:
-        await system.client.read(session, 10)
+        await system.client.read(session, 10, member="bob")
     idle = [await system.new_client().open() for _ in CHECKS]  # These learn of the division only during their read.
     async with system.new_client(Limits(heads_sessions_max=4)) as client:
         await under_load(system, counts, *(lambda _, check=check: check(client) for check in CHECKS))

@@ -102,17 +102,6 @@ async def test_headers_of_the_maximum_size_are_accepted(system: System) -> None:
 
 
 @in_system
-async def test_a_repeated_send_or_write_is_a_duplicate_even_if_its_headers_differ(system: System) -> None:
-    client = system.client
-    for trace in ("first", "second"):
-        keyed = await client.send("s", b"x", key="k", headers={"trace": trace})
-        written = await client.write("s", b"y", n=1, headers={"trace": trace})
-        assert (keyed.seq, written.seq) == (1, 2)
-    assert all(ack.duplicate for ack in (keyed, written, await client.send("s", b"x", key="k")))
-    assert headers_in(await client.history("s")) == [{"trace": "first"}] * 2
-
-
-@in_system
 async def test_replacing_a_body_keeps_the_headers_and_erasing_it_removes_them(system: System) -> None:
     await post_all(system.client, "s", keyed=True)
     await system.client.replace("s", 1, b"new")

@@ -38,6 +38,7 @@ from trilogue.cluster.gateway import Gateway, streams
 from trilogue.cluster.running import locate
 from trilogue.gateway.auth.authentication import Members
 from trilogue.gateway.responses import BadRequest, Request
+from unread import numbers_of
 
 pytestmark = pytest.mark.environments("lowest-extras", "newest")
 
@@ -348,7 +349,7 @@ async def test_member_may_do_only_what_its_token_allows(system: System) -> None:
         ):  # fmt: skip
             assert (await http(*request, **eve)).status == 403, request
         assert (await http("POST", "stream/s", stream_closed="true", **eve)).status == 403
-        assert (await http("GET", "unread", **bearer("ann", read=["s"]))).json == {"s": 1}
+        assert numbers_of((await http("GET", "unread-counts", **bearer("ann", read=["s"]))).json) == {"s": 0}
         assert (await http("PUT", "message/s/1", 2, **ann)).status == 204
         assert (await http("DELETE", "message/s/1", **bearer("moderator", trim=["*"]))).status == 204
     assert [(one.sender, one.edit) for one in await system.client.history("s")] == [("ann", "erased")]

@@ -3,11 +3,50 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
+from typing import Any
 
 import pytest
 
 from in_process_system import System, in_system
-from trilogue.client import ClientClosed, ConflictingRetry, InvalidRange, InvalidSession, MessageTooLarge, NumberTooHigh
+from trilogue.actors.session.submissions import Submissions
+from trilogue.client import (
+    ClientClosed,
+    ConflictingRetry,
+    InvalidRange,
+    InvalidSession,
+    MessageTooLarge,
+    NumberTooHigh,
+    Unavailable,
+)
+from trilogue.client.direct import write_requests
+
+
+@pytest.fixture(params=[True, False], ids=["write ids", "an older SessionActor"])
+def has_ids(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> bool:
+    """With ids, the clocks of all callers show the same time, so that nothing else tells them apart."""
+    clock = itertools.count(1_700_000_000 * 10**9, 0 if request.param else 1_000)
+    monkeypatch.setattr(write_requests, "time_ns", clock.__next__)
+    if not request.param:
+        monkeypatch.setattr(write_requests, "WRITE_IDS_SINCE", 10_000)
+    return bool(request.param)
+
+
+@pytest.fixture
+def lost(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
+    """For each item in this list, a SessionActor closes the connection instead of responding to a WRITE."""
+    losses: list[Any] = []
+    respond = Submissions._add_to_write
+
+    def respond_or_close(self: Submissions, write: Any, effect: Any) -> None:
+        if losses:
+            losses.pop()
+            write.asker.close("the response is lost")
+        else:
+            respond(self, write, effect)
+
+    monkeypatch.setattr(Submissions, "_add_to_write", respond_or_close)
+    return losses
 
 
 @in_system
@@ -42,13 +81,57 @@ async def test_a_number_that_is_too_high_is_refused_with_the_expected_number(sys
 
 @in_system
 @pytest.mark.guarantee("G5")
-async def test_a_repeated_write_is_a_duplicate_but_becomes_a_conflict_once_its_message_is_trimmed(system: System) -> None:
-    await system.client.write("s", b"a", n=1)
-    again = await system.client.write("s", b"a", n=1)
-    assert (again.seq, again.duplicate) == (1, True)
-    await system.client.trim("s", before=2)
+async def test_of_equal_writes_under_one_number_one_succeeds(system: System, has_ids: bool) -> None:
+    async with system.new_client() as other:
+        writes = [client.write("s", b"sold", n=1) for client in [system.client, other] * 3]
+        outcomes = await asyncio.gather(*writes, return_exceptions=True)
+    assert sum(isinstance(one, ConflictingRetry) for one in outcomes) == 5
     with pytest.raises(ConflictingRetry):
-        await system.client.write("s", b"a", n=1)
+        await system.client.write("s", b"sold", n=1)
+    [message] = await system.client.history("s")
+    assert (message.body, message.headers, message.n, message.sender) == (b"sold", {}, 1, "alice")
+
+
+@pytest.mark.guarantee("G5")
+@pytest.mark.parametrize("headers", [None, {"buyer": "ann"}])
+@in_system
+async def test_after_lost_responses_only_the_call_that_was_stored_succeeds(
+    system: System, has_ids: bool, lost: list[Any], headers: dict[str, str] | None
+) -> None:
+    async with system.new_client() as other:
+        lost += [None] * 2
+        first = asyncio.create_task(system.client.write("s", b"sold", n=1, headers=headers))
+        async with other.subscribe("s") as messages:
+            await anext(messages)
+        with pytest.raises(ConflictingRetry):
+            await other.write("s", b"sold", n=1, headers=headers)
+    assert ((await first).seq, lost) == (1, [])
+    assert [one.headers for one in await system.client.history("s")] == [headers or {}]
+
+
+@pytest.mark.guarantee("G5")
+@pytest.mark.parametrize("removal", ["none", "trim", "erase"])
+@in_system
+async def test_a_repeat_after_no_response_succeeds_once_also_at_another_writer(
+    system: System, lost: list[Any], removal: str
+) -> None:
+    client = system.client
+    lost += [None] * 10_000
+    with pytest.raises(Unavailable, match="may be stored"):
+        await client.write("s", b"sold", n=1)
+    lost.clear()
+    if removal != "none":
+        await (client.trim("s", before=2) if removal == "trim" else client.erase("s", 1))
+    await system.divide(4)
+    async with system.new_client() as other:
+        with pytest.raises(ConflictingRetry):
+            await other.write("s", b"sold", n=1)
+    with pytest.raises(ConflictingRetry):
+        await client.write("s", b"sold", n=1, headers={"buyer": "bob"})
+    again = await client.write("s", b"sold", n=1)
+    assert (again.seq, again.duplicate) == (1, True)
+    with pytest.raises(ConflictingRetry):
+        await client.write("s", b"sold", n=1)
 
 
 @in_system

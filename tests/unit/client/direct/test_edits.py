@@ -8,6 +8,7 @@ import pytest
 
 from in_process_system import TOKEN, System, in_system
 from trilogue.client import Client, Forbidden, InvalidRange, Limits, Rights, new_token
+from unread import numbers_of
 
 
 @in_system
@@ -78,11 +79,11 @@ async def test_a_token_can_access_only_its_own_read_positions_and_edit_only_its_
     async with Client("eve", address=",".join(system.known.addresses), token=token) as eve:
         await eve.erase("s", (await eve.send("s", b"own")).seq)
         await eve.read("s", 1)
-        assert (await eve.unread(), [one.seq for one in await eve.edits("s")]) == ({"s": 1}, [2])
+        assert (numbers_of(await eve.unread_counts(read=["*"])), [one.seq for one in await eve.edits("s")]) == ({"s": 0}, [2])
         for call in (
             eve.erase("s", 1),
             eve.erase("s", 1, sender="alice"),
-            eve.unread("alice"),
+            eve.unread_counts("alice", read=["*"]),
             eve.read("s", 1, member="alice"),
         ):
             with pytest.raises(Forbidden):
@@ -90,17 +91,20 @@ async def test_a_token_can_access_only_its_own_read_positions_and_edit_only_its_
 
 
 @in_system
-async def test_unread_count_is_the_last_seq_minus_the_read_position(system: System) -> None:
+async def test_unread_count_is_the_number_of_messages_after_the_read_position(system: System) -> None:
     """A read position never decreases."""
     client = system.client
-    await asyncio.gather(*(client.post("s", b"") for _ in range(5)))
+    await asyncio.gather(*(client.post("s", b"", sender="bob") for _ in range(5)))
     for junk in (b"\xff", b"[1]", b'{"": 1, "x": "y", "z": true}'):
         await client.send("~read/alice", junk)
     for session, seq in (("s", 3), ("s", 1), ("new", 0), ("left", 0), ("left", None)):
         await client.read(session, seq)
     with pytest.raises(InvalidRange, match="ends at 5"):
         await client.read("s", 6)
-    assert (await client.unread(), await client.unread("bob")) == ({"s": 2, "new": 0}, {})
+    assert (numbers_of(await client.unread_counts(read=["*"])), numbers_of(await client.unread_counts("bob", read=["*"]))) == (
+        {"s": 2, "new": 0},
+        {},
+    )
 
 
 @in_system
@@ -111,7 +115,9 @@ async def test_read_positions_stay_correct_when_three_clients_compact_them_concu
                 await client.read(f"{name}{k}", 0)
                 await client.read(f"{name}{k}", None if k % 4 else 0)
 
-    assert await system.client.unread() == {}
+    assert numbers_of(await system.client.unread_counts(read=["*"])) == {}
     await asyncio.gather(change("a"), change("b"), change("c"))
-    assert await system.client.unread() == {f"{name}{k}": 0 for name in "abc" for k in range(0, 40, 4)}
+    assert numbers_of(await system.client.unread_counts(read=["*"])) == {
+        f"{name}{k}": 0 for name in "abc" for k in range(0, 40, 4)
+    }
     assert len(await system.bodies("~read/alice")) < 20

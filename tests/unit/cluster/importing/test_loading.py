@@ -29,6 +29,7 @@ from trilogue.cluster.importing.loading import Loader
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.verify.log_checker import Findings, PartitionChecker
 from trilogue.testing import TestSystem
+from unread import numbers_of
 
 pytestmark = [pytest.mark.guarantee("G16"), pytest.mark.quick, pytest.mark.real_clock]
 GOLDEN = Path(__file__).parents[3] / "compat" / "golden"
@@ -83,7 +84,7 @@ def test_export_keeps_its_seqs_in_a_system_with_more_partitions(tmp_path) -> Non
         assert trimmed.value.first_available == 4
         assert [one.edit for one in client.history("room-1", limit=3)] == ["", "erased", ""]
         assert [one.headers for one in client.history("room-2", limit=3)] == [{"k": "2"}, {}, {"k": "18"}]
-        assert client.unread("ann") == {"room-3": 3}
+        assert numbers_of(client.unread_counts("ann", read=["*"])) == {"room-3": 3}
         assert (client.send("room-0", b"next").seq, client.write("account", b"next", n=2).seq) == (6, 2)
 
 

@@ -18,6 +18,7 @@ from trilogue.client import Client, Forbidden, InvalidSender, InvalidSession, Ri
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.cluster import App, Context, TerminalError
 from trilogue.cluster.gateway import Gateway
+from unread import numbers_of
 
 app = App("rooms")
 ANN = "$trilogue/grants/ann~"
@@ -215,7 +216,7 @@ async def test_forgotten_grants_end_in_a_running_gateway_and_no_worker_repeats_t
         await client.forget(ANN.removesuffix("~"))
 
 
-@pytest.mark.parametrize(("session", "route"), [(ANN, "grants/ann"), ("~read/ann", "unread")])
+@pytest.mark.parametrize(("session", "route"), [(ANN, "grants/ann"), ("~read/ann", "unread-counts")])
 @in_system
 async def test_a_gateway_keeps_nothing_that_is_forgotten_even_if_it_was_added_meanwhile(system, session, route):
     await rooms(system, "a", "b", "c")
@@ -227,7 +228,8 @@ async def test_a_gateway_keeps_nothing_that_is_forgotten_even_if_it_was_added_me
             await system.client.grant("ann", room)
             await system.client.read(room, 1, member="ann")
             await asyncio.sleep(1)
-            return [*(await ann("GET", route)).json]
+            found = (await ann("GET", route)).json
+            return [room for room, one in found.items() if session == ANN or not one["unread"]]  # Granted, or read.
 
         async def overtaken(*arguments):
             if late:
@@ -295,7 +297,8 @@ async def test_a_member_with_3000_rooms_lists_them_in_pages_beside_its_patterns(
         found = (await ann("GET", "sessions?pattern=*599")).json["sessions"]
         assert [row["session"] for row in found] == ["room-0599", "room-1599", "room-2599", "room-3599"]
         assert (await ann("POST", "read", dict.fromkeys(granted, 0))).status == 204
-        assert (await ann("GET", "unread")).json == dict.fromkeys(granted, 1)
+        counts = numbers_of((await ann("GET", "unread-counts")).json)
+        assert {room: count for room, count in counts.items() if count} == dict.fromkeys(granted, 1)
 
 
 @in_system

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import time
 
+import pytest
+
 from asgi import AsgiRequest
 from in_process_system import System, in_system
 from trilogue.actors.protocol.format.headers import pack_headers
 from trilogue.actors.protocol.ids import producer_id_of
 from trilogue.actors.protocol.sequencing.placements import PlacedMessage, Placement
+from trilogue.client import ConflictingRetry
 from trilogue.cluster import App
 from trilogue.cluster.gateway import Gateway
 from trilogue.cluster.importing.requests import Requests
@@ -24,7 +27,8 @@ async def test_a_recent_write_shows_its_time_after_an_import_and_its_numbers_con
     await Requests(client).place(Placement("s", producer_id_of("import", "a", 0), 0, 1, placed))
     await client.erase("s", 3)
     await client.replace("s", 4, b"edited")
-    assert (await client.write("s", b"old", n=1)).duplicate
+    with pytest.raises(ConflictingRetry):
+        await client.write("s", b"old", n=1)
     assert (await client.write("s", b"new", n=5)).seq == 5
     assert [one.headers for one in await client.history("s")] == [{}, {"a": "b"}, {}, {}, {}]
     gateway = Gateway(client=system.new_client)

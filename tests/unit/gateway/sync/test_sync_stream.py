@@ -29,6 +29,7 @@ from trilogue.client.commits.commits import pack
 from trilogue.cluster.gateway import Gateway
 from trilogue.cluster.running import locate
 from trilogue.gateway.sync import rooms
+from unread import numbers_of
 
 
 def bearer(member: str, **rights: Any) -> dict[str, str]:
@@ -105,7 +106,7 @@ async def test_the_stream_opens_with_the_readable_rooms_newest_first(system: Sys
         assert stream.rows["r1"] == {"session": "r1", **numbers, "write": False, "last": last}
         assert [*stream.field("unread").items()] == [("r1", 1), ("r2", 1), ("r4", 0)]
         assert (stream.rows["r2"]["write"], stream.rows["r4"]["last"]) == (True, None)
-        assert (await chat.do("ann", "GET", "unread")).json["r2"] == 2
+        assert numbers_of((await chat.do("ann", "GET", "unread-counts")).json)["r2"] == 1
         assert (await chat.request("ann", "GET", "sync?offset=-1")).status == 400
 
 
@@ -188,9 +189,8 @@ async def test_a_count_far_behind_is_marked_as_a_lower_bound(system: System) -> 
         await asyncio.gather(*(system.client.send("large", b"x" * 300_000) for _ in range(30)))
         await chat.read("ann", long=0, large=0)
         stream = await chat.open("ann")
-        assert stream.field("unread_capped") == {"long": True, "large": True}
-        assert stream.rows["long"]["unread"] == 1_000
-        assert 1 < stream.rows["large"]["unread"] < 30
+        assert stream.field("unread_capped") == {"long": True, "large": None}
+        assert stream.field("unread") == {"long": 1_000, "large": 30}
         await chat.read("ann", long=200, large=25)
         await stream.shows("unread_capped", long=None, large=None)
         assert stream.field("unread") == {"long": 1_000, "large": 5}
@@ -418,9 +418,9 @@ async def test_what_a_device_has_queued_counts_by_its_time_also_after_a_compacti
             await chat.read("ann", **{f"other{k}": 0})
         assert await queued(seq=3, read_at=before, joined_at=before) is None
         assert await queued(seq=2, read_at=after) is None
-        assert "r1" not in await system.client.unread("ann")
+        assert "r1" not in numbers_of(await system.client.unread_counts("ann", read=["*"]))
         assert await queued(seq=0, joined_at=after) == 2
-        assert (await system.client.unread("ann"))["r1"] == 1
+        assert (numbers_of(await system.client.unread_counts("ann", read=["*"])))["r1"] == 1
 
 
 @pytest.mark.parametrize("body", [b"\x00\xff\xfe\x80A", b"\x00\x01\x02", b" \n"])
@@ -489,16 +489,17 @@ async def test_a_back_end_gets_the_counts_that_a_device_shows(system: System) ->
         await client.trim("open-trimmed", before=4)
         counts = {"granted": 2, "long": 1_000, "empty": 0, "open": 2, "open-trimmed": 1, "open-deleted": 0}
         assert (await chat.open("ann", **rights)).field("unread") == counts | {"Tea/1": 3}
-        assert await client.badges("ann", read=["open*"]) == counts
-        assert (await chat.request("ann", "GET", "badges", **rights)).json == counts
+        flagged = {room: (count, room == "long") for room, count in counts.items()}
+        assert await client.unread_counts("ann", read=["open*"]) == flagged
+        over_http = (await chat.request("ann", "GET", "unread-counts", **rights)).json
+        assert {room: (one["unread"], one["unread_capped"]) for room, one in over_http.items()} == flagged
         for room, one in ("granted", {"granted": 2}), ("Tea/1", {"Tea/1": 3}), ("revoked", {}):
-            assert await client.badges("ann", read=[], session=room) == one
-            assert (await chat.request("ann", "GET", f"badges?session={room}", **rights)).json == one
-        assert await client.unread("ann") == {"open": 3, "open-trimmed": 4, "open-deleted": 0, "revoked": 4}
+            assert numbers_of(await client.unread_counts("ann", read=[], session=room)) == one
+            assert numbers_of((await chat.request("ann", "GET", f"unread-counts?session={room}", **rights)).json) == one
         for query in "session=", "session=a&session=b", "member=bob":
-            assert (await chat.request("ann", "GET", f"badges?{query}")).status == 400
+            assert (await chat.request("ann", "GET", f"unread-counts?{query}")).status == 400
         with pytest.raises(UsageError, match="patterns"):
-            await client.badges("ann", read="open*")
+            await client.unread_counts("ann", read="open*")
 
 
 @in_system
@@ -515,22 +516,22 @@ async def test_leaving_makes_nothing_unread_also_after_a_compaction(system: Syst
         await stream.shows("unread", granted=1)
         for _ in range(10):
             await chat.read("ann", other=None)
-        assert await client.unread("ann") == {}
+        assert await client.unread_counts("ann", read=["*"]) == {"granted": (1, False)}
         await client.read("python", 0, member="ann")
         await chat.do("ann", "POST", "read", {"plain": 0, "queued": {"seq": 0, "joined_at": 2**50}})
         await stream.shows("unread", **dict.fromkeys(names, 1))
-        assert await client.badges("ann", read=["*"]) == dict.fromkeys(names, 1)
+        assert numbers_of(await client.unread_counts("ann", read=["*"])) == dict.fromkeys(names, 1)
         assert stream.of("read") == []
         await client.forget("~read/ann")
         await stream.shows("unread", granted=3)
 
 
-async def badges_of(chat: Chat, system: System, member: str) -> dict[str, tuple[int, bool]]:
+async def counts_of(chat: Chat, system: System, member: str) -> dict[str, tuple[int, bool]]:
     """Return (count, whether it is a lower bound) for each room, after checking that all ways to ask agree."""
-    found = await system.client.badges(member, read=["*"], details=True)
-    over_http = (await chat.do(member, "GET", "badges?details=true")).json
+    found = await system.client.unread_counts(member, read=["*"])
+    over_http = (await chat.do(member, "GET", "unread-counts")).json
     assert over_http == {room: {"unread": one.unread, "unread_capped": one.unread_capped} for room, one in found.items()}
-    assert await system.client.badges(member, read=["*"]) == {room: one.unread for room, one in found.items()}
+    assert [*map(bool, found.values())] == [one != (0, False) for one in found.values()]
     return {room: tuple(one) for room, one in found.items()}
 
 
@@ -574,7 +575,7 @@ async def test_back_ends_and_devices_count_as_a_model_does_with_any_sizes_and_re
             for room in [*unread] * 8:
                 await act(room, unread[room])
             counts = {room: [*left.values()].count(("bob", False)) for room, left in unread.items()}
-            assert await badges_of(chat, system, "ann") == {room: (count, False) for room, count in counts.items()}
+            assert await counts_of(chat, system, "ann") == {room: (count, False) for room, count in counts.items()}
             async with chatting(system) as other:
                 assert (await other.open("ann")).field("unread") == counts
             await chat.open("ann")  # A new stream makes the gateway look for trims.
@@ -593,9 +594,8 @@ async def test_a_count_that_stops_early_says_that_it_is_a_lower_bound(system: Sy
         await client.flush()
         await client.read(room, 0, member="ann")
     async with chatting(system) as chat:
-        found = await badges_of(chat, system, "ann")
+        found = await counts_of(chat, system, "ann")
         rows = (await chat.open("ann")).rows
-        assert (await chat.request("ann", "GET", "badges?details=yes")).status == 400
     assert (found["mixed"], found["long"]) == ((13 * 61, False), (1_000, True))
-    assert found["pictures"] in [(count, True) for count in range(12, 20)]
+    assert found["pictures"] == (20, False)
     assert {room: row.get("unread_capped", False) for room, row in rows.items()} == {room: found[room][1] for room in rooms}

@@ -11,11 +11,11 @@ from trilogue.actors.protocol.rights import Rights
 from trilogue.client.commits.commits import unpack
 from trilogue.client.connection.queries import START
 from trilogue.client.direct.read_positions import MemberPositions
-from trilogue.client.direct.unread_counts import Badge, count_unread, depth_for
+from trilogue.client.direct.unread_counts import UnreadCount, count_unread, depth_for
 from trilogue.client.parts import ClientParts
 
 
-class BadgeScope(NamedTuple):
+class RoomScope(NamedTuple):
     """What decides which sessions a member's devices list, besides its read positions."""
 
     member: str
@@ -35,7 +35,7 @@ def is_of_actor(session: str, class_names: Container[str]) -> bool:
     return bool(slash) and class_name in class_names
 
 
-async def badges_in(parts: ClientParts, scope: BadgeScope, session: str | None) -> tuple[dict[str, Badge], int]:
+async def unread_counts_in(parts: ClientParts, scope: RoomScope, session: str | None) -> tuple[dict[str, UnreadCount], int]:
     """Return the counts of the member's rooms, or of one, and the number of messages that were read for them."""
     known = await parts.positions.load(scope.member)
     rooms = {name for name in (*scope.granted, *known.sessions()) if is_room(name, scope.granted, known, scope.may_read)}
@@ -46,13 +46,17 @@ async def badges_in(parts: ClientParts, scope: BadgeScope, session: str | None) 
     return await count_unread(parts.history, scope.member, {name: known.of(name) for name in listed}, depth_for(len(rooms)))
 
 
-async def badges(parts: ClientParts, member: str, read: Sequence[str], session: str | None) -> dict[str, Badge]:
-    """Implement `Client.badges`."""
+async def unread_counts(parts: ClientParts, member: str, read: Sequence[str], session: str | None) -> dict[str, UnreadCount]:
+    """Implement `Client.unread_counts`."""
     if isinstance(read, str) or not isinstance(read, Collection) or not all(isinstance(one, str) for one in read):
         raise UsageError('read= takes the patterns in the member\'s token: write read=["*"], or read=[] if it has only grants')
-    granted = await parts.grants.of(member)
-    catalogue = await parts.history.history(CATALOGUE, START, 1, last=1) if session is None else []
-    class_names = unpack(catalogue[0].body) if catalogue and catalogue[0].body else ()
-    scope = BadgeScope(member, granted, Rights(member, read=[*read]).may("read"), class_names)
-    counts, _ = await badges_in(parts, scope, session)
+    may_read = Rights(member, read=[*read]).may("read")
+    if (own := parts.links.routes.trust.rights) is not None:  # Such a token can read neither grants nor the catalogue.
+        is_allowed = own.may("read")
+        scope = RoomScope(member, (), lambda name: may_read(name) and is_allowed(name), ())
+    else:
+        catalogue = await parts.history.history(CATALOGUE, START, None, last=1) if session is None else []
+        class_names = unpack(catalogue[0].body) if catalogue and catalogue[0].body else ()
+        scope = RoomScope(member, await parts.grants.of(member), may_read, class_names)
+    counts, _ = await unread_counts_in(parts, scope, session)
     return counts

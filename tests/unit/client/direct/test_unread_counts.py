@@ -1,0 +1,40 @@
+"""An unread count does not depend on the size of bodies, and does not fetch large ones."""
+
+from __future__ import annotations
+
+import pytest
+
+from in_process_system import System, in_system
+from trilogue.actors.session import reads
+from trilogue.client.connection import queries
+
+PICTURE = bytes(400_000)
+
+
+@pytest.mark.parametrize("older", [None, queries, reads], ids=["today", "an older SessionActor", "an older store"])
+@in_system
+async def test_large_bodies_change_no_count(system: System, older: object) -> None:
+    client = system.client
+    for sender, body in [("bob", b"hi")] * 5 + [("bob", PICTURE), ("ann", PICTURE)] * 15:
+        await client.send("room", body, sender=sender)
+    await client.send_batch("room", [b"a", PICTURE, b"b", b"c"], sender="eve")
+    await client.read("room", 2, member="ann")
+    for seq in 30, 31, 37:
+        await client.erase("room", seq)
+    await client.replace("room", 32, b"small")
+    received_bytes = []
+    decode = queries._runs_after
+
+    def measuring(session: str, raw: list[list[list[bytes]]], after: int) -> object:
+        received_bytes.append(sum(len(body) for run in raw for body in run[7]))
+        return decode(session, raw, after)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(queries, "_runs_after", measuring)
+        if older is not None:
+            patch.setattr(older, "NO_BODIES_SINCE", 10_000)
+        assert await client.unread_counts("ann", read=["*"]) == {"room": (3 + 14 + 3, False)}
+    assert (sum(received_bytes) < 2 * len(PICTURE)) == (older is None)
+    assert [one.body for one in await client.history("room", last=4)] == [b"a", b"", b"b", b"c"]
+    await client.trim("room", before=38)
+    assert await client.unread_counts("ann", read=["*"]) == {"room": (2, False)}

@@ -232,10 +232,11 @@ def _request_for(settings: Settings, system: LocatedSystem) -> dict[str, Any]:
     if not status or (supervisor := leading(status["actors"])) is None or (record := record_in(status)) is None:
         raise LaunchError("no Supervisor responds, so the retention rules were not changed: see `trilogue status`")
     check_removed(record.keep_rules, settings.removed_rules or ())
+    rules = rules_after(settings, record)
     if supervisor["version"] >= NAMED_RULES_SINCE:
         return requested
     requested.pop("removed_rules", None)
-    return requested | {"keep_rules": rules_after(settings, record), "confirm_keep": True}
+    return requested | {"keep_rules": rules, "confirm_keep": True}
 
 
 def _other_rules(settings: Settings, record: ClusterRecord | None) -> str:

@@ -59,7 +59,8 @@ def read_datetime(text: str, firsts: set[str] | None = None) -> datetime:
         return datetime.fromisoformat(f"{day}T{'0' * (clock['clock'][1] == ':')}{clock['clock']}").replace(tzinfo=_zone(clock))
     from dateutil.parser import parse
 
-    return parse(clock["clock"], default=midnight, ignoretz=True).replace(tzinfo=_zone(clock))
+    time: datetime = parse(clock["clock"], default=midnight, ignoretz=True)
+    return time.replace(tzinfo=_zone(clock))
 
 
 def zone_named(name: str) -> tzinfo:
@@ -112,7 +113,7 @@ def _day(text: str) -> tuple[date, str]:
 
 
 def _zone(clock: re.Match[str]) -> tzinfo | None:
-    if clock["sign"]:
+    if clock["sign"] and (clock["zone"] or "").upper() not in ("AM", "PM"):
         offset = timedelta(hours=int(clock["hours"]), minutes=int(clock["minutes"] or 0))
         return timezone(-offset if clock["sign"] == "-" else offset)
     if not (name := clock["region"] or clock["remark"] or clock["zone"]):

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
-from typing import IO, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from trilogue.cluster.importing.columns import Columns
 from trilogue.cluster.importing.findings import InputFindings, Unreadable
@@ -75,8 +75,8 @@ class Text:
     Its methods raise `Unreadable`.
     """
 
-    def __init__(self, stream: IO[bytes], encoding: str, reading: Reading) -> None:
-        self._file = io.TextIOWrapper(stream, encoding, newline="")
+    def __init__(self, file: io.TextIOWrapper, reading: Reading) -> None:
+        self._file = file
         self._reading = reading
         self._line_ends = 0
         self._top = [self._read(self._file.readline).lstrip("\ufeff")]

@@ -163,13 +163,15 @@ class InputSource:
                 raise Unreadable(reading.at(), f"it is {what}")
         if (kind := typed_format(start)) is not None:
             yield FileRecords(reading.at("row"), arrow_records(file, kind, reading, is_seekable=is_seekable))
-        elif not (text := Text(file, self._encoding, reading)).start:
-            if reading.is_alone:
-                raise Unreadable(reading.at(), "it is empty")
-        elif _JSON_NAME.search(reading.name) or START.match(text.start):
-            yield json_records(text, reading)
-        else:
-            yield FileRecords(reading.at("line"), csv_records(text.lines(), reading, self._dialect), is_typed=False)
+            return
+        with io.TextIOWrapper(file, self._encoding, newline="") as decoded:
+            if not (text := Text(decoded, reading)).start:
+                if reading.is_alone:
+                    raise Unreadable(reading.at(), "it is empty")
+            elif _JSON_NAME.search(reading.name) or START.match(text.start):
+                yield json_records(text, reading)
+            else:
+                yield FileRecords(reading.at("line"), csv_records(text.lines(), reading, self._dialect), is_typed=False)
 
 
 @contextmanager

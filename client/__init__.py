@@ -9,7 +9,7 @@
 re-exported here; ``trilogue.actors.protocol.errors`` shows their hierarchy.
 """
 
-from trilogue.actors.net.tokens import new_token
+from trilogue.actors.net.tokens import Prefix, new_token
 from trilogue.actors.protocol.errors import (
     CallFailed,
     CallTimeout,
@@ -92,6 +92,7 @@ __all__ = [
     "SessionInfo",
     "UnreadCount",
     "Rights",
+    "Prefix",
     "new_token",
     "enable_tracing",
     "disable_tracing",

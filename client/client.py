@@ -710,8 +710,8 @@ class Client:
         erased, trimmed or deleted messages. At most a room's newest 1,000 messages are counted, and `unread_capped` says
         whether there may be more.
 
-        The rooms are the granted sessions, and the joined ones that match a pattern in `read`. Pass the `read` claim of the
-        member's token there: `[]` if it relies on grants, or `["*"]` for all. The sessions of actors are omitted, unless
+        The rooms are the granted sessions, and the joined ones that a name or a `Prefix` in `read` covers. Pass what the
+        member's token may read: `[]` if it relies on grants, or `[Prefix("")]` for all. Actors' sessions are omitted, unless
         `session` names one. A client whose token has rights gets only its own joined sessions that it may read, including
         those of actors. Raises `Forbidden`, and the errors of `heads`.
         """

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Container, Sequence
 from typing import NamedTuple
 
+from trilogue.actors.net.tokens import patterns_of
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.ids import CATALOGUE, HIDDEN, check_session
 from trilogue.actors.protocol.rights import Rights
@@ -49,8 +50,8 @@ async def unread_counts_in(parts: ClientParts, scope: RoomScope, session: str | 
 async def unread_counts(parts: ClientParts, member: str, read: Sequence[str], session: str | None) -> dict[str, UnreadCount]:
     """Implement `Client.unread_counts`."""
     if isinstance(read, str) or not isinstance(read, Collection) or not all(isinstance(one, str) for one in read):
-        raise UsageError('read= takes the patterns in the member\'s token: write read=["*"], or read=[] if it has only grants')
-    may_read = Rights(member, read=[*read]).may("read")
+        raise UsageError('read= lists what the member\'s token may read: write read=[Prefix("")], or read=[] for only grants')
+    may_read = Rights(member, read=patterns_of(read, "read")).may("read")
     if (own := parts.links.routes.trust.rights) is not None:  # Such a token can read neither grants nor the catalogue.
         is_allowed = own.may("read")
         scope = RoomScope(member, (), lambda name: may_read(name) and is_allowed(name), ())

@@ -52,7 +52,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.protocol.replication.disk_space import full_disk_in
 from trilogue.actors.protocol.retention_policy import policy_as_json
-from trilogue.actors.protocol.sequencing.mutations import APPEND, CREATE, DELETE, Mutation, MutationOutcome, MutationResult
+from trilogue.actors.protocol.sequencing.mutations import ANY, APPEND, CREATE, DELETE, Mutation, MutationOutcome, MutationResult
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
@@ -190,7 +190,7 @@ class Gateway:
         An ASGI server calls this at startup. A mounted app gets no startup event, so its first request calls this method.
         """
         limits = self._limits
-        self._members, self._admission = Members(self._keys, limits, self._policy, self._system_tokens), Admission(limits)
+        self._members, self._admission = Members(self._keys, limits, self._policy, self._system_token), Admission(limits)
         client = await self._open_client()
         self._work = HeavyWork()
         self._serve_with(client, url)
@@ -199,11 +199,11 @@ class Gateway:
 
     def _invite(self) -> None:
         """Say how to sign in. Only the server around the gateway knows its URL, and that server's output is usually a log."""
-        token = owner.owner_token(self._system_tokens()[0]) if sys.stderr.isatty() else f"$({owner.COMMAND})"
+        token = owner.owner_token(self._system_token()) if sys.stderr.isatty() else f"$({owner.COMMAND})"
         write_lines(f"trilogue: to sign in, open the gateway's URL with /#token={token} at its end", stderr=True)
 
-    def _system_tokens(self) -> list[str]:
-        return self._parts.links.routes.trust.tokens()
+    def _system_token(self) -> str:
+        return self._parts.links.routes.trust.tokens()[0]
 
     async def _open_client(self) -> Client:
         limits = self._limits
@@ -325,6 +325,10 @@ class Gateway:
             await asyncio.sleep(self._limits.http_keys_poll_ms / 1000)
 
     @property
+    def _restore(self) -> int:
+        return streams.restore_number(self._parts.links.routes.restores.restore_id)
+
+    @property
     def _session_count(self) -> int:
         return self._live.session_count + self._hub.room_count
 
@@ -364,6 +368,8 @@ class Gateway:
         except TrilogueError as error:
             response = _error_response(error)
         if response is not None:
+            if self._open_in and self._restore and not streams.counts_seqs(scope["query_string"], headers):
+                response = streams.in_restored(response, self._restore)
             status, own, body = streams.for_producer(response) if b"producer-id" in headers else response
             if status >= 400:
                 self._counts["refused" if status < 500 else "failed"] += 1
@@ -503,6 +509,8 @@ class Gateway:
     async def _mutate(self, call: AdmittedRequest, mutation: Mutation, producer: str) -> HttpResponse:
         rights = call.rights
         await call.access.check(mutation._replace(closes=False))
+        if mutation.if_head != ANY:
+            streams.check_condition(call.request, self._restore)
         if mutation.headers:
             check_size(mutation.size_bytes, self._limits)
         if mutation.session.startswith(POSITIONS):
@@ -605,7 +613,7 @@ class Gateway:
         request, session = call.request, call.request.name
         await call.access.require("read", [session])
         query, state = streams.read_query_of(request, self._limits), await self._parts.mutations.look(session)
-        query = streams.in_restore(query, streams.restore_number(self._parts.links.routes.restores.restore_id))
+        query = streams.in_restore(query, self._restore)
         if not state.exists:
             return streams.missing(state)
         if request.method == "HEAD":
@@ -698,7 +706,7 @@ class Gateway:
         ):
             while (page.state.properties.life, page.state.properties.content_type) == (first.life, first.content_type):
                 events = streams.with_restore(await self._data_event(call, followed, page, query.view), query.restore)
-                events += streams.control_event(page, cursor, query.restore)
+                events += streams.control_event(page, cursor, query.restore, query.view)
                 await send({"type": "http.response.body", "body": events, "more_body": True})
                 budget.spend(call.rights, self._loop.time(), size_bytes=len(events))
                 page, events = StreamPage(page.state, page.upto), b""  # Free the messages while waiting.
@@ -745,7 +753,7 @@ class Gateway:
     async def _result(self, call: AdmittedRequest) -> HttpResponse | None:
         if not call.request.name.endswith(call_events.SUFFIX):
             return await self._actors.result(call)
-        restore = streams.restore_number(self._parts.links.routes.restores.restore_id)
+        restore = self._restore
         source = await self._calls.events(call, restore)
         headers = [*streams.EVENTS_HEADERS, *self._added_headers(call.request.headers)]
         with self._live_reader(call, self._limits.sse_ms / 1000) as reader:

@@ -10,13 +10,16 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import glob
 import hmac
 import json
+from collections.abc import Collection
 from dataclasses import dataclass, field, fields, replace
 from functools import lru_cache
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
+from trilogue.actors.protocol.deprecation import warn_caller
 from trilogue.actors.protocol.errors import Forbidden, NotAuthorized, UsageError
 from trilogue.actors.protocol.ids import check_sender
 from trilogue.actors.protocol.limits import GRANT_BYTES_MAX, TOKENS_MAX
@@ -28,6 +31,12 @@ SomeRights = TypeVar("SomeRights", bound=Rights)
 PREFIX: Final = "trl1."
 PATTERNS: Final = ("read", "write", "trim", "senders")
 BOUNDS: Final = ("connections_max", "subscriptions_max", "requests_per_s", "bytes_per_s")
+
+
+class Prefix(str):
+    """In a list of rights: all names that begin with this text. `Prefix("")` is every name that is not internal."""
+
+    __slots__ = ()
 
 
 @dataclass(slots=True)
@@ -89,15 +98,35 @@ def read_token(path: str | Path) -> str:
 def new_token(system_token: str, rights: Rights) -> str:
     """Issue a token with these rights. `system_token` is the text of the token file. The system is not contacted.
 
-    Raises `UsageError` for invalid rights, and `Forbidden` if `system_token` is itself a token with rights.
+    Each string in the rights is one exact name, whatever its characters, unless it is a `Prefix`. Raises `UsageError` for
+    invalid rights, and `Forbidden` if `system_token` is itself a token with rights.
     """
+    rights = check_rights(rights)
+    patterns: dict[str, Any] = {verb: patterns_of(getattr(rights, verb), verb) for verb in PATTERNS}
+    return token_with_patterns(system_token, replace(rights, **patterns))
+
+
+def patterns_of(names: Collection[str], parameter: str) -> list[str]:
+    """Apply `pattern_of` to an argument of a public call, and warn if a name looks like a pattern."""
+    if any("*" in one and not isinstance(one, Prefix) for one in names):
+        warn_caller(f'in {parameter}=, a `*` is part of a name: for all names that begin alike, give Prefix("…")', UserWarning)
+    return [*map(pattern_of, names)]
+
+
+def pattern_of(name: str) -> str:
+    """Return the glob that matches exactly this name, or the names with this `Prefix`."""
+    return glob.escape(name) + "*" * isinstance(name, Prefix)
+
+
+def token_with_patterns(system_token: str, rights: Rights) -> str:
+    """Like `new_token`, for rights whose strings are globs, as they are inside a token."""
     trust = Trust(system_token)
     trust.need_all_rights("make tokens")
     rights = check_rights(rights)
     values = {one.name: value for one in fields(rights) if (value := getattr(rights, one.name)) != one.default}
     grant = base64.urlsafe_b64encode(json.dumps(values, separators=(",", ":")).encode()).decode().rstrip("=")
     if len(grant) > GRANT_BYTES_MAX:
-        raise UsageError(f"the rights encode to {len(grant)} bytes, {GRANT_BYTES_MAX} at most: use patterns, such as room-*")
+        raise UsageError(f"the rights encode to {len(grant)} bytes, {GRANT_BYTES_MAX} at most: use prefixes")
     return f"{PREFIX}{grant}.{secret_of(trust.tokens()[0], grant)}"
 
 
@@ -127,8 +156,10 @@ def check_rights(rights: SomeRights) -> SomeRights:
     check_sender(rights.name)
     for name in PATTERNS:
         patterns = getattr(rights, name)
-        if not isinstance(patterns, list | tuple) or not all(type(one) is str and one for one in patterns):
-            raise UsageError(f'{name}={patterns!r}: give a list of patterns, such as ["room-*"]')
+        if not isinstance(patterns, list | tuple) or not all(
+            type(one) is Prefix or (type(one) is str and one) for one in patterns
+        ):
+            raise UsageError(f'{name}={patterns!r}: give a list of names and prefixes, such as ["hall", Prefix("room-")]')
     for name in (*BOUNDS, "expires_s"):
         value = getattr(rights, name)
         least = int(name in BOUNDS)

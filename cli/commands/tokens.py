@@ -9,6 +9,7 @@ from typing import Annotated, Any, Final
 
 import typer
 
+from trilogue.actors.net.tokens import Prefix
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.rights import Rights
 from trilogue.cli.commands.declaring import Commands
@@ -25,22 +26,38 @@ app = Commands(help="Create tokens with limited rights, and rotate the system to
 DEFAULTS: Final = Rights("")
 
 
-def _patterns(what: str) -> Any:
-    return typer.Option(metavar="PATTERN", help=f"{what}; repeatable.")
+def _names(what: str) -> Any:
+    return typer.Option(metavar="NAME", help=f"{what}; repeatable.")
+
+
+def _prefixes(option: str) -> Any:
+    return typer.Option(metavar="TEXT", help=f"Like {option}, for all names that begin with this text.")
+
+
+def _listed(option: str, names: list[str] | None, prefixes: list[str] | None) -> list[str]:
+    for name in names or ():
+        if "*" in name:
+            advice = f"{option}-prefix {shell_word(name.partition('*')[0])}"
+            raise UsageError(f"{option} takes an exact name, and no pattern: for all names that begin alike, pass {advice}")
+    return [*(names or ()), *map(Prefix, prefixes or ())]
 
 
 def _bound(what: str) -> Any:
     return typer.Option(metavar="N", min=1, help=f"{what}, per actor.")
 
 
-@app.command(help="Create a token with only the rights that you list. Patterns are shell globs, such as 'room-*'.")
+@app.command(help="Create a token with only the rights that you list.")
 def new(
     name: Annotated[str, typer.Argument(metavar="NAME", help="The owner. Tokens with the same name share their limits.")],
     to: Annotated[Path, typer.Option(metavar="FILE", parser=named_path, help="The file to write the token to.")],
-    read: Annotated[list[str] | None, _patterns("Sessions that the token may read")] = None,
-    write: Annotated[list[str] | None, _patterns("Sessions that the token may send to")] = None,
-    trim: Annotated[list[str] | None, _patterns("Sessions that the token may trim")] = None,
-    sender: Annotated[list[str] | None, _patterns("Sender names that the token may use (default: NAME)")] = None,
+    read: Annotated[list[str] | None, _names("A session that the token may read")] = None,
+    write: Annotated[list[str] | None, _names("A session that the token may send to")] = None,
+    trim: Annotated[list[str] | None, _names("A session that the token may trim")] = None,
+    sender: Annotated[list[str] | None, _names("A sender name that the token may use (default: NAME)")] = None,
+    read_prefix: Annotated[list[str] | None, _prefixes("--read")] = None,
+    write_prefix: Annotated[list[str] | None, _prefixes("--write")] = None,
+    trim_prefix: Annotated[list[str] | None, _prefixes("--trim")] = None,
+    sender_prefix: Annotated[list[str] | None, _prefixes("--sender")] = None,
     watch: Annotated[bool, typer.Option("--watch", help="Allow status, nodes, top, metrics and logs.")] = False,
     valid_for: Annotated[str, typer.Option(metavar="TIME", help="Lifetime, such as 30d, 12h, 90m or 45s.")] = FOREVER,
     connections: Annotated[int, _bound("Maximum open connections")] = DEFAULTS.connections_max,
@@ -53,15 +70,15 @@ def new(
     data: Data = None,
     json: Json = False,
 ) -> None:
-    if not (read or write or trim or watch):
+    if not (read or write or trim or read_prefix or write_prefix or trim_prefix or watch):
         raise UsageError("this token would have no rights: pass --read, --write, --trim or --watch")
     valid_s = seconds_of(valid_for, "--valid-for")
     rights = Rights(
         name,
-        read or (),
-        write or (),
-        trim or (),
-        sender or (),
+        _listed("--read", read, read_prefix),
+        _listed("--write", write, write_prefix),
+        _listed("--trim", trim, trim_prefix),
+        _listed("--sender", sender, sender_prefix),
         watch,
         connections,
         subscriptions,
@@ -69,9 +86,12 @@ def new(
         size_of("--bytes-per-s", bytes_per_s, needs_unit=False),
         valid_s and round(time.time()) + valid_s,
     )
-    write_limited_token(address, data, rights, to)
-    summary = f"the token of {name} is in {to}: programs and commands use it with TRILOGUE_TOKEN_FILE={shell_word(to)}"
-    end_with({"to": str(to), **asdict(rights)}, json, summary)
+    issued = write_limited_token(address, data, rights, to)
+    lifetime = "" if valid_s else ", and never expires (see --valid-for)"
+    summary = (
+        f"the token of {name} is in {to}{lifetime}: programs and commands use it with TRILOGUE_TOKEN_FILE={shell_word(to)}"
+    )
+    end_with({"to": str(to), **asdict(issued)}, json, summary)
 
 
 @app.command(help="Print a token with all rights for the gateways that were started without a key file.")

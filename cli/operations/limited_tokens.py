@@ -18,12 +18,14 @@ def own_token(address: str | None, data: Path | None) -> str:
     return read_token(directory / "token") if directory is not None else locate(address, data).token
 
 
-def write_limited_token(address: str | None, data: Path | None, rights: Rights, to: Path) -> None:
-    """Write the token to the file `to`. The system may be stopped. Raises `UsageError` if `to` holds the system token."""
+def write_limited_token(address: str | None, data: Path | None, rights: Rights, to: Path) -> Rights:
+    """Write the token to the file `to`, and return the rights in it. Raises `UsageError` if `to` holds the system token."""
     own = own_token(address, data)
     if to.is_file() and _holds_any(to, own):
         raise UsageError(f"{to} holds the token that this command uses and must not be overwritten: name another file")
-    write_whole(to, f"{new_token(own, rights)}\n".encode(), keeps_owner=True)
+    token = new_token(own, rights)
+    write_whole(to, f"{token}\n".encode(), keeps_owner=True)
+    return Trust(token).rights or rights
 
 
 def _holds_any(path: Path, tokens: str) -> bool:

@@ -178,7 +178,7 @@ class MethodInterface:
     def outcome_of(self, value: Any, is_json: bool) -> bytes:
         """Encode a return value. Raises `UsageError` if it does not match the method's type hint."""
         packed = self.result.dump(value)
-        return JSON + self.result.dump_json(self.result.load(packed)) if is_json else VALUE + packed
+        return JSON + self.result.show_json(self.result.load(packed)) if is_json else VALUE + packed
 
     def reply_of(self, value: Any) -> bytes:
         """Encode a return value for a `reply_to` method. Raises `UsageError`.

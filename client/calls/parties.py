@@ -14,7 +14,7 @@ from trilogue.client.calls.call_messages import CallMessage
 
 
 class Party(NamedTuple):
-    """A caller. `is_restricted` is true for a token with rights, and for a member of a gateway with a key."""
+    """A caller. `is_restricted` is true for a token with rights, and for a member of a gateway."""
 
     sender: str
     is_restricted: bool

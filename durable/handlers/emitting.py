@@ -165,7 +165,7 @@ def event_bytes_max(limits: Limits) -> int:
 def as_event(value: Any, limits: Limits) -> bytes:
     """Return the JSON of an emitted value. Raises `UsageError` or `MessageTooLarge`."""
     try:
-        encoded = _events().dump_json(value)
+        encoded = _events().show_json(value)
     except BadValue as error:
         raise UsageError(f"ctx.emit takes a value that converts to JSON: {error}") from None
     if len(encoded) > (most := event_bytes_max(limits)):

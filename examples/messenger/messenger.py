@@ -102,6 +102,6 @@ async def notify(event: Event, ctx: Context) -> None:
 
 
 async def push_if_unread(client: Client, member: str, room: str) -> None:
-    counts = await client.unread_counts(member, read=[], session=f"chat/{room}")  # Tokens have only grants, and no patterns.
+    counts = await client.unread_counts(member, read=[], session=f"chat/{room}")  # Tokens have only grants.
     if counts.get(f"chat/{room}"):
         push(member, room)

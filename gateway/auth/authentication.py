@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import glob
 import math
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
@@ -24,7 +23,7 @@ from typing import Any, Final, NamedTuple
 
 import jwt
 
-from trilogue.actors.net.tokens import check_rights
+from trilogue.actors.net.tokens import Prefix, check_rights, pattern_of
 from trilogue.actors.protocol.errors import InvalidSettings, UsageError
 from trilogue.actors.protocol.format.grants import grants_session
 from trilogue.actors.protocol.limits import Limits
@@ -77,10 +76,10 @@ class Members:
         key_files: Sequence[str | Path],
         limits: Limits,
         policy: TokenPolicy | None = None,
-        system_tokens: Callable[[], list[str]] = list,
+        system_token: Callable[[], str] = str,
     ) -> None:
         self.serves_owner = not key_files
-        self._source = KeyFiles(key_files) if key_files else owner.OwnKeys(system_tokens)
+        self._source = KeyFiles(key_files) if key_files else owner.OwnKeys(system_token)
         self._limits = limits
         self._policy = policy or TokenPolicy()
         self._policy.check(bool(key_files))
@@ -183,15 +182,15 @@ class Members:
 def _patterns_in(verb: str, entries: object) -> tuple[str, ...]:
     """Return the globs that match exactly a claim's names and prefixes. Raises `UsageError`."""
 
-    def pattern_of(entry: object) -> str:
+    def name_in(entry: object) -> str:
         match entry:
             case str(name) if name:
-                return glob.escape(name)
+                return name
             case {"prefix": str(prefix), **rest} if not rest:
-                return f"{glob.escape(prefix)}*"
+                return Prefix(prefix)
         raise UsageError(f'{verb}={entries!r:.100}: give a list of names and prefixes, such as ["hall", {{"prefix": "room-"}}]')
 
-    return tuple(map(pattern_of, entries if isinstance(entries, list) else [None]))
+    return tuple(pattern_of(name_in(entry)) for entry in (entries if isinstance(entries, list) else [None]))
 
 
 # ---------------------------------------------------------------------- limits

@@ -53,15 +53,18 @@ def _key_of(system_token: str) -> Key:
 
 
 class OwnKeys:
-    """The keys of the system's tokens, which `system_tokens` returns. Like `KeyFiles`, but empty until the first `reload`."""
+    """Like `KeyFiles`, for the key of the token that the gateway connects with. It is empty until the first `reload`.
 
-    def __init__(self, system_tokens: Callable[[], list[str]]) -> None:
-        self._system_tokens = system_tokens
+    Older tokens do not count, because a client learns only of the retirement of the one that it uses.
+    """
+
+    def __init__(self, system_token: Callable[[], str]) -> None:
+        self._system_token = system_token
         self.keys: list[Key] = []
 
     def reload(self) -> bool:
         """Return whether the keys have changed."""
-        before, self.keys = self.keys, [*map(_key_of, self._system_tokens())]
+        before, self.keys = self.keys, [_key_of(token)] if (token := self._system_token()) else []
         return self.keys != before
 
 

@@ -2,7 +2,7 @@
 
 1. The rights for the session are checked first, and then those for the call (``call_rights``). A refusal stores nothing.
 2. An id may contain slashes, so a path is read from its end. A slash in a signal's name must be percent-encoded.
-3. With a key on the gateway, an Idempotency-Key belongs to its member.
+3. An Idempotency-Key belongs to its member.
 """
 
 from __future__ import annotations

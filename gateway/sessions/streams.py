@@ -1,6 +1,7 @@
 """Maps Durable Streams 1.0 (github.com/durable-streams/durable-streams, PROTOCOL.md) onto sessions. No I/O. Rules:
 
 1. A stream is a session, and one POST is one message. An *offset* is a 16-digit seq; a read starts after it.
+   A restored system adds its `restore_number`, except for clients that count in seqs themselves (`counts_seqs`).
 2. A posted JSON array is stored without its outer brackets. A read joins the bodies with commas into one array.
 3. Python clients may write any bytes to any session. In a JSON response, a text (``provenance``) is returned as a string.
 4. A request that reuses a Producer-Seq with a different body is refused (G5). Durable Streams itself specifies that such a
@@ -99,7 +100,8 @@ _KEY_PRODUCER: Final = "\N{OLD KEY} "  # Outside Latin-1, so no Producer-Id head
 # These headers stop a browser from running a session's content as a page of this origin.
 _NO_PAGE: Final = (b"content-security-policy", b"sandbox"), (b"cross-origin-resource-policy", b"same-origin")
 _NUMBER: Final = re.compile(rb"0|[1-9][0-9]{0,15}")
-_OFFSET: Final = re.compile(r"[0-9]{16}")
+_OFFSET: Final = re.compile(r"([0-9]{16})(?:-r([0-9]{1,6}))?")
+_RESTORED: Final = "the system was restored from a backup since this offset was read: begin again with offset=-1"
 _TYPE: Final = re.compile(rb"[a-z0-9!#$&^_.+-]{1,31}/[a-z0-9!#$&^_.+-]{1,95}")
 _CHARSET: Final = re.compile(rb';\s*charset\s*=\s*"?([a-z0-9_.:+-]{1,40})"?\s*(?:;|$)')
 _MESSAGE_S: Final = 2e-6
@@ -256,9 +258,9 @@ def if_head_of(headers: dict[bytes, bytes]) -> int:
     """Return the last seq that a request's If-Match expects, or `ANY`. Raises `BadRequest`."""
     if (tag := headers.get(b"if-match")) is None:
         return ANY
-    if not _OFFSET.fullmatch(text := tag.strip(b'"').decode("latin-1")):
+    if not (found := _OFFSET.fullmatch(tag.strip(b'"').decode("latin-1"))):
         raise BadRequest(400, "If-Match takes the Stream-Next-Offset of an earlier response")
-    return int(text)
+    return int(found[1])
 
 
 def changed(mutation: Mutation, result: MutationResult, producer: str = "") -> HttpResponse:
@@ -366,7 +368,10 @@ def read_query_of(request: Request, limits: Limits) -> StreamReadQuery:
     if live == "sse" and b"last-event-id" in request.headers:
         event_offset, _, number = request.headers[b"last-event-id"].partition(b"-r")
         offset, resumed_restore = event_offset.decode("latin-1"), _number("Last-Event-ID", number or b"0", RESTORE_NUMBERS)
-    after = int(offset) if _OFFSET.fullmatch(offset) else {"-1": FIRST, "now": NOW}.get(offset)
+    found = _OFFSET.fullmatch(offset)
+    after = int(found[1]) if found else {"-1": FIRST, "now": NOW}.get(offset)
+    if found and (found[2] or (resumed_restore is None and not view)):
+        resumed_restore = int(found[2] or 0)
     if after is None:
         raise BadRequest(400, "an offset must be -1, now, or the Stream-Next-Offset of an earlier response")
     limit, revision = (_number(name, params.get(name, "0").encode(), 2**53) for name in ("limit", "revision"))
@@ -396,11 +401,29 @@ def restore_number(restore_id: str | None) -> int:
 
 def in_restore(query: StreamReadQuery, restore: int) -> StreamReadQuery:
     """Return the query for a system with this `restore_number`. Raises `BadRequest` if its offset predates the restore."""
-    if not restore or query.resumed_restore in (None, restore):
+    if query.resumed_restore in (None, restore) or (not restore and query.cursor):
         return query._replace(restore=restore)
     if query.after > 0:
-        raise BadRequest(400, "the system was restored from a backup since this offset was read: begin again with offset=-1")
+        raise BadRequest(400, _RESTORED)
     return query._replace(restore=restore, cursor=0)
+
+
+def counts_seqs(query: bytes, headers: dict[bytes, bytes]) -> bool:
+    """Return whether the client takes offsets for seqs: it reads them in a view, or is the JavaScript client."""
+    views = (value for name, value in parse_qsl(query.decode("latin-1")) if name == "view")
+    return any(views) or b'"%b"' % CLIENT_HEADER.encode() in headers.get(b"message-headers", b"")
+
+
+def check_condition(request: Request, restore: int) -> None:
+    """Raise `BadRequest` if the request's If-Match predates the restore."""
+    if (tag := request.headers.get(b"if-match")) and tag.strip(b'"')[len(offset_of(0)) :] != suffix_of(restore):
+        raise BadRequest(412, "the system was restored from a backup since this offset was read: take the offset of a HEAD")
+
+
+def in_restored(response: HttpResponse, restore: int) -> HttpResponse:
+    """Add the `restore_number` to the offsets in a response."""
+    names, suffix = (b"stream-next-offset", b"stream-first-offset"), suffix_of(restore)
+    return response._replace(headers=[(name, text + suffix if name in names else text) for name, text in response.headers])
 
 
 def cursor_of(query: StreamReadQuery, now_s: float, chance: float) -> int:
@@ -423,7 +446,11 @@ def missing(state: MutationResult) -> HttpResponse:
 def gone(first_available: int) -> HttpResponse:
     """Return the 410 response for an offset whose messages were trimmed or deleted."""
     first = offset_of(first_available - 1)
-    return problem(410, f"these messages are gone: continue with offset={first.decode()}", (b"stream-first-offset", first))
+    return problem(
+        410,
+        f"the messages before seq {first_available} are gone: continue at Stream-First-Offset",
+        (b"stream-first-offset", first),
+    )
 
 
 def _kind(state: MutationResult, view: str) -> str:
@@ -579,11 +606,12 @@ def suffix_of(restore: int) -> bytes:
     return b"-r%d" % restore if restore else b""
 
 
-def control_event(page: StreamPage, cursor: int, restore: int) -> bytes:
+def control_event(page: StreamPage, cursor: int, restore: int, view: str) -> bytes:
     """Encode the SSE control event that reports the reader's next offset."""
     more = b'"streamClosed":true' if page.is_end else b'"streamCursor":"%d"' % cursor
     if page.upto >= page.state.head:
         more += b',"upToDate":true'
     offset, revision = offset_of(page.upto), page.state.properties.revision
     event_id = offset + suffix_of(restore)
+    offset = offset if view else event_id
     return b'id:%b\nevent: control\ndata:{"streamNextOffset":"%b",%b,"revision":%d}\n\n' % (event_id, offset, more, revision)

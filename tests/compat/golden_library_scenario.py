@@ -19,7 +19,7 @@ from golden_scenario import DEADLINE_S, HAS_LONG_CALLS, command
 from golden import TOKEN
 from golden_library import Desk, Errand, Guestbook, Index, Shelf, Tally, app, vaults
 from local_system.waiting import eventually
-from trilogue.client import CallFailed, Rights, SyncClient, new_token
+from trilogue.client import CallFailed, Prefix, Rights, SyncClient, new_token
 from trilogue.cluster import App
 
 CHECKPOINTS_S = 5
@@ -82,7 +82,7 @@ def values(root, client):
 
 def restricted_calls(root):
     """Both of the member's schedules are due at `SOON_AFTER_S`. The calls with an empty text fail."""
-    token = new_token(TOKEN, Rights("ann", read=["Guestbook/*"], write=["Guestbook/*"]))
+    token = new_token(TOKEN, Rights("ann", read=[Prefix("Guestbook/")], write=[Prefix("Guestbook/")]))
     with SyncClient("ann", token=token) as ann:
         keyed, scheduled, paused = (ann.actor(Guestbook, id).sign for id in ("keyed", "scheduled", "paused"))
         keyed.options(key="visit")("hello")

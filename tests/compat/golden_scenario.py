@@ -242,7 +242,7 @@ class Scenario:
 
     def limited_token(self):
         """It is derived from the fake token of the system."""
-        command(self.root, "tokens", "new", "guest", "--read", "room-*", "--to", self.root / "guest.token")
+        command(self.root, "tokens", "new", "guest", "--read-prefix", "room-", "--to", self.root / "guest.token")
         self.facts["limited token"] = (self.root / "guest.token").read_text().strip()
 
     def agent_thread(self):

@@ -42,6 +42,7 @@ from golden_values import DECLARED, UNDECLARED, Line, ValueBox, exactly
 from local_system.gateway import LocalGateway
 from local_system.system import COMMAND_TIMEOUT_S
 from local_system.waiting import eventually
+from trilogue.actors.net.tokens import token_with_patterns
 from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.provenance import form_of_message, json_values
 from trilogue.cli.operations.verifying import verify_directory
@@ -59,7 +60,6 @@ from trilogue.client import (
     SessionClosed,
     SyncClient,
     UnexpectedSeq,
-    new_token,
 )
 from trilogue.cluster import DeadLetter, launch
 from trilogue.cluster.backups.restore import restore_backup
@@ -656,7 +656,7 @@ def library_state(opened, session, after=0):
 def member(opened, name):
     """Return the client of a restricted caller."""
     patterns = ["Guestbook/*", "Vault/*"]
-    return opened.connect(name, token=new_token(golden.TOKEN, Rights(name, read=patterns, write=patterns)))
+    return opened.connect(name, token=token_with_patterns(golden.TOKEN, Rights(name, read=patterns, write=patterns)))
 
 
 @stored("library")

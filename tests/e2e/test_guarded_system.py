@@ -23,7 +23,7 @@ from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
 from prometheus import program, prometheus
 from trilogue.cli import main as cli
-from trilogue.client import Client, NotAuthorized, Rights, SyncClient, new_token
+from trilogue.client import Client, NotAuthorized, Prefix, Rights, SyncClient, new_token
 from trilogue.cluster.running import locate
 
 pytestmark = [pytest.mark.part("gate"), pytest.mark.starts_first]
@@ -94,8 +94,8 @@ def test_every_command_refuses_an_unauthorized_caller_with_one_clear_error(
     system: LocalSystem, trilogue: Any, how: Any, says: str
 ) -> None:
     Path("wrong").write_text("0" * 64)
-    Path("expired").write_text(new_token(system.token, Rights("eve", read=["*"], expires_s=1)))
-    trilogue("tokens new eve --read room-* --to reader")
+    Path("expired").write_text(new_token(system.token, Rights("eve", read=[Prefix("")], expires_s=1)))
+    trilogue("tokens new eve --read-prefix room- --to reader")
     secrets.add(Path("reader").read_text().strip().rpartition(".")[2])
     for line in (*WATCHING, *OPERATING, *ON_SESSIONS):
         printed = trilogue(line, **how, codes=(1,))
@@ -104,7 +104,7 @@ def test_every_command_refuses_an_unauthorized_caller_with_one_clear_error(
 
 
 def test_a_limited_token_can_run_the_commands_that_its_rights_allow(trilogue: Any) -> None:
-    trilogue("tokens new ann --read * --write vault --trim vault --watch --valid-for 12h --to ann")
+    trilogue("tokens new ann --read-prefix= --write vault --trim vault --watch --valid-for 12h --to ann")
     printed = {line: trilogue(line, "ann") for line in (*WATCHING, *ON_SESSIONS)}
     assert "ann  hello" in printed["tail vault"]
     assert re.search(r"Z INFO +default session-\d partition=0 epoch=1: is open after", trilogue("logs --last 2000", "ann"))

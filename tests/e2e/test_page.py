@@ -21,7 +21,7 @@ from local_system.browser import chromium
 from local_system.gateway import LocalGateway, token_of
 from local_system.proxy import BadHttpNetwork
 from local_system.waiting import eventually
-from trilogue.client import SyncClient
+from trilogue.client import Prefix, SyncClient
 from unread import numbers_of
 
 pytestmark = [pytest.mark.part("web"), pytest.mark.starts_first]
@@ -363,6 +363,57 @@ def test_unsent_messages_of_the_released_page_are_stored_once_after_an_upgrade(
     assert room.texts() == [*texts, "last"]
 
 
+def test_the_printed_link_signs_in_to_the_page_and_the_console_under_any_name(
+    new_device: Callable[..., Device], system: BareSystem, room: Room
+) -> None:
+    with LocalGateway(system) as gateway:
+        link = gateway.process.stdout.readline().split()[-1]
+        page = new_device(gateway).context.new_page()
+        for name, more in (("owner", ""), ("Zoë", "&name=Zo%C3%AB"), ("Zoë", "")):
+            page.goto("about:blank")
+            page.goto(f"{link}{more}&{urlencode({'session': room.name})}")
+            expect(page.locator("#me")).to_have_text(name)
+            expect(page.locator("#connection")).to_have_text("Connected")
+            assert "token" not in page.url
+        page.get_by_role("link", name="Console").click()
+        expect(page.get_by_role("navigation")).to_contain_text("System")
+        press(page, "Sign out")
+        expect(page.get_by_label("Token")).to_be_visible()
+        page.goto(gateway.url)
+        expect(page.get_by_label("Paste your token")).to_be_visible()
+
+
+@pytest.mark.long
+def test_what_members_without_a_token_left_unsent_is_stored_once_the_owner_opens_the_link(
+    new_device: Callable[..., Device], system: BareSystem, client: SyncClient, room: Room, tmp_path: Path
+) -> None:
+    with LocalGateway(system) as gateway:
+        gateway.kill()
+        gateway.start(releases.install(releases.V0_8, tmp_path))
+        device, tabs = new_device(gateway), {}
+        for name in ("ann", "bob"):
+            tabs[name] = tab = device.tab()
+            tab.get_by_label("Your name").fill(name)
+            press(tab, "Continue")
+            expect(tab.locator("#top")).not_to_be_empty()
+            tab.wait_for_function("() => navigator.serviceWorker.controller")
+            tab.evaluate("name => name === 'ann' && localStorage.removeItem('trilogue /')", name)
+        gateway.kill()
+        for name, tab in tabs.items():
+            write(tab, f"from {name}")
+            shows(tab, [f"from {name}"], ["waiting"])
+            tab.close()
+        gateway.start()
+
+        page = device.tab(token=gateway.token("owner"))  # The service worker may still serve the released page.
+        eventually(lambda: page.reload() and page.locator("#console").count(), DEADLINE_S, "the page is replaced")
+        eventually(lambda: page.title() and len(room.texts()) == 2, DEADLINE_S, "both are sent")
+    assert sorted((one.sender, json.loads(one.body)["text"]) for one in client.history(room.name)) == [
+        ("ann", "from ann"),
+        ("bob", "from bob"),
+    ]
+
+
 # ---------------------------------------------------------------------- refusals
 
 
@@ -498,13 +549,13 @@ def test_sender_sees_its_messages_marked_as_read_once_the_recipient_has_opened_t
     link.click()
     shows(sender, ["one", "two"], ["read"] * 2)
     eventually(
-        lambda: numbers_of(client.unread_counts(phone.member, read=["*"])) == {room.name: 0},
+        lambda: numbers_of(client.unread_counts(phone.member, read=[Prefix("")])) == {room.name: 0},
         DEADLINE_S,
         "the read position is stored",
     )
     press(reader, "Leave")
     expect(reader.get_by_role("navigation")).not_to_contain_text(room.name)
-    assert numbers_of(client.unread_counts(phone.member, read=["*"])) == {}
+    assert numbers_of(client.unread_counts(phone.member, read=[Prefix("")])) == {}
 
 
 @pytest.mark.long

@@ -31,7 +31,7 @@ from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import KIB, MIB
 from trilogue.cli.operations.certs import issue
-from trilogue.client import Client, Rights, new_token
+from trilogue.client import Client, Prefix, Rights, new_token
 
 BAD, HALF_OPEN, ALONE, BATCH = 10_000, 200, 3_000, 200
 
@@ -79,7 +79,7 @@ def test_invalid_half_open_or_stalled_connections_do_not_block_a_normal_client(t
         async with Client("ann", address=owner["address"], token=system.token, tls=tls) as client:
             await client.send("large", bytes(256 * KIB))
             alone = await waits_s(client, lambda count: count < ALONE)
-            print(new_token(system.token, Rights("eve", read=["*"])), file=intruder.stdin, flush=True)
+            print(new_token(system.token, Rights("eve", read=[Prefix("")])), file=intruder.stdin, flush=True)
             assert intruder.stdout.readline() == "ready\n"
             beside, between = list[float](), list[float]()
             while intruder.poll() is None:  # Alternate the measurements, because the machine's speed varies within seconds.

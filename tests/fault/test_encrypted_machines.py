@@ -82,7 +82,7 @@ def test_a_system_that_grows_to_three_machines_shows_no_body_unless_tls_is_off()
             machines.trilogue(1, "send", "room", "secret-body")  # The new machines get this by backfill.
             join(machines, 2, 3)
             until_apart(machines)
-            machines.trilogue(1, "tokens", "new", "ann", "--read", "*", "--write", "*", "--to", str(token))
+            machines.trilogue(1, "tokens", "new", "ann", "--read-prefix=", "--write-prefix=", "--to", str(token))
             use(machines, token)
         assert [secret for secret in SECRETS if secret in packets] == []
         assert {one["tls"] for one in machines.status(1)["actors"].values()} == {"on"}

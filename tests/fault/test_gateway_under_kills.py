@@ -26,7 +26,7 @@ from local_system.waiting import eventually
 from redis_server import missing
 from seeds import seed
 from sizes import full_size
-from trilogue.client import SyncClient
+from trilogue.client import Prefix, SyncClient
 from unread import numbers_of
 
 pytestmark = [pytest.mark.part("web"), pytest.mark.starts_first]
@@ -212,7 +212,7 @@ class UnreadCounts(ThreadWorkload):
 
     def check(self) -> None:
         print(f"{self._rounds} unread counts were exact")
-        assert numbers_of(self._client.unread_counts(self._member, read=["*"])) == self._unread()
+        assert numbers_of(self._client.unread_counts(self._member, read=[Prefix("")])) == self._unread()
 
 
 @pytest.mark.case("300-4", marks=pytest.mark.fault("A gateway is killed"))

@@ -42,7 +42,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB
 from trilogue.actors.protocol.replication.partition_record import decode_record
 from trilogue.actors.runtime.event_log import line_of, read_logs
 from trilogue.cli.operations.certs import issue
-from trilogue.client import Rights, new_token
+from trilogue.client import Prefix, Rights, new_token
 from trilogue.client.connection.discovery import split_addresses
 from trilogue.client.reading.bulk import unpack_runs
 from trilogue.cluster.config.settings import settings_of
@@ -108,7 +108,9 @@ def _system() -> System:
 def principal(data: bytes) -> None:
     """Send arbitrary messages to each port with a token for sessions o*. No actor may exit, nor another session be accessed."""
     system = _system()
-    token = new_token(TOKEN, Rights(f"eve-{crc32(data)}", read=["o*"], write=["o*"], trim=["o*"], senders=["eve"]))
+    token = new_token(
+        TOKEN, Rights(f"eve-{crc32(data)}", read=[Prefix("o")], write=[Prefix("o")], trim=[Prefix("o")], senders=["eve"])
+    )
 
     async def talk(address: str) -> None:
         connection = await connect(address, token, on_message=nothing, on_closed=nothing)

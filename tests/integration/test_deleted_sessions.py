@@ -7,7 +7,7 @@ from pathlib import Path
 
 from local_system.bare import NEW, PATIENCE_S, TOKEN, BareSystem
 from local_system.working import working
-from trilogue.client import SyncClient
+from trilogue.client import Prefix, SyncClient
 from trilogue.cluster import App, Context, Event
 from unread import numbers_of
 
@@ -49,7 +49,7 @@ def test_a_new_writer_knows_what_was_deleted(tmp_path: Path) -> None:
             system.kill("session-0")
             system.restart("store-1")
             system.take("session-1", epoch=1)
-            assert numbers_of(client.unread_counts("reader", read=["*"])) == {"t": 1}
+            assert numbers_of(client.unread_counts("reader", read=[Prefix("")])) == {"t": 1}
             acks = client.send("t", b"new", key="taken again"), client.send("t", b"old", key="free")
             assert [(ack.seq, ack.duplicate) for ack in acks] == [(3, True), (4, False)]
             assert [one.seq for one in client.history("t")] == client.table("t")["seq"].to_pylist() == [3, 4]

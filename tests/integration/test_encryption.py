@@ -18,7 +18,7 @@ from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB
 from trilogue.cli.operations.certs import issue
-from trilogue.client import NotAuthorized, Rights, TrilogueError, new_token
+from trilogue.client import NotAuthorized, Prefix, Rights, TrilogueError, new_token
 
 pytestmark = pytest.mark.part("gate")
 
@@ -117,7 +117,7 @@ def test_mismatches_are_refused_with_their_cause(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("network")
 def test_a_token_with_rights_connects_and_its_connection_survives_a_rotation(tmp_path: Path) -> None:
-    system, own, rights = tmp_path / "system", tmp_path / "own", Rights("ann", read=("*",))
+    system, own, rights = tmp_path / "system", tmp_path / "own", Rights("ann", read=(Prefix(""),))
     system.write_text("new\nold")
     own.write_text(new_token("old", rights))
 

@@ -190,7 +190,7 @@ def test_bad_selections_and_calls_that_cannot_be_resumed_are_reported(trilogue, 
     monkeypatch.setattr(resuming, "read_work", deleted)
     code, report = trilogue("handlers retry shop Order/b --status failed --yes --json")
     assert (code, report["resumed"], [one["seq"] for one in report["refused"]]) == (1, [], [1])
-    assert trilogue(f"tokens new web --write '*' --read '*' --to {tmp_path / 'web.token'}")[0] == 0
+    assert trilogue(f"tokens new web --write-prefix= --read-prefix= --to {tmp_path / 'web.token'}")[0] == 0
     address = trilogue("status --json")[1]["addresses"][0]
     monkeypatch.setenv("TRILOGUE_TOKEN_FILE", str(tmp_path / "web.token"))
     with contextlib.redirect_stderr(errors := io.StringIO()):

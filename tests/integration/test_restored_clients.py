@@ -335,6 +335,25 @@ async def event_stream(site: Site, name: str) -> Party:
     assert (await (await stream_until("last", last_event_id=last_id(events))).leave()).values == ["last"]
 
 
+async def saved_offset(site: Site, name: str) -> Party:
+    def ask(method: str, query: str = "", value: Any = b"", **headers: str) -> Awaitable[AsgiRequest]:
+        return answered(gateway, method, f"stream/{name}{query}", value, **headers)
+
+    gateway = await site.gateway()
+    await ask("PUT", value="kept")
+    yield
+    saved = (await ask("POST", value="lost")).headers["stream-next-offset"]
+    yield
+    new = (await ask("POST", value="new")).headers["stream-next-offset"]
+    refused = [await ask("GET", f"?offset={saved}"), await ask("POST", value="blind", if_match=saved)]
+    assert [(one.status, "restored" in one.json["detail"]) for one in refused] == [(400, True), (412, True)]
+    assert (await ask("POST", value="last", if_match=new)).status == 204
+    assert (await ask("GET", f"?offset={new}")).json == ["last"]
+    by_seq = await ask("GET", f"?view=messages&offset={1:016}")
+    assert (by_seq.json[0]["seq"], int(by_seq.headers["stream-next-offset"])) == (2, by_seq.json[-1]["seq"])
+    assert (await ask("POST", value=[1], message_headers='{"trilogue-id":"a"}')).headers["stream-next-offset"].isdigit()
+
+
 async def long_poll(site: Site, name: str) -> Party:
     def poll_after(response: AsgiRequest) -> Awaitable[AsgiRequest]:
         offset, cursor = response.headers["stream-next-offset"], response.headers["stream-cursor"]
@@ -419,6 +438,7 @@ PARTIES = [
     event_stream,
     sync_stream,
     long_poll,
+    saved_offset,
     http_producer,
     agent_session,
 ]

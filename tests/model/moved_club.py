@@ -12,7 +12,7 @@ from lifecycle_system import System
 
 from asgi import AsgiRequest
 from trilogue import App, Client, Context, TerminalError, TrilogueError, read_only
-from trilogue.client import HistoryTrimmed
+from trilogue.client import HistoryTrimmed, Prefix
 from trilogue.cluster.gateway import Gateway
 
 MEMBERS = ("ann", "bob", "cy")
@@ -248,7 +248,7 @@ def everything_in(system: System, calls: list[tuple[str, int]]) -> dict:
             requests.append(("ann", "HEAD", f"stream/{name}", b"", {}))
     for member in MEMBERS:
         account = client.actor(Account, member)
-        seen["member", member] = client.unread_counts(member, read=["*"]), client.grants(member)
+        seen["member", member] = client.unread_counts(member, read=[Prefix("")]), client.grants(member)
         seen["account", member] = account.show(), account.earn.schedules()
         requests.append((member, "GET", "unread-counts", b"", {}))
     for member, seq in calls:

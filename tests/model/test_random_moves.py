@@ -12,7 +12,7 @@ from moved_club import EXPIRING, ROOMS, WEIGHTS, User, club, everything_in
 
 from manual import PAGES
 from trilogue import TrilogueError
-from trilogue.client import Rights, new_token
+from trilogue.client import Prefix, Rights, new_token
 from trilogue.cluster import import_messages
 
 STEPS_BEFORE_ROUND = 40
@@ -112,7 +112,7 @@ def test_each_exception_of_the_manual_is_real(tmp_path) -> None:
         old.client.send_batch("batch", [b"a", b"b"])
         old.keep(EXPIRING, 1)
         _, cursor = old.follow(None)
-        token = new_token(old.test.token, Rights("ann", read=["*"]))
+        token = new_token(old.test.token, Rights("ann", read=[Prefix("")]))
         move(old, new, tmp_path / "moved")
 
         def opens(system: System):

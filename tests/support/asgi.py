@@ -36,7 +36,7 @@ class AsgiRequest:
         )
         headers = {"host": "localhost", "content_type": "application/json", **headers}
         if isinstance(app, Gateway) and not app._keys and "authorization" not in headers:
-            headers |= as_owner(app._system_tokens()[0] if app._open_in else TOKEN, str(member))
+            headers |= as_owner(app._system_token() if app._open_in else TOKEN, str(member))
         path, _, query = path.partition("?")
         path = path if path.startswith("/") else f"/v1/{path}"
         scope = {

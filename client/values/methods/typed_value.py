@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
+import re
+from collections import deque
 from functools import cached_property
 from typing import Any, Final
 
 import pydantic
 from msgpack import UnpackException, unpackb
-from pydantic_core import from_json
+from pydantic_core import from_json, to_json
 
 from trilogue.client.values.codec import ValueCodec
 from trilogue.client.values.conversion import mismatch_of
@@ -31,6 +34,7 @@ from trilogue.client.values.value_format import BadValue, Memory, pack_small
 # An encoded map, array or type-annotated value starts with one of these bytes.
 _CONTAINER_BYTES = frozenset((*range(0x80, 0xA0), 0xC1, *range(0xDC, 0xE0)))
 _UNTYPED: Final = ValueCodec()
+_NOT_FINITE: Final = re.compile(rb"NaN|Infinity")
 
 
 class TypedValue:
@@ -86,6 +90,16 @@ class TypedValue:
         except (ValueError, TypeError, RecursionError) as error:
             raise BadValue(f"the value cannot be represented in JSON: {error}").within(self._name) from None
 
+    def show_json(self, value: Any) -> bytes:
+        """Like `dump_json`, but a float that is not finite becomes "NaN", "Infinity" or "-Infinity", and not null."""
+        text = self.dump_json(value)
+        if value is None or b"null" not in text:
+            return text
+        plain = self.json_adapter.dump_python(value, by_alias=True, warnings=False)
+        if not _NOT_FINITE.search(to_json(plain, inf_nan_mode="constants", bytes_mode="hex", serialize_unknown=True)):
+            return text
+        return json.dumps(_named_floats(json.loads(text), plain), ensure_ascii=False, separators=(",", ":")).encode()
+
     def load_json(self, text: str) -> Any:
         """Decode and validate JSON, with pydantic's rules."""
         try:
@@ -127,6 +141,17 @@ class TypedValue:
     @cached_property
     def _has_serializers(self) -> bool:
         return any(one.is_custom for one in hints_within(self.hint, enters_records=True))
+
+
+def _named_floats(shown: Any, plain: Any) -> Any:
+    """Return the JSON data `shown`, with the names of the floats of `plain` that became null in it."""
+    if shown is None and isinstance(plain, float) and not math.isfinite(plain):
+        return json.dumps(plain)
+    if type(shown) is dict and isinstance(plain, dict) and len(shown) == len(plain):
+        return dict(zip(shown, map(_named_floats, shown.values(), plain.values()), strict=True))
+    if type(shown) is list and isinstance(plain, list | tuple | set | frozenset | deque) and len(shown) == len(plain):
+        return [*map(_named_floats, shown, plain)]
+    return shown
 
 
 def _unordered(data: Any) -> Any:

@@ -14,7 +14,7 @@ from trilogue.actors.config import SessionConfig
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.replication.replicated_log import ReplicatedLog
-from trilogue.client import Client, Forbidden, Rights, Unavailable, new_token
+from trilogue.client import Client, Forbidden, Prefix, Rights, Unavailable, new_token
 from trilogue.cluster import App, Context, Event
 from trilogue.cluster.health.problems import system_problems
 from trilogue.cluster.metrics.definitions import samples_of
@@ -162,7 +162,7 @@ async def test_reading_the_rules_needs_the_watch_right(system: System) -> None:
         return Client("bob", address=",".join(system.known.addresses), token=new_token(TOKEN, rights))
 
     await plan(system, [["log-*", 60, 5]], keep_s=7)
-    async with client_with(Rights("bob", watch=True)) as watcher, client_with(Rights("bob", read=["*"])) as reader:
+    async with client_with(Rights("bob", watch=True)) as watcher, client_with(Rights("bob", read=[Prefix("")])) as reader:
         policy = await watcher.retention()
         assert (policy, policy.rule_for("log-1"), policy.rule_for("x")) == (((("log-*", 60, 5),), 7, 0), ("log-*", 60, 5), None)
         with pytest.raises(Forbidden, match="watch"):

@@ -11,7 +11,7 @@ import pytest
 from asgi import AsgiRequest
 from in_process_system import TOKEN, System, in_system
 from trilogue.cli.operations import messages as commands
-from trilogue.client import Client, ConflictingKey, Forbidden, HistoryTrimmed, Message, Rights, UnexpectedSeq, new_token
+from trilogue.client import Client, ConflictingKey, Forbidden, HistoryTrimmed, Message, Prefix, Rights, UnexpectedSeq, new_token
 from trilogue.cluster import App, Context, Event, RetryPolicy
 from trilogue.cluster.gateway import Gateway
 from unread import numbers_of
@@ -148,12 +148,12 @@ async def test_keys_are_free_and_nothing_is_unread(system: System, delete: Delet
     await client.send("s", b"old", key="other body")
     await client.send_batch("s", [b"old"], key="batch")
     await delete(system)
-    assert numbers_of(await client.unread_counts("bob", read=["*"])) == {"s": 0}
+    assert numbers_of(await client.unread_counts("bob", read=[Prefix("")])) == {"s": 0}
     for is_repeat in (False, True):
         acks = [await client.send("s", b"old", key="same body"), await client.send("s", b"new", key="other body")]
         acks += await client.send_batch("s", [b"old"], key="batch")
         assert [(ack.seq, ack.duplicate) for ack in acks] == [(seq, is_repeat) for seq in (4, 5, 6)]
-    assert numbers_of(await client.unread_counts("bob", read=["*"])) == {"s": 3}
+    assert numbers_of(await client.unread_counts("bob", read=[Prefix("")])) == {"s": 3}
 
 
 @in_system
@@ -179,7 +179,7 @@ async def test_forgetting_with_waiting_messages_frees_only_the_keys_of_the_earli
     await client.send("s", b"7", key="late")
     await by_its_handler(system, 5)
     await check_every_reader_gets(system, [6, 7])
-    assert numbers_of(await client.unread_counts("bob", read=["*"])) == {"s": 2}
+    assert numbers_of(await client.unread_counts("bob", read=[Prefix("")])) == {"s": 2}
     assert (await client.send("s", b"7", key="late")).duplicate
     assert (await client.send_batch("s", [b"5", b"6"], key="across"))[0].duplicate
     for is_repeat in (False, True):

@@ -12,7 +12,7 @@ import pytest
 from division_load import SESSIONS, each_growth, numbers, under_load, until
 from in_process_system import TOKEN, in_system
 from trilogue.actors.protocol.limits import Limits
-from trilogue.client import Client, ConflictingRetry, InvalidRange
+from trilogue.client import Client, ConflictingRetry, InvalidRange, Prefix
 from trilogue.client.reading.cursors import cursor_text
 from unread import numbers_of
 
@@ -115,7 +115,7 @@ async def check_since(client):
 
 
 async def check_unread(client):
-    assert numbers_of(await client.unread_counts("bob", read=["*"])) == dict.fromkeys(SESSIONS, 30)
+    assert numbers_of(await client.unread_counts("bob", read=[Prefix("")])) == dict.fromkeys(SESSIONS, 30)
 
 
 async def check_sync(client):

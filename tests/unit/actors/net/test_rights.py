@@ -12,10 +12,11 @@ import pytest
 from in_process_system import PARTITIONS, TOKEN, System, in_system
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.dialling import connect
+from trilogue.actors.net.tokens import token_with_patterns
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import KIB, MIB
-from trilogue.client import Client, Forbidden, InvalidRange, NotAuthorized, Rights, Unavailable, UsageError, new_token
+from trilogue.client import Client, Forbidden, InvalidRange, NotAuthorized, Rights, Unavailable, UsageError
 from trilogue.cluster.running.locate import ask
 
 READS = {"PING", "WHERE", "HISTORY", "NEWEST", "HEADS", "SUBSCRIBE", "CREDIT", "UNSUBSCRIBE", "HOLDERS", "RECORDS", "SESSIONS"}
@@ -23,7 +24,7 @@ READS |= {"FOLLOW", "SCAN", "ORIGIN", "MARK", "DELETED", "HEADS_AT", "BULK", "WI
 
 
 def token_of(**rights: Any) -> str:
-    return new_token(TOKEN, Rights("eve", **rights))
+    return token_with_patterns(TOKEN, Rights("eve", **rights))
 
 
 def client_of(system: System, outbox: Path | None = None, **rights: Any) -> Client:
@@ -145,11 +146,16 @@ async def test_a_retry_with_empty_bodies_conflicts_with_the_ten_large_bodies_alr
 async def test_a_token_cannot_be_altered_to_gain_rights(system: System) -> None:
     small, large = token_of(read=["room"]), token_of(read=["*"])
     secret = small.rpartition(".")[2]
-    for forged in (f"{large.rpartition('.')[0]}.{secret}", secret, f"trl1..{secret}", new_token(secret, Rights("eve"))):
+    for forged in (
+        f"{large.rpartition('.')[0]}.{secret}",
+        secret,
+        f"trl1..{secret}",
+        token_with_patterns(secret, Rights("eve")),
+    ):
         with pytest.raises(NotAuthorized, match="the token is wrong"):
             await dial(system.store_address, forged)
     with pytest.raises(Forbidden, match="may not make tokens"):
-        new_token(small, Rights("eve", read=["*"]))
+        token_with_patterns(small, Rights("eve", read=["*"]))
 
 
 @pytest.mark.parametrize("rights", [{"read": "room-*"}, {"write": [""]}, {"requests_per_s": 0}, {"read": ["x" * 200] * 20}])

@@ -19,12 +19,12 @@ from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.net.server import Server
 from trilogue.actors.net.tls import Tls, check_actors_files
-from trilogue.actors.net.tokens import Trust
+from trilogue.actors.net.tokens import Trust, token_with_patterns
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB, Limits
 from trilogue.cli import main as cli
 from trilogue.cli.operations.certs import issue
-from trilogue.client import NotAuthorized, ProtocolError, Rights, new_token
+from trilogue.client import NotAuthorized, ProtocolError, Rights
 from trilogue.cluster.files import ClusterRecord
 from trilogue.cluster.machines import System, keep, system_in
 
@@ -152,8 +152,8 @@ async def test_retiring_a_token_disconnects_only_peers_without_a_new_token(tmp_p
     server = await echo(Trust("", str(file)))
     stays = [await dial(server, trust) for trust in (Trust("", str(file)), "new\nold")]
     file.write_text("new\nold")
-    stays += [await dial(server, token) for token in ("new", new_token("new", Rights("ann")))]
-    ends = [await dial(server, token) for token in ("old", new_token("old", Rights("eve")), "old")]
+    stays += [await dial(server, token) for token in ("new", token_with_patterns("new", Rights("ann")))]
+    ends = [await dial(server, token) for token in ("old", token_with_patterns("old", Rights("eve")), "old")]
     ends[-1].pause_reading()  # this peer never responds to the challenge
     await asyncio.sleep(10)
     assert len(server.connections) == 7
@@ -169,10 +169,10 @@ async def test_retiring_a_token_disconnects_only_peers_without_a_new_token(tmp_p
 @in_loop
 async def test_connection_survives_token_expiry_only_if_renewed_with_the_same_rights(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(handshake, "wall_us", lambda: 99_000_000)
-    server, token = await echo("t"), new_token("t", Rights("ann", read=["*"], expires_s=100))
+    server, token = await echo("t"), token_with_patterns("t", Rights("ann", read=["*"], expires_s=100))
     idle, renews, shrinks = trusts = [Trust(token) for _ in range(3)]
     connections = [await dial(server, trust) for trust in trusts]
-    renews.token, shrinks.token = (new_token("t", Rights("ann", read=[one], expires_s=200)) for one in ("*", "room"))
+    renews.token, shrinks.token = (token_with_patterns("t", Rights("ann", read=[one], expires_s=200)) for one in ("*", "room"))
     monkeypatch.setattr(handshake, "wall_us", lambda: 100_000_000)
     await asyncio.sleep(3)
     assert [one.closed for one in connections] == [True, False, True]

@@ -10,7 +10,8 @@ from decimal import Decimal
 import pytest
 
 from in_process_system import TOKEN, System, in_system
-from trilogue.client import CallFailed, Client, Forbidden, NoResult, Rights, UsageError, new_token
+from trilogue.actors.net.tokens import token_with_patterns
+from trilogue.client import CallFailed, Client, Forbidden, NoResult, Rights, UsageError
 from trilogue.cluster import App, Context, TerminalError
 from trilogue.durable.management import operator_commands
 
@@ -46,7 +47,7 @@ class Desk:
 
 
 def restricted(system: System, *read: str) -> Client:
-    token = new_token(TOKEN, Rights("ann", read=["*", *read], write=["*"], trim=["*"]))
+    token = token_with_patterns(TOKEN, Rights("ann", read=["*", *read], write=["*"], trim=["*"]))
     return Client("ann", address=",".join(system.known.addresses), token=token)
 
 

@@ -12,6 +12,7 @@ import pytest
 
 from asgi import AsgiRequest
 from in_process_system import TOKEN, in_system
+from trilogue.actors.net.tokens import token_with_patterns
 from trilogue.actors.protocol.delivery.feeds import Feeds
 from trilogue.actors.protocol.format.handler_sessions import value_name
 from trilogue.actors.protocol.sequencing.mutations import DELETE, Mutation
@@ -30,7 +31,6 @@ from trilogue.client import (
     Rights,
     Unsent,
     VersionMismatch,
-    new_token,
 )
 from trilogue.client.calls import large_calls, transfers
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, pack_call, unpack_call
@@ -69,7 +69,10 @@ class Shelf:
 
 def client_of(system, rights=None, **options):
     return Client(
-        "ann", address=",".join(system.known.addresses), token=new_token(TOKEN, rights) if rights else TOKEN, **options
+        "ann",
+        address=",".join(system.known.addresses),
+        token=token_with_patterns(TOKEN, rights) if rights else TOKEN,
+        **options,
     )
 
 

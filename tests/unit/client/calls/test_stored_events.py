@@ -14,7 +14,7 @@ from history_checker import History, Kind, check_history, read_store
 from in_process_system import TOKEN, in_system
 from source_patches import fails_without
 from trilogue.actors.protocol.retention_policy import RetentionRule
-from trilogue.client import Client, Forbidden, Rights, new_token
+from trilogue.client import Client, Forbidden, Prefix, Rights, new_token
 from trilogue.client.client import parts_of
 from trilogue.client.commits.partition_io import all_partitions
 from trilogue.client.connection import queries
@@ -193,7 +193,9 @@ async def test_events_expire_with_their_calls_unless_those_are_unfinished_or_rec
 
 @in_system
 async def test_a_token_reads_the_events_of_the_actors_that_it_may_read_and_no_others(system):
-    token = new_token(TOKEN, Rights("ann", read=["Talk/ann*", f"Talk/{LONG}"], write=["Talk/*"], trim=["*"]))
+    token = new_token(
+        TOKEN, Rights("ann", read=[Prefix("Talk/ann"), f"Talk/{LONG}"], write=[Prefix("Talk/")], trim=[Prefix("")])
+    )
     async with system.working(app), Client("ann", address=",".join(system.known.addresses), token=token) as client:
         for id in ("ann", LONG):
             handle = await client.actor(Talk, id).stream.start(3, 0.1)

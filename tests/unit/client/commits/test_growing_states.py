@@ -8,6 +8,7 @@ import pydantic
 import pytest
 
 from in_process_system import PARTITIONS, TOKEN, in_system
+from trilogue.actors.net.tokens import token_with_patterns
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.cli.operations import actor_calls
 from trilogue.client import (
@@ -19,7 +20,6 @@ from trilogue.client import (
     HistoryTrimmed,
     Rights,
     UsageError,
-    new_token,
 )
 from trilogue.client.client import parts_of
 from trilogue.client.commits.chunked_log import states_of
@@ -265,7 +265,9 @@ async def test_a_state_whose_chunks_are_missing_is_refused(system):
 @in_system
 async def test_a_token_that_may_read_the_commits_may_read_the_whole_state(system):
     def client_with(*patterns):
-        return Client("eve", address=",".join(system.known.addresses), token=new_token(TOKEN, Rights("eve", read=patterns)))
+        return Client(
+            "eve", address=",".join(system.known.addresses), token=token_with_patterns(TOKEN, Rights("eve", read=patterns))
+        )
 
     app, cls = chats()
     async with system.working(app):

@@ -8,7 +8,8 @@ import msgpack
 import pytest
 
 from in_process_system import TOKEN, in_system
-from trilogue.client import CallFailed, Client, Forbidden, Rights, UsageError, new_token
+from trilogue.actors.net.tokens import token_with_patterns
+from trilogue.client import CallFailed, Client, Forbidden, Rights, UsageError
 from trilogue.client.client import parts_of
 from trilogue.client.commits.cancelling import cancel_timer
 from trilogue.client.commits.partition_io import access_to
@@ -87,7 +88,9 @@ class Jobs:
         assert await operator_commands.order(self.system.client, "jobs", "Job/a", what)
 
     def client_with(self, **rights):
-        return Client("eve", address=",".join(self.system.known.addresses), token=new_token(TOKEN, Rights("eve", **rights)))
+        return Client(
+            "eve", address=",".join(self.system.known.addresses), token=token_with_patterns(TOKEN, Rights("eve", **rights))
+        )
 
 
 async def numbers_of(job):

@@ -26,6 +26,7 @@ from trilogue.client import (
     InvalidSession,
     Limits,
     MessageTooLarge,
+    Prefix,
     Rights,
     SessionClosed,
     Unavailable,
@@ -182,7 +183,7 @@ async def test_a_writer_refuses_a_wrong_expected_seq_only_after_checking_that_it
 
 @in_system
 async def test_batches_need_the_write_right_and_deletions_need_the_trim_right(system: System) -> None:
-    token = new_token(TOKEN, Rights("bob", write=["b*"], trim=["b2"]))
+    token = new_token(TOKEN, Rights("bob", write=[Prefix("b")], trim=["b2"]))
     async with Client(address=",".join(system.known.addresses), token=token) as bob:
         for session in ("b1", "b2"):
             await bob.send_batch(session, ABC, sender="bob")

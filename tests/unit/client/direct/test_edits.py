@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from in_process_system import TOKEN, System, in_system
-from trilogue.client import Client, Forbidden, InvalidRange, Limits, Rights, new_token
+from trilogue.client import Client, Forbidden, InvalidRange, Limits, Prefix, Rights, new_token
 from unread import numbers_of
 
 
@@ -75,15 +75,18 @@ async def test_the_on_change_callback_runs_after_subscribing_and_after_an_edit(s
 async def test_a_token_can_access_only_its_own_read_positions_and_edit_only_its_own_messages(system: System) -> None:
     await system.client.send("s", b"of alice")
     await system.client.read("s", 0)
-    token = new_token(TOKEN, Rights("eve", read=["*"], write=["*"]))
+    token = new_token(TOKEN, Rights("eve", read=[Prefix("")], write=[Prefix("")]))
     async with Client("eve", address=",".join(system.known.addresses), token=token) as eve:
         await eve.erase("s", (await eve.send("s", b"own")).seq)
         await eve.read("s", 1)
-        assert (numbers_of(await eve.unread_counts(read=["*"])), [one.seq for one in await eve.edits("s")]) == ({"s": 0}, [2])
+        assert (numbers_of(await eve.unread_counts(read=[Prefix("")])), [one.seq for one in await eve.edits("s")]) == (
+            {"s": 0},
+            [2],
+        )
         for call in (
             eve.erase("s", 1),
             eve.erase("s", 1, sender="alice"),
-            eve.unread_counts("alice", read=["*"]),
+            eve.unread_counts("alice", read=[Prefix("")]),
             eve.read("s", 1, member="alice"),
         ):
             with pytest.raises(Forbidden):
@@ -101,7 +104,10 @@ async def test_unread_count_is_the_number_of_messages_after_the_read_position(sy
         await client.read(session, seq)
     with pytest.raises(InvalidRange, match="ends at 5"):
         await client.read("s", 6)
-    assert (numbers_of(await client.unread_counts(read=["*"])), numbers_of(await client.unread_counts("bob", read=["*"]))) == (
+    assert (
+        numbers_of(await client.unread_counts(read=[Prefix("")])),
+        numbers_of(await client.unread_counts("bob", read=[Prefix("")])),
+    ) == (
         {"s": 2, "new": 0},
         {},
     )
@@ -115,9 +121,9 @@ async def test_read_positions_stay_correct_when_three_clients_compact_them_concu
                 await client.read(f"{name}{k}", 0)
                 await client.read(f"{name}{k}", None if k % 4 else 0)
 
-    assert numbers_of(await system.client.unread_counts(read=["*"])) == {}
+    assert numbers_of(await system.client.unread_counts(read=[Prefix("")])) == {}
     await asyncio.gather(change("a"), change("b"), change("c"))
-    assert numbers_of(await system.client.unread_counts(read=["*"])) == {
+    assert numbers_of(await system.client.unread_counts(read=[Prefix("")])) == {
         f"{name}{k}": 0 for name in "abc" for k in range(0, 40, 4)
     }
     assert len(await system.bodies("~read/alice")) < 20

@@ -6,6 +6,7 @@ import pytest
 
 from in_process_system import System, in_system
 from trilogue.actors.session import reads
+from trilogue.client import Prefix
 from trilogue.client.connection import queries
 
 PICTURE = bytes(400_000)
@@ -33,8 +34,8 @@ async def test_large_bodies_change_no_count(system: System, older: object) -> No
         patch.setattr(queries, "_runs_after", measuring)
         if older is not None:
             patch.setattr(older, "NO_BODIES_SINCE", 10_000)
-        assert await client.unread_counts("ann", read=["*"]) == {"room": (3 + 14 + 3, False)}
+        assert await client.unread_counts("ann", read=[Prefix("")]) == {"room": (3 + 14 + 3, False)}
     assert (sum(received_bytes) < 2 * len(PICTURE)) == (older is None)
     assert [one.body for one in await client.history("room", last=4)] == [b"a", b"", b"b", b"c"]
     await client.trim("room", before=38)
-    assert await client.unread_counts("ann", read=["*"]) == {"room": (2, False)}
+    assert await client.unread_counts("ann", read=[Prefix("")]) == {"room": (2, False)}

@@ -12,6 +12,7 @@ from unittest import mock
 import pytest
 
 from in_process_system import TOKEN, System, in_system
+from trilogue.actors.net.tokens import token_with_patterns
 from trilogue.actors.protocol.delivery import feeds
 from trilogue.actors.protocol.delivery.feeds import Feeds
 from trilogue.actors.protocol.delivery.pattern_pages import LogPosition
@@ -31,7 +32,6 @@ from trilogue.client import (
     PatternSubscription,
     Rights,
     UsageError,
-    new_token,
 )
 from trilogue.client.client import parts_of
 from trilogue.client.reading import pattern_source
@@ -274,7 +274,7 @@ async def test_a_restricted_token_receives_nothing_of_other_sessions(system: Sys
     await fill(system.client, 1)
     await system.client.trim("chat-5", before=3)
     await system.client.read("chat-0", 1)
-    token = new_token(TOKEN, Rights("bob", read=["chat-[01]"]))
+    token = token_with_patterns(TOKEN, Rights("bob", read=["chat-[01]"]))
     async with Client(address=address, token=token) as bob, bob.follow("*", cursor) as messages:
         got = await take(messages, 6)
         await asyncio.sleep(1)
@@ -283,7 +283,7 @@ async def test_a_restricted_token_receives_nothing_of_other_sessions(system: Sys
     assert seqs_of(got) == {name: [*range(1, 7)] for name in CHATS[:2]}
     assert not any(name in repr(responses) for name in (*CHATS[2:], "other", "~read"))
     assert {one.session for one in await all_of(system.client.follow("*", live=False))} == {*CHATS, "other"}
-    async with Client(address=address, token=new_token(TOKEN, Rights("eve", write=["*"]))) as eve:
+    async with Client(address=address, token=token_with_patterns(TOKEN, Rights("eve", write=["*"]))) as eve:
         with pytest.raises(Forbidden, match="may not read"):
             await anext(eve.follow("*"))
 

@@ -16,10 +16,11 @@ from asgi import AsgiRequest
 from in_process_system import TOKEN, System, in_system
 from local_system.gateway import KEY_FILE, token_of
 from trilogue.actors.net.connection import Connection
+from trilogue.actors.net.tokens import token_with_patterns
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.session.log_time import LogTime
 from trilogue.actors.store import reader
-from trilogue.client import Client, Forbidden, HistoryTrimmed, InvalidRange, InvalidSession, Rights, VersionMismatch, new_token
+from trilogue.client import Client, Forbidden, HistoryTrimmed, InvalidRange, InvalidSession, Rights, VersionMismatch
 from trilogue.client.client import parts_of
 from trilogue.cluster.gateway import Gateway
 from virtual_time import monotonic_ns
@@ -127,7 +128,7 @@ async def test_no_response_to_a_restricted_token_names_a_session_that_it_may_not
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Connection, "request", recording)
         patch.setattr(reader, "_size_and_time_limit", lambda _: lambda examined: examined < 4)
-        async with client_of(system, new_token(TOKEN, Rights("ann", read=["*-ann"]))) as client:
+        async with client_of(system, token_with_patterns(TOKEN, Rights("ann", read=["*-ann"]))) as client:
             assert names(await client.sessions()) == ["15-ann", "9-ann"]
             assert await client.sessions("*-secret") == []
             with pytest.raises(Forbidden):

@@ -17,12 +17,13 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from trilogue.actors.net.tokens import token_with_patterns
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.cli import main as cli
 from trilogue.cli.commands import data
-from trilogue.client import Rights, new_token
+from trilogue.client import Rights
 from trilogue.cluster import App, Context, import_messages
 from trilogue.cluster.export import exporting
 from trilogue.cluster.export.comparison import compare
@@ -56,7 +57,7 @@ def system() -> Iterator[TestSystem]:
 
 
 def located(system: TestSystem, read: list[str] | None = None) -> LocatedSystem:
-    token = system.token if read is None else new_token(system.token, Rights("bob", read=read))
+    token = system.token if read is None else token_with_patterns(system.token, Rights("bob", read=read))
     return LocatedSystem(system.address.split(","), token, None)
 
 

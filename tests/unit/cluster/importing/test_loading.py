@@ -20,7 +20,17 @@ from trilogue.actors.protocol.sequencing.mutations import MutationOutcome
 from trilogue.actors.protocol.sequencing.placements import Placement, placement_of
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.cli import main as cli
-from trilogue.client import Client, Forbidden, HistoryTrimmed, ImportConflict, InvalidImport, Rights, Unavailable, new_token
+from trilogue.client import (
+    Client,
+    Forbidden,
+    HistoryTrimmed,
+    ImportConflict,
+    InvalidImport,
+    Prefix,
+    Rights,
+    Unavailable,
+    new_token,
+)
 from trilogue.client.client import parts_of
 from trilogue.client.connection.links import Links
 from trilogue.cluster import App, import_messages
@@ -84,7 +94,7 @@ def test_export_keeps_its_seqs_in_a_system_with_more_partitions(tmp_path) -> Non
         assert trimmed.value.first_available == 4
         assert [one.edit for one in client.history("room-1", limit=3)] == ["", "erased", ""]
         assert [one.headers for one in client.history("room-2", limit=3)] == [{"k": "2"}, {}, {"k": "18"}]
-        assert numbers_of(client.unread_counts("ann", read=["*"])) == {"room-3": 3}
+        assert numbers_of(client.unread_counts("ann", read=[Prefix("")])) == {"room-3": 3}
         assert (client.send("room-0", b"next").seq, client.write("account", b"next", n=2).seq) == (6, 2)
 
 
@@ -188,7 +198,7 @@ def test_concurrent_send_stops_the_import_of_only_that_session(system, tmp_path,
 
 
 def test_restricted_token_is_refused(system, tmp_path) -> None:
-    token = new_token(system.token, Rights("ann", read=("*",), write=("*",)))
+    token = new_token(system.token, Rights("ann", read=(Prefix(""),), write=(Prefix(""),)))
     with pytest.raises(Forbidden, match="may not import"):
         import_messages(written(tmp_path / "rows", ("room", "a")), address=system.address, token=token)
 

@@ -15,7 +15,7 @@ import pytest
 from moving import export_to, load, located
 from trilogue.actors.protocol.format.stored_kinds import STORED_KINDS
 from trilogue.actors.protocol.sequencing.mutations import CREATE, Mutation
-from trilogue.client import InvalidImport, Rights, new_token
+from trilogue.client import InvalidImport, Prefix, Rights, new_token
 from trilogue.client.client import Client, parts_of
 from trilogue.cluster import App, Context
 from trilogue.cluster.export import grants
@@ -126,7 +126,7 @@ def test_a_system_does_not_get_back_its_own_revoked_grants(old, tmp_path) -> Non
 
 
 def test_an_export_without_current_grants_says_so(old, new, tmp_path) -> None:
-    token = new_token(old.token, Rights("reader", read=["*"]))
+    token = new_token(old.token, Rights("reader", read=[Prefix("")]))
     assert export_to(old, tmp_path, token=token)["grants"] is None
     assert format_of(tmp_path) == 3
     assert "the export has no grants" in load(new, tmp_path).notes[0]

@@ -20,7 +20,7 @@ import pytest
 
 from moving import export_to, load, located
 from trilogue import App, Context, DurableList
-from trilogue.client import CallFailed, ImportConflict, InvalidImport, Rights, SessionParked, UsageError, new_token
+from trilogue.client import CallFailed, ImportConflict, InvalidImport, Prefix, Rights, SessionParked, UsageError, new_token
 from trilogue.client.client import parts_of
 from trilogue.client.commits.partition_io import access_to
 from trilogue.client.direct.write_requests import Writes
@@ -448,14 +448,14 @@ def test_an_export_without_states_adds_no_call_to_a_moved_actor(old, new, tmp_pa
     old.client.actor(Till, "ann").add(1)
     first_round(old, new, tmp_path)
     old.client.actor(Till, "ann").add(1)
-    report = export_to(old, tmp_path, token=new_token(old.token, Rights("reader", read=["*"])))
+    report = export_to(old, tmp_path, token=new_token(old.token, Rights("reader", read=[Prefix("")])))
     assert (report["states"], states_in(tmp_path)) == (None, b"")
     with pytest.raises(ImportConflict, match="later messages for it, but no state"):
         load(new, tmp_path)
 
 
 def test_a_state_that_is_older_than_its_imported_calls_is_paused(old, new, tmp_path) -> None:
-    for place, token in ("states", None), ("rows", new_token(old.token, Rights("reader", read=["*"]))):
+    for place, token in ("states", None), ("rows", new_token(old.token, Rights("reader", read=[Prefix("")]))):
         old.client.actor(Till, "ann").add(1)
         export_to(old, tmp_path / place, token=token)
     load(new, tmp_path / "rows")

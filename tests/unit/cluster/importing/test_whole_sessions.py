@@ -7,7 +7,7 @@ import pytest
 
 from moving import export_to, load, located
 from trilogue.actors.protocol.sequencing.mutations import APPEND, CREATE, Mutation
-from trilogue.client import ImportConflict, InvalidImport, Rights, SessionClosed, new_token
+from trilogue.client import ImportConflict, InvalidImport, Prefix, Rights, SessionClosed, new_token
 from trilogue.client.client import parts_of
 from trilogue.cluster.export import sessions, survey
 from trilogue.cluster.export.comparison import compare
@@ -157,7 +157,7 @@ def test_an_edit_during_an_export_arrives_with_the_next_round(old, new, move, mo
 def test_a_run_with_a_restricted_token_blocks_no_later_edit(old, new, move, tmp_path) -> None:
     move()
     old.client.replace("room", 1, b"first")
-    export_to(old, tmp_path / "moved", token=new_token(old.token, Rights("reader", read=["*"])))
+    export_to(old, tmp_path / "moved", token=new_token(old.token, Rights("reader", read=[Prefix("")])))
     load(new, tmp_path / "moved")
     assert shown(new)[0] == (1, b"first")
     old.client.replace("room", 1, b"second")

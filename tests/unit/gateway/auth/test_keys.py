@@ -89,9 +89,9 @@ async def test_the_owner_can_take_another_name_but_no_longer_life(system):
 
 @pytest.mark.parametrize("content", [None, "", "revoked", "another secret, which is long enough"])
 @in_system
-async def test_a_removed_key_ends_its_tokens_and_their_streams_but_no_others(system, tmp_path, content):
-    (leaked := tmp_path / "leaked").write_text(SECRET)
-    (kept := tmp_path / "kept").write_text(SECRET[::-1])
+async def test_a_removed_key_ends_its_tokens_and_their_streams_but_no_others(system, content):
+    (leaked := system.root / "leaked").write_text(SECRET)
+    (kept := system.root / "kept").write_text(SECRET[::-1])
     async with opened(system.new_client, keys=[leaked, kept]) as gateway:
         http = holding(gateway, token_of("ann"))
         streams, poll = await open_streams(http)
@@ -104,14 +104,9 @@ async def test_a_removed_key_ends_its_tokens_and_their_streams_but_no_others(sys
 
 
 @in_system
-async def test_retiring_the_systems_token_ends_the_owners_tokens_and_their_streams(system, tmp_path):
-    (tokens := tmp_path / "token").write_text(f"{TOKEN}\nthe older token\n")
-    async with opened(partial(Client, address=",".join(system.known.addresses), token=tokens)) as gateway:
-        http = holding(gateway, owner_token("the older token"))
-        streams, poll = await open_streams(http)
-        tokens.write_text(TOKEN)
-        await check_ended(system, http, streams, poll)
-        assert (await holding(gateway, owner_token(TOKEN))("GET", "stream/s")).status == 200
+async def test_only_the_systems_newest_token_gives_a_key(system):
+    async with opened(partial(Client, address=",".join(system.known.addresses), token=f"{TOKEN}\nretired")) as gateway:
+        assert [(await holding(gateway, owner_token(one))("GET", "me")).status for one in (TOKEN, "retired")] == [200, 401]
 
 
 @pytest.mark.parametrize("name", ["*", "a*", "?", "[a-z]", "[*]", "[!x]*"])

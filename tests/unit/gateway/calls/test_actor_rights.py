@@ -19,6 +19,7 @@ import pytest
 from asgi import AsgiRequest, producer
 from in_process_system import TOKEN, System, in_system
 from local_system.gateway import KEY_FILE, token_of
+from trilogue.actors.net.tokens import token_with_patterns
 from trilogue.client import (
     CallFailed,
     Client,
@@ -28,7 +29,6 @@ from trilogue.client import (
     MessageTooLarge,
     NoResult,
     Rights,
-    new_token,
 )
 from trilogue.client.client import parts_of
 from trilogue.cluster import App, Context, DeadLetter, RetryPolicy, TerminalError, internal, read_only, retried
@@ -98,7 +98,7 @@ def call_bytes(method: str, kind: int = SEND, detail: Any = None, *more: Any) ->
 
 
 def client_of(system: System, name: str = "ann", *, sender: str | None = None, **rights: Any) -> Client:
-    token = new_token(TOKEN, Rights(name, **{"read": ["*"], "write": ["*"], **rights}))
+    token = token_with_patterns(TOKEN, Rights(name, **{"read": ["*"], "write": ["*"], **rights}))
     return Client(sender or name, address=",".join(system.known.addresses), token=token)
 
 

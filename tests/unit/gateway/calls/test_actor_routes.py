@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import enum
 import json
+import math
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from datetime import date
@@ -218,7 +219,7 @@ async def test_an_idempotency_key_works_across_python_http_and_the_command_line(
         await actor_calls.call(system.known, wanted, 0.3)
     await system.client.trim("Account/ann", before=3)
     with pytest.raises(ConflictingKey):
-        await ann.deposit.options(key="http")(Decimal(1))
+        await ann.deposit.options(key="python")(Decimal(2))
 
 
 WRONG = {
@@ -301,6 +302,26 @@ async def test_the_result_of_a_pending_call_can_be_fetched_later_from_its_locati
             assert [(await http("GET", place)).json for place in places] == [["a/b ?é", "bob"], "2"]
             others = [await http("GET", f"{places[0][:-1]}{seq}") for seq in (4, 3, 99, 0, "x")]
             assert ([one.status for one in others], others[0].json) == ([200, 404, 404, 400, 400], "5.50")
+
+
+class Reading(pydantic.BaseModel):
+    low: float
+    rest: dict[str, Any]
+
+
+@in_system
+async def test_a_float_that_is_not_finite_is_named_and_not_null(system: System) -> None:
+    meters = App("meters")
+
+    @meters.actor
+    @dataclass
+    class Meter:
+        def read(self) -> list[Reading | None]:
+            return [None, Reading(low=-math.inf, rest={"values": (math.nan, 1.5, None, math.inf)})]
+
+    async with system.working(meters), serving(system) as http:
+        shown = (await http("POST", "actor/Meter/a/read", {})).json
+    assert shown == [None, {"low": "-Infinity", "rest": {"values": ["NaN", 1.5, None, "Infinity"]}}]
 
 
 @in_system

@@ -17,7 +17,7 @@ from in_process_system import TOKEN, System, in_system
 from local_system.gateway import KEY_FILE, token_of
 from trilogue.cli.commands.sessions import _text_of
 from trilogue.cli.commands.timeline_text import timeline_lines
-from trilogue.client import Client, Forbidden, Rights, new_token
+from trilogue.client import Client, Forbidden, Prefix, Rights, new_token
 from trilogue.client.calls.call_messages import SEND, pack_call
 from trilogue.client.calls.continuations import CONTINUED, Continuation
 from trilogue.client.client import parts_of
@@ -306,7 +306,7 @@ async def test_only_an_operator_of_every_call_may_resume_and_only_from_the_conso
 
 @in_system
 async def test_a_restricted_caller_can_neither_resume_nor_forge_a_continuation(system):
-    token = new_token(TOKEN, Rights("ann", watch=True, read=["*"], write=["*"], trim=["*"]))
+    token = new_token(TOKEN, Rights("ann", watch=True, read=[Prefix("")], write=[Prefix("")], trim=[Prefix("")]))
     async with serving(system) as console, Client("ann", address=",".join(system.known.addresses), token=token) as ann:
         await system.client.actor(Order, "17").pay.start()
         await asyncio.sleep(1)
@@ -328,7 +328,7 @@ async def test_a_restricted_caller_can_neither_resume_nor_forge_a_continuation(s
 
 @in_system
 async def test_a_resumed_call_of_a_restricted_caller_stays_restricted(system):
-    token = new_token(TOKEN, Rights("ann", read=["*"], write=["*"]))
+    token = new_token(TOKEN, Rights("ann", read=[Prefix("")], write=[Prefix("")]))
     async with serving(system) as console, Client("ann", address=",".join(system.known.addresses), token=token) as ann:
         await ann.send("Order/17", pack_call(SEND, "credit", {}))
         await ann.actor(Order, "17").pay.start()

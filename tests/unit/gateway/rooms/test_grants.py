@@ -12,9 +12,10 @@ import pytest
 from asgi import AsgiRequest
 from in_process_system import TOKEN, in_system
 from members import BOUND_S, begun, holder, keyed_gateway, member
+from trilogue.actors.net.tokens import token_with_patterns
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.session.open_partition import OpenPartition
-from trilogue.client import Client, Forbidden, InvalidSender, InvalidSession, Rights, UsageError, new_token
+from trilogue.client import Client, Forbidden, InvalidSender, InvalidSession, Rights, UsageError
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.cluster import App, Context, TerminalError
 from trilogue.cluster.gateway import Gateway
@@ -91,7 +92,7 @@ async def test_invalid_grants_are_refused(system):
 async def test_a_restricted_token_cannot_change_grants(system):
     await system.client.grant("ann", "a")
     everything = ["*", "$trilogue/*"]
-    token = new_token(TOKEN, Rights("ann", everything, everything, everything, ["*"]))
+    token = token_with_patterns(TOKEN, Rights("ann", everything, everything, everything, ["*"]))
     async with Client("ann", address=",".join(system.known.addresses), token=token) as client:
         for attempt in (client.grant("ann", "b"), client.revoke("ann", "a"), client.grants("ann"), client.forget(ANN)):
             with pytest.raises(Forbidden):

@@ -18,7 +18,7 @@ from in_process_system import TOKEN, System, in_system
 from local_system.gateway import KEY_FILE, token_of
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.session import readers
-from trilogue.client import Client, Forbidden, Rights, new_token
+from trilogue.client import Client, Forbidden, Prefix, Rights, new_token
 from trilogue.client.client import parts_of
 from trilogue.client.connection.links import SessionSignal
 from trilogue.client.connection.signals import send_signal
@@ -99,7 +99,7 @@ async def test_each_member_has_its_own_rate_for_all_rooms(system: System) -> Non
 
 @in_system
 async def test_a_restricted_token_neither_sends_nor_gets_signals(system: System) -> None:
-    eve = Client(address=",".join(system.known.addresses), token=new_token(TOKEN, Rights("eve", ["*"], ["*"])))
+    eve = Client(address=",".join(system.known.addresses), token=new_token(TOKEN, Rights("eve", [Prefix("")], [Prefix("")])))
     async with posting(system) as post, listening(eve) as got:
         with pytest.raises(Forbidden):
             await send_signal(parts_of(eve).links, SessionSignal("room", "ann", b"1"))

@@ -23,7 +23,7 @@ from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import CATALOGUE
 from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation
-from trilogue.client import DEFAULT_LIMITS
+from trilogue.client import DEFAULT_LIMITS, Prefix
 from trilogue.client.client import parts_of
 from trilogue.client.commits.commits import pack
 from trilogue.cluster.gateway import Gateway
@@ -418,9 +418,9 @@ async def test_what_a_device_has_queued_counts_by_its_time_also_after_a_compacti
             await chat.read("ann", **{f"other{k}": 0})
         assert await queued(seq=3, read_at=before, joined_at=before) is None
         assert await queued(seq=2, read_at=after) is None
-        assert "r1" not in numbers_of(await system.client.unread_counts("ann", read=["*"]))
+        assert "r1" not in numbers_of(await system.client.unread_counts("ann", read=[Prefix("")]))
         assert await queued(seq=0, joined_at=after) == 2
-        assert (numbers_of(await system.client.unread_counts("ann", read=["*"])))["r1"] == 1
+        assert (numbers_of(await system.client.unread_counts("ann", read=[Prefix("")])))["r1"] == 1
 
 
 @pytest.mark.parametrize("body", [b"\x00\xff\xfe\x80A", b"\x00\x01\x02", b" \n"])
@@ -490,7 +490,7 @@ async def test_a_back_end_gets_the_counts_that_a_device_shows(system: System) ->
         counts = {"granted": 2, "long": 1_000, "empty": 0, "open": 2, "open-trimmed": 1, "open-deleted": 0}
         assert (await chat.open("ann", **rights)).field("unread") == counts | {"Tea/1": 3}
         flagged = {room: (count, room == "long") for room, count in counts.items()}
-        assert await client.unread_counts("ann", read=["open*"]) == flagged
+        assert await client.unread_counts("ann", read=[Prefix("open")]) == flagged
         over_http = (await chat.request("ann", "GET", "unread-counts", **rights)).json
         assert {room: (one["unread"], one["unread_capped"]) for room, one in over_http.items()} == flagged
         for room, one in ("granted", {"granted": 2}), ("Tea/1", {"Tea/1": 3}), ("revoked", {}):
@@ -516,11 +516,11 @@ async def test_leaving_makes_nothing_unread_also_after_a_compaction(system: Syst
         await stream.shows("unread", granted=1)
         for _ in range(10):
             await chat.read("ann", other=None)
-        assert await client.unread_counts("ann", read=["*"]) == {"granted": (1, False)}
+        assert await client.unread_counts("ann", read=[Prefix("")]) == {"granted": (1, False)}
         await client.read("python", 0, member="ann")
         await chat.do("ann", "POST", "read", {"plain": 0, "queued": {"seq": 0, "joined_at": 2**50}})
         await stream.shows("unread", **dict.fromkeys(names, 1))
-        assert numbers_of(await client.unread_counts("ann", read=["*"])) == dict.fromkeys(names, 1)
+        assert numbers_of(await client.unread_counts("ann", read=[Prefix("")])) == dict.fromkeys(names, 1)
         assert stream.of("read") == []
         await client.forget("~read/ann")
         await stream.shows("unread", granted=3)
@@ -528,7 +528,7 @@ async def test_leaving_makes_nothing_unread_also_after_a_compaction(system: Syst
 
 async def counts_of(chat: Chat, system: System, member: str) -> dict[str, tuple[int, bool]]:
     """Return (count, whether it is a lower bound) for each room, after checking that all ways to ask agree."""
-    found = await system.client.unread_counts(member, read=["*"])
+    found = await system.client.unread_counts(member, read=[Prefix("")])
     over_http = (await chat.do(member, "GET", "unread-counts")).json
     assert over_http == {room: {"unread": one.unread, "unread_capped": one.unread_capped} for room, one in found.items()}
     assert [*map(bool, found.values())] == [one != (0, False) for one in found.values()]

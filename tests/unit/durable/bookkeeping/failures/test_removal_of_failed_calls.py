@@ -18,7 +18,7 @@ from trilogue.actors.protocol.format.records import EXPIRY, Expiry
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.session.retention import expiry_rules
-from trilogue.client import Client, InvalidRange, Rights, new_token
+from trilogue.client import Client, InvalidRange, Prefix, Rights, new_token
 from trilogue.client.client import parts_of
 from trilogue.client.commits import forgetting
 from trilogue.client.commits.failures import kept as keeping
@@ -192,7 +192,7 @@ async def remove(client, how: str, seq: int = 1) -> None:
 
 
 def restricted(system) -> Client:
-    token = new_token(TOKEN, Rights("alice", read=("*",), write=("*",), trim=("*",)))
+    token = new_token(TOKEN, Rights("alice", read=(Prefix(""),), write=(Prefix(""),), trim=(Prefix(""),)))
     return Client("alice", address=",".join(system.known.addresses), token=token)
 
 

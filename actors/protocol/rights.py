@@ -52,8 +52,9 @@ NEEDS_ALL: Final = "use the system's own token (DATA/token)"
 class Rights:
     """The rights of the principal `name`.
 
-    `read`, `write` and `trim` list patterns of the sessions in which each operation is allowed. `senders` lists patterns of the
-    names under which the principal may write; the default is its own name. `watch` grants access to status, metrics and logs.
+    `read`, `write` and `trim` list the sessions in which each operation is allowed, and `senders` the names under which the
+    principal may write (by default its own). `new_token` takes exact names or a `Prefix` there; tokens have globs.
+    `watch` grants access to status, metrics and logs.
 
     Each actor enforces the rate limits separately, across all connections of this principal. For the request rate, a request
     counts once for each session or run that it names. The byte rate covers both directions. The token expires at the Unix time
@@ -118,7 +119,7 @@ class Rights:
             case [MessageType.HOLDERS | MessageType.FOLLOW | MessageType.SCAN | MessageType.ORIGIN | MessageType.MARK, *_]:
                 return "" if self.read else self._may_not("read", "--read")
             case [MessageType.SESSIONS, *_] | [MessageType.EDITS, _, _, _, _, _, int()]:
-                return "" if "*" in self.read else self._may_not("list all sessions", "--read '*'")
+                return "" if "*" in self.read else self._may_not("list all sessions", "--read-prefix ''")
             case [MessageType.STATUS | MessageType.LOGS, *_]:
                 return "" if self.watch else self._may_not("watch the system", "--watch")
         return f"the token of {self.name} may not do this: {NEEDS_ALL}"

@@ -218,8 +218,9 @@ async def test_an_idempotency_key_works_across_python_http_and_the_command_line(
     with pytest.raises(CallTimeout, match="is a worker running"):
         await actor_calls.call(system.known, wanted, 0.3)
     await system.client.trim("Account/ann", before=3)
-    with pytest.raises(ConflictingKey):
-        await ann.deposit.options(key="python")(Decimal(2))
+    async with Client("anonymous", address=",".join(system.known.addresses), token=TOKEN) as same_name:
+        with pytest.raises(ConflictingKey):
+            await same_name.actor(Account, "ann").deposit.options(key="http")(Decimal(1))
 
 
 WRONG = {

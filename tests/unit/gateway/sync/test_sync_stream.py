@@ -498,7 +498,7 @@ async def test_a_back_end_gets_the_counts_that_a_device_shows(system: System) ->
             assert numbers_of((await chat.request("ann", "GET", f"unread-counts?session={room}", **rights)).json) == one
         for query in "session=", "session=a&session=b", "member=bob":
             assert (await chat.request("ann", "GET", f"unread-counts?{query}")).status == 400
-        with pytest.raises(UsageError, match="patterns"):
+        with pytest.raises(UsageError, match="Prefix"):
             await client.unread_counts("ann", read="open*")
 
 

@@ -42,13 +42,15 @@ app = Commands()
 
 @app.command(
     help="Export messages as Parquet files, sorted by session and seq. Later runs add only the new messages. "
-    "An export is not a backup: it lacks the system's settings, tokens and idempotency keys."
+    "An export is not a backup: it lacks the system's tokens and most of its settings."
 )
 def export(
     to: Annotated[str, option("DIR_OR_URL", "Where to add the files: a directory, s3://… or gs://….", "--to")],
     session: Annotated[list[str] | None, option("S", "Export only this session or pattern; repeatable.")] = None,
     partition: Annotated[int | None, option("P", "Export only this partition.")] = None,
     everything: Annotated[bool, flag("Export everything (the default).", "--all")] = False,
+    last: Annotated[bool, flag("The last round of a move: first close this system to writers and workers.", "--last")] = False,
+    abandon: Annotated[bool, flag("Undo --last, and export nothing. First stop the new system for good.", "--abandon")] = False,
     address: Address = None,
     data: Data = None,
     json: Json = False,
@@ -57,12 +59,22 @@ def export(
 
     if (session is not None) + (partition is not None) + everything > 1:
         raise UsageError("pass only one of --session, --partition and --all")
+    if abandon:
+        if last or session is not None or partition is not None:
+            raise UsageError("--abandon exports nothing: pass it without --last, --session and --partition")
+        end_with(run(exporting.abandon_move(locate(address, data), to)), json, _print_abandoned)
+        return
     chosen = selection.ExportSelection(session or [], partition)
     state = f"the files in {shown_url(to)} are intact: repeat the command to add the rest"
     with long_work("exporting", state) as bars:
-        report = run(exporting.export(locate(address, data), to, chosen, bars.show_step, on_fraction=bars.show_share))
+        system = locate(address, data)
+        report = run(exporting.export(system, to, chosen, bars.show_step, on_fraction=bars.show_share, is_last=last))
     _print_warnings(report)
     end_with(report, json, _print_exported, report["ok"])
+
+
+def _print_abandoned(report: dict[str, Any]) -> None:
+    print_lines("the system is open again: start its workers" if report["was_closed"] else "the system was not closed")
 
 
 def _print_exported(report: dict[str, Any]) -> None:
@@ -77,6 +89,8 @@ def _print_exported(report: dict[str, Any]) -> None:
     if report["states"]:
         print_lines(f"the export has {counted(report['states'], 'state')} of actors and handlers")
     print_lines(*left_behind_lines(report["left_behind"], "exported"))
+    if report["is_last"]:
+        print_lines("this system is closed now: import the export to open the new one, or repeat this command with --abandon")
 
 
 def _print_exported_messages(report: dict[str, Any]) -> None:

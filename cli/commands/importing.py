@@ -20,6 +20,10 @@ from trilogue.cluster.running.locate import check_system_responds, locate
 from trilogue.cluster.terminal import run
 
 PREVIEW_CHARACTERS_MAX: Final = 200
+_AFTER_ROUND: Final = {
+    "unfinished": "this system is closed to writers and workers until it imports a `trilogue export --last` of the old one",
+    "finished": "the move is finished, and this system is open: start its workers, and give the clients its address and token",
+}
 
 app = Commands()
 
@@ -29,6 +33,7 @@ app = Commands()
     help="""Import an export, or JSON, Parquet or CSV files with session, sender and body.
 
     Everything is checked before anything is stored. A repeated import stores only the messages that are missing.
+    The export of another system begins a move, which keeps this system closed until the last round.
     """,
 )
 def import_(
@@ -66,6 +71,12 @@ def import_(
         str | None, option("before|after", "The offset of a time that occurs twice or never, because the clocks change.")
     ] = None,
     reverse: Annotated[bool, typer.Option("--reverse", help="The input lists its newest messages first.")] = False,
+    messages_only: Annotated[
+        bool, typer.Option("--messages-only", help="Add only the messages of another system's export; begin no move.")
+    ] = False,
+    source_stopped: Annotated[
+        bool, typer.Option("--source-stopped", help="End a move whose old system is lost or stopped for good.")
+    ] = False,
 ) -> None:
     from trilogue.client.client import Client
     from trilogue.cluster.importing.job import ImportJob, ImportOptions
@@ -75,7 +86,7 @@ def import_(
     defaults = by_name("--default", default, "FIELD=VALUE", "session=general")
     options = ImportOptions(
         source, columns, defaults, exclude or (), revive or (), encoding, dialect, time_format, dry_run, time_zone,
-        clock_change, reverse,
+        clock_change, reverse, messages_only, source_stopped,
     )  # fmt: skip
     system = locate(address, data)
     token = Path(system.token_file) if system.token_file else system.token
@@ -97,7 +108,7 @@ def _print_imported(report: dict[str, Any], warned: list[str]) -> None:
     if report["edited"]:
         outcome += f", {report['edited']:,} of these replaced or erased"
     if report["grants"]:
-        outcome += f", {counted(report['grants'], 'grant')} {'would be ' * report['dry_run']}given, changed or revoked"
+        outcome += f", {counted(report['grants'], 'grant')} {'would be ' * report['dry_run']}given"
     if report["states"]:
         outcome += f", {counted(report['states'], 'state')} {'would be ' * report['dry_run']}placed"
     print_lines(
@@ -107,8 +118,8 @@ def _print_imported(report: dict[str, Any], warned: list[str]) -> None:
         *(f"  note: {note}" for note in report["notes"] if note not in warned),
         *left_behind_lines(report["left_behind"] or {}, "imported"),
     )
-    if report["left_behind"] is not None and not report["already_present"]:  # The first round of a move.
-        print_lines("  to move a system, also repeat its settings, and give its clients new tokens, outbox files and cursors")
+    if report["move"] and not report["dry_run"]:
+        print_lines(_AFTER_ROUND[report["move"]])
 
 
 def _previewed(row: dict[str, Any]) -> str:

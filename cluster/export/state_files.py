@@ -25,12 +25,10 @@ DIGEST_BYTES: Final = 16
 BUSY: Final = "busy"
 CROWDED: Final = "crowded"
 PARTIAL: Final = "partial"
-BEHIND: Final = "behind"
 PAUSES: Final = {
     BUSY: "workers of the old system were still working on it during the export, so resuming it may repeat finished calls",
     CROWDED: "it had too many waiting calls for an export, so resuming it runs the later ones without their sends",
     PARTIAL: "its unfinished call has called actors that may not have moved with it",
-    BEHIND: "an earlier import has stored later messages than its state knows, so resuming it may repeat finished calls",
 }
 """Why a state does not continue automatically. The keys are stored."""
 

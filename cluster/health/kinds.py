@@ -135,6 +135,10 @@ PARTITION_CLOSED: Final = _add(ProblemKind(
 PARTITIONS_FULL: Final = _add(ProblemKind(
     "partitions_full", "critical", "1m", "a full store keeps partitions from taking new messages", _ADD_SPACE,
 ))
+CLOSED_BY_MOVE: Final = _add(ProblemKind(
+    "closed_by_move", "warning", "5m", "a move has closed the system to writers and workers",
+    "finish it with `trilogue export --last` and `trilogue import`, or reopen the old system with `trilogue export --abandon`",
+))
 RAY_HEAD_DOWN: Final = _add(ProblemKind(
     "ray_head_down", "critical", "2m", "Ray's head does not respond, so no process can restart",
     "`trilogue status` shows how to bring it back",

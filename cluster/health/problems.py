@@ -92,6 +92,8 @@ def _of_partitions(found: SystemStatus) -> Iterator[HealthProblem]:
     for refusal, numbers in stopped.items():
         which = f"partition {numbers[0]} takes" if len(numbers) == 1 else f"partitions {str(sorted(numbers))[1:-1]} take"
         yield kinds.PARTITIONS_FULL.problem(f"{which} no new messages, because {refusal}")
+    for reason in sorted({one.get("closed", "") for one in session_actors_in(found["actors"]).values()} - {""}):
+        yield kinds.CLOSED_BY_MOVE.problem(reason)
     if found.get("division", {}).get("problem"):
         yield kinds.DIVISION_FAILED.problem(division_in_words(found), kinds.SEE_LOGS)
 

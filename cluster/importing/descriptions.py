@@ -10,7 +10,7 @@ from trilogue.actors.protocol.errors import InvalidImport
 from trilogue.actors.protocol.format.records import Properties
 from trilogue.cluster.export.formats import DAMAGED
 from trilogue.cluster.export.manifest import ExportManifest
-from trilogue.cluster.export.sessions import ExportedEdit, ExportedSession, read_session_page
+from trilogue.cluster.export.sessions import ERASED_CRC, ExportedEdit, ExportedSession, read_session_page
 from trilogue.cluster.export.target import ExportTarget
 
 _TABLES: Final = """
@@ -29,8 +29,6 @@ class Descriptions:
         # `terminal.run` may use this connection from another thread.
         self._database = sqlite3.connect("", check_same_thread=False)
         self._database.executescript(_TABLES)
-        self.cluster = ""
-        """The export's system. It is empty unless the import carries its sessions whole."""
         self.count = 0
 
     def close(self) -> None:
@@ -39,7 +37,6 @@ class Descriptions:
 
     def read(self, target: ExportTarget, manifest: ExportManifest, is_wanted: Callable[[str], bool]) -> None:
         """Add the export's sessions that `is_wanted` accepts. Raises `InvalidImport` if a file is unreadable."""
-        self.cluster = manifest.cluster
         for path in manifest.session_files:
             try:
                 page = read_session_page(target, path)
@@ -70,10 +67,19 @@ class Descriptions:
         query = "SELECT * FROM edits WHERE session = ? ORDER BY revision"
         return map(ExportedEdit._make, self._database.execute(query, (session,)))
 
-    def has_edit(self, session: str, seq: int) -> bool:
-        """Return whether the export describes an edit of this message."""
-        query = "SELECT 1 FROM edits JOIN sessions ON name = session WHERE session = ? AND seq = ?"
-        return self._database.execute(query, (session, seq)).fetchone() is not None
+    @property
+    def has_edits(self) -> bool:
+        return self._database.execute("SELECT 1 FROM edits").fetchone() is not None
+
+    def replaced(self, session: str, first_seq: int, last_seq: int) -> list[int]:
+        """Return the seqs in this inclusive range whose edits have a body."""
+        query = "SELECT seq FROM edits WHERE session = ? AND seq BETWEEN ? AND ? AND body_crc != ?"
+        return [seq for (seq,) in self._database.execute(query, (session, first_seq, last_seq, ERASED_CRC))]
+
+    def drop_edit(self, present: ExportedEdit) -> None:
+        """Forget the message's edit if it is this one, whatever its revision."""
+        query = "DELETE FROM edits WHERE session = ? AND seq = ? AND body_crc = ? AND form = ?"
+        self._database.execute(query, (present.session, present.seq, present.body_crc, present.form))
 
 
 def _session(row: Any) -> ExportedSession:

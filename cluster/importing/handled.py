@@ -16,7 +16,7 @@ from trilogue.cluster.importing.staging import StagedMessage, StagedSession, Sta
 ACTORS_CACHED_MAX: Final = 4096
 _HANDLERS: Final = "@*/*"
 _HANDLER: Final = re.compile(r"@[A-Za-z0-9][A-Za-z0-9_.-]*/(.+)")
-_PAUSED: Final = (
+WITHOUT_STATES: Final = (
     "the input has no states for these actors. Workers pause each one until `trilogue handlers resume GROUP --all`, which "
     "runs its imported calls again to build its state: without their sends, but with their steps and schedules. Workers of an "
     "earlier release run the calls at once, with their sends. The actors' sessions"
@@ -35,17 +35,15 @@ def has_calls(staging: Staging, session: str) -> bool:
     return "/" in session and any(map(_call_in, staging.messages(session, 0)))
 
 
-def warn_about_workers(
-    staging: Staging, findings: InputFindings, on_step: Callable[[], object], has_state: Callable[[str], bool]
-) -> None:
-    """Warn about the planned sessions that get new messages, except those whose states move too."""
+def warn_about_workers(staging: Staging, findings: InputFindings, on_step: Callable[[], object]) -> None:
+    """Warn about the planned sessions that get new messages."""
     is_actor = lru_cache(maxsize=ACTORS_CACHED_MAX)(partial(has_calls, staging))
     for session in staging.sessions():
-        if session.plan.done < session.last_seq and not has_state(session.name) and is_actor(session.name):
+        if session.plan.done < session.last_seq and is_actor(session.name):
             _warn_about_actor(session, staging, findings)
         on_step()
     for sender, sent in groupby(staging.new_from(_HANDLERS), itemgetter(0)):
-        if not (handler := _HANDLER.fullmatch(sender)) or has_state(handler[1]):
+        if not (handler := _HANDLER.fullmatch(sender)):
             continue
         if not is_actor(handler[1]):
             findings.warn(_SENT, session=handler[1])
@@ -55,7 +53,7 @@ def warn_about_workers(
 
 
 def _warn_about_actor(session: StagedSession, staging: Staging, findings: InputFindings) -> None:
-    findings.warn(_PAUSED, session=session.name)
+    findings.warn(WITHOUT_STATES, session=session.name)
     is_incomplete = session.first_seq > 1
     has_schedule = False
     for message in staging.messages(session.name, 0):

@@ -15,30 +15,30 @@ from functools import partial
 from typing import Any, Final
 
 from trilogue.actors.printable import text_or_base64
-from trilogue.actors.protocol.errors import TrilogueError, Unavailable, UsageError, counted
+from trilogue.actors.protocol.errors import ImportConflict, TrilogueError, Unavailable, UsageError, counted
 from trilogue.actors.protocol.format.headers import unpack_headers
 from trilogue.actors.protocol.ids import POSITIONS
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.client.client import Client, parts_of
+from trilogue.cluster.export.closing import move_states
 from trilogue.cluster.export.manifest import ExportManifest
+from trilogue.cluster.export.target import ExportTarget
 from trilogue.cluster.external_files.urls import shown_url, without_secrets
 from trilogue.cluster.importing.columns import ORDER, Columns
 from trilogue.cluster.importing.descriptions import Descriptions
 from trilogue.cluster.importing.dialects import PANDAS
 from trilogue.cluster.importing.findings import InputFindings, Unreadable
-from trilogue.cluster.importing.grants import GrantImport
 from trilogue.cluster.importing.handled import warn_about_workers
 from trilogue.cluster.importing.loading import Loader
-from trilogue.cluster.importing.meter import Meter
+from trilogue.cluster.importing.meter import Meter, share
+from trilogue.cluster.importing.moving import MoveRound, note_move
 from trilogue.cluster.importing.ordering import Ordering
 from trilogue.cluster.importing.reading import FileRecords
+from trilogue.cluster.importing.requests import patiently
 from trilogue.cluster.importing.rows import Row, RowParser
 from trilogue.cluster.importing.sources import InputSource
 from trilogue.cluster.importing.staging import StagedMessage, Staging
-from trilogue.cluster.importing.states import StateImport
 from trilogue.cluster.importing.times import TimeReader
-from trilogue.cluster.running.locate import LocatedSystem
-from trilogue.cluster.running.setbacks import note_setback
 from trilogue.cluster.terminal import run
 
 PREVIEW_ROWS: Final = 10
@@ -59,12 +59,12 @@ class ImportReport:
         notes: Everything that was left out, such as unused columns and title rows.
         seconds: The duration of the call.
         preview: In a dry run, the first ten rows that would be stored, with the keys of `trilogue tail --json`.
-        grants: The number of an export's grants that this call gave, changed or revoked. A dry run only counts them.
+        grants: The number of grants that the last round of a move gave. A dry run only counts them.
         left_behind: For an export, the counts by kind of what its system has and the import does not bring, such as "states".
             It is None for other input, and for an export without these counts.
-        states: The number of an export's states of actors and handlers that this call placed or replaced. A dry run only counts
-            them.
+        states: Likewise, the number of states of actors and handlers that it placed.
         paused: By session, why its state does not continue automatically.
+        move: "unfinished" after a round that leaves the system closed, "finished" after the last round, and otherwise "".
     """
 
     messages: int
@@ -79,6 +79,7 @@ class ImportReport:
     left_behind: dict[str, int] | None = field(default=None, hash=False)
     states: int = 0
     paused: dict[str, str] = field(default_factory=dict, hash=False)
+    move: str = ""
 
 
 def import_messages(
@@ -100,14 +101,16 @@ def import_messages(
     time_zone: str | None = None,
     clock_change: str | None = None,
     reverse: bool = False,
+    messages_only: bool = False,
+    source_stopped: bool = False,
 ) -> ImportReport:
     """Import an export, or JSON, Parquet or CSV files with the columns session, sender and body. The call blocks.
 
     Each message keeps the seq that it has in the input. If the input has no seqs, each session's messages are numbered in
     order. The whole input and all its sessions are checked before anything is stored. The call may be repeated at any time, and
     stores only the messages that are missing, and none that were deleted. It waits for up to two minutes for a failover.
-    An export also brings its trims, deletions, edits and grants, and the states of actors and handlers. It never undoes a later
-    change in this system.
+    Importing the export of another system is a round of a move. It needs an unused system, which takes no writes until the
+    last round. A move also brings stored times, keys, trims, deletions, edits, grants, states and retention rules.
 
     Args:
         source: The path or URL of an export, a folder or a file, or "-" for standard input.
@@ -130,14 +133,17 @@ def import_messages(
         time_zone: The zone of the times that have none, such as "Europe/Paris" or "UTC".
         clock_change: "before" or "after": the offset of a time that occurs twice or never, because the clocks change then.
         reverse: Read the rows from the last to the first, for an input that lists the newest messages first.
+        messages_only: Import only the messages of another system's export, so that this is no move.
+        source_stopped: Make this the last round of a move, although the export has not closed its system.
 
     Raises `InvalidImport` for bad rows, and for an input with two readings, naming the option that decides. Raises
-    `ImportConflict` for sessions that already have different messages. It can also raise `Forbidden`, `UsageError` or
+    `ImportConflict` for sessions that already have different messages, or a system that cannot take the round.
+    It can also raise `Forbidden`, `UsageError` or
     `OSError`. After `Unavailable`, repeat the call to import the rest.
     """
     options = ImportOptions(
         os.fspath(source), columns or {}, defaults or {}, exclude, revive, encoding, dialect, time_format, dry_run, time_zone,
-        clock_change, reverse,
+        clock_change, reverse, messages_only, source_stopped,
     )  # fmt: skip
     meter = Meter(progress)
     return ImportJob(options, limits, meter).run(partial(Client, address=address, token=token, tls=tls, limits=limits))
@@ -159,6 +165,8 @@ class ImportOptions:
     time_zone: str | None
     clock_change: str | None
     reverse: bool
+    messages_only: bool
+    source_stopped: bool
 
 
 class ImportJob:
@@ -174,46 +182,73 @@ class ImportJob:
         self._parser = RowParser(self._columns, times, _patterns("exclude", options.exclude), limits.body_bytes_max, findings)
         self._source = InputSource(options.source, options.encoding, options.dialect, self._columns, findings)
         self._rows_read = 0
-        self._grants: GrantImport | None = None
-        self._states: StateImport | None = None
 
     def run(self, new_client: Callable[[], Client]) -> ImportReport:
         """Run all steps. Raises the errors of `import_messages`."""
         started_s = time.monotonic()
-        run(_check_access(new_client()))
+        cluster, closed = run(_check_access(new_client()))
         try:
-            with closing(Staging(self._findings)) as staging, closing(Descriptions()) as descriptions:
+            with _hiding_secrets(self._options.source):
+                export = None if self._options.messages_only else self._source.find_export()
+            if export is not None and export[1].survey is not None and export[1].cluster != cluster:
                 with _hiding_secrets(self._options.source):
-                    self._read(staging)
-                    self._describe(staging, descriptions)
-                self._sort(staging)
-                loader = run(self._load(new_client(), staging, descriptions))
-                first_rows = staging.first_rows(PREVIEW_ROWS) if self._options.dry_run else []
+                    fields = self._move(new_client(), *export)
+            elif self._options.source_stopped:
+                raise UsageError("--source-stopped is for a move: the export of another system, made with its own token")
+            elif closed:
+                raise ImportConflict(f"{closed}. Nothing was stored")
+            else:
+                fields = self._import_messages(new_client())
         except (sqlite3.OperationalError, OSError) as error:
             if isinstance(error, OSError) and error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 raise
             raise TrilogueError(
                 f"the temporary copy of the input failed ({error}): set TMPDIR to a directory with room"
             ) from None
-        return ImportReport(
-            messages=staging.message_count,
-            sessions=staging.session_count,
-            stored=loader.stored,
-            already_present=loader.present,
-            edited=loader.edited,
-            notes=tuple(self._findings.notes),
-            seconds=round(time.monotonic() - started_s, 3),
-            preview=tuple(_previewed(*row) for row in first_rows),
-            grants=self._grants.changed if self._grants else 0,
-            left_behind=self._left_behind(),
-            states=self._states.changed if self._states else 0,
-            paused=self._states.paused if self._states else {},
-        )
+        return ImportReport(**fields, notes=tuple(self._findings.notes), seconds=round(time.monotonic() - started_s, 3))
+
+    def _move(self, client: Client, target: ExportTarget, manifest: ExportManifest) -> dict[str, Any]:
+        options = self._options
+        if self._revived or options.columns or options.defaults or options.reverse:
+            raise UsageError(
+                "the export comes from another system, so this is a move, which changes no message: to use --revive, --column, "
+                "--default or --reverse, add --messages-only"
+            )
+
+        def check_options() -> None:
+            self._check_excluded()
+            self._findings.check()
+
+        is_wanted, findings = self._parser.is_wanted, self._findings
+        move = MoveRound(client, target, manifest, is_wanted, findings, self._meter, is_source_stopped=options.source_stopped)
+        try:
+            return run(move.run(check_options, dry_run=options.dry_run))
+        except Unavailable as error:
+            raise Unavailable(f"{error}; a repeated import stores only what is missing") from None
+
+    def _import_messages(self, client: Client) -> dict[str, Any]:
+        with closing(Staging(self._findings)) as staging, closing(Descriptions()) as descriptions:
+            with _hiding_secrets(self._options.source):
+                self._read(staging)
+                self._describe(descriptions)
+            self._sort(staging)
+            loader = run(self._load(client, staging, descriptions))
+            first_rows = staging.first_rows(PREVIEW_ROWS) if self._options.dry_run else []
+        return {
+            "messages": staging.message_count,
+            "sessions": staging.session_count,
+            "stored": loader.stored,
+            "already_present": loader.present,
+            "edited": loader.edited,
+            "preview": tuple(_previewed(*row) for row in first_rows),
+            "left_behind": self._left_behind(),
+        }
 
     def _left_behind(self) -> dict[str, int] | None:
-        if self._grants is None or self._states is None or (counts := self._grants.left_behind) is None:
+        if self._source.export is None or (survey := (manifest := self._source.export[1]).survey) is None:
             return None
-        return dict(Counter(counts) + Counter(states=self._states.left_out))
+        states = manifest.states.count if manifest.states is not None else 0
+        return dict(Counter(survey.left_behind) + Counter(grants=survey.grants, states=states))
 
     def _read(self, staging: Staging) -> None:
         findings, source = self._findings, self._source
@@ -244,32 +279,26 @@ class ImportJob:
                     self._findings.note("the counts of messages and sessions include members' read positions", 1)
                 yield number, row
 
-    def _describe(self, staging: Staging, descriptions: Descriptions) -> None:
-        """Read what an export says about its sessions, unless the options give its rows other sessions or seqs."""
-        if (export := self._source.export) is None or self._is_rearranged:
-            return
-        descriptions.read(*export, self._is_moved_whole)
-        staging.drop_before_gaps((one.name, one.first_seq) for one in descriptions.sessions())
+    def _describe(self, descriptions: Descriptions) -> None:
+        """Read where an export's sessions begin, unless the options give its rows other sessions or seqs."""
+        is_rearranged = any(self._columns.named.get(field, field) != field for field in ("session", "seq"))
+        if (export := self._source.export) is not None and not is_rearranged:
+            descriptions.read(*export, lambda session: not any(fnmatchcase(session, one) for one in self._revived))
 
-    @property
-    def _is_rearranged(self) -> bool:
-        return any(self._columns.named.get(field, field) != field for field in ("session", "seq"))
-
-    def _is_moved_whole(self, session: str) -> bool:
-        is_revived = any(fnmatchcase(session, pattern) for pattern in self._revived)
-        return self._parser.is_wanted(session) and not is_revived and not self._is_rearranged
+    def _check_excluded(self) -> None:
+        for pattern in self._parser.unmatched:
+            self._findings.problem(f"--exclude {pattern!r}", "it matches no session of the input: correct or remove it")
 
     def _sort(self, staging: Staging) -> None:
         rows, named = self._rows_read, self._columns.named
-        self._meter.begin("sorting", *_share(lambda: staging.message_count, rows, "row"))
+        self._meter.begin("sorting", *share(lambda: staging.message_count, rows, "row"))
         for name in self._parser.float_ids:
             if self._options.dialect == PANDAS:
                 staging.drop_fractions(name)
             elif self._options.dialect is None:
                 fix = "add --dialect pandas to read it as 42, or --dialect csv to keep the text"
                 self._findings.problem("in all rows", f"the {name} is a float such as 42.0: {fix}")
-        for pattern in self._parser.unmatched:
-            self._findings.problem(f"--exclude {pattern!r}", "it matches no session of the input: correct or remove it")
+        self._check_excluded()
         seq = self._options.columns.get("seq") or ""
         trusts_seqs = self._source.is_export or self._parser.is_copy or seq == "seq" or seq.startswith("./")
         time_column = named.get("sent_at_us") or named.get("sent_at") or self._columns.time_field
@@ -293,43 +322,22 @@ class ImportJob:
                 revived=self._revived,
                 descriptions=descriptions,
             )
-            if (export := self._source.export) is not None:
-                self._grants = GrantImport(client, *export, findings, self._parser.is_wanted, dry_run=self._options.dry_run)
-                await self._grants.check()
-                self._states = StateImport(client, *export, findings, self._is_moved_whole)
             try:
-                meter.begin("checking", *_share(lambda: loader.checked, staging.session_count, "session"))
+                meter.begin("checking", *share(lambda: loader.checked, staging.session_count, "session"))
                 await loader.check(meter.tick)
                 await loader.warn_about_deleted(self._source.deletions(), meter.tick)
-                if self._states is not None:
-                    await self._states.check(staging)
-                warn_about_workers(staging, findings, meter.tick, self._states.has if self._states else lambda _: False)
-                if export is not None and not self._options.dry_run and (warning := await _note_move(client, export[1])):
-                    meter.warn([warning])
+                warn_about_workers(staging, findings, meter.tick)
                 meter.warn(findings.new_warnings())
-                states = None if self._options.dry_run else self._states
-                if states is not None:
-                    await states.hold(meter.tick)
                 if not self._options.dry_run:
-                    meter.begin("storing", *_share(lambda: loader.present + loader.stored, staging.message_count, "message"))
+                    export = self._source.export
+                    is_foreign = export is not None and export[1].cluster != parts_of(client).tables.cluster
+                    if export is not None and is_foreign and (warning := await note_move(client, export[1])):
+                        meter.warn([warning])
+                    meter.begin("storing", *share(lambda: loader.present + loader.stored, staging.message_count, "message"))
                     await loader.store(meter.tick)
-                if self._grants is not None:
-                    await self._grants.merge(meter.tick)
-                if states is not None:
-                    await states.place(meter.tick)
             except Unavailable as error:
                 raise Unavailable(f"{error}; a repeated import stores only what is missing") from None
         return loader
-
-
-async def _note_move(client: Client, manifest: ExportManifest) -> str:
-    """Keep new calls from the keys that the export's system has used. Return "", or a warning. Raises `Unavailable`."""
-    routes = parts_of(client).links.routes
-    if manifest.cluster == routes.cluster:
-        return ""
-    system = LocatedSystem([*routes.addresses], routes.trust.token, None, routes.trust.token_file, routes.trust.tls)
-    # If that system had gone back itself, even an imported call's seq may be that of a lost call.
-    return await note_setback(system, is_move=not manifest.setbacks)
 
 
 @contextmanager
@@ -349,15 +357,16 @@ def _patterns(argument: str, patterns: Iterable[str]) -> list[str]:
     return [*patterns]
 
 
-def _share(done: Callable[[], int], total: int, noun: str) -> tuple[Callable[[], str], Callable[[], float]]:
-    """Return the functions with which `Meter` shows a step of a known size."""
-    return lambda: f"{done():,} of {counted(total, noun)}", lambda: done() / max(total, 1)
+async def _check_access(client: Client) -> tuple[str, str]:
+    """Raise if the system is unreachable or the token is restricted. This runs first, because reading the input may be slow.
 
-
-async def _check_access(client: Client) -> None:
-    """Raise if the system is unreachable or the token is restricted. This runs first, because reading the input may be slow."""
+    Return the system's id, and why a move has closed it, if one has.
+    """
     async with client:
-        parts_of(client).links.routes.trust.need_all_rights("import messages")
+        parts = parts_of(client)
+        parts.links.routes.trust.need_all_rights("import messages")
+        states = await patiently(partial(move_states, parts.links))
+        return parts.tables.cluster, max(one.refusal for one in states)
 
 
 def _previewed(session: str, message: StagedMessage) -> dict[str, Any]:

@@ -3,8 +3,7 @@
 1. Every session is checked (``planning``) before anything is stored.
 2. A session has at most one placement in flight. If another client writes to the session between two placements, that session
    stops with a conflict. The import of the other sessions continues.
-3. The sessions that an export describes are then revised (``revising``).
-4. If the session is deleted between two placements, it also stops, and the placement that followed is deleted too.
+3. If the session is deleted between two placements, it also stops, and the placement that followed is deleted too.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from itertools import chain
 from time import time_ns
-from typing import Final, TypeVar
+from typing import Final
 
 from trilogue.actors.protocol.errors import ImportConflict, MessageTooLarge, counted
 from trilogue.actors.protocol.ids import IMPORTED_ID, sender_id_of
@@ -24,14 +23,13 @@ from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER, Placed
 from trilogue.actors.runtime.tasks import for_each
 from trilogue.client.calls.large_values import PACKED_NAME, LargeValue, ValueRef, ref_of_body
 from trilogue.client.client import Client, parts_of
-from trilogue.cluster.export.sessions import ExportedSession, crc_of_body
+from trilogue.cluster.export.sessions import crc_of_body
 from trilogue.cluster.importing import markers
 from trilogue.cluster.importing.descriptions import Descriptions
 from trilogue.cluster.importing.findings import PROBLEMS_SHOWN_MAX, InputFindings
 from trilogue.cluster.importing.planning import CLOSED, Conflict, Planner
 from trilogue.cluster.importing.requests import Requests
-from trilogue.cluster.importing.revising import Reviser, origin_of
-from trilogue.cluster.importing.staging import FILLED, SessionPlan, StagedMessage, StagedSession, Staging, filler
+from trilogue.cluster.importing.staging import FILLED, StagedMessage, StagedSession, Staging, filler
 
 SESSIONS_AT_ONCE: Final = 64
 PLACEMENT_BYTES: Final = 256 * KIB
@@ -42,10 +40,6 @@ _DELETED_AT_SOURCE: Final = (
     "these sessions were deleted where the export was made, but keep their messages here, so run `trilogue delete` or "
     "`trilogue forget` for them"
 )
-_TRIMMED_AT_SOURCE: Final = (
-    "rows that were trimmed where the export was made are not stored, unless --revive names their sessions"
-)
-_Session = TypeVar("_Session", StagedSession, ExportedSession)
 
 
 class Loader:
@@ -65,9 +59,7 @@ class Loader:
         self._requests = Requests(client)
         self._staging = staging
         self._findings = findings
-        self._descriptions = descriptions = descriptions or Descriptions()
-        self._planner = Planner(self._requests, staging, findings, is_export, is_copy, revived, descriptions)
-        self._reviser = Reviser(self._requests, staging, descriptions, findings)
+        self._planner = Planner(self._requests, staging, findings, is_export, is_copy, revived, descriptions or Descriptions())
         self._placement_bytes = min(PLACEMENT_BYTES, parts_of(client).links.limits.submit_bytes_max)
         self._conflicts: list[str] = []
         self._conflict_count = 0
@@ -85,29 +77,24 @@ class Loader:
     async def warn_about_deleted(self, deletions: Iterable[tuple[str, int]], on_step: Callable[[], object]) -> None:
         """Name the sessions that may still have messages which the export has lost to a deletion."""
         for session, seq in deletions:
-            is_described = (described := self._descriptions.of(session)) is not None and seq <= described.properties.after
-            if not is_described and await self._requests.has_upto(session, seq):
+            if await self._requests.has_upto(session, seq):
                 self._findings.warn(_DELETED_AT_SOURCE, session=session)
             on_step()
 
     async def store(self, on_step: Callable[[], object]) -> None:
         """Store the messages that the system lacks. Raises `ImportConflict` after the other sessions are complete."""
         await self._for_each(self._staging.sessions(), lambda session: self._store_session(session, on_step), on_step)
-        await self._for_each(self._descriptions.sessions(), self._reviser.revise, on_step)
-        self.edited += self._reviser.edited
         self._raise_conflicts("Every stored message has its own seq, and all other sessions are complete")
 
     async def _for_each(
-        self, sessions: Iterator[_Session], work: Callable[[_Session], Awaitable[None]], on_step: Callable[[], object]
+        self, sessions: Iterator[StagedSession], work: Callable[[StagedSession], Awaitable[None]], on_step: Callable[[], object]
     ) -> None:
         """Call `work` for each session, several at a time, and collect the conflicts that it raises."""
 
-        async def take(session: _Session) -> None:
+        async def take(session: StagedSession) -> None:
             try:
                 await work(session)
             except Conflict as conflict:
-                if isinstance(session, StagedSession):
-                    self._staging.set_plan(session.name, SessionPlan(0, is_refused=True))
                 self._conflict_count += 1
                 self._conflicts = sorted([*self._conflicts, f"session {session.name!r} {conflict}"])[:PROBLEMS_SHOWN_MAX]
             on_step()
@@ -128,10 +115,6 @@ class Loader:
             self.present += self._staging.rows_upto(session.name, plan.done)
         elif gap := session.first_seq - 1 - plan.done:
             self._findings.warn(FILLED, gap)
-        if not plan.shift and (described := self._descriptions.of(session.name)) is not None:
-            trimmed = self._staging.rows_upto(session.name, described.first_seq - 1)
-            if (skipped := trimmed - self._staging.rows_upto(session.name, plan.present_upto)) > 0:
-                self._findings.warn(_TRIMMED_AT_SOURCE, skipped)
 
     async def _store_session(self, session: StagedSession, on_step: Callable[[], object]) -> None:
         name, plan = session.name, session.plan
@@ -143,15 +126,12 @@ class Loader:
                 continue
             self.edited += 1
         after = plan.head
-        cluster = "" if plan.shift else self._descriptions.cluster
-        described = self._descriptions.of(name)
         for marker, staged in self._marked_batches(session):
             first_seq = staged[0].seq + plan.shift
             refs = await self._write_large_arguments(name, staged) if "/" in name else {}
             now_us = time_ns() // 1000
-            origin = origin_of(cluster, described, staged[-1].seq) if cluster else None
             result = await self._requests.place(
-                Placement(name, marker, after, first_seq, [_placed(one, now_us) for one in staged], origin)
+                Placement(name, marker, after, first_seq, [_placed(one, now_us) for one in staged])
             )
             if result.outcome == MutationOutcome.TOO_LARGE:
                 seq = max(staged, key=lambda one: len(one.body or b"")).seq

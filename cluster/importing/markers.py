@@ -7,9 +7,8 @@ from __future__ import annotations
 
 import hashlib
 
-from trilogue.actors.protocol.format.records import Properties
 from trilogue.actors.protocol.ids import RELAYED, sender_id_of
-from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER
+from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER, Origin
 from trilogue.cluster.importing.staging import FINGERPRINT_BYTES, StagedMessage
 
 
@@ -28,19 +27,9 @@ def reached(message: StagedMessage, seq: int) -> str:
     return _derived(b"reached %d " % seq + message.fingerprint)
 
 
-def granted(cluster: str, session: str) -> str:
-    """A member's grant to this session was imported from that system (``grants``)."""
-    return _derived(f"granted {cluster} {session}".encode())
-
-
-def moved(cluster: str, seq: int) -> str:
-    """The session's seqs up to this one have come from that system."""
-    return _derived(f"moved {cluster} {seq}".encode())
-
-
-def revised(cluster: str, seq: int, properties: Properties) -> str:
-    """The session has taken these properties from that system, when it ended at this seq."""
-    return _derived(f"revised {cluster} {seq} {[*properties]}".encode())
+def revised(seq: int, origin: Origin) -> str:
+    """A move has given the session this origin, when it ended at this seq."""
+    return _derived(f"revised {seq} {[*origin.properties]} {origin.markers}".encode())
 
 
 def edited(seq: int, body_crc: int) -> str:

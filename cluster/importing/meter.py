@@ -7,12 +7,18 @@ import time
 from collections.abc import Callable
 from typing import Final
 
+from trilogue.actors.protocol.errors import counted
 from trilogue.cluster.terminal import BAR_STEPS, Bars, Progress
 
 logger = logging.getLogger(__name__)
 
 LINE_INTERVAL_S: Final = 1.0
 BAR_INTERVAL_S: Final = 0.1
+
+
+def share(done: Callable[[], int], total: int, noun: str) -> tuple[Callable[[], str], Callable[[], float]]:
+    """Return the functions with which `Meter` shows a step of a known size."""
+    return lambda: f"{done():,} of {counted(total, noun)}", lambda: done() / max(total, 1)
 
 
 class Meter:

@@ -3,15 +3,13 @@
 1. An import keeps its progress only in the target system. If a marker (``markers``) shows that the session ends with a part of
    the input, the import resumes there. Otherwise the stored messages are compared with the input. A difference is a *conflict*.
 2. A message of an export matches a stored message if they have the same seq, sender and send time. If their bodies differ, the
-   original was edited since the last import, and the import repeats that edit in the target system. A message that was already
-   edited in the target system can be erased by the import, but is never replaced. The edits that the export describes are
-   left to ``revising``.
+   original was edited since the last import, and the import repeats that edit in the target system. Replacing a message that
+   is already edited there is a conflict, unless it is erased.
 3. Deleted messages are not stored again, unless the user *revives* their session. They are recognized by a marker, or by their
    seqs if the input is a copy of a system's messages. The input's later messages are stored.
 4. Any other input for a deleted session is *shifted*, so that it follows the deleted seqs. If it is unclear whether an input
    has deleted messages, that is a conflict. It is always unclear after a `forget` or an erasure.
-5. The rows that the export's system has trimmed are skipped, unless the user revives their session. If no row is left to
-   compare with, a marker must show that the stored messages have come from that system.
+5. The rows that the export's system has trimmed are skipped, unless the user revives their session or has begun it.
 """
 
 from __future__ import annotations
@@ -26,7 +24,6 @@ from trilogue.actors.protocol.errors import HistoryTrimmed
 from trilogue.actors.protocol.format.headers import unpack_headers
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.mutations import MutationOutcome, MutationResult
-from trilogue.actors.protocol.sequencing.placements import merged
 from trilogue.cluster.importing import markers
 from trilogue.cluster.importing.descriptions import Descriptions
 from trilogue.cluster.importing.findings import InputFindings
@@ -43,7 +40,9 @@ from trilogue.cluster.importing.staging import (
 
 PROBES_AT_ONCE: Final = 256
 CLOSED: Final = "is closed"
-EDITED_HERE: Final = "messages that are already edited in this system keep a body that differs from the export"
+_TRIMMED_AT_SOURCE: Final = (
+    "rows that were trimmed where the export was made are not stored, unless --revive names their sessions"
+)
 _STAY_DELETED: Final = "deleted messages are not imported again, unless --revive names their sessions"
 _REVIVE: Final = "to store all its rows after the deleted seqs, name it with --revive"
 
@@ -78,30 +77,15 @@ class Planner:
         name, last_seq = session.name, session.last_seq
         last = self._staging.message(name, last_seq)
         found = await self._requests.probe(name, markers.completed(last))
-        if (described := self._descriptions.of(name)) is None:
-            return await self._plan_rows(session, last, found)
-        head = found.head
-        is_moved = bool(head) and await self._requests.has(name, markers.moved(self._descriptions.cluster, head))
-        theirs = described.properties
-        life = merged(found.properties, theirs, head).life
-        if life > found.properties.life:  # The deletion will open it.
-            found = found._replace(properties=found.properties._replace(closed=False))
-        if is_moved and min(head, last_seq) < described.first_seq:
-            if found.properties.closed and described.first_seq <= last_seq:
-                raise Conflict(CLOSED)
-            plan = SessionPlan(head, head)
-        else:
-            plan = await self._plan_rows(
-                session, last, found, is_deleted_there=is_moved and found.properties.after <= theirs.after
-            )
-        if plan.shift:
-            return plan
-        return plan._replace(done=max(plan.done, described.first_seq - 1), life=life, present_upto=min(head, plan.done))
+        plan = await self._plan_rows(session, last, found)
+        if not found.head and (described := self._descriptions.of(name)) is not None and described.first_seq - 1 > plan.done:
+            if skipped := self._staging.rows_upto(name, described.first_seq - 1):
+                self._findings.warn(_TRIMMED_AT_SOURCE, skipped)
+            return plan._replace(done=described.first_seq - 1)
+        return plan
 
-    async def _plan_rows(
-        self, session: StagedSession, last: StagedMessage, found: MutationResult, *, is_deleted_there: bool = False
-    ) -> SessionPlan:
-        """Apply rules 1 to 4. `is_deleted_there` is true if the session has no deletion but those of the export's system."""
+    async def _plan_rows(self, session: StagedSession, last: StagedMessage, found: MutationResult) -> SessionPlan:
+        """Apply rules 1 to 4."""
         name, first_seq, last_seq = session.name, session.first_seq, session.last_seq
         head, deleted = found.head, found.properties.after
         was_completed = found.outcome == MutationOutcome.DONE
@@ -120,7 +104,7 @@ class Planner:
         if done < last_seq and found.properties.closed:
             raise Conflict(CLOSED)
         # An actor that has run here is not paused before imported calls.
-        if done < last_seq and deleted and not (is_deleted_there or self._is_named(name)) and has_calls(self._staging, name):
+        if done < last_seq and deleted and not self._is_named(name) and has_calls(self._staging, name):
             raise Conflict("is a deleted actor, whose imported calls would run at once: to allow that, name it with --revive")
         if shift and head == deleted:
             self._findings.warn("sessions were deleted, so their rows follow the deleted seqs", session=name)
@@ -222,10 +206,7 @@ class Planner:
             return True
         if not self._is_export:
             return False
-        if self._descriptions.has_edit(stored.session, expected.seq) and expected.body is not None:
-            return True
         if expected.body is None or not stored.edit:
             self._staging.add_edit(stored.session, expected.seq)
-        else:
-            self._findings.note(EDITED_HERE, 1)
-        return True
+            return True
+        return stored.edit == "erased"

@@ -11,8 +11,8 @@ from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed
 from trilogue.actors.protocol.format.records import Properties, messages_of
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.messages import Edit, Message
-from trilogue.actors.protocol.sequencing.mutations import APPEND, DELETE, REPLACE, Mutation, MutationOutcome, MutationResult
+from trilogue.actors.protocol.messages import Message
+from trilogue.actors.protocol.sequencing.mutations import DELETE, REPLACE, Mutation, MutationOutcome, MutationResult
 from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER, Placement
 from trilogue.client.calls.large_values import LargeValue, ValueRef
 from trilogue.client.client import Client, parts_of
@@ -48,6 +48,10 @@ class Requests:
     async def probe(self, session: str, marker: str) -> MutationResult:
         """Return the session's state. The outcome is DONE if it has the marker."""
         return await self.place(Placement(session, marker, 0, 1, []))
+
+    async def look(self, session: str) -> MutationResult:
+        """Return the session's state."""
+        return await patiently(partial(self._parts.mutations.look, session))
 
     async def has(self, session: str, marker: str) -> bool:
         """Return whether the session has the marker."""
@@ -106,16 +110,6 @@ class Requests:
     async def delete(self, session: str, if_head: int) -> None:
         """Delete the session, unless it has a later message than the seq `if_head`."""
         await patiently(partial(self._parts.mutations.once, Mutation(session, DELETE, if_head=if_head), IMPORT_SENDER))
-
-    async def last_number(self, session: str, sender_id: str) -> int:
-        """Return the last number that `append` has used, or 0."""
-        return await patiently(partial(self._parts.mutations.last_number, session, sender_id))
-
-    async def append(self, session: str, sender_id: str, n: int, body: bytes) -> int:
-        """Append a message unless its number is used, and return the `MutationOutcome`."""
-        return (
-            await patiently(partial(self._parts.mutations.numbered, Mutation(session, APPEND, body=body), sender_id, n))
-        ).outcome
 
 
 async def patiently(once: Callable[[], Awaitable[T]]) -> T:

@@ -84,6 +84,14 @@ class InputSource:
         """How much of the input is read, from 0 to 1."""
         return 0 if self._reading is None else (self._files_begun - 1 + self._reading.fraction()) / self._file_count
 
+    def find_export(self) -> tuple[ExportTarget, ExportManifest] | None:
+        """Return the input if it is an export. Raises `UsageError`, `NewerFormat` or `OSError`."""
+        if "://" not in self._where and not os.path.isdir(self._where):
+            return None
+        target = _target(self._where)
+        manifest = read_manifest(target) if target.is_local or _remote_kind(target) != fs.FileType.File else None
+        return None if manifest is None else (target, manifest)
+
     def files(self) -> Iterator[FileRecords]:
         """Yield the files. The caller must finish each one before the next. Raises `Unreadable`, `UsageError` or `OSError`."""
         where = self._where

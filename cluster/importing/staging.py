@@ -40,8 +40,7 @@ _TABLES: Final = """
     CREATE TABLE messages (session TEXT, seq, fingerprint, row, PRIMARY KEY (session, seq)) WITHOUT ROWID;
     CREATE TABLE sessions (
         name TEXT PRIMARY KEY, first_seq, last_seq, has_seqs,
-        done DEFAULT 0, head DEFAULT 0, shift DEFAULT 0, life DEFAULT 0, is_revived DEFAULT 0, was_completed DEFAULT 0,
-        present_upto DEFAULT 0, is_refused DEFAULT 0
+        done DEFAULT 0, head DEFAULT 0, shift DEFAULT 0, life DEFAULT 0, is_revived DEFAULT 0, was_completed DEFAULT 0
     ) WITHOUT ROWID;
     CREATE TABLE assumed_times (session TEXT, seq, time_us, PRIMARY KEY (session, seq)) WITHOUT ROWID;
     CREATE TABLE edits (session TEXT, seq, PRIMARY KEY (session, seq)) WITHOUT ROWID;
@@ -65,8 +64,6 @@ class SessionPlan(NamedTuple):
     life: int = 0
     is_revived: bool = False
     was_completed: bool = False  # True if an earlier life of the session has had the whole input.
-    present_upto: int = 0  # The system has had the input's messages up to this seq. `done` also counts those to skip.
-    is_refused: bool = False  # True after a conflict.
 
 
 _PLAN: Final = ", ".join(f"{field} = ?" for field in SessionPlan._fields)
@@ -140,17 +137,6 @@ class Staging:
             f"UPDATE rows SET {field} = substr({field}, 1, length({field}) - 2) WHERE {field} GLOB '*[0-9].0'"
         )
 
-    def drop_before_gaps(self, first_seqs: Iterable[tuple[str, int]]) -> None:
-        """For each (session, first seq to import), drop the rows before a gap that ends at or below that seq."""
-        query = """
-            DELETE FROM rows WHERE session = ?1 AND seq < (
-                SELECT max(seq) FROM rows r WHERE session = ?1 AND seq <= ?2
-                AND NOT EXISTS (SELECT 1 FROM rows WHERE session = ?1 AND seq = r.seq - 1)
-            )
-        """
-        self._database.execute(_IN_ORDER)
-        self._database.executemany(query, first_seqs)
-
     def arrange(self, on_message: Callable[[], object], ordering: Ordering = Ordering()) -> None:  # noqa: B008
         """Give every row its seq, and a hash of its session up to that row. Conflicting seqs are recorded as input errors."""
         database = self._database
@@ -215,11 +201,6 @@ class Staging:
             yield from sessions
             above = sessions[-1].name
 
-    def session(self, name: str) -> StagedSession | None:
-        """Return one session, or None if it has no rows."""
-        found = self._database.execute("SELECT * FROM sessions WHERE name = ?", (name,)).fetchone()
-        return _session(found) if found else None
-
     def set_plan(self, session: str, plan: SessionPlan) -> None:
         """Record what must be stored of the session."""
         self._database.execute(f"UPDATE sessions SET {_PLAN} WHERE name = ?", (*plan, session))
@@ -228,11 +209,6 @@ class Staging:
         """Return one message."""
         [found] = self._database.execute(f"{_MESSAGES} WHERE m.session = ? AND m.seq = ?", (session, seq))
         return StagedMessage._make(found)
-
-    def body(self, session: str, seq: int) -> bytes | None:
-        """Return a message's body, or None if it is erased or has no row."""
-        found = self._database.execute(f"{_MESSAGES} WHERE m.session = ? AND m.seq = ?", (session, seq)).fetchone()
-        return StagedMessage._make(found).body if found else None
 
     def messages(self, session: str, after: int) -> Iterator[StagedMessage]:
         """Yield the session's messages after the seq `after`, in order."""

@@ -1,6 +1,6 @@
 """Writes one `StateRecord` into a system, where its session is held (``states``). Rules:
 
-1. All that an earlier import has placed is deleted first, so the stores erase what the old system has forgotten since.
+1. All that an interrupted attempt has written is deleted first.
 2. Logs get new seqs, and the manifests that list them are changed to match. The commit is written last.
 3. The commit's unsent messages and its archive are numbered again, under an identity that the session has never used here.
 4. Large values precede the archive, because a review looks for their outcomes from the time of their notes on.

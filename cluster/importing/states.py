@@ -1,14 +1,10 @@
-"""Places the states of an export (``export.states``) in a system. Rules:
+"""Places the states of an export (``export.states``) in the target of a move, which no worker has used yet. Rules:
 
-1. A placed commit records where it came from (``commits.moves``). A later round replaces it, unless that round is older.
-2. A state that this system has changed is never replaced. If the export would bring it more messages, that is a conflict.
-   So is an export from the same system that brings more messages without their state.
-3. Before any message is stored, each state that will change is replaced by a *hold*: an empty commit that no operator can
-   resume. So a worker that starts too early, or after an interrupted import, runs nothing.
-4. The lists that point to sessions, such as alarms, are written with the holds. The states follow the messages and the grants.
-5. A state that may not continue correctly is placed as paused, and named. One that lacks handled messages stays held.
-6. A missing group is created, so that its workers find the alarms, whenever they start and whatever their `begin`.
-7. A system gets no states from an export of itself or of its backup.
+1. A placed commit records where it came from (``commits.moves``), by which a repeated import recognizes it.
+2. Each state first gets a *hold*: an empty commit that no operator can resume. Its number makes each attempt's writes distinct.
+3. The lists that point to sessions, such as alarms, are written with the holds.
+4. A state that may not continue correctly is placed as paused, and named. One that lacks handled messages stays held.
+5. A missing group is created, so that its workers find the alarms, whenever they start and whatever their `begin`.
 """
 
 from __future__ import annotations
@@ -21,9 +17,9 @@ from contextlib import aclosing
 from functools import partial
 from typing import Final, TypeVar
 
-from trilogue.actors.protocol.errors import ImportConflict, InvalidImport, Unavailable, counted
+from trilogue.actors.protocol.errors import InvalidImport, Unavailable
 from trilogue.actors.protocol.format.handler_sessions import values_of
-from trilogue.actors.protocol.ids import is_imported_id, partition_of, sender_id_of
+from trilogue.actors.protocol.ids import partition_of, sender_id_of
 from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.client import Client, parts_of
@@ -32,14 +28,13 @@ from trilogue.client.commits.commits import AT_ONCE, MOVING, REMOVED, SPAN_US, G
 from trilogue.client.commits.failures.kept import entries_in, log_time_us
 from trilogue.client.commits.failures.notes import Shelf, all_lists, unpack_listed
 from trilogue.client.commits.moves import Moved
-from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions, with_partition_for, workers_of
+from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions, with_partition_for
 from trilogue.client.commits.value_review import review_for
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.cluster.export.formats import DAMAGED
 from trilogue.cluster.export.grants import concurrently
 from trilogue.cluster.export.manifest import ExportedGroup, ExportedStates, ExportManifest
 from trilogue.cluster.export.state_files import (
-    BEHIND,
     PARTIAL,
     PAUSES,
     StateEntry,
@@ -48,39 +43,25 @@ from trilogue.cluster.export.state_files import (
     read_part,
     read_stream,
 )
-from trilogue.cluster.export.state_reading import last_numbers, numbered, outgoing
 from trilogue.cluster.export.states import pages_of
 from trilogue.cluster.export.target import ExportTarget
-from trilogue.cluster.importing.findings import PROBLEMS_SHOWN_MAX, InputFindings
+from trilogue.cluster.importing.findings import InputFindings
 from trilogue.cluster.importing.requests import patiently
-from trilogue.cluster.importing.staging import Staging
 from trilogue.cluster.importing.state_writing import RecordWriter, append
 from trilogue.durable.bookkeeping.checkpoints import ALWAYS_LISTED, Checkpoint
 from trilogue.durable.bookkeeping.parked_list import commits_of, noted_as_parked
-from trilogue.durable.workers.rules.imports import awaits_decision
 
 T = TypeVar("T")
 PageWork = Callable[[PartitionAccess, GroupSessionNames, Sequence[StateEntry]], Awaitable[None]]
 
-_INCOMPLETE: Final = "the export lacks messages that it has handled: export all of its messages, and import again"
-_NONE: Final = (
-    "the export has no states of actors and handlers, because an earlier release, a restricted token or an interrupted run "
-    "wrote it: export again to move them"
-)
-_OLDER: Final = "these sessions keep the states of a newer export"
-_CHANGED: Final = "these sessions keep their states, because this system has changed them"
-_OVERTAKEN: Final = "has a state that this system has changed, and the export has later messages for it"
-_STATELESS: Final = "has a state from an earlier export, and this export has later messages for it, but no state"
-_ADVICE: Final = (
-    "Nothing was stored: leave these sessions out with --exclude, or delete the group's states here with `trilogue handlers "
-    "stop GROUP` and `trilogue handlers remove GROUP`, and import a complete export"
-)
+_INCOMPLETE: Final = "the export lacks messages that it has handled"
+_NONE: Final = "the export has no states of actors and handlers, because an earlier release wrote it: export again to move them"
 
 
 class StateImport:
-    """Imports the states of one export. Await `check` and `hold` before the messages are stored, and `place` afterwards.
+    """Imports the states of one export. Await `read` and `check`, and after the messages `hold` and `place`.
 
-    `is_wanted` is false for a session that does not move whole. All steps can raise `Unavailable`.
+    `is_wanted` is false for an excluded session. All steps can raise `Unavailable`.
     """
 
     def __init__(
@@ -97,12 +78,10 @@ class StateImport:
         self._states = manifest.states or ExportedStates()
         self._findings = findings
         self._is_wanted = is_wanted
-        self._is_own = manifest.cluster == self._parts.tables.cluster
         self._entries = defaultdict[str, dict[str, StateEntry]](dict)  # By group and session.
         self._changing = defaultdict[str, dict[str, StateEntry]](dict)
         self._placed_before = defaultdict[str, list[StateEntry]](list)
         self._holds: dict[tuple[str, str], int] = {}
-        self._conflicts: set[str] = set()
         self.left_out = 0
         """How many of the export's states this import does not bring."""
         self.paused: dict[str, str] = {}
@@ -110,43 +89,28 @@ class StateImport:
 
     @property
     def changed(self) -> int:
-        """The number of states that are placed or replaced."""
+        """The number of states that are placed."""
         return sum(map(len, self._changing.values()))
 
     def has(self, session: str) -> bool:
         """Return whether the export has a state for this session, so that its finished calls will not run again."""
         return any(session in entries for entries in self._entries.values())
 
-    async def check(self, staging: Staging) -> None:
-        """Decide what changes, given the plans of the sessions. Raises `InvalidImport` or `ImportConflict`."""
-        if self._is_own:
-            self.left_out = self._states.count
-            return
-        survey = self._manifest.survey
-        if (
-            self._manifest.states is None
-            and survey is not None
-            and (survey.left_behind.get("states") or survey.run != self._manifest.run)
-        ):
+    async def read(self) -> None:
+        """Read the index, and check the other files. Raises `InvalidImport`."""
+        if self._manifest.states is None and self._manifest.survey and self._manifest.survey.left_behind.get("states"):
             self._findings.warn(_NONE)
         await asyncio.to_thread(self._read_index)
+
+    async def check(self) -> None:
+        """Find the states that are not placed yet."""
         for group, entries in self._entries.items():
             await self._for_pages(group, entries.values(), self._plan_page)
             if self._states.groups.get(group, ExportedGroup()).was_running:
-                text = f"{group} had running workers during the export, so what they have done since is missing"
-                self._findings.warn(f"{text}: before the last export of a move, run `trilogue handlers stop {group}` there")
-        here = await patiently(
-            partial(self._parts.links.across, lambda layout: PartitionAccess(self._parts, 0, layout).groups())
-        )
-        for group in filter(here.get, here):
-            await self._check_group(group, staging)
-        if conflicts := sorted(self._conflicts):
-            more = len(conflicts) - PROBLEMS_SHOWN_MAX
-            rest = f"; and {counted(more, 'more session')}" if more > 0 else ""
-            raise ImportConflict(f"{'; '.join(conflicts[:PROBLEMS_SHOWN_MAX])}{rest}. {_ADVICE}")
+                self._findings.warn(f"{group} had running workers during the export, so what they have done since is missing")
 
     async def hold(self, on_step: Callable[[], object]) -> None:
-        """Apply rules 3, 4 and 6."""
+        """Apply rules 2, 3 and 5."""
         for group in self._entries:
             await self._in_all_partitions(group, partial(_create_group, self._states.groups.get(group, ExportedGroup())))
             changing = self._changing[group].values()
@@ -191,62 +155,19 @@ class StateImport:
             self._entries[entry.group][entry.session] = entry._replace(pause=pause)
 
     async def _plan_page(self, access: PartitionAccess, names: GroupSessionNames, page: Sequence[StateEntry]) -> None:
-        """Apply rules 1 and 2."""
-        heads = await access.heads(entry.session for entry in page)
+        """Apply rule 1."""
         newest = await access.newest([names.commits(entry.session) for entry in page])
-        commits = {entry.session: (number, commit_of(body)) for entry, (number, body) in zip(page, newest, strict=True) if body}
-        sends = {one: [numbered(names.sender(one), send) for send in outgoing(commit)] for one, (_, commit) in commits.items()}
-        numbers = await last_numbers(access, [one for some in sends.values() for one in some])
-        for entry in await concurrently(partial(_paused_if_behind, access, heads), page):
-            session = entry.session
-            number, commit = commits.get(session, (0, None))
-            moved = commit.moved if commit is not None and commit.moved and commit.moved.number == number else None
-            # A state that was placed without all of its waiting messages does not know how the others have arrived.
-            if moved is not None and moved.digest == _digest_of(entry) and moved.upto == entry.head:
+        for entry, (_, body) in zip(page, newest, strict=True):
+            if _is_placed(entry, body):
                 self._placed_before[names.group].append(entry)
-                self._note_pause(entry)
-            elif (
-                moved is not None
-                and moved.source == self._manifest.cluster
-                and (entry.version, entry.head) < (moved.version, moved.upto)
-            ):
-                self._findings.warn(_OLDER, session=session)
-            elif commit is None or awaits_decision(commit) or (moved is not None and not any(map(numbers.get, sends[session]))):
-                self._changing[names.group][session] = entry
-                self._note_pause(entry)
-            elif entry.head > heads[session] or entry.cursor > commit.cursor:
-                self._conflicts.add(f"session {session!r} {_OVERTAKEN}")
             else:
-                self._findings.warn(_CHANGED, session=session)
-
-    def _note_pause(self, entry: StateEntry) -> None:
-        if entry.pause:
-            self._pause(entry.session, _reason_for(entry))
+                self._changing[names.group][entry.session] = entry
+            if entry.pause:
+                self._pause(entry.session, _reason_for(entry))
 
     def _pause(self, session: str, reason: str) -> None:
         self.paused[session] = reason
-        self._findings.warn(f"each of these sessions is paused until a later import, as {reason}", session=session)
-
-    async def _check_group(self, group: str, staging: Staging) -> None:
-        """Check a group that this system has already."""
-        if self._states.groups.get(group, ExportedGroup()).is_removed:
-            self._findings.warn(
-                f"{group} was removed where the export was made: run `trilogue handlers remove {group}` here too"
-            )
-        if group in self._entries and any(await self._in_all_partitions(group, workers_of)):
-            text = f"{group} has running workers here, so its timers and waiting calls run at once"
-            self._findings.warn(f"{text}: if the old system is still in use, run `trilogue handlers stop {group}` here")
-
-        async def check(access: PartitionAccess, names: GroupSessionNames, page: Sequence[StateEntry]) -> None:
-            commits = await commits_of(access, names, [entry.session for entry in page])
-            for entry in page:
-                moved = commits.get(entry.session, HandlerCommit(0)).moved
-                if moved is not None and moved.source == self._manifest.cluster and entry.head > moved.upto:
-                    self._conflicts.add(f"session {entry.session!r} {_STATELESS}")
-
-        known = self._entries.get(group, {})
-        growing = (one for one in staging.sessions() if one.plan.done < one.last_seq and one.name not in known)
-        await self._for_pages(group, [StateEntry(group, one.name, 0, 0, one.last_seq) for one in growing], check)
+        self._findings.warn(f"each of these sessions is paused, as {reason}", session=session)
 
     # ------------------------------------------------------------------ writing
 
@@ -262,21 +183,13 @@ class StateImport:
         newest = await access.newest([names.commits(entry.session) for entry in page])
 
         async def hold(found: tuple[StateEntry, tuple[int, bytes | None]]) -> None:
-            entry, newest = found
-            self._holds[names.group, entry.session] = await self._write_hold(access, names, entry, newest)
+            entry, (number, _) = found
+            self._holds[names.group, entry.session] = await self._write_hold(access, names, entry, number)
 
         await concurrently(hold, zip(page, newest, strict=True))
-        await _wake(access, names, page)
 
-    async def _write_hold(
-        self, access: PartitionAccess, names: GroupSessionNames, entry: StateEntry, newest: tuple[int, bytes | None]
-    ) -> int:
-        """Write a hold after the `newest` commit, and return its number. Raises `ImportConflict` under rule 2."""
-        number, body = newest
-        commit = commit_of(body) if body else None
-        if commit is not None and not awaits_decision(commit) and (commit.moved is None or commit.moved.number != number):
-            text = f"this system has changed the state of session {entry.session!r} during the import"
-            raise ImportConflict(f"{text}: run `trilogue handlers stop {names.group}`, and repeat the import")
+    async def _write_hold(self, access: PartitionAccess, names: GroupSessionNames, entry: StateEntry, number: int) -> int:
+        """Write a hold after commit `number`, and return its own number."""
         moved = Moved(self._manifest.cluster, number + 1, entry.version, b"", 0)
         hold = HandlerCommit(0, parked=Parked(MOVING, wall_us(), 0, is_paused=True), moved=moved)
         if not await access.write_next(names.commits(entry.session), number + 1, pack_commit(hold)):
@@ -305,9 +218,9 @@ class StateImport:
         session, name = entry.session, names.commits(entry.session)
         if (hold := self._holds.pop((names.group, session), None)) is None:
             [(number, body)] = await access.newest([name])
-            if body and (moved := commit_of(body).moved) is not None and moved.digest == _digest_of(entry):
+            if _is_placed(entry, body):
                 return
-            hold = await self._write_hold(access, names, entry, (number, body))
+            hold = await self._write_hold(access, names, entry, number)
         writer = RecordWriter(access, names, session, hold + 1)
         if hold > 1:
             await writer.delete_earlier()
@@ -358,13 +271,8 @@ class StateImport:
         return await with_all_partitions(self._parts, group, in_partitions)
 
 
-async def _paused_if_behind(access: PartitionAccess, heads: dict[str, int], entry: StateEntry) -> StateEntry:
-    """Return the entry with a pause if its session has imported messages of which its export knows nothing."""
-    if not entry.pause and heads[entry.session] > entry.head:
-        [runs] = await access.read([SeqRange(entry.session, entry.head, entry.head + 1)])
-        if runs and is_imported_id(runs[0].sender_id):
-            return entry._replace(pause=BEHIND)
-    return entry
+def _is_placed(entry: StateEntry, commit: bytes | None) -> bool:
+    return commit is not None and (moved := commit_of(commit).moved) is not None and moved.digest == _digest_of(entry)
 
 
 def _digest_of(entry: StateEntry) -> bytes:

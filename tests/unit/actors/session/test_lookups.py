@@ -135,12 +135,12 @@ def test_writer_exits_when_a_store_has_commits_of_another_writer(hurry: list[str
 def test_takeover_waits_until_a_store_has_indexed_exactly_the_inherited_log(hurry: list[str]) -> None:
     waits: list[str] = []
 
-    def clock(stores: Stores) -> tuple[int, Times]:
+    def clock(stores: Stores) -> tuple[int, Times, int]:
         with asyncio.Runner() as runner:
-            return runner.run(lookups.time_at_end(cast(ReplicatedLog, stores), 5, waits.append))
+            return runner.run(lookups.time_at_end(cast(ReplicatedLog, stores), 5, waits.append, "s"))
 
-    assert clock(Stores(Unavailable("no store yet"), [123, 5, [], [[1, 2]]])) == (123, [[1, 2]])
+    assert clock(Stores(Unavailable("no store yet"), [123, 5, [[7, {}, True, {}, False]], [[1, 2]]])) == (123, [[1, 2]], 7)
     assert waits == ["no store yet"]
     with pytest.raises(asyncio.CancelledError):
-        clock(Stores([123, 6, [], []]))
+        clock(Stores([123, 6, [[0, {}, True, {}, False]], []]))
     assert "up to 6" in hurry[0]

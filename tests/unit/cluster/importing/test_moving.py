@@ -58,64 +58,30 @@ def new(old) -> Iterator[TestSystem]:
         yield system
 
 
-def test_grants_and_their_later_changes_move(old, new, tmp_path, monkeypatch) -> None:
+def test_the_last_round_gives_the_grants_once(old, new, tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(grants, "FILE_GRANTS", 2)
     old.client.actor(Door, "front").admit("zoë~")
     old.settle()
-    new.client.grant("bob", "own")
     assert export_to(old, tmp_path)["grants"] == 3
     assert format_of(tmp_path) == 5
     assert polars.read_parquet(tmp_path).height == 2
-    assert (load(new, tmp_path, dry_run=True).grants, new.client.grants("zoë~")) == (3, {})
-    assert [load(new, tmp_path).grants for _ in range(2)] == [3, 0]
-    assert new.client.grants("bob") == {"news": "read", "own": "write", "tea": "write"}
-    assert new.client.grants("zoë~") == {"tea": "write"}
+    assert (load(new, tmp_path).grants, new.client.grants("bob")) == (0, {})
     old.client.revoke("bob", "tea")
     old.client.grant("bob", "news")
-    old.client.forget("$trilogue/grants/zoë~~")
-    export_to(old, tmp_path)
-    assert load(new, tmp_path).grants == 3
-    assert (new.client.grants("bob"), new.client.grants("zoë~")) == ({"news": "write", "own": "write"}, {})
-    assert len([*tmp_path.glob("*/_grants*")]) == 2
-
-
-@pytest.mark.parametrize("forgets", [False, True])
-def test_no_import_undoes_a_revocation_in_the_new_system(old, new, tmp_path, forgets) -> None:
-    export_to(old, tmp_path / "first")
-    load(new, tmp_path / "first")
-    if forgets:
-        new.client.forget("$trilogue/grants/bob~")
-    else:
-        new.client.revoke("bob", "tea")
-        new.client.revoke("bob", "news")
-    old.client.grant("bob", "news")
-    old.client.grant("bob", "later")
-    export_to(old, tmp_path / "second")
-    for place in ("first", "second", "first", "second"):
-        assert any("revocations" in note and "'bob'" in note for note in load(new, tmp_path / place).notes)
-    assert new.client.grants("bob") == {"later": "write"}
-
-
-def test_an_older_export_undoes_no_imported_revocation(old, new, tmp_path) -> None:
-    old.client.grant("eve", "tea")
-    export_to(old, tmp_path / "first")
-    load(new, tmp_path / "first")
-    old.client.revoke("bob", "tea")
-    old.client.forget("$trilogue/grants/eve~")
-    export_to(old, tmp_path / "second")
-    assert any("not in this export" in note and "'eve'" in note for note in load(new, tmp_path / "second").notes)
-    load(new, tmp_path / "first")
-    assert new.client.grants("bob") == {"news": "read"}
+    old.stop(app)
+    export_to(old, tmp_path, last=True)
+    assert (load(new, tmp_path, dry_run=True).grants, new.client.grants("zoë~")) == (2, {})
+    assert load(new, tmp_path).grants == 2
+    assert (new.client.grants("bob"), new.client.grants("zoë~")) == ({"news": "write"}, {"tea": "write"})
+    new.client.revoke("bob", "news")
+    assert (load(new, tmp_path).grants, new.client.grants("bob")) == (0, {})
 
 
 def test_a_selection_moves_only_its_own_grants(old, new, tmp_path) -> None:
-    assert export_to(old, tmp_path / "tea", "t*")["left_behind"]["grants"] == 1
-    assert load(new, tmp_path / "tea", exclude=["tea"]).left_behind["grants"] == 2
-    assert new.client.grants("bob") == {}
-    export_to(old, tmp_path / "news", "news")
-    assert [load(new, tmp_path / place).grants for place in ("tea", "news")] == [1, 1]
-    assert new.client.grants("bob") == {"news": "read", "tea": "write"}
-    assert export_to(old, tmp_path / "tea", "news")["grants"] == 2
+    assert export_to(old, tmp_path, "t*")["left_behind"]["grants"] == 1
+    assert load(new, tmp_path, exclude=["tea"], dry_run=True).left_behind["grants"] == 2
+    load(new, tmp_path, source_stopped=True)
+    assert new.client.grants("bob") == {"tea": "write"}
 
 
 def test_a_system_does_not_get_back_its_own_revoked_grants(old, tmp_path) -> None:
@@ -125,14 +91,10 @@ def test_a_system_does_not_get_back_its_own_revoked_grants(old, tmp_path) -> Non
     assert old.client.grants("bob") == {"news": "read"}
 
 
-def test_an_export_without_current_grants_says_so(old, new, tmp_path) -> None:
-    token = new_token(old.token, Rights("reader", read=[Prefix("")]))
-    assert export_to(old, tmp_path, token=token)["grants"] is None
+def test_the_export_of_a_restricted_token_has_only_messages(old, new, tmp_path) -> None:
+    assert export_to(old, tmp_path, token=new_token(old.token, Rights("reader", read=[Prefix("")])))["grants"] is None
     assert format_of(tmp_path) == 3
-    assert "the export has no grants" in load(new, tmp_path).notes[0]
-    export_to(old, tmp_path)
-    export_to(old, tmp_path, token=token)
-    assert "may be outdated" in load(new, tmp_path).notes[0]
+    assert (load(new, tmp_path).move, new.client.send("tea", b"live").seq) == ("", 2)
 
 
 def test_verify_finds_revocations_and_a_lost_file_which_the_next_run_repairs(old, new, tmp_path) -> None:

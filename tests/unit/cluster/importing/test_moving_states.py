@@ -18,9 +18,9 @@ from unittest import mock
 import polars
 import pytest
 
-from moving import export_to, load, located
+from moving import abandon, closed, export_to, load, located
 from trilogue import App, Context, DurableList
-from trilogue.client import CallFailed, ImportConflict, InvalidImport, Prefix, Rights, SessionParked, UsageError, new_token
+from trilogue.client import CallFailed, InvalidImport, SessionParked
 from trilogue.client.client import parts_of
 from trilogue.client.commits.partition_io import access_to
 from trilogue.client.direct.write_requests import Writes
@@ -158,7 +158,7 @@ def new(old) -> Iterator[TestSystem]:
 def switch(old: TestSystem, new: TestSystem, place: Path) -> ImportReport:
     old.stop(app)
     old.stop(desk)
-    exported = export_to(old, place)
+    exported = export_to(old, place, last=True)
     report = load(new, place)
     assert (exported["warnings"], exported["paused"], report.paused) == ([], {}, {})
     new.start(app, desk)
@@ -182,9 +182,9 @@ def test_states_move_in_rounds_and_nothing_runs_again(old, new, tmp_path) -> Non
         old.client.send("chat-1", b"hi")
         old.settle()
         export_to(old, tmp_path)
-        assert [load(new, tmp_path).states for _ in range(2)] == [3, 0]
+        assert [load(new, tmp_path).states for _ in range(2)] == [0, 0]
     before = runs.copy()
-    switch(old, new, tmp_path)
+    assert switch(old, new, tmp_path).states == 3
     assert runs == before
     assert new.client.actor(Till, "ann").look() == (120, noise(3_000_000 >> 8), [])
     assert new.client.actor(Till, names[1]).look() == (180, b"", [])
@@ -248,6 +248,7 @@ def test_unfinished_calls_continue_with_their_steps_signals_events_and_children(
     moved = new.client.actor(Order, "long").place.handle(long.seq)
     assert [event.value for event in moved.events()] == ["waiting", "done"]
     assert runs == {"step of long": 20, "step of child": 1, "add": 2}
+    abandon(old, tmp_path)
     old.start(app, desk)
     old.advance(days=2)
     assert moved.result()[::2] == long.result()[::2]
@@ -266,20 +267,9 @@ def test_waiting_calls_run_once_with_their_sends_replies_keys_and_times(old, new
     switch(old, new, tmp_path)
     assert [total_of(new, name) for name in ("ann", "bob", "fresh")] == [7, 3, 5]
     assert (app.state(new.client, "Till/replies").replies, bodies(new, "answers")) == ([5], [b"1: hi"])
+    abandon(old, tmp_path)
     old.start(app)
     assert new.client.actor(Till, "ann").note.result(noted.seq) == noted.result()
-
-
-def test_a_waiting_call_keeps_its_sends_if_its_row_comes_a_round_after_its_state(old, new, tmp_path) -> None:
-    old.client.actor(Till, "ann").add(10)
-    old.client.send("news", b"hi")
-    first_round(old, new, tmp_path)
-    old.stop(app)
-    old.client.actor(Till, "ann").pay.send("bob", 3)
-    export_to(old, tmp_path, "news")
-    load(new, tmp_path)
-    switch(old, new, tmp_path)
-    assert (total_of(new, "ann"), bodies(new, "receipts")) == (7, [b"ann paid bob"])
 
 
 def test_a_forgotten_session_without_handlers_is_not_paused(old, tmp_path) -> None:
@@ -304,7 +294,7 @@ def test_the_sends_of_a_last_commit_are_stored_once(old, new, tmp_path, monkeypa
         assert [dropped.acquire(timeout=60) for _ in range(2)] == [True, True]
         assert {*export_to(old, tmp_path)["paused"]} == {"Till/ann", "Order/1"}
     old.crash()
-    assert "old system" in load(new, tmp_path).paused["Till/ann"]
+    assert "old system" in load(new, tmp_path, source_stopped=True).paused["Till/ann"]
     new.start(app, desk)
     new.settle()
     for group, session in ("shop", "Till/ann"), ("desk", "Order/1"):
@@ -324,7 +314,7 @@ def test_a_failure_that_is_only_in_its_actors_commit_is_listed_after_the_move(ol
     with pytest.raises(CallFailed):
         old.client.actor(Order, "1").charge(b"receipt")
     export_to(old, tmp_path)
-    load(new, tmp_path)
+    load(new, tmp_path, source_stopped=True)
     assert [(call.id, call.seq) for call in desk.calls(new.client, status="failed")] == [("1", 1)]
 
 
@@ -375,7 +365,7 @@ def test_a_forgotten_state_leaves_the_export_and_the_new_system(old, new, tmp_pa
     assert with_client(new.client, stored_bytes) < 10_000
 
 
-def test_a_state_that_changes_during_the_export_is_paused_until_the_next_round(old, new, tmp_path, monkeypatch) -> None:
+def test_a_state_that_changes_during_the_export_would_be_paused_until_the_next_round(old, new, tmp_path, monkeypatch) -> None:
     for name in ("ann", "cy"):
         old.client.actor(Till, name).add(10)
     old.settle()
@@ -393,39 +383,18 @@ def test_a_state_that_changes_during_the_export_is_paused_until_the_next_round(o
         {"Till/ann", "Till/bob"},
         True,
     )
-    new.start(app)
-    before, report = runs.copy(), load(new, tmp_path)
-    new.settle()
+    before, report = runs.copy(), load(new, tmp_path, source_stopped=True, dry_run=True)
     assert (report.paused, runs) == (exported["paused"], before)
     switch(old, new, tmp_path)
     assert ([total_of(new, name) for name in ("ann", "bob", "cy")], runs) == ([7, 3, 10], before)
 
 
-def test_a_state_that_the_new_system_has_changed_is_never_replaced(old, new, tmp_path) -> None:
-    old.client.actor(Till, "ann").add.schedule(after=timedelta(hours=1))(5)
-    first_round(old, new, tmp_path)
-    new.start(app)
-    new.advance(hours=2)
-    report = load(new, tmp_path)
-    assert (report.states, any(note.endswith("has changed them: 'Till/ann'") for note in report.notes)) == (0, True)
-    old.client.actor(Till, "ann").add(1)
-    with pytest.raises(ImportConflict, match="'Till/ann' has a state that this system has changed"):
-        first_round(old, new, tmp_path)
-    assert (total_of(new, "ann"), new.client.heads(["Till/ann"])) == (5, {"Till/ann": 1})
-
-
-def test_an_older_export_replaces_no_state(old, new, tmp_path) -> None:
-    for place in "12":
-        old.client.actor(Till, "ann").add(1)
-        first_round(old, new, tmp_path / place)
-    assert (load(new, tmp_path / "1").states, total_of(new, "ann")) == (0, 2)
-
-
 def test_after_an_interrupted_import_nothing_runs_until_it_is_repeated(old, new, tmp_path, monkeypatch) -> None:
     for _ in range(40):
         old.client.actor(Till, "ann").add(1)
-    old.settle()
-    export_to(old, tmp_path)
+    old.stop(app)
+    old.stop(desk)
+    export_to(old, tmp_path, last=True)
     write = RecordWriter.write
 
     async def write_and_fail(*arguments) -> None:
@@ -436,32 +405,10 @@ def test_after_an_interrupted_import_nothing_runs_until_it_is_repeated(old, new,
         patch.setattr(RecordWriter, "write", write_and_fail)
         with pytest.raises(OSError, match="interrupted"):
             load(new, tmp_path)
-    new.start(app)
-    new.settle()
-    with pytest.raises(UsageError, match="repeat `trilogue import`"):
-        with_client(new.client, lambda client: order(client, "shop", "Till/ann", "resume"))
+    assert "closed until" in closed(new)
     assert load(new, tmp_path).states == 1
-    assert (new.client.actor(Till, "ann").add(1), new.client.actor(Till, "ann").add.result(3), runs["add"]) == (41, 3, 41)
-
-
-def test_an_export_without_states_adds_no_call_to_a_moved_actor(old, new, tmp_path) -> None:
-    old.client.actor(Till, "ann").add(1)
-    first_round(old, new, tmp_path)
-    old.client.actor(Till, "ann").add(1)
-    report = export_to(old, tmp_path, token=new_token(old.token, Rights("reader", read=[Prefix("")])))
-    assert (report["states"], states_in(tmp_path)) == (None, b"")
-    with pytest.raises(ImportConflict, match="later messages for it, but no state"):
-        load(new, tmp_path)
-
-
-def test_a_state_that_is_older_than_its_imported_calls_is_paused(old, new, tmp_path) -> None:
-    for place, token in ("states", None), ("rows", new_token(old.token, Rights("reader", read=[Prefix("")]))):
-        old.client.actor(Till, "ann").add(1)
-        export_to(old, tmp_path / place, token=token)
-    load(new, tmp_path / "rows")
-    assert [[*load(new, tmp_path / "states").paused] for _ in range(2)] == [["Till/ann"]] * 2
     new.start(app)
-    assert (total_of(new, "ann"), runs["add"]) == (1, 2)
+    assert (new.client.actor(Till, "ann").add(1), new.client.actor(Till, "ann").add.result(3), runs["add"]) == (41, 3, 41)
 
 
 @pytest.mark.part("programs")
@@ -473,7 +420,7 @@ def test_only_selected_states_move_and_a_parent_without_its_child_is_paused(old,
     old.stop(desk)
     exported = export_to(old, tmp_path, "Till/*", "Order/parent")
     assert (exported["states"], [*exported["paused"]]) == (3, ["Order/parent"])
-    report = load(new, tmp_path, exclude=["Till/bob"])
+    report = load(new, tmp_path, exclude=["Till/bob"], source_stopped=True)
     assert (report.states, report.left_behind["states"], [*report.paused]) == (2, 1, ["Order/parent"])
     new.start(app)
     assert [new.client.actor(Till, name).add(1) for name in ("ann", "bob")] == [2, 1]

@@ -1,4 +1,4 @@
-"""A later round of a move replaces what an earlier one has stored, and nothing else."""
+"""A later round of a move replaces what an earlier one has stored."""
 
 import asyncio
 from unittest import mock
@@ -7,11 +7,10 @@ import pytest
 
 from moving import export_to, load, located
 from trilogue.actors.protocol.sequencing.mutations import APPEND, CREATE, Mutation
-from trilogue.client import ImportConflict, InvalidImport, Prefix, Rights, SessionClosed, new_token
+from trilogue.client import InvalidImport, Prefix, Rights, SessionClosed, UsageError, new_token
 from trilogue.client.client import parts_of
 from trilogue.cluster.export import sessions, survey
 from trilogue.cluster.export.comparison import compare
-from trilogue.cluster.importing import staging
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock
@@ -32,8 +31,8 @@ def new(old):
 
 @pytest.fixture
 def move(old, new, tmp_path):
-    def one_round(place="moved", **options):
-        export_to(old, tmp_path / place)
+    def one_round(place="moved", last=False, **options):
+        export_to(old, tmp_path / place, last=last)
         return load(new, tmp_path / place, **options)
 
     return one_round
@@ -55,55 +54,19 @@ def close(system):
     with_mutations(system, lambda mutations: mutations.once(Mutation("room", APPEND, closes=True), "ann"))
 
 
-def test_only_an_edit_in_the_new_system_withstands_a_later_round(old, new, move) -> None:
+def test_each_round_repeats_the_edits_and_trims_and_the_last_one_closes_sessions(old, new, move) -> None:
     for seq in (1, 2, 3):
         old.client.replace("room", seq, b"first")
     assert move().edited == 0
-    new.client.replace("room", 1, b"ours")
-    new.client.replace("room", 3, b"ours")
     old.client.erase("room", 3)
-    for body in (b"second", b"first", b"second"):
-        old.client.replace("room", 1, body)
-        old.client.replace("room", 2, body)
-        [note] = move().notes
-        assert shown(new) == [(1, b"ours"), (2, body), (3, b"")]
-        assert note.endswith("already edited in this system keep a body that differs from the export (1 row)")
-
-
-def test_an_older_export_takes_nothing_back(old, new, move, tmp_path) -> None:
-    old.client.replace("room", 3, b"first")
-    move("older")
-    old.client.replace("room", 3, b"second")
     old.client.trim("room", before=2)
+    for body, edited in (b"second", 2), (b"first", 1), (b"second", 1):
+        old.client.replace("room", 2, body)
+        assert (move().edited, shown(new)) == (edited, [(2, body), (3, b"")])
     close(old)
-    assert (move("newer").edited, load(new, tmp_path / "newer").edited) == (1, 0)
-    assert "a later export" in load(new, tmp_path / "older").notes[0]
-    assert shown(new) == [(2, b"b"), (3, b"second")]
+    assert move(last=True).edited == 0
     with pytest.raises(SessionClosed):
         new.client.send("room", b"late")
-
-
-@pytest.mark.parametrize("more", [0, 5])
-def test_a_deletion_spares_the_messages_of_the_new_system(old, new, move, more) -> None:
-    move()
-    new.client.send("room", b"ours")
-    for _ in range(more):
-        old.client.send("room", b"theirs")
-    old.client.delete("room")
-    notes = move().notes
-    assert shown(new)[-1:] == [(4, b"ours")]
-    assert [note.endswith("which stay: 'room'") for note in notes] == [True] * bool(more)
-    assert more or len(shown(new)) == 1
-
-
-def test_a_session_of_the_same_name_is_neither_trimmed_nor_continued(old, new, move) -> None:
-    new.client.send("room", b"ours")
-    old.client.trim("room", before=4)
-    assert "which stay" in move().notes[0]
-    old.client.send("room", b"d")
-    with pytest.raises(ImportConflict, match="already has messages up to seq 1"):
-        move()
-    assert shown(new) == [(1, b"ours")]
 
 
 def test_trimmed_rows_are_skipped_unless_they_are_revived(old, new, move, tmp_path) -> None:
@@ -111,15 +74,16 @@ def test_trimmed_rows_are_skipped_unless_they_are_revived(old, new, move, tmp_pa
     old.client.trim("room", before=3)
     report = move()
     assert (report.stored, report.already_present, shown(new)) == (1, 2, [(3, b"c")])
-    assert report.notes[0].endswith("unless --revive names their sessions (2 rows)")
-    assert move().notes == ()
-    with TestSystem() as archive:
-        load(archive, tmp_path / "moved", revive=["*"])
+    with TestSystem() as plain, TestSystem() as archive:
+        [note] = [one for one in load(plain, tmp_path / "moved", messages_only=True).notes if "trimmed" in one]
+        assert (note.endswith("unless --revive names their sessions (2 rows)"), shown(plain)) == (True, [(3, b"c")])
+        with pytest.raises(UsageError, match="add --messages-only"):
+            load(archive, tmp_path / "moved", revive=["*"])
+        load(archive, tmp_path / "moved", revive=["*"], messages_only=True)
         assert shown(archive) == [(1, b"a"), (2, b"b"), (3, b"c")]
 
 
-def test_any_number_of_messages_may_expire_between_two_rounds(old, new, move, monkeypatch) -> None:
-    monkeypatch.setattr(staging, "FILLERS_PER_SESSION_MAX", 2)
+def test_any_number_of_messages_may_expire_between_two_rounds(old, new, move) -> None:
     move()
     for _ in range(2):
         last = old.client.send_batch("room", [b"x"] * 9)[-1].seq
@@ -134,7 +98,7 @@ def test_a_closed_session_is_deleted_and_created_again_by_another_member(old, ne
     old.client.delete("room")
     with_mutations(old, lambda mutations: mutations.create(Mutation("room", CREATE, content_type="text/plain"), "bob"))
     old.client.send("room", b"anew")
-    move()
+    move(last=True)
     assert shown(new) == [(4, b"anew")]
     assert with_mutations(new, lambda mutations: mutations.created_life("room", "bob")) == 1
     assert with_mutations(new, lambda mutations: mutations.created_life("room", "ann")) is None
@@ -150,16 +114,17 @@ def test_an_edit_during_an_export_arrives_with_the_next_round(old, new, move, mo
         return await (await asyncio.to_thread(edit_first, *arguments))
 
     monkeypatch.setattr(survey, "write_sessions_of", in_thread)
-    assert "export and import again" in move().notes[0]
+    move()
+    assert shown(new)[0] == (1, b"a")
     assert (move().notes, shown(new)[0]) == ((), (1, b"late"))
 
 
-def test_a_run_with_a_restricted_token_blocks_no_later_edit(old, new, move, tmp_path) -> None:
+def test_a_run_with_a_restricted_token_is_no_round_and_blocks_no_later_one(old, new, move, tmp_path) -> None:
     move()
     old.client.replace("room", 1, b"first")
     export_to(old, tmp_path / "moved", token=new_token(old.token, Rights("reader", read=[Prefix("")])))
-    load(new, tmp_path / "moved")
-    assert shown(new)[0] == (1, b"first")
+    with pytest.raises(InvalidImport, match="had a restricted token"):
+        load(new, tmp_path / "moved")
     old.client.replace("room", 1, b"second")
     move()
     assert shown(new)[0] == (1, b"second")

@@ -33,7 +33,6 @@ from trilogue.cli.commands.options import (
 from trilogue.cli.commands.output import end_with
 from trilogue.cli.operations import messages
 from trilogue.cluster.running.locate import locate
-from trilogue.cluster.settings_warnings import SettingsWarning, warn
 from trilogue.cluster.terminal import json_text, reporting_interruption, run, write_lines
 
 app = Commands()
@@ -151,8 +150,6 @@ def tail(
         raise UsageError("--pattern and --cursor are for many sessions, and --literal and --after for one: choose one kind")
 
     def print_message(message: Message, prefix: str = "", **more: object) -> None:
-        if since is not None and not json and shown_time_us(message) != message.stored_at_us:
-            warn("imported messages show when they were sent, but --since goes by the time of their import", SettingsWarning)
         if json:
             print_json(message, **more)
         else:

@@ -1,8 +1,7 @@
 """The grants of an export. They are a state and not a history, so each run replaces them. Rules:
 
 1. The export has each member's current grants to the sessions that any of its runs has selected (`ExportScope`).
-2. A member stays in the export after losing all grants, so that an import can repeat the revocations. The names of revoked
-   sessions do not stay.
+2. Neither a revoked session nor a forgotten member stays in the export.
 3. A member's *version* is the last seq of its grants session, so versions from different exports of a system are comparable.
 4. The grants are in notes (``manifest``, rule 4), as compressed msgpack arrays of `GrantsOfMember`.
 """
@@ -90,7 +89,7 @@ async def current_grants(
     *,
     is_same_scope: bool,
 ) -> list[GrantsOfMember]:
-    """Return the grants of the system's members, and of the `known` ones from the previous run."""
+    """Return the grants of the system's members. `known` has those from the previous run."""
     heads = await members_in(parts, layout)
 
     async def read(member: str) -> GrantsOfMember:
@@ -98,7 +97,7 @@ async def current_grants(
             return known[member]
         return await grants_of(parts, member, covers)
 
-    return await concurrently(read, sorted({*heads, *known}))
+    return await concurrently(read, sorted(heads))
 
 
 def packed_files(members: Iterable[GrantsOfMember]) -> Iterator[bytes]:

@@ -18,6 +18,7 @@ from trilogue.actors.protocol.errors import ProtocolError, UsageError
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import RESERVED, check_key
 from trilogue.actors.protocol.layout import Layout
+from trilogue.actors.protocol.sequencing.conditional_writes import WRITE_ID_PREFIX
 from trilogue.client.parts import ClientParts
 from trilogue.cluster.export.target import ExportTarget
 
@@ -65,12 +66,16 @@ async def write_keys_of(
         after: list[str] | None = ["", ""]
         while after is not None:
             page, after = await stores.ask(read, MessageType.KEYS, *after, now_us)
-            keys += (one for one in page if not one.session.startswith(RESERVED) and covers(one.session))
+            keys += (one for one in page if _is_a_users(one) and covers(one.session))
             if len(keys) >= FILE_KEYS:
                 await write()
     if keys:
         await write()
     return (*paths,)
+
+
+def _is_a_users(key: ExportedKey) -> bool:
+    return not key.session.startswith(RESERVED) and not key.key.startswith(WRITE_ID_PREFIX)
 
 
 def read_keys(target: ExportTarget, path: str) -> list[ExportedKey]:

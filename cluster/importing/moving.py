@@ -207,17 +207,17 @@ class MoveRound:
         return ""
 
     async def _retention(self) -> RetentionPolicy:
-        """Return the policy that the system must get. Raises `ImportConflict` if it has another of its own."""
+        """Return the settings that the system still lacks. Raises `ImportConflict` if it has others of its own."""
         links, theirs = parts_of(self._client).links, self._round.retention
         # The limit is per partition, so fewer partitions need a higher one to keep the same messages.
         factor = max(1, self._manifest.partitions / links.known_layout.partitions)
         wanted = theirs._replace(keep_bytes=math.ceil(theirs.keep_bytes * factor))
-        if await patiently(partial(links.status, policy_in)) not in (RetentionPolicy(), theirs, wanted):
+        if (ours := await patiently(partial(links.status, policy_in))) not in (RetentionPolicy(), theirs, wanted):
             raise ImportConflict(
                 "this system has other retention settings than the export, and they would apply to the messages' original "
                 "times. Start a new system without any, and change them after the move. Nothing was stored"
             )
-        return wanted
+        return RetentionPolicy() if ours == wanted else wanted
 
     async def _drop_present_edits(self, descriptions: Descriptions) -> None:
         parts = parts_of(self._client)

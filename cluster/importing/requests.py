@@ -11,7 +11,7 @@ from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import HistoryTrimmed
 from trilogue.actors.protocol.format.records import Properties, messages_of
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.messages import Message
+from trilogue.actors.protocol.messages import Edit, Message
 from trilogue.actors.protocol.sequencing.mutations import DELETE, REPLACE, Mutation, MutationOutcome, MutationResult
 from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER, Placement
 from trilogue.client.calls.large_values import LargeValue, ValueRef

@@ -44,7 +44,8 @@ def export_states(root):
         client.trim("moved-trimmed", before=2)
         client.replace("moved-trimmed", 3, b"3.10")
         client.delete("moved-deleted")
-        python("-m", "trilogue.cluster", "export", "--to", root / "states-export", "--data", data)
+        last = ["--last"] * ("--last" in python("-m", "trilogue.cluster", "export", "--help"))
+        python("-m", "trilogue.cluster", "export", "--to", root / "states-export", "--data", data, *last)
 
 
 def run_workers(_):

@@ -289,6 +289,9 @@ class Scenario:
     def imported_grants(self):
         """One grant is left out of the import, and one is revoked after it."""
         python(Path(__file__).with_name("golden_order_scenario.py"), "export_grants", self.root)
+        if self.imports_only_messages():
+            command(self.root, "import", self.root / "grants-export", "--messages-only")
+            return
         command(self.root, "import", self.root / "grants-export", "--exclude", "lounge-late")
         self.client.revoke("gus", "lounge-revoked")
 
@@ -325,7 +328,13 @@ class Scenario:
         for part in ("run_workers", "export_states"):
             output = python(Path(__file__).with_name("golden_sale_scenario.py"), part, self.root, GOLDEN_WRITING="1")
             self.facts["charges"] |= json.loads(output.splitlines()[-1])
-        command(self.root, "import", self.root / "states-export")
+        if not self.imports_only_messages():
+            command(self.root, "import", self.root / "states-export")
+
+    def imports_only_messages(self):
+        """After 0.8.0, a system that is in use takes no grants or states from an export."""
+        self.facts["imports only messages"] = "--messages-only" in command(self.root, "import", "--help")
+        return self.facts["imports only messages"]
 
     def edit_forms(self):
         """Both edits have the same body. Python's is a text, and the one from HTTP is JSON."""

@@ -36,7 +36,7 @@ from golden_orders import Cart, Declined, Order, Stage, Stock, named, samples, w
 from golden_payments import Payment
 from golden_reports import Report, large, tables
 from golden_sales import Sale
-from golden_system import started
+from golden_system import NEW, started
 from golden_travels import CROWD, LEGS, Calendar, Flight, Party, Passenger, Trip
 from golden_values import DECLARED, UNDECLARED, Line, ValueBox, exactly
 from local_system.gateway import LocalGateway
@@ -1017,12 +1017,17 @@ def test_a_window_is_loaded_from_its_shifted_ranges_and_continues(orders):
 
 
 @stored("imported_grants")
-def test_a_repeated_import_adds_an_omitted_grant_and_undoes_no_revocation(opened, tmp_path):
-    golden.unpack(opened.files.release, tmp_path, ("grants-export",))
-    assert opened.client.grants("gus") == {"lounge": "write"}
-    opened.command("import", tmp_path / "grants-export")
-    assert opened.client.grants("gus") == {"lounge": "write", "lounge-late": "read"}
+def test_imported_grants_and_their_revocations_stay(opened):
+    assert opened.client.grants("gus") == ({} if opened.files.facts.get("imports only messages") else {"lounge": "write"})
     assert [one.body for one in opened.client.history("lounge")] == [b"welcome"]
+
+
+@pytest.mark.parametrize("release", golden.releases_with("imported_grants"))
+def test_an_export_with_grants_moves_to_a_new_system(release):
+    with started(release, NEW, "grants-export", in_process=True) as other:
+        other.command("import", other.files.root / "grants-export", "--source-stopped")
+        assert other.client.grants("gus") == {"lounge": "write", "lounge-revoked": "write", "lounge-late": "read"}
+        assert other.client.send("lounge", b"today").seq == 2
 
 
 @stored("imported_text")
@@ -1120,12 +1125,14 @@ def assert_the_move_is_whole(opened):
 
 @stored("sales")
 def test_the_states_and_sessions_that_an_import_has_placed_continue(sales):
+    if sales.files.facts.get("imports only messages"):
+        pytest.skip("this release places states only in a new system")
     assert_the_move_is_whole(sales)
 
 
 @pytest.mark.parametrize("release", golden.releases_with("sales"))
 def test_an_export_with_states_moves_to_another_system(release):
-    with started(release, "divided", "states-export", in_process=True) as other:
+    with started(release, NEW, "states-export", in_process=True) as other:
         assert other.report("import", other.files.root / "states-export")["states"] == 3
         other.keep_running("golden_sales:app")
         assert_the_move_is_whole(other)

@@ -300,8 +300,8 @@ def test_a_deleted_account_leaves_only_its_id_even_after_interruptions(browser: 
 
 
 def test_a_move_to_one_partition_changes_nothing_for_two_open_browsers(browser: Browser) -> None:
-    def move() -> None:
-        installation.scripts.command("export", "--to", "moved", **old).finish()
+    def move(*options: str) -> None:
+        installation.scripts.command("export", "--to", "moved", *options, **old).finish()
         installation.scripts.command("import", "moved", **new).finish()
 
     def seen(messenger: Messenger) -> list:
@@ -336,7 +336,7 @@ def test_a_move_to_one_partition_changes_nothing_for_two_open_browsers(browser: 
             before = seen(messenger)
         enter(ann, "#say", "still there?")
         shows(ann, "#messages li", "ann: wages", "still there? (waiting)")
-        move()
+        move("--last")
         for page in (ann, bob):
             page.context.set_offline(True)
         with installation.serving(new) as messenger:

@@ -70,7 +70,7 @@ def test_an_export_has_large_arguments_until_they_are_erased_and_an_import_runs_
     ]
     assert [DATA in body for body in bodies if body] == [True]
     with serving("other") as client:
-        assert [trilogue("import", "export", "--data", "other")["stored"] for _ in range(2)] == [2, 0]
+        assert [trilogue("import", "export", "--messages-only", "--data", "other")["stored"] for _ in range(2)] == [2, 0]
         handle = client.actor(Shelf, "s").swap.start(b"")
         while not handle.done():
             trilogue("handlers", "resume", "shelves", "--all", "--data", "other")

@@ -43,11 +43,9 @@ def test_an_import_warns_once_and_its_times_are_explained(trilogue):
         for note in json.loads(trilogue("import chat.csv --time-zone Europe/Paris --json").out)["notes"]
     )
     assert trilogue("tail room").err == ""
-    for name in "room", "ro*":
-        assert trilogue(f"tail {name} --since 2024-01-01").err.count("--since goes by the time of their import") == 1
 
 
-def test_an_export_counts_read_positions_apart_and_only_a_first_import_says_what_a_move_needs(trilogue):
+def test_an_export_counts_read_positions_apart_and_each_round_of_a_move_says_which_system_is_closed(trilogue):
     with SyncClient("ann") as client:
         for room in "kitchen", "garden", "garden":
             client.read(room, client.send(room, b"tea").seq)
@@ -57,7 +55,8 @@ def test_an_export_counts_read_positions_apart_and_only_a_first_import_says_what
     report = json.loads(trilogue("export --to again --json").out)
     assert (report["sessions"], report["read_positions"]) == (3, {"rows": report["messages"] - 3, "members": 1})
     with launch(in_process=True, data="new", listen="127.0.0.1:0"):
-        first, second = (trilogue("import rows", "new").out for _ in range(2))
-    assert "include members' read positions" in first
-    assert "new tokens" in first
-    assert "new tokens" not in second
+        first = trilogue("import rows", "new").out
+        assert "closed until it has imported the last round" in trilogue("status", "new").out
+        assert "this system is closed now" in trilogue("export --to rows --last").out
+        assert "the move is finished" in trilogue("import rows", "new").out
+    assert "this system is closed to writers and workers" in first

@@ -577,6 +577,7 @@ def of(role, **fields):
 FAILED_DIVISION = {"before": 1, "partitions": 2, "step": "copying", "percent": 5, "problem": "a child differs"}
 REPORTED = {
     "store_closed": of("store", state="full"),
+    "closed_by_move": of("session", closed="this system is closed"),
     "partitions_full": of("session", refuses_messages="store-1 is full"),
     "refill_does_not_end": of("store", frames_bad=[[0, 1]]),
     "index_trouble": lambda actor: actor["role"] == "store" and actor["index"].update(trouble="disk I/O error"),

@@ -219,7 +219,7 @@ class Run:
         exported = self.resumables["export"]
         self.system.test.close()
         self.system = System(self.folder, partitions=self.choose([1, 2, 3]))
-        import_messages(exported.handle, progress=lambda _: None)
+        import_messages(exported.handle, source_stopped=True, progress=lambda _: None)
         self.model = self.model.moved()
         self.kept, self.files, self.backup = 0, [], None
         self.resumables = {kind: Resumable() for kind in self.resumables}

@@ -256,8 +256,9 @@ def test_after_a_move_imported_messages_keep_their_keys_and_no_other_gets_one_th
             client.actor(Account, "ann").pay(f"payment in {source.name}")
             client.send("invoices", f"left in {source.name}".encode())
             until(lambda: provider.keys[f"left in {source.name}"])
+        with running(target, monkeypatch):
+            import_messages(where, source_stopped=has_states, messages_only=not has_states)
         with running(target, monkeypatch) as client, app.start():
-            import_messages(where, revive=[] if has_states else ["*"])  # A revived session gets only its rows.
             client.actor(Account, "ann").pay(f"first payment in {target.name}")
             client.send("invoices", f"new in {target.name}".encode())
             until(lambda: provider.keys[f"new in {target.name}"])
@@ -269,9 +270,10 @@ def test_after_a_move_imported_messages_keep_their_keys_and_no_other_gets_one_th
 
 
 def test_calls_that_fail_or_wait_between_two_rounds_of_a_move_keep_their_keys(tmp_path, monkeypatch):
-    def move() -> None:
+    def move(*, is_last: bool = False) -> None:
         with running(tmp_path / "old", monkeypatch):
-            run(export(locate(None, tmp_path / "old"), str(tmp_path / "export"), ExportSelection([], None), Mock()))
+            old = locate(None, tmp_path / "old")
+            run(export(old, str(tmp_path / "export"), ExportSelection([], None), Mock(), is_last=is_last))
         with running(tmp_path / "new", monkeypatch):
             import_messages(tmp_path / "export")
 
@@ -280,7 +282,7 @@ def test_calls_that_fail_or_wait_between_two_rounds_of_a_move_keep_their_keys(tm
         with app.start(), pytest.raises(TrilogueError, match="failed once"):
             client.actor(Account, "ann").pay_and_fail("failed once")
         client.actor(Account, "ann").pay.send("waiting")
-    move()
+    move(is_last=True)
     provider.is_refusing = False
     with running(tmp_path / "new", monkeypatch) as client, app.start():
         app.resume(client, app.calls(client, status="failed"))

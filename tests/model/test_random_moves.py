@@ -18,8 +18,7 @@ from trilogue.cluster import import_messages
 STEPS_BEFORE_ROUND = 40
 STEPS_AFTER_MOVE = 25
 ON_ACTORS = {"open", "admit", "drop", "earn", "give", "write", "schedule"}
-SPELLINGS = {"stored_at_us": ("stored_at", "last_stored_at_us", "at")}
-TIMES_OF_NEW_MESSAGES = {"sent_at_us", "sent_at"}
+TIMES_OF_NEW_MESSAGES = {"sent_at_us", "sent_at", "stored_at_us", "stored_at", "last_stored_at_us", "at"}
 
 
 def exceptions() -> list[str]:
@@ -35,19 +34,21 @@ def without(value, fields: set[str]):
 
 
 def check_equal(old: System, new: System, calls: list, ignored: set[str] = frozenset()) -> None:
-    fields = {*ignored, *(name for one in exceptions() for name in (one, *SPELLINGS.get(one, ())))}
+    fields = {*ignored, *exceptions()}
     before, after = (without(everything_in(system, calls), fields) for system in (old, new))
     for read in before:
         assert after[read] == before[read], f"{read} differs"
 
 
-def move(old: System, new: System, place) -> None:
+def move(old: System, new: System, place, *, is_last: bool) -> None:
+    """The old system stays open, because the test goes on to use both."""
     old.export(place)
-    import_messages(place, address=new.test.address, token=new.test.token, progress=lambda _: None)
+    if old.kept:  # A test system has no Supervisor that the import could ask for this.
+        new.keep(EXPIRING, old.kept)
+    import_messages(place, address=new.test.address, token=new.test.token, source_stopped=is_last, progress=lambda _: None)
 
 
 def switch(old: System, new: System) -> None:
-    new.keep(EXPIRING, old.kept)
     new.test.advance(to=max(old.test.now, new.test.now))
     old.test.advance(to=new.test.now)
     new.test.start(club)
@@ -62,10 +63,10 @@ def judge(seed: int, folder) -> None:
     old, new = System(folder, old_partitions), System(folder, new_partitions)
     try:
         old.test.start(club)
-        for _ in range(random.choice([2, 3])):
+        for left in reversed(range(random.choice([2, 3]))):
             steps += [User(old, random, calls).step(kinds) for _ in range(STEPS_BEFORE_ROUND)]
             steps.append("round")
-            move(old, new, folder / "moved")
+            move(old, new, folder / "moved", is_last=not left)
         revisions = {room: max([0, *(one.revision for one in old.client.edits(room))]) for room in ROOMS}
         switch(old, new)
         check_equal(old, new, calls)
@@ -113,20 +114,17 @@ def test_each_exception_of_the_manual_is_real(tmp_path) -> None:
         old.keep(EXPIRING, 1)
         _, cursor = old.follow(None)
         token = new_token(old.test.token, Rights("ann", read=[Prefix("")]))
-        move(old, new, tmp_path / "moved")
+        move(old, new, tmp_path / "moved", is_last=True)
 
         def opens(system: System):
             with type(system.client)(address=system.test.address, token=token) as client:
                 return client.heads(["room"])
 
         differences = {
-            "stored_at_us": lambda system: system.client.history("room")[0].stored_at_us,
             "sender_id": lambda system: system.client.history("room")[0].sender_id,
             "n": lambda system: system.client.write("written", b"second", n=2).seq,
             "revision": lambda system: system.client.edits("room")[0].revision,
-            "Idempotency keys": lambda system: system.client.send("room", b"first", key="once").seq,
             "Cursors": lambda system: bool(system.follow(cursor)),
-            "Settings and retention rules": lambda system: system.client.retention(),
             "Tokens": opens,
         }
         assert [*differences] == exceptions()

@@ -30,6 +30,8 @@ for line in sys.stdin:
     print(json.dumps([code, out.buffer.getvalue().decode(), err.buffer.getvalue().decode()]), flush=True)
 """
 """Runs all commands of a system in one process, because most of a command's time goes to its imports."""
+NEW = "new"
+"""The directory of a system without any data."""
 
 
 class Opened:
@@ -110,8 +112,12 @@ def started(release, directory, *other_parts, in_process=False, up=()):
     with ExitStack() as cleanup:
         system = LocalSystem(golden.PARTITIONS)
         cleanup.callback(system.end)
-        files = golden.unpack(release, system.root, (directory, *other_parts))
+        files = golden.unpack(release, system.root, other_parts if directory == NEW else (directory, *other_parts))
         system.data = system.root / directory
+        if directory == NEW:
+            system.data.mkdir(mode=0o700)
+            (system.data / "token").touch(mode=0o600)
+            (system.data / "token").write_text(golden.TOKEN)
         if directory == "backup" and "earlier_state" in files.features:  # No system starts in a backup with earlier states.
             system.data = system.root / "restored"
             done = system.run("restore", str(files.backup))

@@ -18,7 +18,7 @@ from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock
 
-IMPATIENT = replace(DEFAULT_LIMITS, request_deadline_ms=500)
+IMPATIENT = replace(DEFAULT_LIMITS, request_timeout_ms=700)
 app = App("billing")
 
 

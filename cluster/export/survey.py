@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 from itertools import count
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import CATALOGUE
@@ -21,6 +21,9 @@ from trilogue.cluster.export.manifest import ExportManifest, ExportScope, Round,
 from trilogue.cluster.export.sessions import write_sessions_of
 from trilogue.cluster.export.target import ExportTarget
 
+CLOCK_SPREAD_US_MAX: Final = 1_000_000
+"""A round has all that was stored before it began, unless the partitions' clocks differ by more than this."""
+
 
 class Surveyed(NamedTuple):
     """`members` is None if the files that `survey` names are still right. Otherwise it names none yet."""
@@ -33,7 +36,9 @@ class Surveyed(NamedTuple):
 async def begin_round(parts: ClientParts, layout: Layout, closing: str) -> Round:
     """Describe the system as a run begins."""
     responses = [await parts.links.ask(log, list, MessageType.SEEK, log, [CATALOGUE], 0, True) for log in layout.logs]
-    return Round(min(now_us for now_us, _ in responses), parts.links.routes.restores.restore_id or "", closing)
+    times_us = [now_us for now_us, _ in responses]
+    began_us = min(max(times_us), min(times_us) + CLOCK_SPREAD_US_MAX) + 1
+    return Round(began_us, parts.links.routes.restores.restore_id or "", closing)
 
 
 async def take_survey(

@@ -118,7 +118,8 @@ class Copier:
             try:
                 await self._read_file(file, before_us, on_step)
             except (*DAMAGED, KeyError, UsageError) as error:
-                raise InvalidImport(f"{self._target.name}: {file.path} is unreadable ({error}): {BEGIN_AGAIN}") from None
+                text = f"{self._target.name}: {file.path} is missing or unreadable ({error})"
+                raise InvalidImport(f"{text}: {BEGIN_AGAIN}") from None
             self.files_read += 1
         self._database.execute("CREATE INDEX by_seq ON rows (session, seq)")
         self._check_gaps()

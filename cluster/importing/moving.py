@@ -121,7 +121,7 @@ class MoveRound:
         has_messages = has_arrived or any(one.stage == MoveStage.FINISHING for one in found)
         retention = RetentionPolicy() if has_arrived else await self._retention()
         grants = GrantImport(parts, self._target, manifest, self._is_wanted)
-        states = StateImport(client, self._target, manifest, findings, self._is_wanted)
+        states = StateImport(client, self._target, manifest, findings, self._is_wanted, lambda one: bool(descriptions.of(one)))
 
         meter.begin("reading", *share(lambda: copier.files_read, len(manifest.files), "file"))
         descriptions.read(self._target, manifest, self._is_wanted)

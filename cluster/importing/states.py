@@ -71,6 +71,7 @@ class StateImport:
         manifest: ExportManifest,
         findings: InputFindings,
         is_wanted: Callable[[str], bool],
+        has_lost_messages: Callable[[str], bool],
     ) -> None:
         self._parts = parts_of(client)
         self._target = target
@@ -78,6 +79,7 @@ class StateImport:
         self._states = manifest.states or ExportedStates()
         self._findings = findings
         self._is_wanted = is_wanted
+        self._has_lost_messages = has_lost_messages
         self._entries = defaultdict[str, dict[str, StateEntry]](dict)  # By group and session.
         self._changing = defaultdict[str, dict[str, StateEntry]](dict)
         self._placed_before = defaultdict[str, list[StateEntry]](list)
@@ -232,7 +234,8 @@ class StateImport:
             commit = commit._replace(parked=parked._replace(reason=f"an import has paused it, as {_reason_for(entry)}"))
         if not await access.write_next(name, hold + 1, pack_commit(commit)):
             raise Unavailable(f"the state of session {session!r} was changed concurrently")
-        if hold > 1 and (review := await review_for(access, session, honours_leases=False)) is not None:
+        # An earlier round may have stored the large arguments of calls that are gone since.
+        if (hold > 1 or self._has_lost_messages(session)) and (review := await review_for(access, session, honours_leases=False)) is not None:
             await review.free_all(values_of(session))
 
     async def _moved(

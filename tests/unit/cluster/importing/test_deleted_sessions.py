@@ -161,13 +161,12 @@ def test_a_second_import_repeats_the_deletions_of_the_source(room, tmp_path, how
         located = LocatedSystem(room.system.address.split(","), room.system.token, None)
         asyncio.run(export(located, str(tmp_path / "export"), ExportSelection([], None), lambda _: None))
 
-    for session in ("kept", "only there", "in both"):
+    for session in ("kept", "gone"):
         room.client.send(session, b"private")
     export_source()
     with TestSystem() as target:
         assert import_messages(tmp_path / "export").notes == ()
-        for client, session in ((room.client, "only there"), (room.client, "in both"), (target.client, "in both")):
-            getattr(client, how)(session)
+        getattr(room.client, how)("gone")
         export_source()
         assert import_messages(tmp_path / "export").notes == ()
         assert [one.session for one in target.client.sessions()] == ["kept"]

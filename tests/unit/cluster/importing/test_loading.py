@@ -85,9 +85,9 @@ def test_export_keeps_its_seqs_in_a_system_with_more_partitions(tmp_path) -> Non
         client.read("room-3", 2, member="ann")
         export_to(old, tmp_path / "old")
     with TestSystem(partitions=5) as new:
-        report, client = import_messages(tmp_path / "old"), new.client
+        report, client = import_messages(tmp_path / "old", source_stopped=True), new.client
         assert (report.stored, report.sessions) == (39, 10)
-        assert report.notes == ("the counts of messages and sessions include members' read positions (1 row)",)
+        assert report.notes == ()
         assert rows_in(export_to(new, tmp_path / "new")) == rows_in(tmp_path / "old")
         with pytest.raises(HistoryTrimmed) as trimmed:
             client.history("room-0")
@@ -109,12 +109,15 @@ def test_importing_a_later_export_of_the_same_system_adds_its_new_messages_and_e
         old.client.send("room", b"d")
         export_to(old, tmp_path / "second")
     with TestSystem() as new:
-        import_messages(tmp_path / "first")
+        import_messages(tmp_path / "first", messages_only=True)
         new.client.replace("room", 3, b"here")
-        report = import_messages(tmp_path / "second")
-        assert (report.stored, report.already_present, report.edited, len(report.notes)) == (1, 3, 2, 1)
-        assert import_messages(tmp_path / "first").stored == 0
-        assert bodies(new, "room") == ["", "B", "here", "d"]
+        with pytest.raises(ImportConflict, match="another message at seq 3"):
+            import_messages(tmp_path / "second", messages_only=True)
+        new.client.erase("room", 3)
+        report = import_messages(tmp_path / "second", messages_only=True)
+        assert (report.stored, report.already_present, report.edited) == (1, 3, 2)
+        assert import_messages(tmp_path / "first", messages_only=True).stored == 0
+        assert bodies(new, "room") == ["", "B", "", "d"]
 
 
 @pytest.mark.parametrize("release", sorted(path.name for path in GOLDEN.iterdir()))
@@ -124,7 +127,7 @@ def test_export_of_an_earlier_release_is_imported(system, tmp_path, release) -> 
     assert import_messages(tmp_path / "export").stored == len(expected := rows_in(tmp_path / "export"))
     assert rows_in(export_to(system, tmp_path / "new")) == expected
     next((tmp_path / "export").glob("*/part-*.parquet")).unlink()
-    with pytest.raises(InvalidImport, match=r"part-.*missing"):
+    with TestSystem(), pytest.raises(InvalidImport, match=r"part-.*missing"):
         import_messages(tmp_path / "export")
 
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from datetime import timedelta
 
 import pytest
 
@@ -175,7 +174,7 @@ def test_keys_move_with_the_rest_of_their_time(old, new, tmp_path) -> None:
     assert [ack.seq for ack in new.client.send_batch("room", [b"a", b"b"], key="pair")] == [2, 3]
     with pytest.raises(ConflictingKey):
         new.client.send("codes", b"other", key="trimmed")
-    new.advance(timedelta(hours=5))
+    new.advance(hours=5)
     assert new.client.send("room", b"young", key="young", headers={"a": "b"}).seq == 4
     assert new.client.send("room", b"first", key="once").seq == 5
 

@@ -235,7 +235,9 @@ class StateImport:
         if not await access.write_next(name, hold + 1, pack_commit(commit)):
             raise Unavailable(f"the state of session {session!r} was changed concurrently")
         # An earlier round may have stored the large arguments of calls that are gone since.
-        if (hold > 1 or self._has_lost_messages(session)) and (review := await review_for(access, session, honours_leases=False)) is not None:
+        if (hold > 1 or self._has_lost_messages(session)) and (
+            review := await review_for(access, session, honours_leases=False)
+        ) is not None:
             await review.free_all(values_of(session))
 
     async def _moved(

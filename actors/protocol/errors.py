@@ -23,7 +23,7 @@ therefore passes positional arguments to ``super().__init__``.
     ├── ImportConflict            a session has other messages at the seqs of an import, or is closed
     ├── UnexpectedSeq             the session does not end at `expected_seq`, but at `last_seq`: nothing was changed
     ├── OutboxInUse               another process holds the outbox file
-    ├── OutboxUnusable            the file is not an outbox, is from a newer version, or its disk failed
+    ├── OutboxUnusable            the file is not an outbox, is from a newer version or another system, or its disk failed
     │   └── OutboxDiskFull        the disk is full: refused messages are not stored; sending resumes once space is freed
     ├── ClientClosed              the client was closed
     │   └── Unsent                … while `count` messages in an in-memory outbox were not acked
@@ -171,7 +171,7 @@ class OutboxInUse(TrilogueError):
 
 
 class OutboxUnusable(TrilogueError):
-    """The file is not an outbox, was written by a newer version, or its disk failed."""
+    """The file is not an outbox, was written by a newer version, belongs to another system, or its disk failed."""
 
 
 class OutboxDiskFull(OutboxUnusable):

@@ -98,10 +98,14 @@ def test_a_sync_client_raises_only_the_failures_that_nobody_has_retrieved() -> N
 
 @pytest.mark.parametrize(("error", "expected"), [(KeyError(), KeyError), (SystemExit(2), SystemExit), (SystemExit(), Unsent)])
 def test_only_a_successful_exit_gives_way_to_the_error_from_closing(error: BaseException, expected: type, caplog) -> None:
-    with threaded_actor() as actor, pytest.raises(expected), opened(actor, close_timeout_s=1) as client:
-        actor.holding = True
-        client.post("red", b"1")
-        raise error
+    def program() -> None:
+        with threaded_actor() as actor, opened(actor, close_timeout_s=1) as client:
+            actor.holding = True
+            client.post("red", b"1")
+            raise error
+
+    with pytest.raises(expected):
+        program()
     assert ("was not acked" in caplog.text) == (expected is not Unsent)
 
 

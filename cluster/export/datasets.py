@@ -18,6 +18,7 @@ This module does not import Ray; ``datasource`` does.
 from __future__ import annotations
 
 import asyncio
+import glob
 import logging
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
@@ -73,8 +74,11 @@ def read_sessions(
     Ray Data cannot execute a dataset in a program that is connected through `ray://`. Trying raises `UsageError`; pass the
     dataset to a Ray task instead.
 
-    Raises `UsageError` if `sessions` is empty, or names a session that has never had a message. Raises `InvalidSession`, or
-    `Unavailable` if the system is not found. Raises `InvalidRange` for a bad cursor, also after a restore.
+    If a name in `sessions` has never had a message, executing the dataset raises `UsageError`; its `cursor` is still valid. If
+    that name has wildcards, or `sessions` is empty, this call raises it.
+
+    Raises `UsageError`, `InvalidSession`, or `Unavailable` if the system is not found. Raises `InvalidRange` for a bad cursor,
+    and for one that a restore has made invalid.
     """
     if isinstance(sessions, str) or isinstance(columns, str):
         raise UsageError("read_sessions takes lists: write read_sessions(sessions=[…], columns=[…])")
@@ -88,13 +92,25 @@ def read_sessions(
     need_ray_data()
     import ray
 
-    from trilogue.cluster.export.datasource import dataset
+    from trilogue.cluster.export.datasource import dataset, refused_dataset
 
     parts, hosts, cursor = run(plan_after(wanted, start, skips_trimmed=skip_trimmed))
     nodes = nodes_of(ray.nodes()) if ray.is_initialized() else {}  # type: ignore[no-untyped-call]
-    result = dataset([(nodes.get(host, ""), mine) for host, mine in assign(parts, hosts, nodes).items()], named)
+    if unknown := run(_unknown_among(wanted)) if wanted else []:
+        if patterns := [name for name in unknown if glob.escape(name) != name]:
+            raise UsageError(f"no session is named {patterns[0]!r}: read_sessions takes names, and no patterns")
+        # A program may take a cursor before its sessions exist.
+        result = refused_dataset(f"no session is named {unknown[0]!r}: correct the name, or leave it out of `sessions`")
+    else:
+        result = dataset([(nodes.get(host, ""), mine) for host, mine in assign(parts, hosts, nodes).items()], named)
     result.cursor = cursor  # type: ignore[attr-defined]
     return result
+
+
+async def _unknown_among(sessions: list[str]) -> list[str]:
+    found = await find(None, None)
+    async with Client(address=",".join(found.addresses), token=found.token, tls=found.tls) as client:
+        return [name for name, head in (await client.heads(sessions)).items() if not head]
 
 
 def need_ray_data() -> None:
@@ -119,8 +135,6 @@ async def plan_after(
     """
     found = await find(address, token)
     async with Client(address=",".join(found.addresses), token=found.token, tls=found.tls) as client:
-        if sessions and (unknown := [name for name, head in (await client.heads(sessions)).items() if not head]):
-            raise UsageError(f"no session is named {unknown[0]!r}: read_sessions takes the names of sessions, and no patterns")
         return await parts_of(client).links.across(partial(_plan_in, client, found, sessions, start, skips_trimmed))
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 from inspect import signature
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 import pyarrow as pa
 import ray.data
@@ -69,6 +69,35 @@ def dataset(assigned: list[tuple[str, list[AnyPart]]], columns: list[str]) -> ra
         datasets.append(ray.data.read_datasource(source, override_num_blocks=blocks, num_cpus=CPUS_EACH, **_on(node)))
         source.has_dataset = True
     return datasets[0].union(*datasets[1:]) if len(datasets) > 1 else datasets[0]
+
+
+class _RefusedDatasource(SessionsDatasource):
+    """A source that raises `UsageError` in the program when Ray plans its execution, or else in its task."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__([], [])
+        self._reason = reason
+
+    def estimate_inmemory_data_size(self) -> int | None:
+        if self.has_dataset:
+            _refuse(self._reason)
+        return None
+
+    def get_read_tasks(self, parallelism: int, *_: Any, **__: Any) -> list[ReadTask]:
+        unknown = BlockMetadata(num_rows=None, size_bytes=None, exec_stats=None, input_files=None)
+        return [ReadTask(partial(_refuse, self._reason), unknown)]
+
+
+def _refuse(reason: str) -> NoReturn:
+    raise UsageError(reason)
+
+
+def refused_dataset(reason: str) -> ray.data.Dataset:
+    """Return a dataset whose execution raises `UsageError`."""
+    source = _RefusedDatasource(reason)
+    refused: ray.data.Dataset = ray.data.read_datasource(source, override_num_blocks=1)
+    source.has_dataset = True
+    return refused
 
 
 def refuse_ray_client(action: str) -> None:

@@ -103,12 +103,17 @@ def test_ray_dataset_has_each_message_of_a_session_once_and_in_order(system: Any
     assert [*rows[0]] == ["session", "seq", "sender", "sender_id", "n", "sent_at", "stored_at", "body", "headers"]
     assert read_sessions(after=dataset.cursor).count() == 0
     assert read_sessions(after="now").schema().names == [*rows[0]]
+    mistyped = read_sessions([NAMES[0], "typo"])
+    assert mistyped.cursor
+    for execute in (mistyped.take_all, mistyped.count, mistyped.materialize):
+        with pytest.raises(UsageError, match="no session is named 'typo'"):
+            execute()
     for wrong in (
         {"columns": ["text"]},
         {"columns": []},
         {"sessions": "a"},
         {"sessions": []},
-        {"sessions": [NAMES[0], "typo"]},
+        {"sessions": [NAMES[0], "room-*"]},
     ):
         with pytest.raises(UsageError):
             read_sessions(**wrong)

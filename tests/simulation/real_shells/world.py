@@ -27,6 +27,7 @@ from zlib import crc32
 
 from planting import plant
 
+from trilogue.client import program_end
 from trilogue.client.outbox import sqlite_file
 from trilogue.client.reading import subscriptions
 from virtual_time import give_modules
@@ -129,6 +130,7 @@ class World:
         no_threads = SimpleNamespace(Thread=lambda **_: SimpleNamespace(start=lambda: None))
         queues = SimpleNamespace(SimpleQueue=lambda: _Jobs(self))
         plant([(sqlite_file, "queue", queues), (sqlite_file, "threading", no_threads)])
+        plant([(program_end, "watch", lambda _: None)])  # Simulated programs do not end with this process.
         # Higher numbers would change the sizes of wire messages.
         plant([(subscriptions, "subscription_numbers", itertools.count(1))])
 

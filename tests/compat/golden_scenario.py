@@ -13,6 +13,7 @@ import sys
 from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import islice
 from pathlib import Path
+from unittest import mock
 
 import httpx
 
@@ -34,7 +35,7 @@ HAS_LONG_CALLS = hasattr(getattr(trilogue.cluster, "Context", None), "receive")
 HAS_LIMITS = HAS_HANDLERS and hasattr(trilogue.cluster.App, "limit")
 HAS_BUNDLES = (Path(trilogue.client.__file__).parents[1] / "actors/index/bundles.py").exists()
 HAS_LARGE_VALUES = (Path(trilogue.client.__file__).parent / "calls/large_calls.py").exists()
-HAS_KEPT_FAILURES = hasattr(SyncClient, "badges")
+HAS_KEPT_FAILURES = hasattr(SyncClient, "badges") or hasattr(SyncClient, "unread_counts")
 HAS_CHOICES = hasattr(SyncClient, "post_many")
 FOLDED_WRITES = 2_000
 POSITION_UPDATES = 260
@@ -101,8 +102,12 @@ class Scenario:
 
     def folded_writes(self):
         """Two senders alternate. The records of their trimmed messages are folded once their segment is closed."""
-        for seq in range(1, FOLDED_WRITES + 1):
-            self.client.write("folded", b"entry %d" % seq, sender=("even", "odd")[seq % 2], n=(seq + 1) // 2)
+        # Write ids are keys, which would put off the fold for a day. Earlier releases have none, and may lack the module.
+        with mock.patch.object(
+            sys.modules.get("trilogue.client.direct.write_requests", self), "WRITE_IDS_SINCE", 10_000, create=True
+        ):
+            for seq in range(1, FOLDED_WRITES + 1):
+                self.client.write("folded", b"entry %d" % seq, sender=("even", "odd")[seq % 2], n=(seq + 1) // 2)
         self.send("folded", b"kept after the fold")
         self.trim("folded", before=FOLDED_WRITES + 1)
 

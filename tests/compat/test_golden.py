@@ -66,6 +66,7 @@ from trilogue.cluster.backups.restore import restore_backup
 from trilogue.cluster.backups.writing import open_place, write_backup
 from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import run
+from unread import numbers_of
 
 pytestmark = [
     pytest.mark.part("gate"),
@@ -237,12 +238,13 @@ def test_verify_finds_nothing_wrong(opened):
 @stored("edits")
 def test_edits_and_read_positions_are_kept(opened):
     assert [(edit.seq, edit.body) for edit in opened.client.edits("edited")] == [(1, b"the typo"), (2, None)]
-    assert opened.client.unread("bob") == {"edited": 2}
+    assert numbers_of(opened.client.unread_counts("bob", read=["*"], session="edited")) == {"edited": 1}  # Seq 2 is erased.
 
 
 @stored("writes")
 def test_conditional_writes_continue_with_the_next_number(opened):
-    assert opened.client.write("ledger", b"entry 2", sender="bank", n=2).duplicate
+    with pytest.raises(ConflictingRetry):
+        opened.client.write("ledger", b"entry 2", sender="bank", n=2)
     with pytest.raises(ConflictingRetry):
         opened.client.write("ledger", b"another entry", sender="bank", n=2)
     assert opened.client.write("ledger", b"entry 3", sender="bank", n=3).seq == 3
@@ -259,7 +261,8 @@ def test_folded_numbers_stay_taken_and_continue_with_the_next_one(opened):
 @stored("bundles")
 def test_bundled_sessions_are_listed_and_continue_with_the_next_number(opened):
     assert {one.session for one in opened.client.sessions("small-*", limit=1000)} == {f"small-{k}" for k in range(120)}
-    assert opened.client.write("small-7", b"entry 4 of 7", sender="ann", n=4).duplicate
+    with pytest.raises(ConflictingRetry):
+        opened.client.write("small-7", b"entry 4 of 7", sender="ann", n=4)
     assert opened.client.write("small-7", b"today", sender="ann", n=5).seq == 5
 
 
@@ -1054,9 +1057,9 @@ def test_following_from_a_cursor_of_changes_yields_exactly_the_later_changes(ope
 
 @stored("left_position")
 def test_a_member_who_joins_again_has_the_position_at_which_it_left(opened):
-    assert [*opened.client.unread("hal")] == ["room-0"]
+    assert [*numbers_of(opened.client.unread_counts("hal", read=["*"]))] == ["room-0"]
     opened.client.read("chat", 0, member="hal")
-    assert opened.client.unread("hal")["chat"] == opened.client.heads(["chat"])["chat"] - 4
+    assert numbers_of(opened.client.unread_counts("hal", read=["*"]))["chat"] == opened.client.heads(["chat"])["chat"] - 4
 
 
 # ------------------------------------------------------------------ choices, stamps, moved states and the forms of edits

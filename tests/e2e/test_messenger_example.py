@@ -26,6 +26,7 @@ from manual import block_with
 from trilogue import Client, SyncClient
 from trilogue.client.client import parts_of
 from trilogue.client.commits.partition_io import all_partitions
+from unread import numbers_of
 
 pytestmark = pytest.mark.part("web")
 
@@ -217,8 +218,8 @@ def test_only_the_member_who_has_not_read_a_message_is_notified(browser: Browser
     shows(fay, "#messages li", "eve: hello", "eve: roses")
     with httpx.Client(trust_env=False, timeout=DEADLINE_S) as http:
         http.headers["authorization"] = "Bearer " + http.post(f"{messenger.url}/token?name=fay").text
-        unread = f"{messenger.gateway_url}/v1/unread"
-        eventually(lambda: http.get(unread).json().get("chat/garden") == 0, DEADLINE_S, "Fay has read the message")
+        unread = f"{messenger.gateway_url}/v1/unread-counts"
+        eventually(lambda: numbers_of(http.get(unread).json()).get("chat/garden") == 0, DEADLINE_S, "Fay has read the message")
     messenger.scripts.command("handlers", "resume", "messenger", "chat/garden").finish()
     output = messenger.worker.until(f"{zoe.id} has unread messages in garden").output  # The handler reaches her last.
     assert {*re.findall(r"(\w+) has unread messages in garden", output)} == {zoe.id}
@@ -272,12 +273,12 @@ def test_a_deleted_account_leaves_only_its_id_even_after_interruptions(browser: 
 
     with SyncClient(**messenger.access) as client:
         client.trim("chat/cellar[1]", before=3)
-        assert client.unread(gone.id)
+        assert client.unread_counts(gone.id, read=["*"])
         for owner, name, condition in ("trilogue.SyncClient", "erase_all", "True"), ("backend", "sql", "'DELETE' in all[0]"):
             messenger.scripts.start(INTERRUPTED_DELETION.format(owner=owner, name=name, condition=condition)).finish(9)
             assert "no such account" in kim.call("attic", "invite", gone).text
         gone.web("DELETE", "account")
-        assert client.unread(gone.id) == client.grants(gone.id) == {}
+        assert numbers_of(client.unread_counts(gone.id, read=["*"])) == client.grants(gone.id) == {}
     assert gone.say("attic", "confidential").status_code == 403
     shows(page, "#messages li", "kim: hello", "(erased)", "kim: bye")
 
@@ -306,7 +307,7 @@ def test_a_move_to_one_partition_changes_nothing_for_two_open_browsers(browser: 
 
     def seen(messenger: Messenger) -> list:
         members = [Member(messenger, name) for name in ("ann", "bob")]
-        return [[one.ask("GET", path).json() for path in ("badges", "unread", f"grants/{one.id}")] for one in members]
+        return [[one.ask("GET", path).json() for path in ("unread-counts", f"grants/{one.id}")] for one in members]
 
     def shows_rooms(page: Page, *texts: str) -> None:
         buttons = page.locator("#rooms button").all_inner_texts
@@ -332,7 +333,11 @@ def test_a_move_to_one_partition_changes_nothing_for_two_open_browsers(browser: 
                 page.get_by_role("button", name="board").click()
                 shows(page, "#messages li", "ann: wages")
             shows_rooms(bob, "board (0)", "quiet (0)", "tea (2)")
-            eventually(lambda: member.ask("GET", "badges").json()["chat/board"] == 0, DEADLINE_S, "the position is stored")
+            eventually(
+                lambda: numbers_of(member.ask("GET", "unread-counts").json())["chat/board"] == 0,
+                DEADLINE_S,
+                "the position is stored",
+            )
             before = seen(messenger)
         enter(ann, "#say", "still there?")
         shows(ann, "#messages li", "ann: wages", "still there? (waiting)")

@@ -74,8 +74,9 @@ def test_a_backup_shrinks_when_the_stores_free_trimmed_messages(trilogue, back_u
 
 
 @pytest.mark.long
-def test_a_backup_shrinks_when_the_stores_fold_deleted_messages_and_still_knows_their_seqs(trilogue, back_up, tmp_path):
+def test_a_backup_shrinks_when_the_stores_fold_deleted_messages_and_still_knows_their_seqs(trilogue, back_up, monkeypatch):
     """The folded frames were in several pieces, so the pieces now begin and end inside a span."""
+    monkeypatch.setattr("trilogue.client.direct.write_requests.WRITE_IDS_SINCE", 10_000)  # Ids put off a fold for a day.
     with started("data") as client:
         for numbers in (range(1, 400), range(400, 800), range(800, 1200)):
             for n in numbers:

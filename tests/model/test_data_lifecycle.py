@@ -19,6 +19,7 @@ from lifecycle_system import Account, System, plain
 from trilogue.actors.protocol.errors import WrongCluster
 from trilogue.client import HistoryTrimmed, ImportConflict, InvalidRange
 from trilogue.cluster import import_messages
+from unread import numbers_of
 
 pytestmark = pytest.mark.part("gate")
 
@@ -126,7 +127,7 @@ class Run:
         name = self.choose(SENT_TO)
         seq = max(self.model.positions.get(name, 0), self.choose(range(self.model.sessions[name].head + 1)))
         if seq <= self.model.sessions[name].head:
-            self.system.client.read(name, seq)
+            self.system.client.read(name, seq, member="reader")
             self.model.positions[name] = seq
 
     # ------------------------------------------------------------------ removing
@@ -233,7 +234,10 @@ class Run:
         assert self.system.follow(None)[0] == expected(self.model.readable())
         listed = {one.session: (one.first_seq, one.last_seq) for one in client.sessions() if one.first_seq <= one.last_seq}
         assert listed == {name: (one.first, one.head) for name, one in sessions.items() if one.readable()}
-        assert client.unread() == self.model.unread()
+        counts = {
+            name: one for room in SESSIONS for name, one in client.unread_counts("reader", read=["*"], session=room).items()
+        }
+        assert numbers_of(counts) == self.model.unread()
         for who in ACCOUNTS:
             assert client.actor(Account, who).get() == sessions[f"Account/{who}"].balance()
 

@@ -56,6 +56,7 @@ from trilogue.client import (
     Forbidden,
     HistoryTrimmed,
     NoResult,
+    Prefix,
     Rights,
     SessionClosed,
     SyncClient,
@@ -238,7 +239,9 @@ def test_verify_finds_nothing_wrong(opened):
 @stored("edits")
 def test_edits_and_read_positions_are_kept(opened):
     assert [(edit.seq, edit.body) for edit in opened.client.edits("edited")] == [(1, b"the typo"), (2, None)]
-    assert numbers_of(opened.client.unread_counts("bob", read=["*"], session="edited")) == {"edited": 1}  # Seq 2 is erased.
+    assert numbers_of(opened.client.unread_counts("bob", read=[Prefix("")], session="edited")) == {
+        "edited": 1
+    }  # Seq 2 is erased.
 
 
 @stored("writes")
@@ -1057,9 +1060,11 @@ def test_following_from_a_cursor_of_changes_yields_exactly_the_later_changes(ope
 
 @stored("left_position")
 def test_a_member_who_joins_again_has_the_position_at_which_it_left(opened):
-    assert [*numbers_of(opened.client.unread_counts("hal", read=["*"]))] == ["room-0"]
+    assert [*numbers_of(opened.client.unread_counts("hal", read=[Prefix("")]))] == ["room-0"]
     opened.client.read("chat", 0, member="hal")
-    assert numbers_of(opened.client.unread_counts("hal", read=["*"]))["chat"] == opened.client.heads(["chat"])["chat"] - 4
+    assert (
+        numbers_of(opened.client.unread_counts("hal", read=[Prefix("")]))["chat"] == opened.client.heads(["chat"])["chat"] - 4
+    )
 
 
 # ------------------------------------------------------------------ choices, stamps, moved states and the forms of edits

@@ -24,6 +24,7 @@ from local_system.system import directory_on_disk
 from local_system.waiting import eventually
 from manual import block_with
 from trilogue import Client, SyncClient
+from trilogue.client import Prefix
 from trilogue.client.client import parts_of
 from trilogue.client.commits.partition_io import all_partitions
 from unread import numbers_of
@@ -273,12 +274,12 @@ def test_a_deleted_account_leaves_only_its_id_even_after_interruptions(browser: 
 
     with SyncClient(**messenger.access) as client:
         client.trim("chat/cellar[1]", before=3)
-        assert client.unread_counts(gone.id, read=["*"])
+        assert client.unread_counts(gone.id, read=[Prefix("")])
         for owner, name, condition in ("trilogue.SyncClient", "erase_all", "True"), ("backend", "sql", "'DELETE' in all[0]"):
             messenger.scripts.start(INTERRUPTED_DELETION.format(owner=owner, name=name, condition=condition)).finish(9)
             assert "no such account" in kim.call("attic", "invite", gone).text
         gone.web("DELETE", "account")
-        assert numbers_of(client.unread_counts(gone.id, read=["*"])) == client.grants(gone.id) == {}
+        assert numbers_of(client.unread_counts(gone.id, read=[Prefix("")])) == client.grants(gone.id) == {}
     assert gone.say("attic", "confidential").status_code == 403
     shows(page, "#messages li", "kim: hello", "(erased)", "kim: bye")
 

@@ -17,7 +17,7 @@ from lifecycle_model import CALL, EXPIRING, Model, Row, Rows
 from lifecycle_system import Account, System, plain
 
 from trilogue.actors.protocol.errors import WrongCluster
-from trilogue.client import HistoryTrimmed, ImportConflict, InvalidRange
+from trilogue.client import HistoryTrimmed, ImportConflict, InvalidRange, Prefix
 from trilogue.cluster import import_messages
 from unread import numbers_of
 
@@ -235,7 +235,9 @@ class Run:
         listed = {one.session: (one.first_seq, one.last_seq) for one in client.sessions() if one.first_seq <= one.last_seq}
         assert listed == {name: (one.first, one.head) for name, one in sessions.items() if one.readable()}
         counts = {
-            name: one for room in SESSIONS for name, one in client.unread_counts("reader", read=["*"], session=room).items()
+            name: one
+            for room in SESSIONS
+            for name, one in client.unread_counts("reader", read=[Prefix("")], session=room).items()
         }
         assert numbers_of(counts) == self.model.unread()
         for who in ACCOUNTS:

@@ -14,7 +14,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from trilogue.actors.net.connection import NO_HANDSHAKE, Connection, Refused
 from trilogue.actors.net.dialling import connect
@@ -33,6 +33,10 @@ from trilogue.cluster.running.local_nodes import node_data, own_nodes, running_h
 from trilogue.cluster.status_types import RunFacts
 from trilogue.cluster.terminal import shell_command_line
 
+BATCH_ADDRESSES: Final = 16
+"""`ask_all` connects in batches. Hundreds of TLS handshakes at once would take so long that all of them timed out."""
+BATCH_WAIT_S: Final = 0.25
+"""How long a silent actor delays the next batch."""
 _LIMITS = replace(DEFAULT_LIMITS, handshake_timeout_ms=DEFAULT_LIMITS.ask_timeout_ms)
 Found = TypeVar("Found")
 
@@ -244,7 +248,16 @@ async def ask_all(
             return error
 
     unique = list(dict.fromkeys(addresses))
-    return dict(zip(unique, await asyncio.gather(*map(one, unique)), strict=True))
+    tasks: list[asyncio.Task[Any]] = []
+    try:
+        for first in range(0, len(unique), BATCH_ADDRESSES):
+            if tasks:
+                await asyncio.wait(tasks[-BATCH_ADDRESSES:], timeout=BATCH_WAIT_S)
+            tasks += map(asyncio.create_task, map(one, unique[first : first + BATCH_ADDRESSES]))
+        return dict(zip(unique, await asyncio.gather(*tasks), strict=True))
+    finally:
+        for task in tasks:
+            task.cancel()
 
 
 def is_response(response: Any) -> bool:

@@ -75,7 +75,6 @@ from trilogue.durable.handlers.event import Event, EventWithHeaders
 from trilogue.durable.handlers.group import is_async_function
 from trilogue.durable.handlers.resources import Resources, resource_in
 from trilogue.durable.handlers.running_call import FailureAnswer, RunningCall, UnreadablePart
-from trilogue.durable.handlers.timer_table import TIMERS_BYTES_MAX, TIMERS_MAX
 from trilogue.durable.handlers.tracebacks import traceback_of
 from trilogue.durable.replay.attempt_timeouts import attempt_timeout
 from trilogue.durable.replay.call_values import check_arguments
@@ -226,7 +225,7 @@ class ActorRunner:
         before_count, before_bytes = len(timers), timers.size_bytes
         scheduled_calls.apply(timers, call, party, scheduled_calls.SetAt(at_us, at_us, at_us, running.stamp_us()))
         # The other half is kept free, so that the calls of all other parties still succeed.
-        count_max, bytes_max = TIMERS_MAX // 2, TIMERS_BYTES_MAX // 2
+        count_max, bytes_max = timers.restricted_limits
         if party.is_restricted and len(timers) > max(count_max, before_count):
             text = f"{running.session!r} would have {len(timers):,} schedules"
             raise MessageTooLarge(f"{text}, and a token with rights may fill {count_max:,}: cancel some schedules")

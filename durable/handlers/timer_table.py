@@ -123,6 +123,11 @@ class TimerTable:
         return 0 if not self.is_used or self._needs_log else self.size_bytes
 
     @property
+    def restricted_limits(self) -> tuple[int, int]:
+        """The count and the size up to which restricted callers may add timers."""
+        return TIMERS_MAX // 2, TIMERS_BYTES_MAX // 2
+
+    @property
     def _is_indexed(self) -> bool:
         return type(self._finished) is TimerIndex
 

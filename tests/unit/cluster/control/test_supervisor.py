@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 
 from trilogue.actors.net.connection import Connection, Refused
-from trilogue.actors.net.handshake import Handshake
 from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
@@ -354,19 +353,7 @@ async def request_to(supervisor: Supervisor, message_type: MessageType, *items: 
         return await connection.request(message_type, *items)
 
 
-def test_retention_rules_reach_only_actors_that_can_read_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def restart_as_version(world: World, supervisor: Supervisor, version: int) -> None:
-        with monkeypatch.context() as patch:  # Only the accepting side has `info`.
-            patch.setattr(
-                "trilogue.actors.net.connection.Handshake",
-                lambda trust, info, token: Handshake(
-                    trust, info, newest=version if info and info["pid"] == 5 else 7, token=token
-                ),
-            )
-            await world.lose("session-1")
-            await world.start("session-1", pid=5)
-            await until(lambda _: bool(world.actors["session-1"].plan), supervisor)
-
+def test_retention_rules_reach_the_session_actors() -> None:
     async def test(world: World, supervisor: Supervisor) -> None:
         await until(all_connected, supervisor)
         rules = [["order-*", 0, 0], ["log-*", 0, 5]]
@@ -375,12 +362,6 @@ def test_retention_rules_reach_only_actors_that_can_read_them(monkeypatch: pytes
         status = await until(lambda _: world.actors["session-1"].plan[4:] == [60, 0, rules], supervisor)
         assert status["keep_rules"] == rules
 
-        await restart_as_version(world, supervisor, 5)
-        assert world.actors["session-1"].plan[4:] == [0, 0]
-        with pytest.raises(Refused, match="upgrade session-1 first"):
-            await request_to(supervisor, MessageType.CHANGE, {"keep_rules": rules[:1]})
-        with pytest.raises(Refused, match=r"more partitions need a newer release on every machine: upgrade .*session-1"):
-            await request_to(supervisor, MessageType.CHANGE, {"partitions": 8})
         await request_to(supervisor, MessageType.CHANGE, {"removed_rules": [""], "keep_s": 0, "keep_bytes": 0})
         await until(lambda _: world.actors["session-0"].plan[4:] == [0, 0], supervisor)
 

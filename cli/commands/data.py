@@ -188,21 +188,27 @@ def restore(
     at: Annotated[
         Any, time_option("Restore the newest state up to TIME: 2030-01-31T09:30Z, '10:30 UTC', or an age: 2h.")
     ] = None,
+    later: Annotated[
+        list[str] | None,
+        option("PLACE", "Also repeat the erasures and revocations that this newer backup or data directory knows; repeatable."),
+    ] = None,
 ) -> None:
     from trilogue.cluster.backups.restore import restore_backup
     from trilogue.cluster.backups.writing import open_place
 
     until = datetime.now(UTC) - at if isinstance(at, timedelta) else at
     with long_work("restoring", "the backup is intact: repeat the command") as bars:
-        report = restore_backup(open_place(source), absolute_data_path(data), bars, until)
+        report = restore_backup(open_place(source), absolute_data_path(data), bars, until, [*map(open_place, later or ())])
     _print_warnings(report)
     end_with(report, json, _print_restored)
 
 
 def _print_restored(report: dict[str, Any]) -> None:
+    from trilogue.cluster.backups.restore import repetition_lines
+
     made = f" of {report['made_at']}" if report["made_at"] else ""
     print_lines(f"the backup{made} ({size(report['bytes'])}) is restored in {report['data']}")
-    print_lines("it has whatever was erased, deleted or forgotten since that backup: erase that again")
+    print_lines(*repetition_lines(report))
     print_lines("its workers will repeat the steps and the scheduled calls that have run since that backup:")
     print_lines(*(f"  {line}" for line in report["may_run_twice"]))
     up = shell_command_line("up", "--data", report["data"])

@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
 
-from trilogue.actors.protocol.errors import Corrupt, DataError, DirectoryInUse, DirectoryUnusable, UsageError
+from trilogue.actors.protocol.errors import Corrupt, DataError, DirectoryInUse, DirectoryUnusable, UsageError, counted
 from trilogue.actors.runtime import system_calls
 from trilogue.actors.runtime.private_files import private
 from trilogue.actors.runtime.system_calls import sync_path
 from trilogue.cluster.backups.checking import verify_backup
 from trilogue.cluster.backups.first_start import retention_danger
+from trilogue.cluster.backups.later_removals import LaterRemovals
+from trilogue.cluster.backups.later_states import LaterStates
 from trilogue.cluster.backups.manifest import APPS, FOLDER, RECORD, TOKEN, BackupManifest, manifests_in, time_of
 from trilogue.cluster.backups.pieces import bad_copies, bad_pieces
 from trilogue.cluster.backups.places import BackupPlace, Directory, is_backup, read_file, read_manifest
+from trilogue.cluster.backups.repeating import Repetition
 from trilogue.cluster.backups.restoring import OF_A_REFUSED_START, building, finish_move, not_whole, unpack
 from trilogue.cluster.config.settings import FILE
 from trilogue.cluster.file_owners import other_owner, refuse_root, user_word
@@ -23,15 +27,19 @@ from trilogue.cluster.files import make_directory, read_record, store_name
 from trilogue.cluster.terminal import Bars, shell_command_line, shell_word
 from trilogue.cluster.verify.stopped_system import verify_down
 
+ITEMS_NAMED_MAX: Final = 20
 MAY_RUN_TWICE: Final = (
     "the backup's unfinished calls and its schedules run with their former ctx.key, so other systems can recognize them",
     "a call or message that they make again, or that a client sends again, has a new ctx.key: its effect may happen twice",
 )
 
 
-def restore_backup(place: BackupPlace, data: Path, bars: Bars, at: datetime | None = None) -> dict[str, Any]:
+def restore_backup(
+    place: BackupPlace, data: Path, bars: Bars, at: datetime | None = None, later: Sequence[BackupPlace] = ()
+) -> dict[str, Any]:
     """Restore the newest state up to `at` into the new or empty directory `data`. Return the `--json` report.
 
+    Later erasures and revocations are repeated (``later_states``). `later` has further places that know them.
     If `data` has just that state, from an attempt that was killed at its end, this succeeds too. Raises `DataError`.
     """
     files = place.files()
@@ -40,21 +48,33 @@ def restore_backup(place: BackupPlace, data: Path, bars: Bars, at: datetime | No
         raise UsageError(f"{data} is in the backup itself: name another directory with --data")
     if at is not None and not has_manifest:
         raise UsageError(f"the backup in {place.name} is from an earlier release, and records no time: leave out --at")
+    if later and not has_manifest:
+        raise UsageError(f"the backup in {place.name} is from an earlier release, and records no time: leave out --later")
     warnings = [_check_user(place, data)]
     if at is not None and at > datetime.now(UTC):
         warnings.append(f"--at {at.isoformat()} is in the future, so it selects the newest state: check its time zone")
     path, manifest = _chosen_state(place, files, at, warnings) if has_manifest else ("", None)
     size = manifest.size if manifest is not None else sum(files[one] for one in _files_of_earlier(files))
     target = Directory(data)
+    states: list[LaterRemovals] = []
     with target.lock():
         finish_move(data)
-        if not _is_restored(target, manifest.files[RECORD].encode() if manifest is not None else read_file(place, RECORD)):
+        is_restored = _is_restored(
+            target, manifest.files[RECORD].encode() if manifest is not None else read_file(place, RECORD)
+        )
+        if not is_restored:
             _check_empty(target)
+        if manifest is not None:
+            reader = LaterStates(manifest, bars)
+            states = reader.read(place, later, data)
+            warnings += (warning for warning in reader.warnings if warning not in warnings)
+        repetition = Repetition(states)
+        if states or not is_restored:  # They may know more than at the earlier attempt.
             with building(data) as directory:
                 if manifest is None:
                     _copy_earlier(place, files, directory, bars)
                 else:
-                    _unpack(place, path, manifest, directory, bars)
+                    _unpack(place, path, manifest, directory, bars, repetition)
     if (record := read_record(data)) is not None:
         warnings.append(retention_danger(record))
     if manifest is not None:
@@ -65,9 +85,46 @@ def restore_backup(place: BackupPlace, data: Path, bars: Bars, at: datetime | No
         "made_at": manifest.made_at if manifest is not None else None,
         "bytes": size,
         "has_apps": (data / APPS).exists(),
+        "later_states": [state.name for state in states],
+        "erased": repetition.erased,
+        "revoked": repetition.revoked,
+        "undeleted": sorted(repetition.undeleted),
         "may_run_twice": [*MAY_RUN_TWICE],
         "warnings": [*filter(None, warnings)],
     }
+
+
+def repetition_lines(report: dict[str, Any]) -> list[str]:
+    """Describe what the restore with this report has repeated, and what it cannot know."""
+    again = "erase, revoke, delete and forget that again"
+    if not report["later_states"]:
+        return [
+            f"no later state was found, so whatever was removed since that backup is back: {again}",
+            "  if the former data directory or a newer backup has survived, repeat this command with `--later PLACE` instead",
+        ]
+    erased = [f"{session!r} seq {seq}" for session, seqs in report["erased"].items() for seq in seqs]
+    revoked = [
+        f"{member!r} {'for writing to' if level else 'for'} {session!r}"
+        for member, changes in report["revoked"].items()
+        for session, level in changes.items()
+    ]
+    deleted = [*map(repr, report["undeleted"])]
+    return [
+        f"it was compared with {' and '.join(report['later_states'])}:",
+        f"  repeated {_listed(erased, 'erasure')}",
+        f"  repeated {_listed(revoked, 'revocation')}",
+        *(
+            [f"  undid the deletion or forgetting of {_listed(deleted, 'session')}; repeat those that were meant"]
+            if deleted
+            else []
+        ),
+        f"  whatever was removed after that is unknown, and is back: {again}",
+    ]
+
+
+def _listed(items: list[str], noun: str) -> str:
+    more = ["… (--json lists all)"] if len(items) > ITEMS_NAMED_MAX else []
+    return counted(len(items), noun) + (f": {', '.join([*items[:ITEMS_NAMED_MAX], *more])}" if items else "")
 
 
 def _check_user(place: BackupPlace, data: Path) -> str:
@@ -138,9 +195,11 @@ def _check_empty(target: Directory) -> None:
         raise DirectoryInUse(f"{target.name} is not empty (it holds {what}): move it away, or name another with --data")
 
 
-def _unpack(place: BackupPlace, path: str, manifest: BackupManifest, directory: Path, bars: Bars) -> None:
+def _unpack(
+    place: BackupPlace, path: str, manifest: BackupManifest, directory: Path, bars: Bars, repetition: Repetition
+) -> None:
     try:
-        unpack(place, manifest, directory, lambda done, total: bars.advance("restoring", done, total))
+        unpack(place, manifest, directory, lambda done, total: bars.advance("restoring", done, total), repetition)
     except Corrupt:
         if path not in place.files():
             raise DirectoryInUse(f"a newer backup has replaced the one in {place.name}: restore again") from None

@@ -41,6 +41,7 @@ from trilogue.cluster.backups.history import FOREVER_S
 from trilogue.cluster.backups.manifest import APPS, FOLDER, RECORD, TOKEN, BackupManifest, newest_manifest
 from trilogue.cluster.backups.pieces import bad_copies, bad_pieces, read_piece
 from trilogue.cluster.backups.places import BackupPlace, Directory, is_backup, read_manifest
+from trilogue.cluster.backups.repeating import Repetition
 from trilogue.cluster.files import ClusterRecord, make_directory, store_name, write_whole
 from trilogue.cluster.terminal import run, shell_command_line
 
@@ -71,7 +72,7 @@ def restore_in_place(data: Path, check: Callable[[ClusterRecord], object] = lamb
             raise not_whole(place, [f"{path} {problem}" for path, problem in problems])
         check(manifest.record)
         with building(data) as directory:
-            unpack(place, manifest, directory, lambda *_: None)
+            unpack(place, manifest, directory, lambda *_: None, Repetition())
     elif BUILDING in files:
         command = shell_command_line("restore", "FROM", "--data", data)
         raise DirectoryUnusable(f"the restore into {data} was interrupted: repeat `{command}`")
@@ -135,7 +136,7 @@ def finish_move(data: Path) -> None:
         raise DirectoryUnusable(f"cannot finish the restore into {data}: {error}") from None
 
 
-def unpack(place: BackupPlace, manifest: BackupManifest, data: Path, on_bytes: OnBytes) -> None:
+def unpack(place: BackupPlace, manifest: BackupManifest, data: Path, on_bytes: OnBytes, repetition: Repetition) -> None:
     """Write the backup's data into the empty directory `data`. Raises `Corrupt` if a piece is damaged."""
     record, directory = manifest.record, data / FOLDER
     make_directory(directory)
@@ -143,25 +144,31 @@ def unpack(place: BackupPlace, manifest: BackupManifest, data: Path, on_bytes: O
     identity = open_identity(medium, cluster=record.cluster, log_id=record.log_id, fresh_store=uuid.uuid4().hex)
     done, total = 0, manifest.size
     problems: list[str] = []
+    epochs: dict[int, int] = {}  # The highest one of each log.
     with contextlib.closing(Journal.open(medium, identity, lambda _: None)) as journal:
-        for piece in manifest.pieces:
-            try:
-                frames = read_piece(place, piece)
-            except Corrupt as error:
-                problems.append(str(error))
-            if not problems:
-                journal.copy(frames)
-            done += piece.size
-            on_bytes(done, total)
+        for log in manifest.logs:
+            for piece in log.pieces:
+                try:
+                    frames = read_piece(place, piece)
+                except Corrupt as error:
+                    problems.append(str(error))
+                if not problems:
+                    journal.copy([*map(repetition.without_erased, frames)])
+                done += piece.size
+                on_bytes(done, total)
+            epochs[log.log] = max(log.writer_epoch, log.end.epoch)
+            for end, frame in () if problems else repetition.last_frames(log):
+                journal.copy([frame])
+                epochs[log.log] = end.epoch
     if problems:
         raise not_whole(place, problems)
-    run(_create_register(directory, manifest, Replica(FOLDER, identity.store, journal.incarnation)))
+    run(_create_register(directory, manifest, epochs, Replica(FOLDER, identity.store, journal.incarnation)))
     for name in (RECORD, TOKEN, APPS):
         if name in manifest.files:
             write_whole(data / name, manifest.files[name].encode())
 
 
-async def _create_register(directory: Path, manifest: BackupManifest, replica: Replica) -> None:
+async def _create_register(directory: Path, manifest: BackupManifest, epochs: dict[int, int], replica: Replica) -> None:
     """Create the metadata quorum, and write the partition records to it (rules 1 and 2)."""
     name, record = uuid.uuid4().hex, manifest.record
     acceptor = Acceptor.open(directory, cluster=record.cluster, fresh_acceptor=name, limits=DEFAULT_LIMITS)
@@ -172,7 +179,7 @@ async def _create_register(directory: Path, manifest: BackupManifest, replica: R
         replicas = (replica, vacant) if record.min_copies > 1 else (replica,)
         for log in manifest.logs:
             # Add a margin, so that the epoch also exceeds those of writers that started after the backup.
-            epoch = max(log.writer_epoch, log.end.epoch) + EPOCH_STEP
+            epoch = epochs[log.log] + EPOCH_STEP
             written = encode_record(PartitionRecord(epoch, BACKUP_WRITER + name, "", (Range(1, replicas),)))
             ballot = voter_set.number, record_key(log.log), 1, acceptor.id
             await acceptor.answer(MessageType.PREPARE, [*ballot])

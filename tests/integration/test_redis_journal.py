@@ -22,6 +22,7 @@ import msgpack
 import pytest
 import redis
 
+import trimmed_store
 from history_checker.redis_logs import read_redis_store
 from local_system.ports import unused_port
 from local_system.waiting import eventually
@@ -38,6 +39,7 @@ from trilogue.actors.journal.medium import JournalBroken, JournalFull
 from trilogue.actors.journal.scan import Scanner
 from trilogue.actors.protocol.errors import Corrupt, ServerUnusable, Unavailable
 from trilogue.actors.protocol.format.frames import decode_frame
+from trilogue.actors.protocol.format.records import EDIT, RUN
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.store.contents import StoreContents
 from trilogue.bench.harness.redis_process import HOST, RedisServer
@@ -607,6 +609,41 @@ def test_the_password_comes_from_the_credentials_and_never_appears_in_errors(new
     store.append(store.frame())
     shown = f"{caught.value}{wrong.value}{store.credentials!r}{store.opened.status()}{store.opened.reason_to_end()}"
     assert "sesame" not in shown
+
+
+@pytest.mark.parametrize("is_allowed", [True, False])
+def test_erased_text_leaves_the_append_only_file(server: RedisServer, tmp_path: Path, is_allowed: bool, caplog) -> None:
+    client = client_of(server)
+    client.config_set("rdbcompression", "no")
+    if not is_allowed:
+        client.execute_command("ACL", "SETUSER", "default", "-bgrewriteaof")
+    folder, address = Path(client.config_get("dir")["dir"]), parse_redis_url(server.url)
+
+    def connect() -> medium_module.RedisMedium:
+        medium = medium_module.RedisMedium(address, Credentials("", ""), tmp_path / "store", "c", "store-1", owner="o")
+        medium.lock(None)
+        return medium
+
+    def is_in_files() -> bool:
+        assert store.medium.reason_to_end(False) == ""
+        with contextlib.suppress(FileNotFoundError):
+            return any(b"secret" in path.read_bytes() for path in folder.rglob("*.aof*") if path.is_file())
+        return True
+
+    store = trimmed_store.Store(tmp_path / "store", medium=connect)
+    store.append((RUN, "s", trimmed_store.ANN, 1, 1, 5, [1], [b"secret"]))
+    assert is_in_files()
+    store.append((EDIT, "s", 1, 1, 5, None))
+    store.append()
+    store.thin()
+    store.journal.close_segment(store.compactor.erases_upto)
+    store.thin()
+    if is_allowed:
+        eventually(lambda: not is_in_files(), 30, "the server has rewritten its file")
+    else:
+        assert is_in_files()
+        assert "allow BGREWRITEAOF" in caplog.text
+    store.close()
 
 
 def test_a_store_works_as_a_restricted_redis_user_without_revealing_the_user_name(

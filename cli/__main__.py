@@ -1,4 +1,4 @@
-"""Runs the `trilogue` command line as `python -m trilogue.cluster`, which is this module's former path."""
+"""Runs the `trilogue` command line as `python -m trilogue.cli`."""
 
 from trilogue.cli.main import main
 

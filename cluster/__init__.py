@@ -5,8 +5,7 @@ session.
 These names are imported on first use, so importing the package does not load Ray and the command line starts quickly.
 
 Ray pickles classes and functions by module and name, and a rolling upgrade passes these pickles between versions. `CROSSES_RAY`
-in tests/unit/cluster/test_ray_pickles.py lists these classes and functions. Never rename them. One that moves must keep its
-former path (``trilogue.former_paths``).
+in tests/unit/cluster/test_ray_pickles.py lists these classes and functions. Never rename or move them.
 """
 
 from importlib import import_module

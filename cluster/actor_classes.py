@@ -40,7 +40,6 @@ from trilogue.cluster.ray_support.former_ray import BookWithFormerRay, refuse_if
 from trilogue.cluster.ray_support.node_tasks import setup_s
 from trilogue.cluster.ray_support.runtime_envs import RUNTIME_ENV, setup_failure
 from trilogue.cluster.status_types import AnyActorStatus
-from trilogue.former_paths import forward
 
 if TYPE_CHECKING:
     from trilogue.actors.session import actor as session_actor
@@ -49,7 +48,6 @@ if TYPE_CHECKING:
     from trilogue.cluster.metrics.exporter import LeaderSampler
 
 logger = logging.getLogger(__name__)
-forward(__name__)
 
 PROBLEMS_EVERY_MS: Final = 15_000
 

@@ -15,7 +15,6 @@ from trilogue.actors.protocol.format.grants import GRANTS
 from trilogue.actors.protocol.ids import check_writable
 from trilogue.actors.protocol.plain_numbers import make_fields_plain
 from trilogue.client.commits.commit_codec import GUARD_TARGET
-from trilogue.former_paths import keeps_former_path
 
 SECONDS_MAX: Final = 365 * 86_400
 MISTAKE_ATTEMPTS_MAX: Final = 3
@@ -37,7 +36,6 @@ class CannotContinue(UsageError):
     """This code cannot continue a call that has begun. The call is parked with its journal."""
 
 
-@keeps_former_path
 @dataclass(frozen=True, slots=True)
 class RetryPolicy:
     """How often a failing event is attempted, and what happens afterwards. The default retries for about an hour, then parks.
@@ -121,7 +119,6 @@ def needs_choice(reason: str) -> bool:
     return reason.endswith(f"{ASKS_CHOICE}. {AWAITS_CODE}")
 
 
-@keeps_former_path
 @dataclass(frozen=True, slots=True)
 class DeadLetter:
     """An event that a handler gave up on: message `seq` of `session`, or its timer `timer` (then `seq` is 0).
@@ -139,11 +136,6 @@ class DeadLetter:
     error: str
     body: bytes | None
     headers: dict[str, str] = field(default_factory=dict, hash=False)
-
-    def __setstate__(self, values: list[object]) -> None:
-        """Unpickle a dead letter. That of an earlier release has no headers."""
-        for name, value in zip(self.__dataclass_fields__, [*values, {}], strict=False):
-            object.__setattr__(self, name, value)
 
     def to_bytes(self) -> bytes:
         """Encode the dead letter as a JSON object. A body that is not UTF-8 is stored under "body_base64"."""

@@ -64,7 +64,6 @@ from trilogue.client.rooms import RoomScope, unread_counts_in
 from trilogue.cluster.metrics.gateway_reports import STOPPED, Reporter
 from trilogue.cluster.status_types import GatewayReport
 from trilogue.cluster.terminal import write_lines
-from trilogue.former_paths import keeps_former_path
 from trilogue.gateway import proxies, responses, traces
 from trilogue.gateway.auth import owner
 from trilogue.gateway.auth.access import Access, MemberRights
@@ -102,7 +101,7 @@ from trilogue.gateway.static_files import static_file
 from trilogue.gateway.sync.events import problem_event
 from trilogue.gateway.sync.hub import SyncHub
 
-logger = logging.getLogger("trilogue.cluster.gateway.routing")  # Programs configure this logger by name.
+logger = logging.getLogger(__name__)
 
 
 NO_SNIFF: Final = b"x-content-type-options", b"nosniff"
@@ -125,7 +124,6 @@ Route = Callable[[AdmittedRequest], Awaitable[HttpResponse | None]]
 """A route handler. It returns None if it has already sent the response."""
 
 
-@keeps_former_path
 class Gateway:
     """An ASGI application that serves sessions and actors.
 

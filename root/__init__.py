@@ -3,7 +3,7 @@
     from trilogue import App, Client, Context
 
 Each is the same object as in `trilogue.client` or `trilogue.cluster`, which also have the less common names. `trilogue.testing`
-has the tools for tests. The names are imported on first use, so importing this package loads only ``former_paths``.
+has the tools for tests. The names are imported on first use, so importing this package loads nothing else.
 
 PYTEST_DONT_REWRITE keeps pytest from warning if a program has imported this package first.
 """
@@ -11,10 +11,6 @@ PYTEST_DONT_REWRITE keeps pytest from warning if a program has imported this pac
 import sys
 from importlib import import_module
 from typing import TYPE_CHECKING
-
-from trilogue.former_paths import FormerPathFinder
-
-sys.meta_path.append(FormerPathFinder())
 
 __all__ = [
     "App",

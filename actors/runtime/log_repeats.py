@@ -7,6 +7,8 @@ from typing import Final
 
 from trilogue.actors.protocol.limits import LOG_REPEATS_MAX
 
+HANDLER_LOGS: Final = "trilogue.client.handlers"
+"""The documented parent of the loggers of workers."""
 KINDS_MAX: Final = 256
 """Further kinds count as one."""
 

@@ -152,12 +152,10 @@ def create_gateway_actor(record: ClusterRecord, data: str, machine: str, options
     from trilogue.cluster.control.ray_deployment import ACTOR_OPTIONS
     from trilogue.gateway.serving.ray_actor import Gateway
 
-    # Ray may run the actor with an earlier release, which lacks the certificate's fields.
-    arguments = record.label, data, *(options if options.certificate else options[: options._fields.index("certificate")])
     # A node gets a new id at each start. With the resource of its address, Ray restarts the actor when the machine returns.
     placed = {"name": GATEWAYS + machine, "namespace": record.namespace, "resources": {f"node:{machine}": 0.001}}
     remote: Any = ray.remote(num_cpus=0)(Gateway)
-    return remote.options(**ACTOR_OPTIONS | placed).remote(*arguments)
+    return remote.options(**ACTOR_OPTIONS | placed).remote(record.label, data, *options)
 
 
 def url_of(actor: Any) -> str:

@@ -16,6 +16,7 @@ from types import CodeType, FrameType
 from typing import Final
 
 from trilogue.actors.printable import printable_block
+from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
 from trilogue.cluster.terminal import one_line, write_lines
 
 PACKAGE_FOLDERS: Final = frozenset({"site-packages", "dist-packages"})
@@ -85,7 +86,7 @@ def print_handler_logs() -> None:
     """Print the workers' log records to stderr, except those that the user's own logging already prints."""
     handler = logging.StreamHandler()
     handler.addFilter(lambda record: not any(_prints(one, record) for one in logging.root.handlers))
-    logging.getLogger("trilogue.client.handlers").addHandler(handler)
+    logging.getLogger(HANDLER_LOGS).addHandler(handler)
 
 
 def _prints(handler: logging.Handler, record: logging.LogRecord) -> bool:

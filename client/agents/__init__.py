@@ -1,5 +1,1 @@
-"""The public path of ``durable.agents``. Type checkers need a file for it."""
-
-from trilogue.former_paths import forward
-
-forward(__name__)
+"""The public names of ``durable.agents``."""

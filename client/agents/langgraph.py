@@ -1,5 +1,5 @@
-"""The public path of ``durable.agents.langgraph``. Type checkers need a file for it."""
+"""The public names of ``durable.agents.langgraph``."""
 
-from trilogue.former_paths import forward
+from trilogue.durable.agents.langgraph import TrilogueSaver
 
-forward(__name__)
+__all__ = ["TrilogueSaver"]

@@ -1,5 +1,5 @@
-"""The public path of ``durable.agents.openai``. Type checkers need a file for it."""
+"""The public names of ``durable.agents.openai``."""
 
-from trilogue.former_paths import forward
+from trilogue.durable.agents.openai import TrilogueSession, run_agent, with_context
 
-forward(__name__)
+__all__ = ["TrilogueSession", "run_agent", "with_context"]

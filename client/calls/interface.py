@@ -52,8 +52,7 @@ class MethodInterface:
         A function that is pickled by value loses the global names that appear only in its hints.
         """
         state = {name: value for name, value in vars(self).items() if name not in _CODECS}
-        required = [name for name, one in self.signature.parameters.items() if one.default is _Kind.empty]
-        return {**state, "hints": self.hints, "required": required, "_complete": ()}  # Release 0.2.0 reads the last two.
+        return {**state, "hints": self.hints}
 
     @cached_property
     def hints(self) -> dict[str, Any]:

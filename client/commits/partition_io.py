@@ -26,6 +26,7 @@ from trilogue.actors.protocol.ids import RESERVED, check_session, partition_of, 
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.actors.protocol.sequencing.mutations import ANY, DELETE, Mutation, MutationResult
+from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
 from trilogue.actors.status import BlockingCall
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import (
@@ -42,7 +43,7 @@ from trilogue.client.connection.queries import History
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange, SessionBounds, each
 
-logger = logging.getLogger("trilogue.client.handlers.access")  # Programs configure the handlers' loggers by name.
+logger = logging.getLogger(f"{HANDLER_LOGS}.access")
 T = TypeVar("T")
 
 

@@ -31,7 +31,7 @@ from trilogue.cluster.ray_support.node_tasks import NodeTasks, setup_s
 from trilogue.cluster.ray_support.runtime_envs import RUNTIME_ENV
 from trilogue.cluster.scaling.autoscaling import scaling_of
 
-logger = logging.getLogger("trilogue.cluster.control.supervisor")
+logger = logging.getLogger(__name__)
 
 ACTOR_OPTIONS: Final[dict[str, Any]] = {
     "lifetime": "detached",

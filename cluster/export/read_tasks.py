@@ -59,9 +59,6 @@ class Part(NamedTuple):
     tls: str = ""
 
 
-Part.__module__ = "trilogue.cluster.export.datasets"  # Pickles use this name, so it must not change between versions.
-
-
 class SpanPart(NamedTuple):
     """The input of a task that reads from a cursor: a span of a partition's log, and the `sessions` to keep (None for all)."""
 

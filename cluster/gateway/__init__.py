@@ -1,5 +1,5 @@
-"""The public path of ``gateway``. Type checkers need a file for it."""
+"""The public names of ``gateway``."""
 
-from trilogue.former_paths import forward
+from trilogue.gateway import Gateway, owner_token
 
-forward(__name__)
+__all__ = ["Gateway", "owner_token"]

@@ -38,7 +38,7 @@ from trilogue.cluster.running.locate import wait_for
 from trilogue.cluster.scaling.autoscaling import scaling_of
 from trilogue.durable.handlers.group import Group
 
-logger = logging.getLogger("trilogue.cluster.on_ray.workers")  # Programs configure this logger by name.
+logger = logging.getLogger(__name__)
 
 FIXED_OPTIONS: Final = {"name", "namespace", "max_concurrency", "max_task_retries", "get_if_exists"}
 PLACEMENT_S_MAX: Final = 900.0

@@ -25,7 +25,7 @@ from trilogue.cluster.on_ray.head import head_environment, is_connected, join, s
 from trilogue.cluster.running.locate import LocatedSystem, ask, check_system_responds, first_responding_address, locate
 from trilogue.cluster.terminal import run
 
-logger = logging.getLogger("trilogue.cluster.on_ray.workers")  # Programs configure this logger by name.
+logger = logging.getLogger(__name__)
 
 
 class WorkerHome(NamedTuple):

@@ -9,7 +9,7 @@ from importlib import import_module
 from operator import attrgetter
 from typing import Any
 
-logger = logging.getLogger("trilogue.cluster.ray_internals")  # Programs configure this logger by name.
+logger = logging.getLogger(__name__)
 
 
 def private_name(module: str, name: str, loss: str) -> Any:

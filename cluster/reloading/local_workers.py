@@ -23,7 +23,7 @@ from trilogue.cluster.terminal import run
 from trilogue.durable.handlers.group import Group, Handler
 from trilogue.durable.workers.worker_thread import WorkerThread
 
-logger = logging.getLogger("trilogue.cluster.local_workers")  # Programs configure this logger by name.
+logger = logging.getLogger(__name__)
 
 
 @dataclass(eq=False)

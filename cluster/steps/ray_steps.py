@@ -56,7 +56,7 @@ _SERVE_HANDLES: Final = "ray.serve.handle"
 _OTHER_OWNERS: Final = ("ray.", "trilogue.client.", "trilogue.cluster.")
 _SUBMITTING_MODULES: Final = ("ray.remote_function", "ray.actor", _SERVE_HANDLES, __name__)
 _INNER_MODULES: Final = ("ray._", "ray.util.tracing.")  # Unlike Ray's libraries, these would only pass a submission on.
-logger = logging.getLogger("trilogue.cluster.ray_steps")  # Programs configure this logger by name.
+logger = logging.getLogger(__name__)
 _owner: Final = ContextVar["_StepOnRay | None"]("owner_of_ray_work", default=None)
 _request: Final = ContextVar[ServeRequest | None]("serve_request", default=None)  # The router's task inherits it.
 

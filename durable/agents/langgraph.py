@@ -32,7 +32,6 @@ from trilogue.durable.agents.checkpoint_entries import (
 )
 from trilogue.durable.agents.pending import let_queued_writes_start, pending_writes
 from trilogue.durable.agents.threads import RecordSpan, Result, Thread, ThreadRecord, View, new_id, run_on
-from trilogue.former_paths import keeps_former_path
 
 try:
     from langchain_core.runnables import RunnableConfig
@@ -61,7 +60,6 @@ Records = AsyncIterator[ThreadRecord]
 Histories = Mapping[str, DeltaChannelHistory]
 
 
-@keeps_former_path
 class TrilogueSaver(BaseCheckpointSaver[int]):
     """A LangGraph checkpoint saver: ``builder.compile(checkpointer=TrilogueSaver(client))``.
 

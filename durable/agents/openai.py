@@ -26,7 +26,6 @@ from trilogue.durable.agents.thread_steps import SteppedThread
 from trilogue.durable.agents.threads import ThreadRecord, View, new_id
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.replay.once import in_step
-from trilogue.former_paths import keeps_former_path
 
 if TYPE_CHECKING:
     from agents import Agent, RunResult, SessionSettings, TResponseInputItem
@@ -37,7 +36,6 @@ __all__ = ["run_agent", "with_context", "TrilogueSession"]
 COMPACTION_ATTEMPTS_MAX = 3
 
 
-@keeps_former_path
 async def run_agent(
     ctx: Context,
     agent: Agent[Any],
@@ -83,7 +81,6 @@ _summary: ContextVar[_Summary | None] = ContextVar("summary", default=None)
 """While this is set, its session's `add_items` collects items in its list instead of storing them."""
 
 
-@keeps_former_path
 class TrilogueSession:
     """An OpenAI Agents SDK session: ``await Runner.run(agent, "hello", session=TrilogueSession("user-7", client))``.
 

@@ -30,9 +30,10 @@ from agents.models.fake_id import normalize_response_id
 from agents.usage import _extract_raw_usage_snapshot, _response_usage_to_usage
 from openai import APIConnectionError, APIError, AsyncStream, BadRequestError, UnprocessableEntityError
 
+from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
 from trilogue.durable.retries import RetryPolicy
 
-logger = logging.getLogger("trilogue.client.handlers.worker")  # Programs configure the handlers' loggers by name.
+logger = logging.getLogger(f"{HANDLER_LOGS}.worker")
 
 FIRST_DELAY_S: Final = 0.5  # The delays are those of OpenAI's client.
 DELAY_S_MAX: Final = 8.0

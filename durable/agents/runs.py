@@ -22,7 +22,6 @@ from trilogue.durable.agents.run_ids import RunClaim, RunId, RunIds, RunInputs, 
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.replay.once import Steps, in_step
 from trilogue.durable.retries import RetryPolicy
-from trilogue.former_paths import keeps_former_path
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -163,7 +162,6 @@ class _PartContext(Context):
         return self._part.run.id.step_name(f"{name} in {self._part.label}")
 
 
-@keeps_former_path
 def with_context(function: Callable[Concatenate[Context, P], Awaitable[T]]) -> Callable[P, Coroutine[Any, Any, T]]:
     """Let an async tool or guardrail take a `Context` as its first parameter. Put this below ``@function_tool``.
 
@@ -191,7 +189,6 @@ def with_context(function: Callable[Concatenate[Context, P], Awaitable[T]]) -> C
     return call
 
 
-@keeps_former_path
 def _context_of(name: str) -> Context:
     if (part := current_part()) is None or not part.label:
         text = "has @with_context, so it works only as a tool or a guardrail under `run_agent`, and not within a step"

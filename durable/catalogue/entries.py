@@ -20,7 +20,6 @@ from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commits import unpack
 from trilogue.client.commits.partition_io import PartitionAccess, access_to
 from trilogue.client.parts import ClientParts
-from trilogue.former_paths import keeps_former_path
 
 DEFINITIONS: Final = "#/$defs/"
 """The prefix of a `$ref` that points into `ClassDescription.definitions`."""
@@ -34,7 +33,6 @@ Schema = dict[str, Any]
 Entries = dict[str, list[Any]]
 
 
-@keeps_former_path
 class NotInCatalogue(UsageError):
     """A class or a method does not exist, or cannot be called with JSON."""
 

@@ -29,7 +29,7 @@ from trilogue.client.commits.partition_io import PartitionAccess, access_to
 from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue, Entries, owner_of, read_catalogue
 from trilogue.durable.handlers.group import Group
 
-logger = logging.getLogger("trilogue.client.catalogue.publishing")  # Programs configure this logger by name.
+logger = logging.getLogger(__name__)
 
 DESCRIPTIONS_BYTES_MAX: Final = 768 * KIB
 """Once the catalogue has reached this size, further classes are listed without their schemas."""

@@ -22,7 +22,6 @@ from trilogue.durable.handlers.group import Group, Handler, is_async_function
 from trilogue.durable.handlers.method_runner import ActorRunner
 from trilogue.durable.retries import RetryPolicy
 from trilogue.durable.states import check_state_class
-from trilogue.former_paths import keeps_former_path
 
 F = TypeVar("F", bound=Callable[..., Any])
 _READ_ONLY: Final = "__trilogue_read_only__"
@@ -31,7 +30,6 @@ _CALLER_SIGNALS: Final = "__trilogue_caller_signals__"
 _RETRY: Final = "__trilogue_retry__"
 
 
-@keeps_former_path
 def read_only(method: F) -> F:
     """Mark an actor's method as read-only. Its calls write nothing to the log, and see the effects of all completed calls.
 
@@ -42,7 +40,6 @@ def read_only(method: F) -> F:
     return method
 
 
-@keeps_former_path
 def internal(method: F) -> F:
     """Mark an actor's method as internal: only actors, handlers and programs with the system's token may call or schedule it.
 
@@ -52,7 +49,6 @@ def internal(method: F) -> F:
     return method
 
 
-@keeps_former_path
 def caller_may_signal(*names: str) -> Callable[[F], F]:
     """Let a gateway's member send these signals to its own call of the method: ``@caller_may_signal("answer", "tool:*")``.
 
@@ -71,7 +67,6 @@ def caller_may_signal(*names: str) -> Callable[[F], F]:
     return mark
 
 
-@keeps_former_path
 def retried(policy: RetryPolicy) -> Callable[[F], F]:
     """Give an actor's method its own retry policy, which also applies to awaited calls: ``@retried(RetryPolicy(attempts=5))``.
 

@@ -39,7 +39,6 @@ from trilogue.durable.handlers.running_call import RunningCall
 from trilogue.durable.replay.once import in_step
 from trilogue.durable.replay.waits import WaitRunner, codec_for
 from trilogue.durable.retries import RetryPolicy
-from trilogue.former_paths import keeps_former_path
 
 A = TypeVar("A")
 T = TypeVar("T")
@@ -49,7 +48,6 @@ QUOTED_KEY_CHARACTERS_MAX: Final = 255  # Services such as Stripe accept no long
 LATER_S_MAX: Final = 100 * 365 * 86_400
 
 
-@keeps_former_path
 class Context:
     """The handler API.
 

@@ -5,10 +5,8 @@ from __future__ import annotations
 from typing import Any, NamedTuple, Self
 
 from trilogue.actors.protocol.messages import WithHeaders
-from trilogue.former_paths import keeps_former_path
 
 
-@keeps_former_path
 class Event(NamedTuple):
     """A message or a timer of the session. For a timer, `timer` is its name and `seq` is 0.
 
@@ -38,7 +36,6 @@ class Event(NamedTuple):
         return self.at_us
 
 
-@keeps_former_path
 class EventWithHeaders(WithHeaders, Event):
     """An `Event` for a message that has headers, or was imported."""
 

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.pattern_relations import covers
+from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
 from trilogue.client.commits.commits import check_group
 from trilogue.client.values.class_changes.classes import note_handler_in
 from trilogue.client.values.type_hints.annotations import adopt_hints
@@ -19,14 +20,12 @@ from trilogue.durable.handlers.resources import SetUp, check_set_up
 from trilogue.durable.handlers.running_call import MethodRunner
 from trilogue.durable.retries import DEFAULT_RETRY, RetryPolicy
 from trilogue.durable.states import check_state_class
-from trilogue.former_paths import keeps_former_path
 
-logger = logging.getLogger("trilogue.client.handlers.calls")  # Programs configure the handlers' loggers by name.
+logger = logging.getLogger(f"{HANDLER_LOGS}.calls")
 
 Function = Callable[[Event, Context], Awaitable[None] | None]
 
 
-@keeps_former_path
 class Handler(NamedTuple):
     """A handler function with its session pattern, state class and retry policy. Only an actor class has a `runner`."""
 
@@ -43,19 +42,10 @@ class Handler(NamedTuple):
         defined = self.function if self.runner is None else self.state
         return str(getattr(getattr(defined, "func", defined), "__module__", ""))
 
-    def __reduce__(self) -> tuple[type[Handler], tuple[object, ...]]:
-        """Omit fields that have their default values. An older worker that lacks those fields can then unpickle the handler."""
-        fields: tuple[object, ...] = self.pattern, self.state, self.function, self.is_async
-        if self.runner is not None:
-            return Handler, (*fields, self.retry, self.runner)
-        return Handler, fields if self.retry == DEFAULT_RETRY else (*fields, self.retry)
 
-
-@keeps_former_path
 class Group:
     """Handlers that run on the same workers. With `begins_now`, messages stored before the group's first start are skipped."""
 
-    # These defaults are set on the class, because groups that an older release pickled lack the attributes.
     warnings: tuple[str, ...] = ()
     resources: tuple[SetUp, ...] = ()
 

@@ -32,6 +32,7 @@ from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.ids import check_writable, is_handler_id, sender_of
 from trilogue.actors.protocol.sequencing.restricted_calls import is_restricted, name_refusal
 from trilogue.actors.runtime.clocks import EPOCH, wall_us
+from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
 from trilogue.client.calls.call_messages import (
     CALL,
     SCHEDULE,
@@ -82,9 +83,8 @@ from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.loop_hooks import Scope
 from trilogue.durable.retries import DEFAULT_RETRY, LETTER_START, DeadLetter, RetryPolicy, is_expected
 from trilogue.durable.states import StateCodec, has_changed
-from trilogue.former_paths import keeps_former_path
 
-logger = logging.getLogger("trilogue.client.handlers.method_runner")  # Programs configure this logger by name.
+logger = logging.getLogger(f"{HANDLER_LOGS}.method_runner")
 
 ONE_ATTEMPT: Final = RetryPolicy(attempts=1)
 TRACEBACK_CHARACTERS_MAX: Final = 4_000
@@ -98,7 +98,6 @@ class _Receivers(NamedTuple):
 _NO_RECEIVERS: Final = _Receivers(None, None)
 
 
-@keeps_former_path
 class ActorRunner:
     """Runs the calls of one actor class. `retry` is the class's policy, and `policies` has the methods' own policies.
 

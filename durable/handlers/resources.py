@@ -10,10 +10,11 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import LaunchError, UsageError
+from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
 from trilogue.client.values.type_hints.annotations import signature_of
 from trilogue.durable.replay.asyncio_internals import repair_task_groups
 
-logger = logging.getLogger("trilogue.client.handlers.resources")  # Programs configure this logger by name.
+logger = logging.getLogger(f"{HANDLER_LOGS}.resources")
 
 SetUp = Callable[[], Any]
 Resources = Mapping[SetUp, Any]

@@ -37,14 +37,12 @@ from trilogue.durable.management.replayed_answers import ReplayedAnswers
 from trilogue.durable.management.sent_replies import SentReplies
 from trilogue.durable.states import are_same
 from trilogue.durable.workers.rules.effects import HandledSession
-from trilogue.former_paths import keeps_former_path
 
 SESSIONS_AT_ONCE_MAX: Final = 16
 BUSY_S_MAX: Final = 10.0
 """How long a rebuild waits for a session whose handler is running or keeps committing."""
 
 
-@keeps_former_path
 class RebuildReport(NamedTuple):
     """The result of `App.rebuild`.
 

@@ -48,6 +48,7 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.actors.runtime.clocks import wall_us
+from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.early_results import Listening
@@ -140,7 +141,7 @@ from trilogue.durable.workers.rules.partition_progress import NEVER
 from trilogue.durable.workers.values.state_loader import StateLoader
 from trilogue.durable.workers.values.value_transfers import ValueRead, ValueTransfers, first_read_of
 
-logger = logging.getLogger("trilogue.client.handlers.worker")  # Programs configure the handlers' loggers by name.
+logger = logging.getLogger(f"{HANDLER_LOGS}.worker")
 T = TypeVar("T")
 _Load = LoadCommitEffect | RebaseEffect
 _Read = ReadMessagesEffect | SearchMessagesEffect

@@ -19,6 +19,7 @@ from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.actors.protocol.errors import ClientClosed, ProofOfLoss
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.green_threads import require_real_threads
+from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
 from trilogue.actors.runtime.loop_thread import end_other_tasks
 from trilogue.client.client import Client, is_restored, parts_of, successor_of
 from trilogue.client.connection.restores import RESTORED
@@ -28,7 +29,7 @@ from trilogue.durable.replay.step_runs import StepWrapper
 from trilogue.durable.workers.watchdog import Watchdog
 from trilogue.durable.workers.worker import HandlerWorker
 
-logger = logging.getLogger("trilogue.client.handlers.worker")  # Programs configure the handlers' loggers by name.
+logger = logging.getLogger(f"{HANDLER_LOGS}.worker")
 
 OUTAGE_NOTICE_S: Final = 5.0
 SIGNAL_LOOK_S: Final = 0.5

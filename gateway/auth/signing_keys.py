@@ -27,7 +27,7 @@ from trilogue.actors.protocol.errors import InvalidSettings
 from trilogue.actors.protocol.limits import MIB
 from trilogue.actors.text_files import TextFileError, decode_text
 
-logger = logging.getLogger("trilogue.cluster.gateway.signing_keys")  # Programs configure this logger by name.
+logger = logging.getLogger(__name__)
 
 SECRET_BYTES_MIN: Final = 32
 RSA_BITS_MIN: Final = 2048

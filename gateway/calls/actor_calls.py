@@ -72,7 +72,7 @@ from trilogue.gateway.responses import (
     query_of,
 )
 
-logger = logging.getLogger("trilogue.cluster.gateway.actor_calls")  # Programs configure this logger by name.
+logger = logging.getLogger(__name__)
 T = TypeVar("T")
 
 CATALOGUE_FRESH_S: Final = 1.0

@@ -38,7 +38,7 @@ from trilogue.gateway.responses import (
     query_of,
 )
 
-logger = logging.getLogger("trilogue.cluster.gateway.call_routes")  # Programs configure this logger by name.
+logger = logging.getLogger(__name__)
 
 _FORMS: Final = "result/CLASS/ID/SEQ/cancel or /v1/result/CLASS/ID/SEQ/signals/NAME"
 

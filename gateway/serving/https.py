@@ -19,7 +19,7 @@ from cryptography import x509
 from trilogue.actors.net.tls import file_mark, for_openssl, read_pem
 from trilogue.actors.protocol.errors import InvalidSettings
 
-logger = logging.getLogger("trilogue.cluster.gateway.https")  # Programs configure this logger by name.
+logger = logging.getLogger(__name__)
 
 READ_BYTES: Final = 32_768
 """The size of each connection's read buffer. asyncio's 256 KiB would take 5 GB for the most connections that are allowed."""

@@ -12,13 +12,11 @@ from trilogue.actors.runtime.process import spawn
 from trilogue.cluster.on_ray.former_processes import note_gateway, noted_gateway
 from trilogue.cluster.ray_support.former_ray import refuse_without_supervisor
 from trilogue.cluster.running.locate import locate
-from trilogue.former_paths import keeps_former_path
 from trilogue.gateway.serving.standalone import GatewayOptions, serve
 
 PORT_LOOK_S: Final = 0.1
 
 
-@keeps_former_path
 class Gateway:
     """The gateway that `up --http` runs on a machine. `policy` holds the further fields of `GatewayOptions`."""
 

@@ -28,7 +28,7 @@ from trilogue.gateway.sync.output import Flusher
 from trilogue.gateway.sync.rooms import Rooms
 from trilogue.gateway.sync.stream import OpeningQueue, StreamStart, SyncStream
 
-logger = logging.getLogger("trilogue.cluster.gateway.sync.hub")  # Programs configure this logger by name.
+logger = logging.getLogger(__name__)
 
 OFFLINE_TICKS_MAX: Final = 16
 TICK_S: Final = 0.5

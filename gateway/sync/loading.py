@@ -27,7 +27,7 @@ from trilogue.client.direct.unread_counts import BATCH_ROOMS_MAX, may_hold_recei
 from trilogue.client.parts import ClientParts
 from trilogue.gateway.sync.room import Room
 
-logger = logging.getLogger("trilogue.cluster.gateway.sync.loading")  # Programs configure this logger by name.
+logger = logging.getLogger(__name__)
 
 RETRY_S: Final = 0.5
 

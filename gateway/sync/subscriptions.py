@@ -33,7 +33,7 @@ from trilogue.client.connection.links import Delivery, Links, PartitionLink, Ses
 from trilogue.client.connection.routes import Divided
 from trilogue.client.reading.subscriptions import read_start_seqs, subscription_numbers
 
-logger = logging.getLogger("trilogue.cluster.gateway.sync.subscriptions")  # Programs configure this logger by name.
+logger = logging.getLogger(__name__)
 
 GROUP_SESSIONS_MAX: Final = 1_000
 LANES_MAX: Final = 64

@@ -1,7 +1,4 @@
-"""A group of actor classes that one release pickles runs in the other.
-
-In a rolling upgrade, Ray restarts a worker from its original pickle, on a machine that may have either release.
-"""
+"""A group of actor classes that the current code deploys also runs on the machines that are not yet upgraded."""
 
 import json
 import os
@@ -14,8 +11,7 @@ import pytest
 import releases
 from local_system.system import COMMAND_TIMEOUT_S
 
-RELEASES = releases.since(releases.V0_3)
-DIRECTIONS = pytest.mark.parametrize("is_upgrade", [True, False], ids=["from the release", "to the release"])
+RELEASES = releases.UPGRADABLE
 SHOP = {
     "result": "Basket/ann paid 1.10",
     "error": "a negative amount",
@@ -43,21 +39,7 @@ def run(code, *arguments):
     return report
 
 
-@DIRECTIONS
 @pytest.mark.parametrize("release", RELEASES)
-def test_a_pickled_group_with_actor_classes_runs_in_the_other_release(installed, release, tmp_path, is_upgrade):
-    writer, reader = (installed[release], None) if is_upgrade else (None, installed[release])
-    has_long_calls = release != releases.V0_3
-    run(writer, "dump", tmp_path / "group", *["long-calls"] * has_long_calls)
-    assert run(reader, "use", tmp_path / "group") == SHOP | (LONG_CALL if has_long_calls else {})
-
-
-@DIRECTIONS
-@pytest.mark.parametrize("release", releases.since(releases.V0_4))
-def test_each_public_name_in_a_pickle_is_the_same_name_in_the_other_release(installed, release, tmp_path, is_upgrade):
-    """A pickle names a class or a function by the module that defines it, however the user's program has imported it."""
-    writer, reader = (installed[release], None) if is_upgrade else (None, installed[release])
-    run(writer, "dump-names", tmp_path / "names")
-    report = run(reader, "use-names", tmp_path / "names")
-    assert report["wrong"] == {}
-    assert {"trilogue.cluster.Context", "trilogue.cluster.RebuildReport", "trilogue.client.DurableList"} <= {*report["same"]}
+def test_a_pickled_group_with_actor_classes_runs_in_the_release(installed, release, tmp_path):
+    run(None, "dump", tmp_path / "group", "long-calls")
+    assert run(installed[release], "use", tmp_path / "group") == SHOP | LONG_CALL

@@ -24,8 +24,9 @@ from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
 from manual import block_with
 from trilogue.client import Limits
-from trilogue.cluster.gateway import Gateway, server
+from trilogue.cluster.gateway import Gateway
 from trilogue.cluster.running.locate import locate
+from trilogue.gateway.serving import server
 from web_certificates import trusting, write_certificate
 
 pytestmark = [pytest.mark.part("web"), pytest.mark.starts_first]

@@ -179,7 +179,7 @@ def until_workers_and_gateway_run_installed_code(machines: Machines) -> set[str]
 @pytest.mark.guarantee("G1", "G2", "G3", "G5")
 @pytest.mark.parametrize("release", releases.UPGRADABLE)
 def test_a_system_with_ray_workers_and_a_gateway_is_upgraded_machine_by_machine(release: str, tmp_path: Path) -> None:
-    """Ray restarts each worker from the release's pickle. One app is a module, and the other is shipped from a main program."""
+    """Each upgraded machine deploys the apps again. One app is a module, and the other is shipped from a main program."""
     released = releases.install(release, tmp_path)
     compileall.compile_dir(released, quiet=1)  # Otherwise each of the processes that start together compiles it.
     with Machines(3) as machines:
@@ -199,6 +199,9 @@ def test_a_system_with_ray_workers_and_a_gateway_is_upgraded_machine_by_machine(
             else:
                 next_version.install_today(machines.code(machine))
             kill(machines, machine, pids_of(machines, machine, NOT_DRAINED if is_drained else f"{NOT_DRAINED}|{DRAINED}"))
+            machines.up(machine, *app, *(("--http", str(GATEWAY_PORT)) if machine == 1 else ()))
+            deployed = machines.run(machine, "-m", "local_system.steady_visitor", "deploy")
+            assert deployed.returncode == 0, deployed.stderr
             of_workers = until_workers_and_gateway_run_installed_code(machines)
             print(f"machine {machine} upgraded: the longest wait for a result was {visitor.until_acked():.2f} s")
             of_system = until_installed_code_runs(machines)

@@ -38,7 +38,8 @@ def test_a_child_keeps_no_socket_of_a_system_a_worker_a_client_or_a_gateway(scri
     body = """
         from dataclasses import dataclass
         from http.client import HTTPConnection
-        from trilogue.cluster.gateway import Gateway, server
+        from trilogue.cluster.gateway import Gateway
+        from trilogue.gateway.serving import server
 
         app = App("echoes")
 

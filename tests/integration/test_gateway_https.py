@@ -17,7 +17,7 @@ import uvloop
 from local_system.waiting import eventually
 from trilogue.cli.operations.gateway_launcher import parse_gateway_options, parse_up_http_options
 from trilogue.client import DEFAULT_LIMITS, Limits, UsageError
-from trilogue.cluster.gateway import server
+from trilogue.gateway.serving import server
 from trilogue.gateway.serving.https import Certificate
 from web_certificates import trusting, write_certificate
 

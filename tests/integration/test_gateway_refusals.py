@@ -14,7 +14,7 @@ import pytest
 import uvloop
 
 from trilogue.client import DEFAULT_LIMITS, Limits
-from trilogue.cluster.gateway import server
+from trilogue.gateway.serving import server
 from trilogue.gateway.serving.https import Certificate
 from web_certificates import trusting, write_certificate
 

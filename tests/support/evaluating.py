@@ -22,7 +22,7 @@ EVALUATE_LINES = """\
 """The end of such a program, inside one block."""
 IMPORT_INTERNALS = """\
 from trilogue.client.client import parts_of
-from trilogue.client.management import operator_commands
+from trilogue.durable.management import operator_commands
 try:  # The release's path comes first, because an editable install would add the current module to a release.
     from trilogue.client.durable.partition_io import partition_for
 except ImportError:

@@ -1,11 +1,9 @@
 """`python -m pickled_group dump FILE` pickles an app's group as Ray does for a worker, and `use FILE` runs the pickled group.
 
-`dump-names FILE` and `use-names FILE` do the same for each public name, because a user's main program may refer to any of them.
-All four print a JSON object with the source files of trilogue that they loaded. They also run on released code.
+Both print a JSON object with the source files of trilogue that they loaded. They also run on released code.
 """
 
 import asyncio
-import importlib
 import json
 import sys
 from dataclasses import dataclass, field
@@ -18,8 +16,6 @@ from ray import cloudpickle
 from trilogue.client import DurableDict, DurableList, UsageError
 from trilogue.cluster import App, Context, DeadLetter, Event, RetryPolicy, TerminalError, internal, read_only, retried
 from trilogue.testing import TestSystem
-
-PUBLIC_MODULES = ("client", "cluster", "cluster.gateway", "testing", "client.agents.openai")
 
 
 def define_payments(app):
@@ -165,38 +161,8 @@ def use(path):
         return report
 
 
-def public_names():
-    """Return the public objects by their documented names."""
-    from trilogue.client.agents.langgraph import TrilogueSaver
-
-    modules = [importlib.import_module(f"trilogue.{name}") for name in PUBLIC_MODULES]
-    names = {f"{module.__name__}.{name}": getattr(module, name) for module in modules for name in module.__all__}
-    return names | {"trilogue.client.agents.langgraph.TrilogueSaver": TrilogueSaver}
-
-
-def dump_names(path):
-    path.write_bytes(cloudpickle.dumps({name: cloudpickle.dumps(value) for name, value in public_names().items()}))
-    return {}
-
-
-def use_names(path):
-    """A name that only one of the two releases has is left to `test_surface.py`."""
-    pickles, own = cloudpickle.loads(path.read_bytes()), public_names()
-    same, wrong = [], {}
-    for name in pickles.keys() & own.keys():
-        try:
-            loaded = cloudpickle.loads(pickles[name])
-        except (ImportError, AttributeError) as error:
-            loaded = error
-        if loaded == own[name]:
-            same.append(name)
-        else:
-            wrong[name] = repr(loaded)
-    return {"same": same, "wrong": wrong}
-
-
 if __name__ == "__main__":
-    command = {"dump": dump, "use": use, "dump-names": dump_names, "use-names": use_names}[sys.argv[1]]
+    command = {"dump": dump, "use": use}[sys.argv[1]]
     report = command(Path(sys.argv[2]), *sys.argv[3:])
     modules = [module for name, module in sys.modules.items() if name.startswith("trilogue.")]
     print(json.dumps(report | {"files": [vars(one)["__file__"] for one in modules if vars(one).get("__file__")]}))

@@ -2,7 +2,7 @@
 
     python tests/support/public_surface.py [LINE ...]
 
-The command writes the present names, signatures, commands, flags, routes, metrics, loggers and environment variables. JSON keys
+The command writes the present names, signatures, commands, flags, routes, metrics and environment variables. JSON keys
 need a running system, so a failing test prints them as LINE arguments. Remove a JSON key by editing the snapshot.
 `tests/compat/test_released_surfaces.py` decides whether a removal is allowed.
 
@@ -184,13 +184,6 @@ def _sources() -> Iterator[Path]:
     return (path for marker in ROOT.glob("*/py.typed") for path in marker.parent.rglob("*.py"))
 
 
-def _loggers() -> Iterator[str]:
-    for path in _sources():
-        module = ".".join(("trilogue", *path.relative_to(ROOT).with_suffix("").parts))
-        for name in re.findall(r'^logger = logging\.getLogger\("?([\w.]+)', path.read_text(), re.MULTILINE):
-            yield f"logger {module if name == '__name__' else name}"
-
-
 def _environment() -> Iterator[str]:
     for path in _sources():
         yield from (f"environment {name}" for name in re.findall(r'"(TRILOGUE_[A-Z_]+)"', path.read_text()))
@@ -211,7 +204,7 @@ def _benchmark_keys() -> Iterator[str]:
 
 def current() -> set[str]:
     """Every line that can be found without a running system."""
-    return {*_python(), *_commands(), *_routes(), *_metrics(), *_environment(), *_loggers(), *_benchmark_keys()}
+    return {*_python(), *_commands(), *_routes(), *_metrics(), *_environment(), *_benchmark_keys()}
 
 
 # ---------------------------------------------------------------------- comparing

@@ -21,9 +21,8 @@ FOLDERS = ("root", "actors", "client", "durable", "cluster", "gateway", "cli", "
 FRAMES, CODE, BYTECODE, GC, PRIVATE, PATHS = Internal
 
 ALLOWED = {
-    # Imports under former paths
+    # Advice for a failed import
     "root/__init__.py": {FRAMES, CODE},
-    "root/former_paths.py": {PRIVATE},
     # Sockets, forks, gevent and TLS
     "actors/journal/media/redis_server.py": {PRIVATE},
     "actors/runtime/forks.py": {PRIVATE},

@@ -82,7 +82,7 @@ def test_wheel_contains_every_source_module_and_nothing_else(wheel: Path) -> Non
         or path.suffix in (".py", ".pyi", ".js", ".ts")
         or path.parent.name == "page"
     }
-    assert inside == tree | {"trilogue/__init__.py", "trilogue/former_paths.py", "trilogue/py.typed"}
+    assert inside == tree | {"trilogue/__init__.py", "trilogue/py.typed"}
     assert {f"trilogue/{folder}/py.typed" for folder in FOLDERS} <= inside
 
 

@@ -38,11 +38,8 @@ def test_the_error_for_an_unknown_name_says_where_to_look():
         from trilogue import Edit  # noqa: F401
 
 
-def test_importing_the_root_loads_only_the_former_paths():
-    assert {name for name in modules_after("import trilogue") if name.startswith("trilogue")} == {
-        "trilogue",
-        "trilogue.former_paths",
-    }
+def test_importing_the_root_loads_nothing_else():
+    assert {name for name in modules_after("import trilogue") if name.startswith("trilogue")} == {"trilogue"}
 
 
 def test_no_name_of_the_root_loads_ray():

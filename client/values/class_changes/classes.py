@@ -19,9 +19,19 @@ from weakref import WeakSet, WeakValueDictionary
 from trilogue.client.values.type_hints.annotations import globals_of, is_importable
 from trilogue.client.values.value_format import BadValue
 
-logger = logging.getLogger("trilogue.client.client")
+logger = logging.getLogger(__name__)
 
 NAMES_CACHED_MAX: Final = 65_536  # A caller can invent any number of former modules for a class.
+_STORED_AS: Final = {
+    "trilogue.durable.handlers.event:Event": "trilogue.client.handlers.calls:Event",
+    "trilogue.durable.handlers.event:EventWithHeaders": "trilogue.client.handlers.calls:EventWithHeaders",
+    "trilogue.durable.retries:RetryPolicy": "trilogue.client.handlers.retries:RetryPolicy",
+    "trilogue.durable.retries:DeadLetter": "trilogue.client.handlers.retries:DeadLetter",
+    "trilogue.durable.management.rebuilding:RebuildReport": "trilogue.client.management.rebuilding:RebuildReport",
+    "trilogue.durable.catalogue.entries:NotInCatalogue": "trilogue.client.catalogue.entries:NotInCatalogue",
+}
+"""Our own classes whose stored name is not their path. These names are fixed, because a replay compares encoded arguments."""
+_PATH_OF: Final = {stored: path for path, stored in _STORED_AS.items()}
 _handler_packages: set[str] = set()
 _known: WeakValueDictionary[str, type] = WeakValueDictionary()
 _once_importable: WeakSet[type] = WeakSet()
@@ -31,7 +41,8 @@ _accounted_for: WeakSet[type] = WeakSet()
 
 def name_of(cls: type) -> str:
     """Return the name under which `class_named` finds the class."""
-    name = f"{cls.__module__}:{cls.__qualname__}"
+    path = f"{cls.__module__}:{cls.__qualname__}"
+    name = _STORED_AS.get(path, path)
     if _known.get(name) is not cls and cls not in _unlisted:
         _remember(name, cls)
     return name
@@ -116,7 +127,7 @@ def imported_class(name: str, fits: Callable[[type], bool]) -> type:
 
 
 def _attribute(name: str) -> type | None:
-    module, _, qualname = name.partition(":")
+    module, _, qualname = _PATH_OF.get(name, name).partition(":")
     found: Any = sys.modules.get(module)
     for part in qualname.split("."):
         found = getattr(found, "__dict__", {}).get(part)  # getattr(found, part) could trigger a lazy import

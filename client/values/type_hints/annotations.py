@@ -15,7 +15,7 @@ from dataclasses import InitVar
 from typing import Annotated, Any, Final, TypeVar, get_args, get_origin
 from weakref import WeakKeyDictionary, WeakSet
 
-logger = logging.getLogger("trilogue.client.client")
+logger = logging.getLogger(__name__)
 
 TAGGED: Final = "stored with its types"
 """Marks a hint that earlier releases read as `Any`. Its values keep that form, and are checked everywhere but in a state."""

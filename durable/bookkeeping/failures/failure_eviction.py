@@ -24,6 +24,7 @@ from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.handler_sessions import class_of
+from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
 from trilogue.client.commits.chunked_log import manifest_of
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
@@ -47,7 +48,7 @@ from trilogue.client.reading.bulk import SeqRange, SessionBounds
 from trilogue.durable.bookkeeping.failures.failure_budget import PUBLISHED_WITHIN_US, Excess, FailureMeter, budget_bytes
 from trilogue.durable.bookkeeping.trimming import trim_each
 
-logger = logging.getLogger("trilogue.client.handlers.worker")
+logger = logging.getLogger(f"{HANDLER_LOGS}.worker")
 
 LISTED_REFUSALS_MAX: Final = 10_000
 LISTED_REFUSAL_BYTES_MAX: Final = 64 << 20

@@ -30,7 +30,7 @@ from trilogue.durable.management.failures.parents import Parents
 from trilogue.durable.management.timeline.evidence import unfinished_event
 from trilogue.durable.management.unfinished_calls import FAILED, PARKED, UnfinishedCall, time_of
 
-logger = logging.getLogger("trilogue.client.client")
+logger = logging.getLogger(__name__)
 
 ACTORS_AT_ONCE_MAX: Final = 16
 

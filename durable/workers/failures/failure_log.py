@@ -11,10 +11,10 @@ import logging
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from trilogue.actors.runtime.log_repeats import LogRepeats
+from trilogue.actors.runtime.log_repeats import HANDLER_LOGS, LogRepeats
 
 HOW_TO_RESUME: Final = "`trilogue calls --status failed` lists it, and `trilogue handlers retry --status failed APP` resumes it"
-_LOGGERS: Final = ("trilogue.client.handlers.worker", "trilogue.client.handlers.method_runner")
+_LOGGERS: Final = (f"{HANDLER_LOGS}.worker", f"{HANDLER_LOGS}.method_runner")
 _FRAME: Final = '  File "'
 _PLACE_CHARACTERS_MAX: Final = 500
 _repeats: Final = WeakKeyDictionary[asyncio.AbstractEventLoop, LogRepeats]()

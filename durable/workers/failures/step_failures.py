@@ -17,6 +17,7 @@ from contextvars import Context
 from itertools import islice
 from typing import Final, NamedTuple, Protocol
 
+from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
 from trilogue.client.commits.commits import pack
 from trilogue.client.commits.failing_steps import REPORTS_APART_S, FailingStep, FailingSteps
 from trilogue.client.values.exceptions import text_of
@@ -25,7 +26,7 @@ from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.step_runs import FailedRun
 from trilogue.durable.workers.rules.effects import HandledSession
 
-logger = logging.getLogger("trilogue.client.handlers.worker")
+logger = logging.getLogger(f"{HANDLER_LOGS}.worker")
 
 FIRST_REPORT_S: Final = 1.0
 LOG_AGAIN_US: Final = 60_000_000

@@ -13,11 +13,12 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import TrilogueError
+from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
 from trilogue.client.commits.commits import GroupSessionNames, pack, unpack
 from trilogue.client.commits.partition_io import PartitionAccess, retry_forever
 from trilogue.durable.handlers.group import Group
 
-logger = logging.getLogger("trilogue.client.handlers.notices")  # Programs configure the handlers' loggers by name.
+logger = logging.getLogger(f"{HANDLER_LOGS}.notices")
 
 WARNINGS_MAX: Final = 32  # A worker publishes this many.
 LOGGED_WARNINGS_MAX: Final = 1_024

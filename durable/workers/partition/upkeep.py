@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import TrilogueError
+from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.durable.bookkeeping import chunk_sweeper, value_collector
 from trilogue.durable.bookkeeping.event_expiry import expire_events
@@ -26,7 +27,7 @@ from trilogue.durable.handlers.group import Group
 from trilogue.durable.replay.continued_journals import awaited_calls
 from trilogue.durable.workers.rules.dispatcher import Dispatcher
 
-logger = logging.getLogger("trilogue.client.handlers.worker")
+logger = logging.getLogger(f"{HANDLER_LOGS}.worker")
 
 REVIEW_S: Final = 600.0
 SUSPENDED_REVIEW_S: Final = 10.0

@@ -16,17 +16,16 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.actor_classes import Place
 from trilogue.cluster.files import ClusterRecord, Desired, Places, RayRun, RunFile, fields_of, record_of
 from trilogue.cluster.machines import System
-from trilogue.durable.handlers.group import Handler
-from trilogue.durable.retries import RetryPolicy
 
 CROSSES_RAY = {
     # The actor classes and their constructors' arguments and results. Ray also names each method, even a private one.
     "cluster.actor_classes": """
         StoreActor(config) SessionActor(config,book) Supervisor(desired,here,name) Worker(group,namespace,place,places)
-        Gateway(system,data,host,port,keys,origins) RayAddressBook(namespace) Place
+        RayAddressBook(namespace) Place
         _Remote.ready _Remote.place _Remote.status Supervisor.where Supervisor.desired Supervisor.rest
-        Worker._live Worker.ready Worker.stop Worker.ended Gateway.ready
+        Worker._live Worker.ready Worker.stop Worker.ended
     """,
+    "gateway.serving.ray_actor": "Gateway(system,data,host,port,keys,origins) Gateway.ready",
     "actors.config": "made_of(kind,fields) StoreConfig SessionConfig Credentials",
     "actors.protocol.limits": "Limits",
     "cluster.files": "_record_of(fields) remove_run_files(run) write_whole(path,content) Desired RunFile RayRun",
@@ -39,15 +38,17 @@ CROSSES_RAY = {
         ActorProcess(pid,port,options)
     """,
     "cluster.export.datasource": "read_in_task SessionsDatasource",
-    "cluster.export.datasets": "Part(address,token,partition,ranges,host,tls)",
+    "cluster.export.read_tasks": "Part(address,token,partition,ranges,host,tls)",
     # The tasks of `write_sessions`.
     "cluster.importing.datasets": "write_in_task(table,found,fields) with_buckets(table,fields)",
     "cluster.importing.block_writer": "Written",
     "cluster.importing.block_rows": "Fields(key,order,sender)",
     "client.connection.discovery": "DiscoveredSystem(addresses,token,source,tls) OwnSystem(addresses,token,token_file,tls)",
     # A worker's group, and what its handlers refer to. The functions of a main program are pickled with their globals.
-    "client.handlers.calls": "Group Handler(pattern,state,function,is_async) Event Context",
-    "client.handlers.retries": "RetryPolicy DeadLetter",
+    "durable.handlers.group": "Group Handler(pattern,state,function,is_async)",
+    "durable.handlers.event": "Event",
+    "durable.handlers.context": "Context",
+    "durable.retries": "RetryPolicy DeadLetter",
     "cluster.app": "App",
     "cluster.on_ray.shipping": "cached new_type type_alias",
     "client.client": "Client",
@@ -116,9 +117,3 @@ def test_record_fields_from_a_later_version_are_preserved() -> None:
     assert record is not None
     assert fields_of(record._replace(changes=5)) == later | {"changes": 5}
     assert fields_of(pickle.loads(pickle.dumps(record))) == later  # noqa: S301
-
-
-def test_a_handler_with_default_retries_is_pickled_in_the_previous_releases_format():
-    plain, patient = Handler("a", dict, print, False), Handler("a", dict, print, False, RetryPolicy(attempts=2))
-    assert b"RetryPolicy" not in pickle.dumps(plain)
-    assert pickle.loads(pickle.dumps([plain, patient])) == [plain, patient]  # noqa: S301

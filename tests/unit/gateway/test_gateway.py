@@ -34,10 +34,11 @@ from trilogue.actors.protocol.limits import MIB
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.mutations import MutationResult
 from trilogue.client import DEFAULT_LIMITS, Limits, SessionClosed
-from trilogue.cluster.gateway import Gateway, streams
+from trilogue.cluster.gateway import Gateway
 from trilogue.cluster.running import locate
 from trilogue.gateway.auth.authentication import Members
 from trilogue.gateway.responses import BadRequest, Request
+from trilogue.gateway.sessions import streams
 from unread import numbers_of
 
 pytestmark = pytest.mark.environments("lowest-extras", "newest")

@@ -1,3 +1,0 @@
-from trilogue.durable.agents.langgraph import TrilogueSaver
-
-__all__ = ["TrilogueSaver"]

@@ -1,3 +1,0 @@
-from trilogue.gateway import Gateway, owner_token
-
-__all__ = ["Gateway", "owner_token"]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from trilogue.actors.protocol.deprecation import warn_caller
+from trilogue.actors.protocol.caller_warnings import warn_caller
 
 
 class SettingsWarning(UserWarning):

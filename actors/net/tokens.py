@@ -19,7 +19,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from trilogue.actors.protocol.deprecation import warn_caller
+from trilogue.actors.protocol.caller_warnings import warn_caller
 from trilogue.actors.protocol.errors import Forbidden, NotAuthorized, UsageError
 from trilogue.actors.protocol.ids import check_sender
 from trilogue.actors.protocol.limits import GRANT_BYTES_MAX, TOKENS_MAX

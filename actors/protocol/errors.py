@@ -57,9 +57,8 @@ therefore passes positional arguments to ``super().__init__``.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, overload
+from typing import Any
 
-from trilogue.actors.protocol.deprecation import warn_deprecated
 from trilogue.actors.protocol.messages import Ack
 
 
@@ -285,9 +284,6 @@ class HistoryTrimmed(TrilogueError):
     They were trimmed explicitly, expired under the retention passed to `up`, or lost on every store (which `trilogue verify`
     reports). `first_gone` is the first missing seq. `first_available` is the next readable seq, or the seq that the next
     message will get. One `sync` can cover several sessions, so `gone` maps each affected session to its `first_available`.
-
-    The constructor takes `(session, first_gone, first_available, gone=None)`. Omitting `first_gone` is deprecated; it then
-    defaults to 1.
     """
 
     session: str
@@ -295,20 +291,7 @@ class HistoryTrimmed(TrilogueError):
     first_available: int
     gone: dict[str, int]
 
-    @overload
-    def __init__(self, session: str, first_gone: int, first_available: int, gone: Mapping[str, int] | None = None) -> None: ...
-
-    @overload
-    def __init__(self, session: str, first_available: int, gone: Mapping[str, int] | None = None) -> None: ...
-
-    def __init__(self, session: str, *args: Any, **kwargs: Any) -> None:
-        seqs = [value for value in args if value is not None and not isinstance(value, Mapping)]
-        if "first_gone" not in kwargs and len(seqs) + ("first_available" in kwargs) == 1:
-            warn_deprecated("HistoryTrimmed(session, first_available)", "pass (session, first_gone, first_available)")
-            args = (1, *args)
-        self._initialize(session, *args, **kwargs)
-
-    def _initialize(self, session: str, first_gone: int, first_available: int, gone: Mapping[str, int] | None = None) -> None:
+    def __init__(self, session: str, first_gone: int, first_available: int, gone: Mapping[str, int] | None = None) -> None:
         super().__init__(session, first_gone, first_available)
         self.session = session
         self.first_gone = first_gone

@@ -11,7 +11,6 @@ from dataclasses import KW_ONLY, dataclass, fields
 from itertools import pairwise
 from typing import Final
 
-from trilogue.actors.protocol.deprecation import warn_deprecated
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.plain_numbers import make_fields_plain
 
@@ -61,13 +60,6 @@ RECONNECT_JITTER = 0.5
 for _delays in (RETRY_MS, RECONNECT_MS):
     require(all(step <= longer for step, longer in pairwise(_delays)), "retry delays do not decrease")
 require(RECONNECT_MS[-1] <= RETRY_MS[0], "a client reconnects before it resends messages")
-
-
-class _DeprecatedDefault(int):
-    """The default of a deprecated field.
-
-    A value of this type shows that the caller did not set the field, even after `dataclasses.replace`.
-    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -240,6 +232,8 @@ class Limits:
     # The metadata quorum (the register)
     register_round_ms: int = 1_000  # Timeout for one request to a voter.
     register_wait_ms: int = 10_000  # Timeout for a read or write of the metadata quorum, including its retries.
+    register_backoff_ms: int = 10  # Base delay after a failed quorum round.
+    register_backoff_longest_ms: int = 300  # Longest delay between rounds.
     register_data_bytes_max: int = 64 * KIB  # Maximum size of one value in the metadata quorum.
 
     # The Supervisor
@@ -362,24 +356,11 @@ class Limits:
     # If it posts to several partitions without a pause, it takes this long for each of them, up to 16.
     post_linger_ms: int = 100
 
-    # Deprecated
-    redis_page_bytes: int = _DeprecatedDefault(2 * MIB)  # Has no effect.
-    register_backoff_ms: int = _DeprecatedDefault(10)  # Base delay after a failed quorum round.
-    register_backoff_longest_ms: int = _DeprecatedDefault(300)  # Longest delay between rounds.
-
     def __post_init__(self) -> None:
         make_fields_plain(self)
-        for name, advice in _DEPRECATED.items():
-            if not isinstance(getattr(self, name), _DeprecatedDefault):
-                warn_deprecated(f"Limits.{name}", advice)
         for name, fitted in _DEPENDENT_DEFAULTS.items():
             if getattr(self, name) == _DEFAULTS[name]:
                 object.__setattr__(self, name, fitted(self, getattr(self, name)))
-        self._check()
-
-    def check(self) -> None:
-        """Deprecated, because the constructor checks the limits. Raises `InvariantBroken` if they are inconsistent."""
-        warn_deprecated("Limits.check()", "the constructor checks the bounds, so remove the call")
         self._check()
 
     def _check(self) -> None:
@@ -393,11 +374,6 @@ class Limits:
 
 
 _DEFAULTS: Final = {one.name: one.default for one in fields(Limits)}
-_DEPRECATED: Final = {
-    "redis_page_bytes": "a store reads its log from Redis in segments, so it has no effect",
-    "register_backoff_ms": "only the actors use it, so leave it out of a client's limits",
-    "register_backoff_longest_ms": "only the actors use it, so leave it out of a client's limits",
-}
 
 
 def _fitted_body_bytes(x: Limits, default: int) -> int:

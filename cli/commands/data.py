@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from fractions import Fraction
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
 
@@ -24,14 +24,14 @@ from trilogue.cli.commands.options import (
     named_place,
     option,
     time_option,
-    warn_deprecated,
 )
 from trilogue.cli.commands.output import PROBLEMS_SHOWN, console, end_with, long_work, print_lines
 from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.config.keep_rules import NONE
 from trilogue.cluster.config.quantities import FOREVER, KEEP_S_MAX, parse_duration, time_text
 from trilogue.cluster.external_files.urls import shown_url
-from trilogue.cluster.running.locate import locate
+from trilogue.cluster.files import read_record
+from trilogue.cluster.running.locate import data_unless_running, locate
 from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, size
 
 if TYPE_CHECKING:
@@ -228,22 +228,16 @@ def verify(
     data: Data = None,
     json: Json = False,
     export: Annotated[str | None, option("DIR_OR_URL", "Compare an export with the stores instead.", "--export")] = None,
-    repair: Annotated[bool, typer.Option("--repair", hidden=True)] = False,
-    accept_loss: Annotated[bool, typer.Option("--accept-loss", hidden=True)] = False,
     backup: Annotated[str | None, option("DIR_OR_URL", "Check a backup instead.", "--backup", parser=named_place)] = None,
 ) -> None:
     from trilogue.cli.operations.verifying import verify_up_or_down
 
-    if accept_loss and not repair:
-        raise UsageError("--accept-loss needs --repair")
-    if repair and export is not None:
-        raise UsageError("--export compares an export, and --repair changes stores: pass only one of them")
     if backup is not None:
         from trilogue.cluster.backups.restore import verify_place
         from trilogue.cluster.backups.writing import open_place
 
-        if repair or (address, data, export) != (None, None, None):
-            raise UsageError("--backup checks only a backup: leave out --address, --data, --export and --repair")
+        if (address, data, export) != (None, None, None):
+            raise UsageError("--backup checks only a backup: leave out --address, --data and --export")
         with long_work("reading the backup", "nothing was changed") as bars:
             report = verify_place(open_place(backup), bars)
         end_with(report, json, _print_verified, report["ok"])
@@ -253,14 +247,6 @@ def verify(
         with long_work("comparing the export with the stores", "nothing was changed") as bars:
             report = run(compare(locate(address, data), export, bars))
         end_with(report, json, _print_compared, report["ok"])
-    if repair:
-        from trilogue.cli.operations.repair import repair_stores
-
-        options = "--repair --accept-loss" if accept_loss else "--repair"
-        warn_deprecated(options, "`trilogue up` repairs damaged stores automatically")
-        with long_work("repairing the stores", "the same command continues the repair") as bars:
-            report = repair_stores(address, data, bars, accept_loss=accept_loss)
-        end_with(report, json, _print_verified, report["ok"])
     with long_work("reading the stores", "nothing was changed") as bars:
         report = verify_up_or_down(address, data, bars)
     end_with(report, json, _print_verified, report["ok"])
@@ -282,6 +268,9 @@ def _print_verified(report: dict[str, Any]) -> None:
         is_usable = len(report["states"]) > 1 and any(state["ok"] for state in report["states"])
         advice = "`restore --at` takes each whole state" if is_usable else "copy the backup again, or use another one"
         print_lines(whole if report["ok"] else advice)
+    elif report.get("offline") and any(problem["kind"] == "lost" for problem in report["problems"]):
+        command = shell_command_line("rescue", "--data", report["data"], "--accept-loss")
+        print_lines(f"some frames are on no store: look for older copies of the stores, or discard them with `{command}`")
     elif report.get("offline") and not report["ok"]:
         print_lines(f"`{shell_command_line('up', '--data', report['data'])}` backfills each store from the others")
 
@@ -306,6 +295,7 @@ def _print_problems(report: dict[str, Any]) -> None:
     help="""Recover a running system after the permanent loss of its metadata quorum.
 
     Changes nothing while a majority of the quorum's stores responds: lost stores are then replaced automatically.
+    If the system is down, discard the frames that no store has instead.
     """
 )
 def rescue(
@@ -322,12 +312,10 @@ def rescue(
 
     def confirm(facts: RescueFacts) -> bool:
         _print_plan(facts)
-        if yes:
-            return True
-        if not sys.stdin.isatty():
-            raise UsageError("cannot prompt for confirmation without a terminal: pass --yes")
-        return typer.confirm("Confirm that these stores are permanently lost, and start the rescue?", default=False, err=True)
+        return yes or _ask("Confirm that these stores are permanently lost, and start the rescue?")
 
+    if not lost and (directory := run(data_unless_running(address, data))) is not None and read_record(directory) is not None:
+        _rescue_stopped(directory, accept_loss=accept_loss, yes=yes, json=json)
     system = locate(address, data)
     system.trust.need_all_rights("rescue the system")
     with reporting_interruption("rescuing the system", "repeat the command to continue"):
@@ -335,6 +323,34 @@ def rescue(
     if report is None:
         raise Unavailable("nothing was changed")
     end_with(report, json, lambda _: _print_rescued(report, named_by(address, data)), report["ok"])
+
+
+def _ask(question: str) -> bool:
+    if not sys.stdin.isatty():
+        raise UsageError("cannot prompt for confirmation without a terminal: pass --yes")
+    return typer.confirm(question, default=False, err=True)
+
+
+def _rescue_stopped(data: Path, *, accept_loss: bool, yes: bool, json: bool) -> NoReturn:
+    from trilogue.cli.operations.repair import discard_lost_frames, inspect_losses
+
+    with long_work("reading the stores", "nothing was changed") as bars:
+        before = inspect_losses(data, bars)
+    lost = [f"lost: {one['where']}: {one['text']}" for one in before["problems"] if one["kind"] == "lost"]
+    print_lines(*lost[:PROBLEMS_SHOWN], stderr=True)
+    if not accept_loss:
+        advice = "look for older copies of the stores, or pass --accept-loss"
+        raise Unavailable(f"nothing was changed: some frames are on no store; {advice}")
+    if not (yes or _ask("Discard the frames that no store has, with their messages?")):
+        raise Unavailable("nothing was changed")
+    with long_work("discarding the lost frames", "repeat the command to continue") as bars:
+        report = discard_lost_frames(data, before, bars)
+    end_with(report, json, _print_discarded, report["ok"])
+
+
+def _print_discarded(report: dict[str, Any]) -> None:
+    _print_problems(report)
+    print_lines(f"the repair has ended: start the system with `{shell_command_line('up', '--data', report['data'])}`")
 
 
 def _print_plan(facts: RescueFacts) -> None:

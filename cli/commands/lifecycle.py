@@ -14,11 +14,10 @@ from trilogue.actors.log_records import escape_record
 from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.actors.protocol.limits import WORKERS_MAX
 from trilogue.cli.commands.declaring import Commands
-from trilogue.cli.commands.options import Address, Data, Json, flag, named_path, option, seconds_option, warn_deprecated
+from trilogue.cli.commands.options import Address, Data, Json, flag, named_path, option, seconds_option
 from trilogue.cli.commands.output import end_with, print_lines, step_progress
 from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.config.settings import option_text, settings_of
-from trilogue.cluster.config.spread import spread_advice
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import data_run_file, read_record
 from trilogue.cluster.running.locate import LocatedSystem, locate
@@ -88,7 +87,6 @@ Move = Annotated[
 DataMoved = Annotated[
     bool, flag("The data directory replaces the one from which it was copied, and takes over its stores.", "--data-moved")
 ]
-Spread = Annotated[bool | None, typer.Option("--spread/--no-spread", hidden=True)]
 SystemName = Annotated[str | None, option("NAME", "System name; needed for a second system on the same Ray cluster.")]
 NodeFilters = Annotated[
     list[str] | None,
@@ -155,7 +153,6 @@ def up(
     data: Data = None,
     listen: Listen = None,
     ray_address: RayAddress = None,
-    spread: Spread = None,
     name: SystemName = None,
     on: NodeFilters = None,
     cpus: Cpus = None,
@@ -182,8 +179,6 @@ def up(
     from trilogue.cli.operations import gateway_launcher as gateway
     from trilogue.cli.operations import project_records, ray_move, remembered_apps, sign_in, up_down
 
-    if spread is not None:
-        warn_deprecated("--spread" if spread else "--no-spread", spread_advice(spread))
     if store and stores not in (None, len(store)):
         raise UsageError(f"--stores {stores} and {counted(len(store), '--store option')} disagree: omit --stores")
     apps = remembered_apps.parse_apps(targets, workers, forget_app)
@@ -208,7 +203,6 @@ def up(
         tls=tls,
         mutual=mutual,
         data_moved=data_moved,
-        spread=spread,
         keep=keep or None,
         expire_restored=expire_restored,
     )

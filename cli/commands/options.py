@@ -66,11 +66,6 @@ def read_standard_input() -> bytes:
     return body
 
 
-def warn_deprecated(option: str, advice: str) -> None:
-    """Print a deprecation notice on standard error, so that the output of `--json` stays valid."""
-    write_lines(f"warning: {option} is deprecated: {advice}", stderr=True)
-
-
 def option(metavar: str, help: str, *names: str, **more: Any) -> Any:
     return typer.Option(*names, metavar=metavar, help=help, **more)
 

@@ -1,10 +1,7 @@
-"""The deprecated `trilogue verify --repair`, which returns when the stores are intact again.
+"""`trilogue rescue` on a stopped system: give up the frames that no store has.
 
-The repair starts the stopped system on a private Ray cluster, because a running system backfills its damaged stores. When
-verification shows that the backfill is complete, the repair stops the system again.
-
-A frame that no store has is lost. Starting the system discards such a frame, so the operator must pass `--accept-loss`. A lost
-frame may also be missing from every index. The module `accept_loss` then writes a placeholder for it, and the system restarts.
+The system runs on a private Ray cluster, because a running system backfills its damaged stores, and discards a lost frame
+that an index lists. It waits for any other lost frame, so `replace_lost_frames` writes placeholders before a second run.
 """
 
 from __future__ import annotations
@@ -15,20 +12,17 @@ import time
 from pathlib import Path
 from typing import Any, Final
 
-from trilogue.actors.protocol.errors import LaunchError
+from trilogue.actors.protocol.errors import LaunchError, Unavailable
 from trilogue.actors.runtime.private_files import copy_file
-from trilogue.actors.status import StoreStatus
 from trilogue.cli.operations.verifying import verify_directory
 from trilogue.cluster.config.settings import settings_of
 from trilogue.cluster.files import read_record, write_record
 from trilogue.cluster.on_ray.launcher import start_isolated
-from trilogue.cluster.on_ray.migration import migrate_data
-from trilogue.cluster.on_ray.startup import start_lock
-from trilogue.cluster.running.locate import LocatedSystem, data_unless_running, locate
+from trilogue.cluster.rescue.lost_frames import replace_lost_frames
+from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.running.status import gather, stores_in, writer_of
 from trilogue.cluster.status_types import SystemStatus
 from trilogue.cluster.terminal import Bars, run, shell_command_line
-from trilogue.cluster.verify.accept_loss import replace_lost_frames
 from trilogue.cluster.verify.running_system import verify
 
 START_TIMEOUT_S: Final = 180
@@ -40,66 +34,50 @@ STALL_TIMEOUT_S: Final = 60
 VERIFY_INTERVAL_S: Final = 1.0
 
 
-def repair_stores(address: str | None, data: Path | None, bars: Bars, *, accept_loss: bool) -> dict[str, Any]:
+def inspect_losses(data: Path, bars: Bars) -> dict[str, Any]:
+    """Return the report of `trilogue verify` if some frames are on no store. Otherwise raise `Unavailable`."""
+    report, record = verify_directory(data, bars), read_record(data)
+    up = shell_command_line("up", "--data", data)
+    if record is not None and record.places is not None and record.places.machines > 1:
+        reason = "the system is down, and its stores are on several machines: start it with `trilogue up --ray-address ADDRESS`"
+    elif unread := [problem for problem in report["problems"] if problem["kind"] == "unreachable"]:
+        reason = f"the system is down, and {unread[0]['where']} cannot be read: {unread[0]['text']}"
+    elif "backup" in report or not (_losses(report) or (report["damaged_files"] and not report["mendable"])):
+        reason = f"the system is down, and no frame is lost: `{up}` starts it, and repairs damaged stores"
+    else:
+        return report
+    raise Unavailable(f"nothing was changed: {reason}")
+
+
+def discard_lost_frames(data: Path, before: dict[str, Any], bars: Bars) -> dict[str, Any]:
     """Repair the stores, and return the report of a final `trilogue verify`. Discarded frames are listed as problems.
 
-    Raises `Unavailable` if there is no data, and `LaunchError` if the system does not start.
+    `before` is the result of `inspect_losses`. Raises `LaunchError` if the system does not start.
     """
-    directory = run(data_unless_running(address, data))
-    if directory is None:
-        system = locate(address, data)
-        system.trust.need_all_rights("read the stores")
-        return _verify_until_intact(system, bars) | {"mendable": False, "repairs": []}
-    with start_lock(directory):
-        was_migrated = migrate_data(directory)
-    before = verify_directory(directory, bars)
-    if before["ok"]:
-        return before
-    if refusal := _refusal(directory, before, accept_loss=accept_loss, was_migrated=was_migrated):
-        return before | {"notes": [*before["notes"], f"nothing was repaired: {refusal}"]}
-    kept = {store: _keep_copies(directory, store, files) for store, files in before["damaged_files"].items()}
-    if not before["mendable"]:
-        if (record := read_record(directory)) is not None:
-            write_record(directory, record.set_back())
-        with contextlib.suppress(LaunchError):
-            _backfill(directory, LOSSY_START_TIMEOUT_S + before["seconds"], bars)
-        record = read_record(directory)
-        assert record is not None
-        replace_lost_frames(directory, record)
-    stores = _backfill(directory, START_TIMEOUT_S + before["seconds"], bars)
-    after = verify_directory(directory, bars)
-    for store, copies in kept.items():
-        if store in stores and store not in after["damaged_files"]:
-            after["repairs"].append(_summary(stores[store], copies))
-            after["notes"].append(f"{store} was repaired; {copies} has copies of its damaged files, and can be removed")
+    kept = {store: _keep_copies(data, store, files) for store, files in before["damaged_files"].items()}
+    if (record := read_record(data)) is not None:
+        write_record(data, record.set_back())
+    with contextlib.suppress(LaunchError):
+        _backfill(data, LOSSY_START_TIMEOUT_S + before["seconds"], bars)
+    record = read_record(data)
+    assert record is not None
+    replace_lost_frames(data, record)
+    _backfill(data, START_TIMEOUT_S + before["seconds"], bars)
+    after = verify_directory(data, bars)
+    after["notes"] += [f"{copies} has copies of the damaged files of {store}" for store, copies in kept.items()]
     discarded = [problem for problem in _losses(before) if problem not in after["problems"]]
     count = after["problem_count"] + len(discarded)
     return after | {"ok": count == 0, "problem_count": count, "problems": [*after["problems"], *discarded]}
 
 
-def _backfill(data: Path, timeout_s: float, bars: Bars) -> dict[str, StoreStatus]:
-    """Run the system until its stores are intact or the backfill stalls, and return the stores' status."""
+def _backfill(data: Path, timeout_s: float, bars: Bars) -> None:
+    """Run the system until its stores are intact or the backfill stalls."""
     with start_isolated(settings_of(data=data, allow_tmpfs=True), timeout_s) as cluster:
-        system = LocatedSystem.of(cluster.run_file)
-        _verify_until_intact(system, bars)
-        return stores_in(run(gather(system))["actors"])
+        _verify_until_intact(LocatedSystem.of(cluster.run_file), bars)
 
 
 def _losses(report: dict[str, Any]) -> list[dict[str, str]]:
     return [problem for problem in report["problems"] if problem["kind"] == "lost"]
-
-
-def _refusal(data: Path, report: dict[str, Any], *, accept_loss: bool, was_migrated: bool) -> str:
-    """Return the reason why the system must not be started for a repair, or an empty string if there is none."""
-    record = read_record(data)
-    if record is not None and record.places is not None and record.places.machines > 1:
-        return "the stores are on several machines; `trilogue up --ray-address ADDRESS` backfills them over the network"
-    if not report["damaged_files"] and not was_migrated:  # After a migration, damage shows only as missing records.
-        return "no readable store is damaged"
-    if not report["mendable"] and not accept_loss:
-        command = shell_command_line("verify", "--data", data, "--repair", "--accept-loss")
-        return f"some frames are on no store; look for older copies of the stores, or discard these frames with `{command}`"
-    return ""
 
 
 def _keep_copies(data: Path, store: str, files: list[str]) -> Path:
@@ -110,17 +88,7 @@ def _keep_copies(data: Path, store: str, files: list[str]) -> Path:
     return kept
 
 
-def _summary(store: StoreStatus, kept: Path) -> dict[str, Any]:
-    return {
-        "store": store["name"],
-        "frames": sum(partition["last_index"] for partition in store["partitions"].values()),
-        "frames_from_others": store["frames_filled"],
-        "kept": str(kept),
-        "kept_bytes": sum(file.stat().st_size for file in kept.iterdir()),
-    }
-
-
-def _verify_until_intact(system: LocatedSystem, bars: Bars) -> dict[str, Any]:
+def _verify_until_intact(system: LocatedSystem, bars: Bars) -> None:
     """Repeat `verify` until the system is intact or the backfill stalls. Reading a damaged frame triggers its backfill."""
     filled, deadline = -1, 0.0
     while True:
@@ -129,7 +97,7 @@ def _verify_until_intact(system: LocatedSystem, bars: Bars) -> dict[str, Any]:
         if filled != previous:
             deadline = time.monotonic() + STALL_TIMEOUT_S
         if not (_is_damaged(report) or _is_backfilling(status)) or time.monotonic() > deadline:
-            return report
+            return
         time.sleep(VERIFY_INTERVAL_S)
 
 

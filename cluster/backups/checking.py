@@ -43,7 +43,7 @@ def verify_backup(place: BackupPlace, bars: Bars) -> dict[str, Any]:
         states.append({"at": manifest.made_at, "bytes": manifest.size, "ok": check.is_whole(manifest)})
     counts = {key: getattr(findings, key) for key in ("frames", "bytes", "messages", "skips", "sessions", "senders")}
     report = findings.report(time.monotonic() - started, **facts, counts=counts)
-    return report | {"offline": True, "damaged_files": {}, "mendable": False, "repairs": [], "states": states[::-1]}
+    return report | {"offline": True, "damaged_files": {}, "mendable": False, "states": states[::-1]}
 
 
 class _BackupCheck:

@@ -48,7 +48,6 @@ from trilogue.cluster.config.quantities import (
     size_of,
     time_text,
 )
-from trilogue.cluster.config.spread import apply_spread
 from trilogue.cluster.files import ClusterRecord, data_home, make_directory, read_record, store_name, write_record, write_whole
 from trilogue.cluster.terminal import shell_word
 
@@ -108,7 +107,6 @@ class Settings:
     tls: str | None = None
     mutual: bool | None = None
     data_moved: bool = False
-    spread: bool | None = None  # deprecated: see ``spread``
     keep_rules: tuple[RetentionRule, ...] | None = None
     removed_rules: tuple[str, ...] | None = None
     expire_restored: bool = False
@@ -133,7 +131,6 @@ def settings_of(
     tls: str | os.PathLike[str] | None = None,
     mutual: bool | None = None,
     data_moved: bool = False,
-    spread: bool | None = None,
     keep: Keep | None = None,
     expire_restored: bool = False,
 ) -> Settings:
@@ -163,7 +160,6 @@ def settings_of(
         name=name,
         on=_parse_on(on) if on else None,
         cpus=plain_number(cpus),
-        spread=spread,
         mutual=bool(mutual) if tls in (ON, OFF) else mutual,
         memory=size_of("--memory", memory) if memory is not None else None,
         tls=_tls_directory(tls),
@@ -286,9 +282,7 @@ def open_data(settings: Settings, nodes: int | None = None) -> tuple[ClusterReco
     if record.is_from_backup and not record.unmigrated and not (settings.data / "token").exists():
         record = record._replace(drill_id=secrets.token_hex(8))
         write_record(settings.data, record)
-    record = _apply(settings, record, 1 if nodes is None or settings.spread is False else nodes)
-    if nodes is not None:
-        record = apply_spread(record, settings.spread, nodes)
+    record = _apply(settings, record, 1 if nodes is None else nodes)
     return record, _token(settings.data)
 
 

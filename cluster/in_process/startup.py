@@ -28,7 +28,7 @@ from trilogue.cluster.running.setbacks import noting_copy, witness
 from trilogue.cluster.status_types import SupervisorStatus
 
 LOOK_S: Final = 0.005
-ONLY_FOR_RAY: Final = ("on", "cpus", "memory", "spread")
+ONLY_FOR_RAY: Final = ("on", "cpus", "memory")
 
 
 def sized_for_process(settings: Settings) -> Settings:

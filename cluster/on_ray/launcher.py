@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any
 
 from trilogue.actors.net.addresses import join_address
 from trilogue.actors.net.tokens import Trust
-from trilogue.actors.protocol.deprecation import warn_deprecated
 from trilogue.actors.protocol.errors import InvalidSettings, LaunchError, SettingsDiffer, TrilogueError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.plain_numbers import plain_number
@@ -49,7 +48,6 @@ from trilogue.cluster.config.settings import (
     settings_of,
     system_name,
 )
-from trilogue.cluster.config.spread import spread_advice
 from trilogue.cluster.files import LAUNCHER, PROGRAM, Desired, RayRun, RunFile
 from trilogue.cluster.machines import adopt, living_nodes, survey
 from trilogue.cluster.on_ray.head import AUTO, boot_mark, is_connected, join, keep_logs, start_private
@@ -198,7 +196,6 @@ def launch(
     data: str | os.PathLike[str] | None = None,
     listen: str | None = None,
     ray_address: str | None = None,
-    spread: bool | None = None,
     allow_tmpfs: bool = False,
     name: str | None = None,
     on: str | Sequence[str] | None = None,
@@ -243,7 +240,6 @@ def launch(
         listen: The "HOST:PORT" where the actors listen, on consecutive ports from PORT (0 picks free ports). Default:
             each machine's address on Ray, which is loopback for a private Ray.
         ray_address: The Ray to join, or "auto" for the one on this machine. Default: `RAY_ADDRESS`, as set in a Ray job.
-        spread: Deprecated. True refuses to start on fewer Ray nodes than copies; False keeps the stores on one machine.
         allow_tmpfs: Accept a data directory on a file system in memory, where a reboot loses all messages.
         name: A name that lets several systems share one Ray. Other programs select the system with `TRILOGUE_NAME`.
         on: Use only Ray nodes with this label ("KEY=VALUE") or resource ("NAME"). If you pass several, a node must have all of
@@ -290,12 +286,9 @@ def launch(
         tls=tls,
         mutual=mutual,
         data_moved=data_moved,
-        spread=spread,
         keep=keep,
         expire_restored=expire_restored,
     )
-    if spread is not None:
-        warn_deprecated(f"launch(spread={spread})", spread_advice(spread))
     timeout_s = plain_number(timeout_s)
     require_real_threads("launch()")
     check_platform(on_ray=not in_process)

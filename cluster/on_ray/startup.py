@@ -184,10 +184,10 @@ def clean(known: RunFile) -> None:
 
 def sized_for_cluster(settings: Settings) -> Settings:
     """For new data, return the settings with the default partition count for the joined Ray cluster."""
-    if settings.partitions is not None or settings.spread is False or files.read_record(settings.data) is not None:
+    if settings.partitions is not None or files.read_record(settings.data) is not None:
         return settings
     nodes = living_nodes()
-    nodes = nodes if settings.on or settings.spread else marked(nodes, scaling_of(nodes))
+    nodes = nodes if settings.on else marked(nodes, scaling_of(nodes))
     nodes = [node for node in nodes if node.has.issuperset(settings.on or ()) and not node.is_releasable]
     machines, cores = len({node.host for node in nodes}), int(sum(node.cpus for node in nodes))
     return replace(settings, partitions=partitions_for(machines, cores or machines))  # Nodes may offer Ray no CPU.

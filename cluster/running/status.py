@@ -76,26 +76,13 @@ async def gather(system: LocatedSystem) -> SystemStatus:
             break
     if not responding:
         raise system.no_response_error(responses)
-    actors = {str(response["name"]): _with_scrubber_counts(response) for response in responding.values()}
+    actors = {str(response["name"]): response for response in responding.values()}
     return _summarize(system, dict(sorted(actors.items())), newest(routes) if routes else {})
 
 
 async def gather_running(system: LocatedSystem) -> SystemStatus:
     """Like `gather`, for a system that is known to run. On a busy machine, all its actors can miss one request's timeout."""
     return await retry_until(asyncio.get_running_loop().time() + DEFAULT_LIMITS.come_back_ms / 1000, lambda: gather(system))
-
-
-def _with_scrubber_counts(actor: AnyActorStatus) -> AnyActorStatus:
-    """Copy a store's counts of damaged and backfilled frames to the key `scrubber`.
-
-    Scripts that were written for the first release read the counts there.
-    """
-    if actor["role"] != "store" or not (scrubber := actor.get("scrubber")):
-        return actor
-    bad = [{"partition": partition, "frame": index, "problem": "it cannot be read"} for partition, index in actor["frames_bad"]]
-    store = actor.copy()
-    store["scrubber"] = {**scrubber, "frames_mended": actor["frames_filled"], "frames_bad": len(bad), "bad": bad}
-    return store
 
 
 class StatusPoller:

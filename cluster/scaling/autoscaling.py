@@ -130,7 +130,7 @@ def _ask_head() -> tuple[str, list[dict[str, Any] | None]]:
 
 def marked_for_start(settings: Settings, nodes: Sequence[RayNode]) -> list[RayNode]:
     """Return the nodes with `is_releasable` set, unless the settings ask for all nodes or cannot do without them. Blocks."""
-    if settings.spread is not None or settings.on or not (scaling := scaling_of(nodes)).releases:
+    if settings.on or not (scaling := scaling_of(nodes)).releases:
         return [*nodes]
     record, _ = open_data(settings)
     homes = homes_for(record, marked(nodes, scaling))
@@ -144,7 +144,7 @@ def marked_for_start(settings: Settings, nodes: Sequence[RayNode]) -> list[RayNo
 
 def warn_of_autoscaler(settings: Settings, record: ClusterRecord, hosts: dict[str, str], nodes: Sequence[RayNode]) -> None:
     """Warn if the user must choose the lasting nodes: the copies share a machine, or stores keep releasable nodes alive."""
-    if settings.spread is False or record.on or not (scaling := scaling_of(nodes)).releases:
+    if record.on or not (scaling := scaling_of(nodes)).releases:
         return
     if crowding := lasting_nodes.crowding_in_words(record, hosts.values()):
         warn(f"{scaling.doubt}. Until it does, {crowding}" if scaling.doubt else crowding, SettingsWarning)

@@ -1,1 +1,1 @@
-"""Checks stored data against the guarantees, and replaces lost frames."""
+"""Checks stored data against the guarantees."""

@@ -104,7 +104,6 @@ def verify_down(data: Path, bars: Bars) -> dict[str, Any]:
         "offline": True,
         "damaged_files": damaged_files,
         "mendable": bool(damaged_files) and not lost,
-        "repairs": [],  # Set by `repair_stores`.
     }
 
 

@@ -55,16 +55,6 @@ class Observation(NamedTuple):
             return CallStatus.SUSPENDED
         return CallStatus.WAITING if self.head > commit.cursor or commit.steps or commit.claim else CallStatus.IDLE
 
-    def is_selected_by(self, wanted: str) -> bool:
-        """Return whether a filter for this status selects the call.
-
-        Programs find retrying calls as "failing", and as "running" during an attempt, so those filters include them.
-        """
-        if (status := self.status) != CallStatus.RETRYING:
-            return wanted == status
-        is_running = self.running_s is not None and not self.failing.steps
-        return wanted in (status, CallStatus.RUNNING if is_running else CallStatus.FAILING)
-
     @property
     def live_claim(self) -> Claim | None:
         """The commit's claim, unless its worker is known to be gone."""

@@ -213,7 +213,7 @@ class _PartitionCalls:
         return {
             session: one
             for session, one in observed.items()
-            if (one.commit.unfinished_timer or _next_seq(one.commit) <= one.head) and (not wanted or one.is_selected_by(wanted))
+            if (one.commit.unfinished_timer or _next_seq(one.commit) <= one.head) and (not wanted or one.status == wanted)
         }
 
     async def _messages(self, actors: Mapping[str, Observation]) -> dict[str, tuple[str | None, int]]:

@@ -265,9 +265,9 @@ def test_the_json_option_makes_each_command_print_one_object(running: Shell, tmp
     data = ("--data", str(running.data))
     export, copy = str(tmp_path / "export"), str(tmp_path / "copy")
     fine = {
-        "up": ("--no-spread",), "status": (), "nodes": (), "send": ("scripted", "text"), "tail": ("scripted",),
+        "up": (), "status": (), "nodes": (), "send": ("scripted", "text"), "tail": ("scripted",),
         "trim": ("scripted", "--before", "1"), "export": ("--to", export), "verify --export": (export,),
-        "backup": ("--to", copy), "verify": (), "verify --repair": (),
+        "backup": ("--to", copy), "verify": (),
         "tokens new": ("ann", "--watch", "--to", str(tmp_path / "ann")),
     }  # fmt: skip
     for command, arguments in fine.items():

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import random
 from pathlib import Path
@@ -191,15 +190,21 @@ def test_every_kind_of_damage_is_repaired_even_after_a_second_crash(building: Bu
 
 
 @pytest.mark.long
-def test_verify_with_the_repair_option_fixes_a_stopped_system(building: Building) -> None:
-    """The system is still stopped afterwards."""
-    system = building.system
-    building.write()
-    system.down()
-    building.damage(("flip", "zero", "cut", "flip"))
-    assert system.run("verify").returncode == 1
-    done = system.run("verify", "--repair", "--json")
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert sum(repair["frames_from_others"] for repair in json.loads(done.stdout)["repairs"]) > 0
-    report = system.verify()
-    assert (report["offline"], report["counts"]["messages"]) == (True, len(ROOMS) * MESSAGES_EACH)
+def test_rescue_discards_a_frame_that_no_store_and_no_index_has() -> None:
+    bodies = [f"the message number {number}".encode() for number in range(5)]
+    with LocalSystem(1) as system:
+        building = Building(system)
+        with building.client() as client:
+            for body in bodies:
+                client.send("hall", body)
+        system.down()
+        for store in system.stores:
+            if any(bodies[2] in path.read_bytes() for path in store.glob("journal-*.trl")):
+                for kind in ("flip", "index.db"):
+                    _hurt(_Files(store), store, kind, bodies[2], building.random)
+        done = system.run("rescue", "--accept-loss", "--yes")
+        assert "the repair has ended" in done.stdout, done.stdout + done.stderr
+        system.up()
+        with building.client() as client:
+            assert [message.body for message in client.history("hall", after=3)] == bodies[3:]
+            assert client.send("hall", b"next").seq == 6

@@ -236,7 +236,7 @@ def json_keys(value: Any, path: str = "") -> Iterator[str]:
 _DEPENDS_ON_STATE = re.compile(
     r"\.actors\.[^.]+\.(refusals|counts\.refusals|took_ms|workers|worker_versions|vacant_slots|record|losses|troubles|gave_up"
     r"|register\.gone)[.\[]"
-    r"|\.actors\.[^.]+\.(damage|scrubber\.bad|index\.indexed_upto)[.\[]|\.register\.gone\."
+    r"|\.actors\.[^.]+\.(damage|index\.indexed_upto)[.\[]|\.register\.gone\."
     r"|\.left_behind\.|\.problems\[|\.balance|\.last_backup\.|\.actors\.[^.]+\.(balance\.|last_backup\.|move\[)"
 )
 """Parts of reports whose keys depend on what has happened; `record` is a stored format, which the golden files guard."""

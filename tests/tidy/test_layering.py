@@ -43,7 +43,7 @@ def test_protocol_is_pure(path: Path) -> None:
     """The protocol may import only the listed modules: no clock, randomness, files or event loop."""
     foreign = {name for name in imported(path) if not name.startswith("trilogue.actors.protocol")}
     # `sys` is for `intern`, and `datetime` for `timedelta`.
-    own = {"deprecation.py": {"inspect", "warnings"}, "grants.py": {"sys"}, "plain_numbers.py": {"datetime"}}.get(
+    own = {"caller_warnings.py": {"inspect", "warnings"}, "grants.py": {"sys"}, "plain_numbers.py": {"datetime"}}.get(
         path.name, set()
     )
     assert {name.partition(".")[0] for name in foreign} <= ALLOWED_IN_PROTOCOL | own

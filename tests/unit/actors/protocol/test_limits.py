@@ -18,7 +18,6 @@ pytestmark = pytest.mark.quick
 
 @pytest.mark.parametrize("name", [field.name for field in dataclasses.fields(Limits)])
 @pytest.mark.parametrize("value", [0, -1])
-@pytest.mark.filterwarnings("ignore:Limits.* is deprecated:FutureWarning")
 def test_every_limit_must_be_positive(name: str, value: int) -> None:
     with pytest.raises(InvariantBroken, match="positive"):
         Limits(**{name: value})

@@ -101,7 +101,7 @@ def test_a_silent_head_is_named_in_the_warning_and_asked_again(cluster, monkeypa
     assert not autoscaling.scaling_of(NODES).releases
 
 
-@pytest.mark.parametrize(("options", "releasable"), [({}, 3), ({"cpus": 1}, 0), ({"spread": True}, 0)])
+@pytest.mark.parametrize(("options", "releasable"), [({}, 3), ({"cpus": 1}, 0)])
 def test_a_launch_that_cannot_do_without_the_added_nodes_gets_them(cluster, tmp_path, options, releasable):
     cluster([config(cpu=(0, 5))])
     nodes = autoscaling.marked_for_start(settings_of(data=tmp_path, **options), NODES)

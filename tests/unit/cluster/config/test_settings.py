@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import stat
 from datetime import timedelta
 from pathlib import Path
@@ -151,7 +150,6 @@ def test_cluster_size_sets_the_partition_count_only_for_a_new_system(tmp_path: P
 
     assert partitions("all") == 20
     assert partitions("some", on="disk=ssd") == 8
-    assert partitions("one machine", spread=False) == partitions_for(1, len(os.sched_getaffinity(0)))
     assert partitions("requested", partitions=2) == 2
     assert partitions("requested") == 2
     del nodes[6:]

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +22,7 @@ from trilogue.actors.protocol.format.records import RUN, pack_records
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.cli.main import run as cli
 from trilogue.cluster.files import ClusterRecord, read_record, write_record
-from trilogue.cluster.verify.accept_loss import replace_lost_frames
+from trilogue.cluster.rescue.lost_frames import replace_lost_frames
 from trilogue.cluster.verify.stopped_system import verify_down
 
 LOG_ID, CLUSTER, PARTITIONS = 77, "c" * 32, 2
@@ -200,32 +199,22 @@ def test_the_command_prints_the_damage_and_advice(
     assert "backfills each store from the others" in printed
 
 
-def repair(data: Data, capsys: pytest.CaptureFixture[str], *flags: str) -> tuple[int, dict[str, Any]]:
-    """Run `verify --repair --json`. The unit tests refuse Ray, so these cases must not start the system."""
-    code = cli(["verify", "--data", str(data.path), "--json", "--repair", *flags])
-    printed = capsys.readouterr()
-    assert printed.err.count("is deprecated") == 1
-    return code, json.loads(printed.out)
-
-
-def test_repair_of_intact_stores_exits_zero(data: Data, capsys: pytest.CaptureFixture[str]) -> None:
-    code, report = repair(data, capsys, "--accept-loss")
-    assert (code, report["ok"], report["repairs"], report["mendable"]) == (0, True, [], False)
-
-
-def test_repair_discards_no_frame_without_the_accept_loss_flag(data: Data, capsys: pytest.CaptureFixture[str]) -> None:
+def test_rescue_of_a_stopped_system_leaves_damage_to_its_start(data: Data, capsys: pytest.CaptureFixture[str]) -> None:
     data.hit("store-1", 3)
-    assert data.verify()["mendable"]
-    data.hit("store-2", 3)
-    data.hit("store-3", 3)
-    code, report = repair(data, capsys)
-    assert (code, report["repairs"], report["mendable"]) == (1, [], False)
-    assert report["notes"][-1].endswith("--repair --accept-loss`")
+    assert cli(["rescue", "--data", str(data.path), "--accept-loss", "--yes"]) != 0
+    assert "nothing was changed: the system is down, and no frame is lost" in capsys.readouterr().err
 
 
-@pytest.mark.parametrize("flags", [["--accept-loss"], ["--repair", "--export", "somewhere"]])
-def test_repair_flags_in_a_wrong_combination_are_a_usage_error(data: Data, flags: list[str]) -> None:
-    assert cli(["verify", "--data", str(data.path), *flags]) == 2
+@pytest.mark.parametrize(("flag", "missing"), [("--yes", "pass --accept-loss"), ("--accept-loss", "pass --yes")])
+def test_rescue_discards_no_frame_without_consent(
+    data: Data, capsys: pytest.CaptureFixture[str], flag: str, missing: str
+) -> None:
+    for store in STORES:
+        data.hit(store, 3)
+    assert cli(["rescue", "--data", str(data.path), flag]) != 0
+    assert missing in capsys.readouterr().err
+    assert cli(["verify", "--data", str(data.path)]) == 1
+    assert "--accept-loss`" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("lost", [(3,), (1, 2), (2, 5)])

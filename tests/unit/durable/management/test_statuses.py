@@ -126,9 +126,8 @@ async def test_all_views_agree_on_each_status(system):
         metrics = {one.name: one.value(found) for one in OF_GROUPS}
         assert [metrics[f"handler_{kind}_sessions"] for kind in ("hung", "retrying", "parked")] == [2, 5, 6]
 
-        also = {"failing": {"fail", "retry_fail_in_step"}, "running": {"retry_work"}}
         for status in UNFINISHED:
-            assert await ids(system, status) == {key for key in WANTED if WANTED[key] == status} | also.get(status, set())
+            assert await ids(system, status) == {key for key in WANTED if WANTED[key] == status}
 
         worker.cancel()
         await asyncio.sleep(1)

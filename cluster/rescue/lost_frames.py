@@ -1,4 +1,4 @@
-"""`trilogue verify --repair --accept-loss`: replace lost frames with placeholders.
+"""`trilogue rescue --accept-loss` on a stopped system: replace lost frames with placeholders.
 
 This applies to a frame that no store has, and whose contents no store's index lists.
 

@@ -1,17 +1,9 @@
-"""Deprecation notices for Python callers. A deprecated name keeps working in every later release."""
+"""Warnings that point at the user's own line."""
 
 from __future__ import annotations
 
 import inspect
 import warnings
-
-
-def warn_deprecated(what: str, advice: str) -> None:
-    """Emit a one-line warning.
-
-    The category is `FutureWarning`, because Python hides a `DeprecationWarning` everywhere except in `__main__`.
-    """
-    warn_caller(f"{what} is deprecated: {advice}", FutureWarning)
 
 
 def warn_caller(message: str, category: type[Warning]) -> None:

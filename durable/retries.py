@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import json
 import math
-import re
 from base64 import b64decode
 from dataclasses import KW_ONLY, asdict, dataclass, field
 from typing import Final
 
 from trilogue.actors.printable import text_or_base64
 from trilogue.actors.protocol.errors import InvalidArguments, InvalidRange, TerminalError, UsageError
-from trilogue.actors.protocol.format.grants import GRANTS
 from trilogue.actors.protocol.ids import check_writable
 from trilogue.actors.protocol.plain_numbers import make_fields_plain
-from trilogue.client.commits.commit_codec import GUARD_TARGET
 
 SECONDS_MAX: Final = 365 * 86_400
 MISTAKE_ATTEMPTS_MAX: Final = 3
@@ -24,16 +21,12 @@ AWAITS_CODE: Final = "A fix or a rollback continues the call, because each worke
 """How the reason ends if an event waits for other code."""
 ASKS_CHOICE: Final = "If the code is right, `trilogue handlers retry` lets the call go on with --anyway, or start with --afresh"
 """What the reason says before that if the call's recorded past does not fit its replay (``replay.premises``)."""
-_LACKS: Final = re.compile(
-    rf"{re.escape(AWAITS_CODE)}$"
-    r"|has no public method|got an unexpected (argument|field)"
-    r"|state: the stored bytes cannot be read \(FormatError"  # Release 0.2.0 says this about a state in a change log.
-    rf"|{re.escape(GUARD_TARGET)}|{re.escape(GRANTS)}.*~[0-9]"
-)
 
 
 class CannotContinue(UsageError):
     """This code cannot continue a call that has begun. The call is parked with its journal."""
+
+    asks_choice = False  # Whether an operator's `Choice` can continue it too.
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,19 +97,6 @@ def attempts_allowed_by(error: BaseException) -> int | None:
 def is_expected(error: BaseException) -> bool:
     """Return whether an error is an answer for the caller, rather than a fault that the worker should log."""
     return isinstance(error, TerminalError | InvalidArguments)
-
-
-def needs_newer_code(reason: str) -> bool:
-    """Return whether a call waits for other code, because its worker cannot read or continue what is stored.
-
-    This reads the error's text, because that is all that a parked session keeps.
-    """
-    return _LACKS.search(reason.rpartition("\n")[2]) is not None
-
-
-def needs_choice(reason: str) -> bool:
-    """Return whether a parked call waits for an operator's `Choice`, unless other code comes first."""
-    return reason.endswith(f"{ASKS_CHOICE}. {AWAITS_CODE}")
 
 
 @dataclass(frozen=True, slots=True)

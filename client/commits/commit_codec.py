@@ -1,17 +1,13 @@
-"""The stored form of a `HandlerCommit`. No other module knows it. Pure.
+"""The stored form of a `HandlerCommit`. No other module knows it, apart from ``old_commits``. Pure.
 
-A commit is the msgpack array of its fields up to `taken`, and then `failure_note` and `moved` if needed. Release 0.3.0 drops
-the fields that it does not know, and must not misread a commit that has a record log, signals or a suspension. So these are
-stored in fields that it preserves:
+A commit is the msgpack array of its fields up to `taken`, and then `failure_note` and `moved` if needed. It differs from the
+form in memory in three ways:
 
-1. The manifests are among the steps and in place of the timers, under `LOG_KEY`. That is no string, so code which lists
-   steps or schedules raises an error instead of showing too few. The field `logs` has only what is spent.
-2. The commit has one more send, `GUARD`, which every SessionActor refuses because its number is too high. A worker runs nothing
-   until a commit's sends are stored. It parks and lists the session instead, and a current worker resumes it from that list.
-3. Only `skip` drops a refused send. It compares the seqs of the cancelled calls, and so fails on `NO_SKIP` before it writes.
-   The signals and the suspension (``signals``) are stored as that key's value. A third item marks a suspension as verified.
-4. The numbers of the sends that change grants are stored one too high. That release sends them to an empty session
-   (``grants``, rule 1), which refuses any number above 1. So it parks the session and keeps the sends, as in rule 2.
+1. The manifests of record logs are among the steps and in place of the timers, under `LOG_KEY`. The field `logs` has only what
+   is spent.
+2. The signals and the suspension (``signals``) are among the cancelled calls, under `WAITS_KEY`. A third item marks a
+   suspension as verified.
+3. The numbers of the sends that change grants are one higher.
 """
 
 from __future__ import annotations
@@ -20,24 +16,24 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from trilogue.actors.protocol.format.grants import GRANTS
-from trilogue.actors.protocol.ids import RESERVED
 from trilogue.client.commits.commits import NO_LOGS, Claim, HandlerCommit, Parked, RecordLogs, Send, pack, unpack
 from trilogue.client.commits.moves import Moved
+from trilogue.client.commits.old_commits import flat_trail, with_cause, without_guard
 from trilogue.client.commits.signals import CallSignal, Suspension, UnverifiedSuspension
 from trilogue.client.commits.timers import UnreadTimers, first_due_us
 
 LOG_KEY: Final[Any] = 0
-GUARD_TARGET: Final = f"{RESERVED}upgrade-the-workers"
-"""The reason for parking quotes this name."""
-GUARD: Final = f"{GUARD_TARGET}~0", 0, 2, [b""]
-NO_SKIP: Final[Any] = ""
+WAITS_KEY: Final[Any] = ""
 _STORED_FIELDS: Final = HandlerCommit._fields.index("signals")
 COMMON_FIELDS: Final = HandlerCommit._fields.index("headers")
 RARE_DEFAULTS: Final = HandlerCommit(0)[COMMON_FIELDS:]
+_PARKED: Final = HandlerCommit._fields.index("parked")
+_TRAIL: Final = HandlerCommit._fields.index("trail")
+_CAUSE: Final = Parked._fields.index("cause")
 _CLAIM: Final = HandlerCommit._fields.index("claim")
 _COMMON_CLAIM_FIELDS: Final = Claim._fields.index("failing")
 _NESTED: Final[list[tuple[int, Any]]] = [
-    (HandlerCommit._fields.index("parked"), Parked),
+    (_PARKED, Parked),
     (_CLAIM, Claim),
     (HandlerCommit._fields.index("moved"), Moved),
 ]
@@ -51,7 +47,7 @@ def pack_commit(commit: HandlerCommit) -> bytes:
     elif commit[COMMON_FIELDS:] == RARE_DEFAULTS:  # Missing fields get their defaults.
         count = COMMON_FIELDS
     if commit.logs is not None or commit.signals or commit.suspension is not None:
-        commit = _guarded(commit)
+        commit = _folded(commit)
     items: tuple[Any, ...] = commit[:count]
     if commit.claim is not None and not commit.claim.failing:
         items = (*items[:_CLAIM], commit.claim[:_COMMON_CLAIM_FIELDS], *items[_CLAIM + 1 :])
@@ -62,16 +58,20 @@ def pack_commit(commit: HandlerCommit) -> bytes:
 def commit_of(body: bytes) -> HandlerCommit:
     """Deserialize a commit, ignoring fields from later versions."""
     items = unpack(body)[:_STORED_FIELDS]
+    if len(items) > _PARKED and (parked := items[_PARKED]) is not None and len(parked) <= _CAUSE:
+        items[_PARKED] = with_cause(Parked(*parked))
+    if len(items) > _TRAIL and items[_TRAIL]:
+        items[_TRAIL] = flat_trail(items[_TRAIL])
     for at, kind in _NESTED:
         if at < len(items) and items[at] is not None:
             items[at] = kind(*items[at][: len(kind._fields)])
     commit = _with_grant_numbers(HandlerCommit(*items), -1)
-    is_guarded = NO_SKIP in commit.cancelled or LOG_KEY in commit.steps or LOG_KEY in commit.timers
-    return _unguarded(commit) if commit.logs or is_guarded else commit
+    is_folded = WAITS_KEY in commit.cancelled or LOG_KEY in commit.steps or LOG_KEY in commit.timers
+    return _unfolded(commit) if commit.logs or is_folded else commit
 
 
 def _with_grant_numbers(commit: HandlerCommit, shift: int) -> HandlerCommit:
-    """Apply or undo rule 4."""
+    """Apply or undo rule 3."""
     parked = commit.parked
     refused = parked.refused if parked is not None else ()
     if not (commit.sends or refused) or not any(send[0].startswith(GRANTS) for send in (*commit.sends, *refused)):
@@ -83,8 +83,8 @@ def _with_grant_numbers(commit: HandlerCommit, shift: int) -> HandlerCommit:
     return commit._replace(sends=shifted(commit.sends), parked=parked and parked._replace(refused=shifted(refused)))
 
 
-def _guarded(commit: HandlerCommit) -> HandlerCommit:
-    """Apply rules 1 to 3."""
+def _folded(commit: HandlerCommit) -> HandlerCommit:
+    """Apply rules 1 and 2."""
     logs = commit.logs or NO_LOGS
     fields: dict[str, Any] = {"logs": logs.spent or None}
     if logs.journal:
@@ -92,19 +92,18 @@ def _guarded(commit: HandlerCommit) -> HandlerCommit:
     if logs.timers:
         fields["timers"] = {LOG_KEY: (first_due_us(commit.timers), logs.timers)}
     if logs.journal or logs.timers or commit.signals or commit.suspension:
-        fields["sends"] = [*_without_guard(commit.sends), GUARD]
         mark = (True,) if commit.suspension is not None and commit.suspension.is_verified else ()
-        fields["cancelled"] = {**commit.cancelled, NO_SKIP: (commit.signals, commit.suspension, *mark)}
+        fields["cancelled"] = {**commit.cancelled, WAITS_KEY: (commit.signals, commit.suspension, *mark)}
     return commit._replace(**fields)
 
 
-def _unguarded(stored: HandlerCommit) -> HandlerCommit:
-    """Undo rules 1 to 3."""
+def _unfolded(stored: HandlerCommit) -> HandlerCommit:
+    """Undo rules 1 and 2."""
     spent: Any = stored.logs or {}
     steps = dict(stored.steps)
     journal = steps.pop(LOG_KEY, b"")
     first_us, timer_log = stored.timers.get(LOG_KEY, (0, b""))
-    waits: Any = stored.cancelled.get(NO_SKIP)
+    waits: Any = stored.cancelled.get(WAITS_KEY)
     signals, suspension, *mark = waits or ((), None)
     kind = Suspension if mark else UnverifiedSuspension
     return stored._replace(
@@ -112,12 +111,7 @@ def _unguarded(stored: HandlerCommit) -> HandlerCommit:
         suspension=suspension and kind(*suspension[: len(Suspension._fields)]),
         timers=UnreadTimers(first_us) if timer_log else stored.timers,
         steps=steps,
-        sends=_without_guard(stored.sends),
-        cancelled={seq: why for seq, why in stored.cancelled.items() if seq != NO_SKIP},
+        sends=without_guard(stored.sends),
+        cancelled={seq: why for seq, why in stored.cancelled.items() if seq != WAITS_KEY},
         logs=RecordLogs(journal, timer_log, spent) if journal or timer_log or spent else None,
     )
-
-
-def _without_guard(sends: Sequence[Send]) -> list[Send]:
-    """Return the real sends. A worker may have renamed the guard's target for its partition."""
-    return [send for send in sends if not send[0].startswith(GUARD_TARGET)]

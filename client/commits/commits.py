@@ -27,6 +27,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from enum import IntEnum
 from typing import Any, Final, NamedTuple
 
 import msgpack
@@ -71,16 +72,14 @@ RESULTS_BYTES_MAX: Final = 2_048
 """When a commit's results reach this count or size, they are *archived*: moved to the results session."""
 
 FORMER_IDENTITY: Final = 1
-"""Earlier releases gave this identity to the sends of commit 1, and also to imported messages. No new send gets it."""
+"""Stored sends and imported messages may share this identity, so no new send gets it."""
 FIRST_IDENTITY: Final = 1 << 62
 """The identity that commit 1 starts. Any other commit starts the identity that equals its number."""
 DISPLACED_IDENTITIES: Final = 1 << 61
 """If an import has taken number n of `FORMER_IDENTITY`, that send is message 1 of the identity with this offset + n."""
 
-FORGETTING: Final = "it is being forgotten: if that was interrupted, repeat `trilogue forget`"
-"""The `Parked.reason` of a session that is paused while it is being forgotten."""
-MOVING: Final = "its state is being imported: if that was interrupted, repeat `trilogue import`"
-"""The `Parked.reason` of an empty commit that stands in for a state until an import has placed it."""
+ERROR_TYPE_CHARACTERS_MAX: Final = 255
+MESSAGE_CHARACTERS_MAX: Final = 500
 
 Send = Sequence[Any]
 """[target, identity, first_n, [body …]]"""
@@ -93,11 +92,28 @@ def unpack(body: bytes) -> Any:
     return msgpack.unpackb(body, strict_map_key=False)
 
 
+def bounded(text: str, characters_max: int) -> str:
+    """Return the start of a text, in a form that `pack` accepts."""
+    return text[:characters_max].encode(errors="replace").decode()
+
+
+class ParkCause(IntEnum):
+    """Why a session is parked, as far as that decides what happens to it. The numbers are stored."""
+
+    OTHER = 0
+    CODE = 1  # This code cannot read or continue what is stored.
+    CHOICE = 2  # The recorded past does not fit the replay. An operator's `Choice` continues the call, or else other code.
+    FORGETTING = 3  # It is paused while it is being forgotten.
+    MOVING = 4  # An empty commit stands in for a state until an import has placed it.
+    IMPORTED = 5  # It is paused before calls that have already run in another system.
+    RECURS = 6  # A recorded failure has ended the replay. Only an operator's `Choice` runs its request again.
+
+
 class Parked(NamedTuple):
     """The reason why a session is waiting, either for a retry at `retry_us` or for an operator.
 
-    The `skip` command skips the messages up to `seq`, the timer named `timer`, and the sends in `refused`. An older worker
-    ignores `retry_us`, and leaves the session parked.
+    The `skip` command skips the messages up to `seq`, the timer named `timer`, and the sends in `refused`. `reason` is only
+    for people to read.
     """
 
     reason: str
@@ -108,6 +124,25 @@ class Parked(NamedTuple):
     is_paused: bool = False
     attempts: int = 0  # Number of failed attempts.
     retry_us: int = 0
+    cause: int = ParkCause.OTHER
+    error_type: str = ""  # Empty unless an exception has ended the last attempt.
+    error_message: str = ""
+
+    @property
+    def awaits_code(self) -> bool:
+        """Whether other code may continue the session, so that each worker that starts tries it again."""
+        return self.cause in (ParkCause.CODE, ParkCause.CHOICE)
+
+    @property
+    def needs_choice(self) -> bool:
+        """Whether the call asks for an operator's `Choice`."""
+        return self.cause in (ParkCause.CHOICE, ParkCause.RECURS)
+
+    def with_error(self, type_name: str, message: str) -> Parked:
+        """Return a copy that names the exception which has ended the last attempt."""
+        return self._replace(
+            error_type=bounded(type_name, ERROR_TYPE_CHARACTERS_MAX), error_message=bounded(message, MESSAGE_CHARACTERS_MAX)
+        )
 
 
 class Claim(NamedTuple):
@@ -118,7 +153,7 @@ class Claim(NamedTuple):
     since_us: int  # When the handler call began.
     deaths: int  # How many workers have died while they held a claim on this session. Progress of the session resets the count.
     is_seized: bool = False  # True if this claim replaced an expired claim.
-    progress_us: int = 0  # When the call last made progress. An amendment by release 0.4.0 drops this.
+    progress_us: int = 0  # When the call last made progress, or 0 if that is unknown.
     failing: Sequence[Any] = ()  # The call's `FailingSteps`. It is stored only if there are any.
 
 
@@ -157,9 +192,8 @@ class HandlerCommit(NamedTuple):
     # (identity, n, is_due). `identity` and `n` give the sender id and the number of the latest message that archives results.
     # If `is_due` is true, this commit sends that message, with `results` as its body.
     archive: Sequence[Any] = ()
-    trail: Sequence[Any] | None = None  # A `Trail`, or None if there is no state or an earlier release wrote the state.
-    # [target, identity, first_n, [packed headers …]] for each run in `sends` or `parked.refused` that has headers. The headers
-    # are kept outside `Send`, so that a worker of an earlier release can still deliver the bodies.
+    trail: Sequence[Any] | None = None  # A `Trail`, or None if there is no state or its past is unknown.
+    # [target, identity, first_n, [packed headers …]] for each run in `sends` or `parked.refused` that has headers.
     headers: Sequence[Sequence[Any]] = ()
     # The seq of each call that the unfinished event awaits, in the called actor's session. Until the call is stored, its
     # entry is [target, identity, n], which identifies it in `sends`. A first entry of -k stands for k seqs in the journal.
@@ -296,7 +330,8 @@ class HandlerCommit(NamedTuple):
         logs = self.logs or NO_LOGS
         rest = self._replace(cancelled={}, alarm_us=0, call_seqs=(), timers={} if logs.timers else self.timers, logs=None)
         claim = self.claim and self.claim._replace(progress_us=0, failing=())
-        return pack(rest._replace(signals=(), claim=claim)), logs.journal, logs.timers
+        parked = self.parked and self.parked._replace(cause=0, error_type="", error_message="")  # An amendment may drop them.
+        return pack(rest._replace(signals=(), claim=claim, parked=parked)), logs.journal, logs.timers
 
     def passing_cancelled(self, outcome: bytes, number: int) -> HandlerCommit:
         """Return commit `number`, which ends the next message, a cancelled call, with this outcome."""
@@ -424,7 +459,7 @@ class GroupSessionNames:
         self.partitions = partitions
         self.checkpoints = self._here(f"{CHECKPOINTS}{group}")
         self.parked = self._here(f"{PARKED}{group}")
-        self.suspended = self._here(f"{PARKED}{group}:suspended")  # Each release copies this prefix in a division.
+        self.suspended = self._here(f"{PARKED}{group}:suspended")  # A division copies this prefix.
         self.scans = self._here(f"{PARKED}{group}:scans")
         self.dropped = self._here(f"{PARKED}{group}:dropped")
         self.takeovers = self._here(f"{TAKEOVERS}{group}")
@@ -433,7 +468,7 @@ class GroupSessionNames:
         self.all_commits = f"{COMMITS}{group}/"
         self.all_alarms = alarms_prefix(group)
         self.all_results = f"{RESULTS}{group}/"
-        self.all_kept_outcomes = f"{STATES}{group}:awaited/"  # No release expires this prefix, and each divides it.
+        self.all_kept_outcomes = f"{STATES}{group}:awaited/"  # This prefix never expires, and is divided.
 
     def commits(self, session: str) -> str:
         """Return the name of the session that holds the commits of `session`."""

@@ -33,7 +33,7 @@ from trilogue.actors.protocol.sequencing.mutations import ANY, MutationOutcome
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.commits.amending import NumberedCommit, amend_commit
 from trilogue.client.commits.chunked_log import CHUNKS_AT_ONCE_MAX, states_of
-from trilogue.client.commits.commits import FORGETTING, GroupSessionNames, HandlerCommit, Parked, Send
+from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, ParkCause, Parked, Send
 from trilogue.client.commits.failures.notes import kept_sessions
 from trilogue.client.commits.partition_io import PartitionAccess, access_to
 from trilogue.client.commits.value_review import review_for
@@ -153,7 +153,8 @@ class _Forgetting:
             sends = [(*numbers, contents) for (*numbers, _), contents in zip(sends, commit.contents_of(sends), strict=True)]
             await asyncio.gather(*(self._send(names.sender(session), send) for send in sends))
             head = (await access.heads([session]))[session]
-            return HandlerCommit(head, parked=Parked(FORGETTING, wall_us(), head, is_paused=True))
+            reason = "it is being forgotten: if that was interrupted, repeat `trilogue forget`"
+            return HandlerCommit(head, parked=Parked(reason, wall_us(), head, is_paused=True, cause=ParkCause.FORGETTING))
 
         hold = await amend_commit(access, names, session, change)  # Its wake-up cancels a running call.
         # List the session as parked, so that the group's status shows the hold if forgetting is interrupted.

@@ -4,9 +4,7 @@ The trail is copied into every commit, so it must be small and bounded. It chang
 skipped.
 
 A run of a repeating schedule fires two timers, `NAME` and then `!NAME` (``handlers.scheduled_calls``), which count as one. So a
-trail can have up to twice `TIMERS_MAX` entries. A worker of an earlier release would let such a list grow without a bound,
-because it tests for a length of exactly `TIMERS_MAX`. A longer list is therefore stored as the single entry ``[0, "", list]``.
-That worker can append to it as usual, and that release's rebuild refuses it.
+trail can have up to twice `TIMERS_MAX` entries.
 """
 
 from __future__ import annotations
@@ -29,14 +27,6 @@ class Trail(NamedTuple):
     # [cursor, name, due_us] for each past timer, in order. `due_us` is 0 for a skipped timer. The field is None if there were
     # too many timers.
     timers: Sequence[Sequence[Any]] | None = ()
-
-    @property
-    def fired(self) -> Sequence[Sequence[Any]] | None:
-        """The entries of `timers`, with a nested list expanded."""
-        if not self.timers:
-            return self.timers
-        (_, name, nested), *later = self.timers
-        return self.timers if name else [*nested, *later]
 
 
 def trail_of(stored: Sequence[Any]) -> Trail:
@@ -64,14 +54,12 @@ def with_timer(stored: Sequence[Any] | None, cursor: int, name: str, due_us: int
 
     A `due_us` of 0 means that the timer was skipped.
     """
-    if stored is None or (earlier := (trail := trail_of(stored)).fired) is None:
+    if stored is None or (earlier := (trail := trail_of(stored)).timers) is None:
         return stored
     timers = [*earlier, (cursor, name, due_us)]
-    if len(timers) <= TIMERS_MAX:
-        return trail._replace(timers=timers)
-    if _count_runs(timers) > TIMERS_MAX:
+    if len(timers) > TIMERS_MAX and _count_runs(timers) > TIMERS_MAX:
         return Trail(trail.after, timers=None)
-    return trail._replace(timers=[(0, "", timers)])
+    return trail._replace(timers=timers)
 
 
 def _count_runs(timers: Sequence[Sequence[Any]]) -> int:

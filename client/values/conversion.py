@@ -77,9 +77,11 @@ def mismatch_of(error: pydantic.ValidationError) -> Mismatch:
     """Return the first problem that pydantic has found."""
     first = error.errors()[0]
     path, text = first["loc"], first["msg"]
-    if first["type"] in ("extra_forbidden", "unexpected_keyword_argument") and path:
+    is_unexpected_field = first["type"] in ("extra_forbidden", "unexpected_keyword_argument") and bool(path)
+    if is_unexpected_field:
         path, text = path[:-1], f"{UNEXPECTED_FIELD} {path[-1]!r:.100}"
     mismatch = Mismatch(text)
+    mismatch.is_unexpected_field = is_unexpected_field
     mismatch.within("".join(f".{part}" for part in path))
     return mismatch
 

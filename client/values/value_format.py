@@ -52,7 +52,6 @@ OVERLAY: Final = -1
 FORMER: Final = ""
 """The key of a model's former validators (``upgrades``) among its unknown fields."""
 UNEXPECTED_FIELD: Final = "got an unexpected field"
-"""Workers recognize by these words that a later deploy may accept the call."""
 VALUE_BYTES_MAX: Final = (64 << 20) + (64 << 10)
 """The encoded size of a call's arguments, a result or a state's plain fields: 64 MiB of data, and some room for its framing."""
 BIN32: Final = b"\xc6"
@@ -73,6 +72,7 @@ class BadValue(UsageError):
     """A value cannot be stored or loaded. As the error propagates, each enclosing container prepends its key to `path`."""
 
     path = ""
+    is_unexpected_field = False  # If so, another version of the class may accept the value.
 
     def within(self, part: str) -> BadValue:
         """Prepend a field name or an index to the error's path, and return this error."""
@@ -86,6 +86,13 @@ class BadValue(UsageError):
 
 class Mismatch(BadValue):
     """A value does not have the declared type."""
+
+
+def has_unexpected_field(error: BaseException | None) -> bool:
+    """Return whether the error, or one that it has replaced, refuses a field that the class lacks."""
+    while error is not None and not (isinstance(error, BadValue) and error.is_unexpected_field):
+        error = error.__context__
+    return error is not None
 
 
 class Raw(NamedTuple):

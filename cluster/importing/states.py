@@ -24,7 +24,7 @@ from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commit_codec import commit_of, pack_commit
-from trilogue.client.commits.commits import AT_ONCE, MOVING, REMOVED, SPAN_US, GroupSessionNames, HandlerCommit, Parked, pack
+from trilogue.client.commits.commits import AT_ONCE, REMOVED, SPAN_US, GroupSessionNames, HandlerCommit, ParkCause, Parked, pack
 from trilogue.client.commits.failures.kept import entries_in, log_time_us
 from trilogue.client.commits.failures.notes import Shelf, all_lists, unpack_listed
 from trilogue.client.commits.moves import Moved
@@ -193,7 +193,8 @@ class StateImport:
     async def _write_hold(self, access: PartitionAccess, names: GroupSessionNames, entry: StateEntry, number: int) -> int:
         """Write a hold after commit `number`, and return its own number."""
         moved = Moved(self._manifest.cluster, number + 1, entry.version, b"", 0)
-        hold = HandlerCommit(0, parked=Parked(MOVING, wall_us(), 0, is_paused=True), moved=moved)
+        reason = "its state is being imported: if that was interrupted, repeat `trilogue import`"
+        hold = HandlerCommit(0, parked=Parked(reason, wall_us(), 0, is_paused=True, cause=ParkCause.MOVING), moved=moved)
         if not await access.write_next(names.commits(entry.session), number + 1, pack_commit(hold)):
             raise Unavailable(f"the state of session {entry.session!r} was changed concurrently")
         return number + 1

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -82,7 +82,7 @@ async def review_parked(access: PartitionAccess, names: GroupSessionNames) -> No
     """Trim obsolete entries from the list of parked sessions. Wake the sessions whose wake-up may have been lost.
 
     A wake-up is lost if an operator command is interrupted before it schedules the wake-up. The wake-up for a retry is also
-    lost if an older worker consumes it.
+    lost if a worker consumes it without acting on it.
 
     A session whose failed message is erased gets one more attempt, which passes over that message.
     """
@@ -116,11 +116,11 @@ def _trim_point(noted: Mapping[str, int], parked: Collection[str]) -> int:
     return candidates[moved]
 
 
-async def retry_parked(access: PartitionAccess, names: GroupSessionNames, is_wanted: Callable[[str], bool]) -> None:
-    """Resume the failed sessions whose reason `is_wanted`, as `trilogue handlers retry` does."""
+async def retry_parked(access: PartitionAccess, names: GroupSessionNames) -> None:
+    """Resume the sessions that wait for other code, as `trilogue handlers retry` does."""
     noted = [*await noted_as_parked(access, names)]
     for session, parked in (await _parked_among(access, names, noted)).items():
-        if is_wanted(parked.reason) and parked.retry_us != SIGNALLED:  # A stop has made that attempt due already.
+        if parked.awaits_code and parked.retry_us != SIGNALLED:  # A stop has made that attempt due already.
             with suppress(CommitConflict):
                 await amend_commit(access, names, session, partial(_retried, parked))
 

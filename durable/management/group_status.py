@@ -28,7 +28,6 @@ from trilogue.durable.management.due_alarms import DueAlarms
 from trilogue.durable.management.failing_calls import ClaimedSession, FailingSession, failing_session
 from trilogue.durable.management.observations import UNKNOWN_WORKERS, Observation, observe, read_workers
 from trilogue.durable.management.statuses import CallStatus
-from trilogue.durable.retries import needs_choice
 from trilogue.durable.workers.awaiting.queued_calls import read_limits
 from trilogue.durable.workers.group.notices import pattern_conflict, read_notices
 
@@ -272,7 +271,7 @@ def _parked_session(session: str, seen: Observation, parked: Parked, waiting: in
         attempts=parked.attempts,
         retry_in_s=max(0.0, (parked.retry_us - now_us) / 1e6) if parked.retry_us else None,
     )
-    return {**found, "needs_choice": True} if needs_choice(parked.reason) else found
+    return {**found, "needs_choice": True} if parked.needs_choice else found
 
 
 async def unfinished(

@@ -22,7 +22,7 @@ from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.amending import NumberedCommit, amend_commit
 from trilogue.client.commits.cancelling import cancel_call
 from trilogue.client.commits.commit_codec import commit_of
-from trilogue.client.commits.commits import FORGETTING, MOVING, REMOVED, SIGNALLED, GroupSessionNames, HandlerCommit
+from trilogue.client.commits.commits import REMOVED, SIGNALLED, GroupSessionNames, HandlerCommit, ParkCause
 from trilogue.client.commits.failing_steps import failing_steps_of
 from trilogue.client.commits.failures.notes import all_kept
 from trilogue.client.commits.partition_io import (
@@ -125,7 +125,7 @@ async def state(client: Client, group: Group, session: str, after: int, timeout_
 
 def _is_stuck(commit: HandlerCommit) -> bool:
     parked = commit.parked
-    if parked is None or parked.reason == FORGETTING:
+    if parked is None or parked.cause == ParkCause.FORGETTING:
         return False
     return not parked.retry_us or parked.retry_us - parked.since_us > PATIENCE_US
 
@@ -237,8 +237,8 @@ def _changed(commit: HandlerCommit, what: Order, head: int) -> HandlerCommit | N
     parked = commit.parked
     if parked is None:
         return None
-    if parked.reason == MOVING:
-        raise UsageError(f"the session cannot run yet, because {MOVING}")
+    if parked.cause == ParkCause.MOVING:
+        raise UsageError(f"the session cannot run yet, because {parked.reason}")
     if what == "skip" and parked.is_paused and not parked.timer:
         if head <= commit.cursor:
             raise UsageError("the session is paused, and has no pending message to skip: `resume` it")

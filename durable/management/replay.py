@@ -88,7 +88,7 @@ class Replay:
         assert commit.trail is not None
         trail = trail_of(commit.trail)
         self._number = number
-        if (fired := trail.fired) is None:
+        if (fired := trail.timers) is None:
             raise Refusal(f"more than {TIMERS_MAX} of its timers have fired, and no record of them is kept")
         if self._answers is not None:
             await self._answers.follow(commit)

@@ -36,7 +36,6 @@ from trilogue.durable.management.statuses import UNFINISHED, CallStatus
 from trilogue.durable.management.timeline.evidence import EventKey, has_failed, unfinished_event
 from trilogue.durable.management.timeline.values import NAME_CHARACTERS_MAX
 from trilogue.durable.replay.matching.waits import wait_named_by
-from trilogue.durable.retries import needs_choice
 from trilogue.durable.workers.awaiting.queued_calls import read_limits
 from trilogue.durable.workers.awaiting.sleeping_calls import open_requests
 from trilogue.durable.workers.rules.long_calls import is_due, kept_message
@@ -246,7 +245,7 @@ class _PartitionCalls:
             stored_at=time_of(stored_at_us),
             due=time_of(due_us),
             queued=max(0, actor.head - commit.cursor - len(commit.cancelled) - (not timer)),
-            needs_choice=commit.parked is not None and needs_choice(commit.parked.reason),
+            needs_choice=commit.parked is not None and commit.parked.needs_choice,
             _firing=unfinished_event(commit) if timer else None,
         )
 

@@ -65,7 +65,7 @@ from trilogue.durable.replay.stalls import PATIENCE_S, Stalls
 from trilogue.durable.replay.step_endings import StepEnding
 from trilogue.durable.replay.step_errors import lineage_in, restore
 from trilogue.durable.replay.step_runs import RetryListener, StepRun, WorkingStep
-from trilogue.durable.retries import CannotContinue
+from trilogue.durable.retries import ASKS_CHOICE, CannotContinue
 
 UNSAVED_S_MAX: Final = 1.0
 UNRECORDED_PAUSE_S_MAX: Final = 5.0
@@ -185,9 +185,7 @@ class Attempt:
         )
         passed = () if is_replay else journal.requested.keys() - {step and step.subject}
         self.landmarks = landmarks = Landmarks(journal, order.line, passed)
-        self.premises = Premises(
-            journal, journal.entries if is_replay else (), branches, order, landmarks, self.cannot_continue
-        )
+        self.premises = Premises(journal, journal.entries if is_replay else (), branches, order, landmarks, self.ask_choice)
         self.stalls = Stalls(journal, branches, order, landmarks)
         self.failures = OpenFailures(branches)
         order.on_stall = self.stalls.look
@@ -252,6 +250,13 @@ class Attempt:
         self._mistake = self.obstacle = self.obstacle or CannotContinue(text)
         return self._mistake
 
+    def ask_choice(self, doubt: str) -> UsageError:
+        """Like `cannot_continue`, for a doubt that an operator can settle."""
+        if self.obstacle is None:
+            self.obstacle = CannotContinue(f"{doubt}. {ASKS_CHOICE}")
+            self.obstacle.asks_choice = True
+        return self.cannot_continue(doubt)
+
     def check_class(self, lineage: Sequence[str], label: str) -> None:
         """Raise `CannotContinue` if a recorded failure has lost its class, by which the handler may have caught it."""
         if lineage and (reason := why_lost(lineage[0])) is not None:
@@ -267,7 +272,9 @@ class Attempt:
     def own_findings(self) -> MatchFindings:
         """Return what the attempt's reviews share."""
         if self.findings is None:
-            self.findings = MatchFindings(self._bars or {}, self.cannot_continue, self.host.warn, self.premises.is_waived)
+            self.findings = MatchFindings(
+                self._bars or {}, self.cannot_continue, self.ask_choice, self.host.warn, self.premises.is_waived
+            )
         return self.findings
 
     def match_at_last(self, branch: Branch, matcher: Matcher, seeker: Seeker) -> Record | None:

@@ -9,7 +9,7 @@
 5. The operator's choice to go on anyway *waives* all this for the entries so far, until the state changes again. If a waived
    failure recurs and ends the attempt, it is revoked, so that its request runs again.
 
-The requests of earlier releases have no marks for rules 1 and 2.
+A stored request may lack the marks for rules 1 and 2, which then do not apply to it.
 """
 
 from __future__ import annotations
@@ -27,7 +27,6 @@ from trilogue.durable.replay.matching.landmarks import Landmarks
 from trilogue.durable.replay.matching.waits import wait_named_by
 from trilogue.durable.replay.replay_order import BranchRequest, ReplayOrder
 from trilogue.durable.replay.unreached import Unreached
-from trilogue.durable.retries import ASKS_CHOICE
 
 _CHANGED: Final = "the actor's state has changed since the call failed"
 
@@ -57,7 +56,7 @@ class Premises:
         self._waived = _entries_before(journal, None if chosen in self._outdated else chosen)
         self.unreached = Unreached(journal, past, branches, order, self._outdated, self._waived)
         self._furthest: dict[bytes, int] = {}  # By recorded branch: the last place of a request that was made again.
-        self._recurred: list[tuple[BaseException, JournalEntry]] = []
+        self._recurred: list[tuple[BaseException, JournalEntry | None]] = []
 
     def is_waived(self, subject: Subject) -> bool:
         """Return whether the operator has chosen to go on since this request was recorded, or since this call became void."""
@@ -121,7 +120,7 @@ class Premises:
         if request is not None and request.wait is not None and not self._landmarks.is_order_lost:
             self._check_wait(request)
         if self._doubt:
-            raise self._refuse(f"{self._doubt}. {ASKS_CHOICE}")
+            raise self._refuse(self._doubt)
 
     def _check_sends(self) -> None:
         """Apply rule 2 to the one-way sends that have left before an awaited call."""
@@ -155,11 +154,17 @@ class Premises:
 
     def recurs(self, error: BaseException, recorded: JournalEntry, revocation: JournalEntry) -> None:
         """Note that a branch gets the error of a recorded failure, which the entry `revocation` would take back."""
-        if recorded in self._waived:
-            self._recurred.append((error, revocation))
+        self._recurred.append((error, revocation if recorded in self._waived else None))
 
     def revocations_for(self, error: BaseException) -> list[JournalEntry]:
         """Return the entries that revoke the waived failures behind the error that has ended the method."""
+        return [revocation for revocation in self._recurred_behind(error) if revocation is not None]
+
+    def needs_waiver(self, error: BaseException) -> bool:
+        """Return whether a recorded failure that is not waived is behind the error that has ended the method."""
+        return None in self._recurred_behind(error)
+
+    def _recurred_behind(self, error: BaseException) -> list[JournalEntry | None]:
         causes = {id(one) for one in _behind(error, set())} if self._recurred else ()
         return [revocation for recurred, revocation in self._recurred if id(recurred) in causes]
 

@@ -75,7 +75,7 @@ from trilogue.durable.replay import loop_hooks
 from trilogue.durable.replay.assumptions import warn_of_failed_assumptions
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.step_runs import StepWrapper
-from trilogue.durable.retries import is_expected, needs_newer_code
+from trilogue.durable.retries import is_expected
 from trilogue.durable.workers.awaiting.call_outcomes import CallOutcomes
 from trilogue.durable.workers.awaiting.stop_holds import StopHolds, first_chain_of
 from trilogue.durable.workers.calls.call_table import SWEEP_S, SuspensionPolicy
@@ -554,7 +554,7 @@ class _PartitionWorker:
 
     async def _retry_parked(self) -> None:
         """Try the sessions again that wait for other code, which this worker may have."""
-        await retry_forever(partial(retry_parked, self._access, self._names, needs_newer_code))
+        await retry_forever(partial(retry_parked, self._access, self._names))
 
     async def _poll_feed(self, above: int | None) -> Any:
         link, slot = self._access.links.link(self._access.log), self._worker.slot

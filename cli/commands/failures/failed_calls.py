@@ -193,10 +193,11 @@ def resumed_in_words(
 
 def _doubt_in(reason: str) -> str:
     """Return why a call asks for a choice, without the traceback and the advice."""
-    from trilogue.client.commits.failures.notes import error_in
+    from trilogue.durable.management.timeline.building import error_in
     from trilogue.durable.retries import ASKS_CHOICE
 
-    return error_in(reason, "").message.rpartition(f". {ASKS_CHOICE}")[0]
+    error = error_in(reason)
+    return "" if error is None else error["message"].partition(f". {ASKS_CHOICE}")[0].partition("\n")[0]
 
 
 def _call_in_words(call: dict[str, Any]) -> str:

@@ -18,7 +18,6 @@ S is a `Shelf`. No release expires these prefixes. A division moves the first tw
 
 from __future__ import annotations
 
-import re
 from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from enum import IntEnum, StrEnum
 from hashlib import blake2b
@@ -35,7 +34,15 @@ from trilogue.client.calls.continuations import Continuation, continuation_of, p
 from trilogue.client.calls.large_values import ValueRef, ref_of_call, refs_of_outcomes_in
 from trilogue.client.calls.parties import StoredEvent, stamp_of_timer
 from trilogue.client.commits.chunked_log import packed_in_parts
-from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, Parked, pack, unpack
+from trilogue.client.commits.commits import (
+    MESSAGE_CHARACTERS_MAX,
+    GroupSessionNames,
+    HandlerCommit,
+    Parked,
+    bounded,
+    pack,
+    unpack,
+)
 from trilogue.client.commits.signals import STOP, CallSignal
 
 ERRORS_KEPT_DAYS: Final = 30
@@ -45,8 +52,6 @@ GRACE_US: Final = 3_600 * 1_000_000
 NOTE_BYTES: Final = 1_024
 """About what a failure takes besides its work: its note, its entry, and the records around them."""
 NAME_CHARACTERS_MAX: Final = 255
-MESSAGE_CHARACTERS_MAX: Final = 500
-_ERROR_LINE: Final = re.compile(r'^  File ".*\n(?:\s.*\n)*(?:[\w<>]+\.)*(\w+)(?:: |$)', re.MULTILINE)
 
 
 class Shelf(StrEnum):
@@ -241,11 +246,11 @@ class CallError(NamedTuple):
 SKIPPED: Final = CallError("Skipped", "an operator has skipped the call")
 
 
-def error_in(reason: str, default_type: str) -> CallError:
-    """Return the error that ends a traceback. Any other text becomes the message of an error with the default type."""
-    if not (lines := [*_ERROR_LINE.finditer(reason)]):
-        return CallError(default_type, reason.rpartition("\n")[2])
-    return CallError(lines[-1][1], reason[lines[-1].end() :])
+def error_of(failure: Parked, default_type: str) -> CallError:
+    """Return the error of a failure. Without an exception, the reason is the message of an error of the default type."""
+    return (
+        CallError(failure.error_type, failure.error_message) if failure.error_type else CallError(default_type, failure.reason)
+    )
 
 
 class EndedCall(NamedTuple):
@@ -280,9 +285,9 @@ def ended_call(
     note = FailureNote(
         NoteKind.FAILED,
         continuation,
-        method=_bounded(call.method, NAME_CHARACTERS_MAX),
-        error_type=_bounded(error.type_name, NAME_CHARACTERS_MAX),
-        message=_bounded(error.message, MESSAGE_CHARACTERS_MAX),
+        method=bounded(call.method, NAME_CHARACTERS_MAX),
+        error_type=bounded(error.type_name, NAME_CHARACTERS_MAX),
+        message=bounded(error.message, MESSAGE_CHARACTERS_MAX),
         attempts=failure.attempts,
         is_refusal=error.is_expected and earlier is None,  # A chain must not lose a later failure before an earlier one.
         has_begun=has_begun,
@@ -301,10 +306,6 @@ def ended_call(
 def state_digest_of(commit: HandlerCommit) -> bytes:
     """Return what changes with a commit's state. That of a state in a change log also changes when the log is rewritten."""
     return blake2b(commit.state, digest_size=8).digest()
-
-
-def _bounded(text: str, characters_max: int) -> str:
-    return text[:characters_max].encode(errors="replace").decode()
 
 
 class ActorFailures:

@@ -41,7 +41,9 @@ def needs_validation(hint: Hint) -> bool:
 
 def unexpected_field(name: object, owner: str = "this type") -> BadValue:
     """Return the refusal of a field."""
-    return BadValue(f"{owner} {UNEXPECTED_FIELD} {name!r:.100}: the caller and the worker have different versions of it")
+    refusal = BadValue(f"{owner} {UNEXPECTED_FIELD} {name!r:.100}: the caller and the worker have different versions of it")
+    refusal.is_unexpected_field = True
+    return refusal
 
 
 class ArgumentDecoder(Decoder):

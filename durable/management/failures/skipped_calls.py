@@ -10,7 +10,7 @@ from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.client import Client
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, Parked, pack
 from trilogue.client.commits.failures.kept import keep_work, log_time_us, publish
-from trilogue.client.commits.failures.notes import SKIPPED, ended_call, error_in, note_in
+from trilogue.client.commits.failures.notes import SKIPPED, ended_call, error_of, note_in
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.commits.record_io import journal_of, with_timers
 from trilogue.client.reading.bulk import SeqRange
@@ -32,7 +32,7 @@ async def keeping_skipped(
     if failure is None or failure.is_paused:
         failure, error = Parked("", 0, 0, timer), SKIPPED
     else:
-        error = error_in(failure.reason, SKIPPED.type_name)
+        error = error_of(failure, SKIPPED.type_name)
     if (ended := ended_call(last, *found, failure, error, await log_time_us(access, names))) is None:
         return skipped
     if (earlier := note_in(last)) is not None:

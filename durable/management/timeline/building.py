@@ -45,7 +45,6 @@ from trilogue.durable.management.timeline.values import (
     with_failing,
     with_inherited,
 )
-from trilogue.durable.retries import needs_choice
 from trilogue.durable.workers.awaiting.sleeping_calls import WaitStatus
 from trilogue.durable.workers.rules.long_calls import kept_message
 
@@ -155,7 +154,7 @@ def timeline_of(past: ActorPast, value_bytes_max: float) -> Timeline:
         handled_seq=commit.cursor,
         status=past.present.status,
         reason=parked.reason if parked is not None and not has_failed(parked) else "",
-        needs_choice=parked is not None and needs_choice(parked.reason),
+        needs_choice=parked is not None and parked.needs_choice,
         has_worker=None if past.present.workers is None else bool(past.present.workers),
         schedules=[_schedule_entry(one, value_bytes_max) for one in schedules],
         schedules_more=max(0, len(timers) - SCHEDULES_MAX),
@@ -376,7 +375,7 @@ def _as_failure(entry: TimelineEntry, failure: KeptFailure | None) -> TimelineEn
 
 
 def error_in(reason: str) -> Error | None:
-    """Split the reason of a failure, which is usually a traceback, at the first unindented line after its last frame."""
+    """Split a traceback for display, at the first unindented line after its last frame."""
     if not reason:
         return None
     if found := _EXCEPTION_LINE.search(reason, max(0, reason.rfind('\n  File "'))):

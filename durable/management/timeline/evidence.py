@@ -90,7 +90,7 @@ class Evidence:
 
     def _note_trail(self, oldest: HandlerCommit) -> None:
         """Note the timers that fired before the oldest commit. Of a repeating schedule, only the occurrences are calls."""
-        fired = (oldest.trail and trail_of(oldest.trail).fired) or ()
+        fired = (oldest.trail and trail_of(oldest.trail).timers) or ()
         names = {*(name for _, name, _ in fired), *oldest.timers}
         for at, (cursor, name, due_us) in enumerate(fired):
             if f"!{name}" not in names:
@@ -146,7 +146,7 @@ def unfinished_event(commit: HandlerCommit) -> EventKey | None:
 
 
 def _last_skipped_timer(commit: HandlerCommit) -> str:
-    _, name, due_us = ((commit.trail and trail_of(commit.trail).fired) or [(0, "", 0)])[-1]
+    _, name, due_us = ((commit.trail and trail_of(commit.trail).timers) or [(0, "", 0)])[-1]
     return "" if due_us else str(name)
 
 

@@ -34,7 +34,7 @@ from trilogue.durable.replay.children.turns import CallTurns
 from trilogue.durable.replay.journal import JOURNAL_BYTES_MAX, JournalEntry, Kind, Subject
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.stopping import Stop
-from trilogue.durable.retries import ASKS_CHOICE, CannotContinue
+from trilogue.durable.retries import CannotContinue
 
 ORPHANED_CALLS_MAX: Final = 32  # A failure that leaves more calls running gives a warning.
 _TIMED_OUT: Final = cancelled_outcome(Cancellation.TIMED_OUT)
@@ -223,7 +223,7 @@ class AwaitedCalls:
         if entry is None and is_lost(whole):
             recorder.add(JournalEntry(Kind.RETURNED, index, 0, whole))
             recorder.add(JournalEntry(Kind.RETRIED, index))
-            raise attempt.cannot_continue(f"{_message_of(whole)}. {ASKS_CHOICE}")
+            raise attempt.ask_choice(_message_of(whole))
         if entry is None:
             if attempt.machine.phase is CallPhase.STOPPING:
                 await self.stops.pause_bystander(request)

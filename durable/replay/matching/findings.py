@@ -7,7 +7,6 @@ from typing import Final
 
 from trilogue.durable.replay.journal import CallRecord, Subject
 from trilogue.durable.replay.matching.records import Fit, Record
-from trilogue.durable.retries import ASKS_CHOICE
 
 REMEDY: Final = (
     "give such calls names with options(name=…), or keep their order, and change them only for calls that get there later,"
@@ -19,12 +18,13 @@ Bars = dict[Hashable, str]
 
 
 class MatchFindings:
-    """What the reviews of one attempt share. `refusal` returns the error with which a doubt ends the attempt."""
+    """What the reviews of one attempt share. `refusal` and `ask_choice` return the errors that end the attempt."""
 
     def __init__(
         self,
         bars: Bars,
         refusal: Callable[[str], Exception],
+        ask_choice: Callable[[str], Exception],
         warn: Callable[[str, str], None],
         is_waived: Callable[[Subject], bool],
     ) -> None:
@@ -33,6 +33,7 @@ class MatchFindings:
         self.must_restart = False
         self.shuffled: dict[str, set[str]] = {}  # By method: the actors whose calls have come in another section than at first.
         self.refusal = refusal
+        self._ask_choice = ask_choice
         self._earlier = bars
         self._is_waived = is_waived
 
@@ -62,4 +63,4 @@ class MatchFindings:
     def doubt(self, record: Record, text: str) -> None:
         """End the attempt, unless the doubt is waived. If the attempt must restart, the next one decides."""
         if not self.is_waived(record):
-            raise self.refusal(f"{text}: {REMEDY}. {ASKS_CHOICE}")
+            raise self._ask_choice(f"{text}: {REMEDY}")

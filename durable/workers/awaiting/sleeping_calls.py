@@ -33,7 +33,6 @@ from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue
 from trilogue.durable.replay.inline_form import journal_of
 from trilogue.durable.replay.journal import CallJournal, Kind
 from trilogue.durable.replay.matching.waits import wait_named_by
-from trilogue.durable.retries import needs_newer_code
 from trilogue.durable.workers.awaiting.queued_calls import Served, read_limits, served_among
 from trilogue.durable.workers.rules.long_calls import is_due
 from trilogue.durable.workers.rules.wait_graph import WaitGraph
@@ -188,7 +187,7 @@ class _Search:
         return found
 
     def _awaits_code(self, session: str, commit: HandlerCommit) -> bool:
-        is_parked = commit.parked is not None and commit.claim is None and needs_newer_code(commit.parked.reason)
+        is_parked = commit.parked is not None and commit.claim is None and commit.parked.awaits_code
         return is_parked or session in self._unknown_to_workers
 
     def _note_work(self, session: str, requests: OpenRequests, children: Mapping[str, tuple[int, Sleep]]) -> None:

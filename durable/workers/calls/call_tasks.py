@@ -203,8 +203,9 @@ class RunningCalls:
     def _time_out(self, one: SupervisedCall) -> None:
         timeout_s = one.call.handled.handler.retry.timeout_s
         where = stack_of(one.task)
-        text = f"Traceback (most recent call last):\n{where}TimeoutError: the attempt took longer than {timeout_s:g} s"
-        self._table.interrupt(one, one.call.end(text))
+        error = TimeoutError(f"the attempt took longer than {timeout_s:g} s")
+        text = f"Traceback (most recent call last):\n{where}TimeoutError: {error}"
+        self._table.interrupt(one, one.call.end(text, error=error))
 
     def _sweep(self) -> None:
         """Claim the sessions of slow calls.

@@ -26,7 +26,6 @@ from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.replay.stopping import Stop
 from trilogue.durable.replay.waits import WaitRunner
-from trilogue.durable.retries import ASKS_CHOICE
 from trilogue.durable.workers.calls.worker_services import StepServices
 from trilogue.durable.workers.failures.step_failures import FailuresHost, StepFailures
 
@@ -155,7 +154,7 @@ class EventRequests:
         if journal.get(Kind.CHOSEN, "") is None:
             if not journal.entries:  # The operator's choice needs a journal to join.
                 self.attempt.recorder.add(JournalEntry(Kind.STARTED, "", 0, NO_START))
-            raise self.attempt.cannot_continue(f"{reason}. {ASKS_CHOICE}")
+            raise self.attempt.ask_choice(reason)
 
     def copy_message(self) -> bool:
         """Add the event's message to the journal (``long_calls``, rule 37). Return whether it was added."""

@@ -40,11 +40,12 @@ from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import Arguments
 from trilogue.client.calls.outcomes import failure_behind
 from trilogue.client.calls.parties import StoredEvent
-from trilogue.client.commits.commits import Parked
-from trilogue.client.commits.failures.notes import MESSAGE_CHARACTERS_MAX, CallError
+from trilogue.client.commits.commits import MESSAGE_CHARACTERS_MAX, ParkCause, Parked
+from trilogue.client.commits.failures.notes import CallError
 from trilogue.client.values.collections.base import is_unreadable_item
 from trilogue.client.values.exceptions import text_of
 from trilogue.client.values.large.size_bounds import FarTooLarge
+from trilogue.client.values.value_format import has_unexpected_field
 from trilogue.durable.call_machine import RUNNING, CallPhase
 from trilogue.durable.handlers.call_start import NO_START
 from trilogue.durable.handlers.context import Context
@@ -57,7 +58,7 @@ from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.journal import Kind
 from trilogue.durable.replay.matching.review import Occasion
 from trilogue.durable.replay.unstarted_calls import UnstartedCalls
-from trilogue.durable.retries import AWAITS_CODE, attempts_allowed_by, is_expected, needs_newer_code
+from trilogue.durable.retries import AWAITS_CODE, CannotContinue, attempts_allowed_by, is_expected
 from trilogue.durable.states import StateCodec, constant_new_state, dump_new_state
 from trilogue.durable.workers.awaiting.left_children import LeftChildren
 from trilogue.durable.workers.awaiting.stop_holds import StopHolds, chain_of
@@ -300,15 +301,20 @@ class HandlerCall(CallServices):
         if self._requests is not None and not self.is_over and self._requests.revoke_failures(error):
             return replace(self.end(), bars={})  # The call restarts at once, which does not count as an attempt.
         if self.unreadable is UnreadablePart.NEWER_CALL and (is_handler_id(self.sender_id) or not self.is_answered):  # rule 9
-            failed = self.end(f"{traceback_of(error)}. {AWAITS_CODE}")
+            failed = self.end(f"{traceback_of(error)}. {AWAITS_CODE}", error=error, cause=ParkCause.CODE)
             return replace(failed, is_outdated=True, must_park=self.is_answered)
         attempts_max = 1 if self.is_refused else attempts_allowed_by(error)
         if self._requests is not None and (overflow := self._requests.attempt.overflow):
             error, attempts_max = MessageTooLarge(overflow).with_traceback(error.__traceback__), 1
-        inner = failure_behind(error)
-        type_name = type(error).__name__ if inner is None else inner.type_name
-        cause = CallError(type_name, text_of(error, MESSAGE_CHARACTERS_MAX), is_expected(error) or self.is_refused)
-        return replace(self.end(traceback_of(error), attempts_max), error=error if self.is_answered else None, cause=cause)
+        cause = CallError(*_described(error), is_expected(error) or self.is_refused)
+        failed = self.end(traceback_of(error), attempts_max, error=error, cause=self._cause_of(error))
+        return replace(failed, error=error if self.is_answered else None, cause=cause)
+
+    def _cause_of(self, error: BaseException) -> ParkCause:
+        if self.unreadable is UnreadablePart.CALL and has_unexpected_field(error):
+            return ParkCause.CODE
+        recurs = self._requests is not None and not self.is_over and self._requests.attempt.premises.needs_waiver(error)
+        return ParkCause.RECURS if recurs else ParkCause.OTHER
 
     def _obstacle(self, error: BaseException) -> BaseException | None:
         """Return why only other code can continue the event, which has raised this error (rules 8 and 9)."""
@@ -330,11 +336,13 @@ class HandlerCall(CallServices):
         if self._requests is not None and (bars := self._requests.bars_for_restart) is not None:
             return replace(self.end(), bars=bars)
         parked = self._effect.commit.parked
-        if self.machine.phase is not RUNNING and parked is not None and needs_newer_code(parked.reason):
+        if self.machine.phase is not RUNNING and parked is not None and parked.awaits_code:
             text = f"the parked call {self.cursor + 1} to {self.session!r} was stopped, but this code cannot continue it"
             self.warn(f"uncompensated {self.session}", f"{text}, so it did not compensate: undo its steps and calls by hand")
             return self._stopped()
-        return replace(self.end(f"{traceback_of(obstacle)}. {AWAITS_CODE}", 1, voids_calls=False), must_park=True)
+        cause = ParkCause.CHOICE if isinstance(obstacle, CannotContinue) and obstacle.asks_choice else ParkCause.CODE
+        failed = self.end(f"{traceback_of(obstacle)}. {AWAITS_CODE}", 1, voids_calls=False, error=obstacle, cause=cause)
+        return replace(failed, must_park=True)
 
     def _drop_withdrawn(self, unstarted: UnstartedCalls) -> None:
         if withdrawn := unstarted.finish(is_committed=True):
@@ -355,7 +363,15 @@ class HandlerCall(CallServices):
                 self.warn(expression.mistake, expression.mistake)
         self.expressions.clear()
 
-    def end(self, reason: str | None = None, attempts_max: int | None = None, *, voids_calls: bool = True) -> CallResult:
+    def end(
+        self,
+        reason: str | None = None,
+        attempts_max: int | None = None,
+        *,
+        voids_calls: bool = True,
+        error: BaseException | None = None,
+        cause: ParkCause = ParkCause.OTHER,
+    ) -> CallResult:
         """Abort the current event and return the results to commit.
 
         With a `reason`, the event counts as failed. With `voids_calls`, its next attempt then repeats its failed calls.
@@ -368,7 +384,9 @@ class HandlerCall(CallServices):
         if reason is None:
             return self._result()
         timer, text = self._effect.timer, reason[-self.host.limits.parked_text_max :]
-        failure = Parked(text, self.host.now_us(), self.cursor + (not timer), timer)
+        failure = Parked(text, self.host.now_us(), self.cursor + (not timer), timer, cause=cause)
+        if error is not None:
+            failure = failure.with_error(*_described(error))
         return replace(self._result(), failure=failure, attempts_max=attempts_max)
 
     def suspend(self, brief_us: int) -> CallResult | None:
@@ -378,6 +396,12 @@ class HandlerCall(CallServices):
         result = self.end()
         self.waits().unwind()
         return result
+
+
+def _described(error: BaseException) -> tuple[str, str]:
+    """Return the name of the error's type, or of the type behind a child's failure, and its message."""
+    inner = failure_behind(error)
+    return type(error).__name__ if inner is None else inner.type_name, text_of(error, MESSAGE_CHARACTERS_MAX)
 
 
 def may_wait(effect: CallHandlerEffect) -> bool:

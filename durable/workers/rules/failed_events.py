@@ -23,7 +23,7 @@ from trilogue.client.commits.commits import (
     Parked,
     pack,
 )
-from trilogue.client.commits.failures.notes import CallError, EndedCall, ended_call, error_in
+from trilogue.client.commits.failures.notes import CallError, EndedCall, ended_call, error_of
 from trilogue.durable.retries import DEFAULT_RETRY, DeadLetter
 from trilogue.durable.workers.rules.effects import (
     CallHandlerEffect,
@@ -157,7 +157,7 @@ class Failures:
         if runner is None:
             return None
         at_us = commit.timer_due_us(failure.timer) if failure.timer else runs_after(handled, commit.cursor)[0].stored_at_us
-        ended = ended_call(commit, event, at_us, failure, cause or error_in(failure.reason, CallFailed.__name__), now_us)
+        ended = ended_call(commit, event, at_us, failure, cause or error_of(failure, CallFailed.__name__), now_us)
         if ended is None:
             return None
         note = ended.note._replace(may_continue=True)

@@ -27,7 +27,7 @@ from trilogue.actors.protocol.ids import (
 )
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.client.calls.call_messages import OutgoingCall
-from trilogue.client.commits.commits import DISPLACED_IDENTITIES, MOVING, HandlerCommit, Parked
+from trilogue.client.commits.commits import DISPLACED_IDENTITIES, HandlerCommit, ParkCause, Parked
 from trilogue.client.commits.moves import Arrivals, SenderKind
 from trilogue.durable.workers.rules.effects import PendingRun, SendEffect
 
@@ -46,12 +46,12 @@ def pause_before(runs: Sequence[PendingRun], cursor: int, now_us: int) -> Parked
         reason = f"{IMPORTED} without those up to seq {cursor}, so resuming it may build a wrong state"
     else:
         reason = f"{IMPORTED}: resuming it runs them again, with their steps and without their sends, to build its state"
-    return Parked(reason, now_us, cursor, is_paused=True)
+    return Parked(reason, now_us, cursor, is_paused=True, cause=ParkCause.IMPORTED)
 
 
 def awaits_decision(commit: HandlerCommit) -> bool:
     """Return whether the actor is paused before its imported calls, or until its state is imported."""
-    return commit.parked is not None and commit.parked.reason.startswith((IMPORTED, MOVING))
+    return commit.parked is not None and commit.parked.cause in (ParkCause.IMPORTED, ParkCause.MOVING)
 
 
 def repeating_text(call: OutgoingCall) -> str:

@@ -23,7 +23,6 @@ from trilogue.client.calls.large_values import ValueRef, ref_of_call
 from trilogue.client.commits.partition_io import retry_forever
 from trilogue.client.direct.value_store import LEASE_S, ValueStore
 from trilogue.durable.replay.call_values import REFERENCE_MARK, ValueWrite
-from trilogue.durable.retries import needs_newer_code
 from trilogue.durable.workers.rules.effects import CallHandlerEffect
 
 UNDER_WAY_BYTES_MAX: Final = 96 << 20
@@ -57,8 +56,8 @@ def first_read_of(effect: CallHandlerEffect) -> ValueRead[Arguments] | None:
         return None
     if seq and is_restricted(run.sender_id, run.headers[seq - run.first_seq] if run.headers else b""):
         return None
-    # The first attempt has noted the use, unless an earlier release has made it.
-    has_run = bool(commit.steps) or (commit.parked is not None and not needs_newer_code(commit.parked.reason))
+    # The first attempt has noted the use, unless its code could not read the call.
+    has_run = bool(commit.steps) or (commit.parked is not None and not commit.parked.awaits_code)
     has_run = has_run and CONTINUED not in call.arguments  # A continuation has steps before its first attempt.
     return ValueRead(effect.handled.session, ref, ValueStore.read_arguments, 0 if has_run else seq)
 

@@ -4,7 +4,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from trilogue.client.commits.commits import pack, unpack
+from trilogue.client.commits.commit_codec import commit_of
+from trilogue.client.commits.commits import HandlerCommit, pack, unpack
 from trilogue.client.commits.trails import TIMERS_MAX, trail_of, with_skipped, with_timer
 from trilogue.cluster import App, RetryPolicy, TerminalError
 
@@ -70,22 +71,21 @@ def fire(trail, names):
     return trail
 
 
-def test_a_full_trail_of_an_earlier_release_has_room_for_eight_more_runs():
+def test_a_trail_of_eight_runs_has_room_for_eight_more_runs():
     entries = [[1, name, 7] for name in ["run:", "!run:"] * 8]
     trail = fire([0, [], 0, entries], ["run:", "!run:"] * 8)
-    assert trail_of(with_skipped(trail, 2, 2)).fired == entries * 2
-    assert trail_of(fire(trail, ["run:"])).fired is None
+    assert trail_of(with_skipped(trail, 2, 2)).timers == entries * 2
+    assert trail_of(fire(trail, ["run:"])).timers is None
 
 
 @pytest.mark.parametrize("names", [["a:"] * 17, ["!a:"] * 17, ["a:"] + ["!a:"] * 17, ["a:", "b:", "!a:", "!b:"] * 8 + ["c"]])
 def test_a_trail_is_bounded_whatever_its_timers_are_called(names):
-    """An earlier release checks only whether the stored list has exactly 16 entries, so it must never have more."""
     for count in range(len(names)):
-        assert len(trail_of(fire([0], names[:count])).timers) <= TIMERS_MAX
+        assert len(trail_of(fire([0], names[:count])).timers) <= 2 * TIMERS_MAX
     assert trail_of(fire([0], names)).timers is None
 
 
-def test_entries_that_an_earlier_release_appends_are_kept():
-    after, skipped, more_skipped, timers = fire([0], ["run:", "!run:"] * 9)
-    trail = [after, skipped, more_skipped, [*timers, [2, "run:", 8]]]
-    assert [name for _, name, _ in trail_of(fire(trail, ["!run:"])).fired] == ["run:", "!run:"] * 10
+def test_the_nested_entries_of_an_earlier_release_are_kept():
+    nested = [[1, name, 7] for name in ["run:", "!run:"] * 9]
+    trail = commit_of(pack(HandlerCommit(2, trail=[0, [], 0, [[0, "", nested], [2, "run:", 8]]]))).trail
+    assert [name for _, name, _ in trail_of(fire(trail, ["!run:"])).timers] == ["run:", "!run:"] * 10

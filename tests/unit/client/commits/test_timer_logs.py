@@ -66,7 +66,7 @@ def test_timers_keep_their_contents_and_order_in_every_form(seed, monkeypatch):
     monkeypatch.setattr(chunked_log, "SLACK_BYTES", 500)
     dice, chunks, commit, model, forms = Random(seed), Chunks(), HandlerCommit(0), [], []
     for turn in range(400):
-        table = TimerTable(commit.timers, may_log=True)
+        table = TimerTable(commit.timers)
         if model:
             name, (due_us, _) = model[at := dice.randrange(len(model))]
             table.set(name, due_us, b"kept", keeps_place=True)

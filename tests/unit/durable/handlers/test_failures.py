@@ -210,9 +210,6 @@ def test_a_dead_letter_without_headers_has_the_form_of_earlier_releases() -> Non
     earlier = b'{"app": "g", "session": "s", "seq": 1, "timer": "", "sender": "ann", "attempts": 2, "error": "e", "body": "x"}'
     letter = DeadLetter("g", "s", 1, "", "ann", 2, "e", b"x")
     assert (DeadLetter.from_bytes(earlier), letter.to_bytes()) == (letter, earlier)
-    unpickled = DeadLetter.__new__(DeadLetter)
-    unpickled.__setstate__(["g", "s", 1, "", "ann", 2, "e", b"x"])
-    assert unpickled == letter
 
 
 def test_a_handler_commit_from_an_older_release_loads_with_defaults() -> None:

@@ -7,7 +7,6 @@ import contextlib
 import json
 import socket
 import sqlite3
-from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 from unittest.mock import Mock
@@ -38,19 +37,6 @@ def headers_in(messages: list[Any]) -> list[dict[str, str]]:
 async def post_all(client: Client, session: str, *, keyed: bool = False) -> None:
     keys = [f"key-{k}" if keyed and k % 2 else None for k in range(len(SENT))]
     await asyncio.gather(*(client.post(session, b"%d" % k, key=keys[k], headers=one) for k, one in enumerate(SENT)))
-
-
-@contextlib.contextmanager
-def speaking_version_5() -> Iterator[None]:
-    """Make the connections that are opened inside the block agree on the previous release's wire version."""
-    original = Handshake.__init__
-
-    def older(self: Handshake, trust: Any, info: Any, *_: Any, **options: Any) -> None:
-        original(self, trust, info, **{**options, "newest": 5})
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Handshake, "__init__", older)
-        yield
 
 
 @pytest.mark.parametrize("keyed", [False, True])

@@ -67,7 +67,7 @@ class Stores:
         self.peers: dict[str, Peer] = {}
         self.log = SimpleNamespace(record=PartitionRecord(2, "w", "", (Range(1, MEMBERS),)), committed=FRAMES, whole=["b"])
         machine: Any = SimpleNamespace(epoch=FILLER[0], log=self.log)
-        links: Any = SimpleNamespace(by_key=self.peers, members=[], may_send=lambda *_: True)
+        links: Any = SimpleNamespace(by_key=self.peers, members=[])
         owner: Any = SimpleNamespace(is_current=lambda _: True)
         register: Any = None
         self.errands = StoreRequests(WriterIdentity(machine, 0, FILLER[1], ""), SMALL, links, register, owner)
@@ -180,7 +180,7 @@ def test_small_frames_are_copied_in_large_batches_even_after_large_frames(tmp_pa
     writes, fill = [], target.fill
     target.fill = lambda *some: writes.append(len(some)) or fill(*some)
     attempt: Any = SimpleNamespace(epoch=FILLER[0], log=None)
-    links: Any = SimpleNamespace(by_key={"a": Peer(source), "b": Peer(target)}, may_send=lambda *_: True)
+    links: Any = SimpleNamespace(by_key={"a": Peer(source), "b": Peer(target)})
     owner: Any = SimpleNamespace(is_current=lambda _: True)
     requests = StoreRequests(WriterIdentity(attempt, 0, FILLER[1], ""), limits, links, None, owner)
     assert asyncio.run(requests.refill("b", 1, ["a"])) == 1

@@ -30,7 +30,7 @@ class Stores:
     """A fake `ReplicatedLog` that returns the given responses in order, and raises those that are exceptions."""
 
     def __init__(self, *answers: Any) -> None:
-        self.partition, self.committed, self.stores_version = 3, 9, 8
+        self.partition, self.committed = 3, 9
         self.answers = list(answers)
         self.asked: list[list[Any]] = []
 

@@ -28,7 +28,7 @@ def test_a_deletion_that_the_store_finds_only_after_the_last_write_is_folded_soo
             folded_s.append(clock() - began_s)
 
         log = SimpleNamespace(partition=0, committed=5, ask=ask, space=SimpleNamespace(refusal=None))
-        log.allow_record, log.stores_too_old_for = (lambda _: True), (lambda _: [])
+        log.why_waiting = lambda: ""
         time = SimpleNamespace(ago=lambda _: 0, now_us=lambda: 0)
         sweeping = asyncio.create_task(Folding(SimpleNamespace(log=log, limits=Limits(), time=time, append=append)).run())
         await asyncio.sleep(4 * 3600)

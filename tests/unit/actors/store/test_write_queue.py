@@ -20,8 +20,8 @@ pytestmark = pytest.mark.quick
 class Rig:
     """A queue, with the journal that it writes and the connection on which it responds. Only syncs advance the clock."""
 
-    def __init__(self, monkeypatch, sync_s=0.02, version=10):
-        self.now_s, self.sync_s, self.version = 0.0, sync_s, version
+    def __init__(self, monkeypatch, sync_s=0.02):
+        self.now_s, self.sync_s = 0.0, sync_s
         self.disk, self.sent, self.failed, self.threads = [], [], [], set()
         self.error, self.has_more_input = None, False
         self.has_begun, self.may_end = threading.Event(), threading.Event()
@@ -66,12 +66,10 @@ class Rig:
         await until(self.has_begun.is_set, "the sync begins")
 
 
-@pytest.mark.parametrize(
-    ("sync_s", "version", "report", "threads"), [(3e-4, 10, [], 1), (0.02, 10, [20_000], 2), (0.02, 9, [], 2)]
-)
+@pytest.mark.parametrize(("sync_s", "report", "threads"), [(3e-4, [], 1), (0.02, [20_000], 2)])
 @in_loop
-async def test_only_slow_syncs_use_a_thread_and_only_new_writers_learn_of_them(monkeypatch, sync_s, version, report, threads):
-    rig = Rig(monkeypatch, sync_s, version)
+async def test_only_slow_syncs_use_a_thread_and_are_reported(monkeypatch, sync_s, report, threads):
+    rig = Rig(monkeypatch, sync_s)
     await rig.warm_up()
     assert rig.sent[-1] == [STORED, 0, 1, 10, 7, *report]
     assert len(rig.threads) == threads

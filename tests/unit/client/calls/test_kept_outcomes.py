@@ -63,7 +63,6 @@ async def pause_until_expired(system, id: str, sample: str):
     for actor in system.session_actors:
         partition = actor._services.partition
         rules = expiry_rules(partition.log.committed, partition.log.committed, [ExpiryRule("Patient/*", 0)])
-        assert partition.log.allow_record(EXPIRY)
         await partition.append(Expiry(EXPIRY, rules, partition.time.now_us()))
     with pytest.raises(NoResult):
         await system.client.actor(Lab, "l").analyse.result(1)

@@ -13,7 +13,6 @@ import pytest
 from asgi import AsgiRequest
 from in_process_system import TOKEN, in_system
 from trilogue.actors.net.tokens import token_with_patterns
-from trilogue.actors.protocol.delivery.feeds import Feeds
 from trilogue.actors.protocol.format.handler_sessions import value_name
 from trilogue.actors.protocol.sequencing.mutations import DELETE, Mutation
 from trilogue.cli.operations import actor_calls
@@ -30,7 +29,6 @@ from trilogue.client import (
     Overloaded,
     Rights,
     Unsent,
-    VersionMismatch,
 )
 from trilogue.client.calls import large_calls, transfers
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, pack_call, unpack_call
@@ -283,13 +281,6 @@ async def test_refused_arguments_store_nothing_and_block_no_later_call(system):
         for method in (shelf.put, shelf.repeat, shelf.put.schedule(after=1)):
             with pytest.raises(MessageTooLarge, match=r"2,200,0\d\d bytes .* 64 MiB: split"):
                 await method(TEXT)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Feeds, "worker_versions", {"large": 11})
-        with pytest.raises(VersionMismatch, match="a worker of large runs an earlier release"):
-            await shelf.put(TEXT)
-        patch.setattr(parts_of(system.client).links.link_of("Shelf/a").connection, "version", 11)
-        with pytest.raises(VersionMismatch, match="SessionActor runs an earlier release"):
-            await shelf.put(TEXT)
     async with client_of(system, Rights("ann", read=["*"], write=["*"])) as ann:
         for method in (ann.actor(Shelf, "a").put, ann.actor(Shelf, "a").repeat):
             with pytest.raises(MessageTooLarge, match="tokens with rights allow 2,097,152"):
@@ -396,16 +387,12 @@ async def test_a_read_only_call_begins_again_if_its_worker_loses_the_value(syste
 
 
 @in_system
-async def test_a_read_only_call_names_the_limit_or_the_earlier_release(system):
+async def test_a_read_only_call_names_the_limit(system):
     async with system.working(app):
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(read_only_calls, "VALUE_BYTES_MAX", SIZE)
             with pytest.raises(CallFailed, match="64 MiB"):
                 await system.client.actor(Shelf, "a").repeat("a", SIZE)
-            patch.setattr(read_only_calls, "STEP", None)
-            with pytest.raises(VersionMismatch, match="upgrade"):
-                await system.client.actor(Shelf, "a").repeat(TEXT)
-    assert "upgrade" in failure_in(transfers.held_outcome(b"token", SIZE)).message
 
 
 def test_a_restricted_caller_cannot_hold_a_body_or_get_the_outcome_of_another_actor():

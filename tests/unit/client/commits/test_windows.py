@@ -3,7 +3,6 @@
 from decimal import Decimal
 from random import Random
 
-import msgpack
 import numpy as np
 import pandas as pd
 import polars as pl
@@ -95,10 +94,10 @@ class Log:
         self.chunks += write.append.chunks or ()
         self.stored = write.stored({LogKind.STATE: range(before + 1, len(self.chunks) + 1)})
 
-    def write(self, state, may_shift=True):
+    def write(self, state):
         """Return by how many bytes the log has grown."""
         before = len(self.stream())
-        self.store(next_write(self.stored, state, Limits(), may_shift))
+        self.store(next_write(self.stored, state, Limits()))
         return len(self.stream()) - before
 
     def stream(self):
@@ -111,14 +110,6 @@ class Log:
                 reader.add(chunk)
         assert reader.finish()
         return reader.stored()
-
-    def root_without_shifts(self):
-        """Read the log as a release does that knows only literal bytes and ranges."""
-        records, root = msgpack.Unpacker(), b""
-        records.feed(self.stream())
-        for _, parts in records:
-            root = b"".join(part if isinstance(part, bytes) else root[part[0] : sum(part)] for part in parts)
-        return root
 
 
 @pytest.mark.parametrize("rows", [2_000, 12_000])
@@ -148,7 +139,7 @@ def test_deltas_of_damaged_tables_are_exact(monkeypatch):
         new = bytearray(packed_window(value, dice.randrange(300), dice.choice([0, 2_000, 2_001, 2_500])))
         for _ in range(dice.choice([0, 1, 5])):
             new[dice.randrange(min(len(new), dice.choice([1_200, len(new)])))] = dice.choice([0, 255, dice.randrange(256)])
-        string.apply(delta := delta_with_tables(old, bytes(new), True))
+        string.apply(delta := delta_with_tables(old, bytes(new)))
         assert patched(old, delta) == new
         old = bytes(new)
     assert string.joined() == old

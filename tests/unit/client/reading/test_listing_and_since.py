@@ -20,8 +20,7 @@ from trilogue.actors.net.tokens import token_with_patterns
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.session.log_time import LogTime
 from trilogue.actors.store import reader
-from trilogue.client import Client, Forbidden, HistoryTrimmed, InvalidRange, InvalidSession, Rights, VersionMismatch
-from trilogue.client.client import parts_of
+from trilogue.client import Client, Forbidden, HistoryTrimmed, InvalidRange, InvalidSession, Rights
 from trilogue.cluster.gateway import Gateway
 from virtual_time import monotonic_ns
 
@@ -196,7 +195,7 @@ async def test_a_reopened_cursor_keeps_its_start_position_even_if_since_was_give
 
 
 @in_system
-async def test_errors_for_invalid_arguments_or_outdated_actors_name_the_cause(system: System):
+async def test_errors_for_invalid_arguments_name_the_cause(system: System):
     client = system.client
     for since, cause in (
         (datetime(2030, 1, 1), "time zone"),
@@ -213,12 +212,6 @@ async def test_errors_for_invalid_arguments_or_outdated_actors_name_the_cause(sy
     for wrong in ({"pattern": ""}, {"pattern": "*" * 2000}, {"prefix": "\ud800"}, {"after": 0}):
         with pytest.raises(InvalidSession, match=next(iter(wrong))):
             await client.sessions(**wrong)
-    await client.sessions()
-    for link in parts_of(client).links._links.values():
-        link.connection.version = 5
-    for call in (client.sessions(), anext(client.subscribe("s", since=EPOCH))):
-        with pytest.raises(VersionMismatch, match="upgrade"):
-            await call
 
 
 @in_system

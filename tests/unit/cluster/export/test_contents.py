@@ -20,7 +20,6 @@ import pytest
 from trilogue.actors.net.tokens import token_with_patterns
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.limits import Limits
-from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.cli import main as cli
 from trilogue.cli.commands import data
 from trilogue.client import Rights
@@ -83,10 +82,8 @@ def run_command(system: TestSystem, *arguments: object) -> int:
 
 
 @pytest.mark.parametrize("how", ["delete", "forget"])
-@pytest.mark.parametrize("case", ["all rights", "restricted token", "old store"])
-def test_deleted_messages_leave_the_export_and_trimmed_ones_stay(system, tmp_path, monkeypatch, how, case) -> None:
-    if case == "old store":
-        monkeypatch.setattr(ReplicatedLog, "stores_older_than", lambda *_: ["store-1"])
+@pytest.mark.parametrize("case", ["all rights", "restricted token"])
+def test_deleted_messages_leave_the_export_and_trimmed_ones_stay(system, tmp_path, how, case) -> None:
     selection = (("s-*",), {"read": ["s-*"]}) if case == "restricted token" else ((), {})
     client, names = system.client, ["s-gone", "s-reused", "s-trimmed", *(f"s-{k}" for k in range(4))]
     for _ in range(2):

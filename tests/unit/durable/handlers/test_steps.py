@@ -46,7 +46,7 @@ class Disk:
         """Run the handler until it ends without a crash."""
         loop_hooks.install(asyncio.get_running_loop())
         while True:
-            self._recorder = Recorder(self.committed, (), False, lambda: 10_000)
+            self._recorder = Recorder(self.committed, (), lambda: 10_000)
             attempt = Attempt(self, self._recorder, loop_hooks.Scope(asyncio.current_task()).enter().own_branches())
             run = Steps(attempt, self.work).run
             try:

@@ -106,13 +106,10 @@ async def test_a_worker_gets_the_results_of_its_calls_without_asking(system, ser
     assert (served[MessageType.AWAIT], took_s < caller.REMIND_S) == (0, True)
 
 
-@pytest.mark.parametrize(
-    ("module", "name", "value"), [(early_results, "EARLY_BYTES_MAX", 1_000), (caller, "WRITTEN_CALLS_SINCE", 1_000)]
-)
 @in_system
-async def test_it_asks_at_once_if_it_has_dropped_results_or_the_writer_is_older(system, served, module, name, value):
+async def test_it_asks_at_once_if_it_has_dropped_results(system, served):
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(module, name, value)
+        patch.setattr(early_results, "EARLY_BYTES_MAX", 1_000)
         async with system.working(app):
             results, took_s = await timed(system.client.actor(Job, "1").at_once(1_200))
     assert results == [*range(1_200)]

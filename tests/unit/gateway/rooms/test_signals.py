@@ -108,13 +108,12 @@ async def test_a_restricted_token_neither_sends_nor_gets_signals(system: System)
     assert got == []
 
 
-@pytest.mark.parametrize("reader", ["slow", "old"])
 @in_system
-async def test_a_signal_is_dropped_for_a_slow_or_old_reader(system: System, reader: str) -> None:
+async def test_a_signal_is_dropped_for_a_slow_reader(system: System) -> None:
     with mock.patch.object(readers, "SubscribedEvent", side_effect=readers.SubscribedEvent) as subscribed:
         async with posting(system) as post, listening(system.new_client()) as got:
             connection: Connection = subscribed.call_args.args[0]
-            with mock.patch.object(connection, *(("writable", False) if reader == "slow" else ("version", 9))):
+            with mock.patch.object(connection, "writable", False):
                 assert (await post("signal/room", 1)).status == 204
             await post("signal/room", 2)
             await asyncio.sleep(1)

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import copy
 import json
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable
 from functools import partial
 from typing import Any
 
@@ -14,12 +14,12 @@ import pytest
 
 from asgi import AsgiRequest
 from in_process_system import System, in_system
-from trilogue.actors.net.handshake import Handshake
 from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.headers import pack_headers
 from trilogue.actors.protocol.format.records import RUN
 from trilogue.actors.protocol.ids import RELAYED, producer_id_of, sender_id_of
 from trilogue.actors.protocol.provenance import form_of, form_of_message, imported_id_of
+from trilogue.actors.protocol.sequencing.mutations import REPLACE, Mutation
 from trilogue.actors.protocol.sequencing.placements import PlacedMessage, Placement
 from trilogue.client import Client
 from trilogue.client.client import parts_of
@@ -38,18 +38,6 @@ async def serving(system: System) -> AsyncIterator[Ask]:
     await gateway.open()
     yield partial(AsgiRequest, gateway)
     await gateway.close()
-
-
-@contextlib.contextmanager
-def speaking_version_14() -> Iterator[None]:
-    original = Handshake.__init__
-
-    def older(self: Handshake, trust: Any, info: Any, *_: Any, **options: Any) -> None:
-        original(self, trust, info, **{**options, "newest": 14})
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Handshake, "__init__", older)
-        yield
 
 
 async def place(client: Client, session: str, form: BodyForm, body: bytes, headers: bytes = b"") -> None:
@@ -126,9 +114,7 @@ async def test_the_last_edit_decides_and_only_a_string_with_quotes_of_its_own_is
         ]:
             await edit(client, ask, party, "s", 1, body)
             assert (await ask("GET", "stream/s?view=edits")).json == [{"seq": 1, "edit": "replaced", **expected}]
-        with speaking_version_14():
-            async with system.new_client() as old:
-                await old.replace("s", 1, b"3.10")
+        await parts_of(client).mutations.once(Mutation("s", REPLACE, body=b"3.10", seq=1, of_anyone=True), "ann")  # No form.
         assert contents((await ask("GET", "stream/s?view=messages")).json) == [{"values": [3.1], "text": "3.10"}]
 
 
@@ -148,7 +134,7 @@ async def read_in_every_way(client: Client, cursor: str) -> list[Any]:
 
 
 @in_system
-async def test_every_read_has_the_form_also_after_a_division_but_an_older_reader_gets_none(system: System) -> None:
+async def test_every_read_has_the_form_also_after_a_division(system: System) -> None:
     client = system.client
     await client.send("s", b"draft", headers={"a": "b"})
     async with client.follow("s", live=False, changes=True) as followed:
@@ -156,9 +142,6 @@ async def test_every_read_has_the_form_also_after_a_division_but_an_older_reader
         cursor = followed.cursor
     await client.replace("s", 1, b"3.10")
     assert {*await read_in_every_way(client, cursor)} == {BodyForm.WRITTEN}
-    with speaking_version_14():
-        async with system.new_client() as old:
-            assert {*await read_in_every_way(old, cursor)} == {BodyForm.UNKNOWN}
     await system.divide(4)
     assert {*await read_in_every_way(client, cursor)} == {BodyForm.WRITTEN}
 

@@ -176,7 +176,6 @@ async def until_off_disk(system, *texts: bytes) -> None:
 async def expire_messages_and_results(system) -> None:
     for actor in system.session_actors:
         partition = actor._services.partition
-        assert partition.log.allow_record(EXPIRY)
         rules = expiry_rules(partition.log.committed, partition.log.committed)
         await partition.append(Expiry(EXPIRY, rules, partition.time.now_us()))
 

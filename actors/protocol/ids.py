@@ -37,6 +37,9 @@ IMPORTED_POSTED_ID = "1a9047ed03".ljust(OUTBOX_ID_HEX_DIGITS, "0")
 FORMER_IMPORTED_ID = "1".zfill(OUTBOX_ID_HEX_DIGITS)
 """The imports of an earlier release used this value, and so did the first sends of its handlers."""
 IMPORTED_IDS = IMPORTED_ID, IMPORTED_TEXT_ID, IMPORTED_WRITTEN_ID, IMPORTED_POSTED_ID, FORMER_IMPORTED_ID
+MOVED_ID = "30bed".ljust(OUTBOX_ID_HEX_DIGITS, "0")
+MOVED_HANDLER_ID = ("f" * 16).zfill(OUTBOX_ID_HEX_DIGITS)
+"""A move stores the messages of clients and of handlers under these ids, which read like theirs. No live sender uses them."""
 
 
 def check_session(session: object) -> str:

@@ -691,7 +691,7 @@ class Links:
         self.limits = outbox.limits
         self.window = outbox.window
         self.on_signal: Callable[[SessionSignal], None] | None = None  # Gets each signal of a subscribed session once.
-        self.moved_export = ""  # The export that this client imports in a move. Set it before the first request.
+        self.moved_export = ""  # The export that this client imports in a move.
         self.bulk = BulkWork(routes, outbox, tasks, self._connection_of, self.pump)
         self._outbox = outbox
         self._tasks = tasks
@@ -848,6 +848,13 @@ class Links:
         except Unavailable as error:
             what = f"partition {partition_number(where)}" if isinstance(where, int) else f"session {where!r}"
             raise Unavailable(f"{message_type.name} of {what} failed: {error}; try again later") from None
+
+    def name_export(self, export: str) -> None:
+        """Write to the closed target of a move, as the import of this export."""
+        self.moved_export = export
+        for link in self._links.values():
+            if link.connection is not None:
+                link.connection.send([MessageType.MOVER, export])
 
     async def status(self, read: Read[Result]) -> Result:
         """Like `ask`, for the STATUS of partition 0."""

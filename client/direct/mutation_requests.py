@@ -98,10 +98,6 @@ class MutationSender:
         """Send a mutation under an id and a number that the caller has chosen. They count in all lives of the session."""
         return await self._ask(_numbered(mutation, sender_id, n))
 
-    async def last_number(self, session: str, sender_id: str) -> int:
-        """Return the last number that `numbered` has used, or 0. It is part of every refusal."""
-        return (await self.numbered(Mutation(session, APPEND, if_head=_IMPOSSIBLE_HEAD), sender_id, 1)).last_n
-
     async def of_producer(self, mutation: Mutation, sender: str, producer: str) -> MutationResult:
         """Send a mutation under the name `producer`, with the number that the caller has chosen in `mutation.n`.
 

@@ -24,9 +24,13 @@ from trilogue.actors.protocol.format.records import RUN
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import (
     IMPORTED_ID,
+    MOVED_HANDLER_ID,
+    MOVED_ID,
     check_sender_id,
     check_writable,
     has_epochs,
+    is_handler_id,
+    is_imported_id,
     partition_of,
     sender_id_of,
     sender_of,
@@ -108,7 +112,7 @@ class Copier:
         return bytes(found[0]) if found and found[0] is not None else None
 
     def actors(self) -> Iterator[str]:
-        """Yield the sessions that get calls in this round."""
+        """Yield the sessions that get calls in this round which count as imported."""
         return (name for (name,) in self._database.execute("SELECT name FROM sessions WHERE has_calls"))
 
     async def read(self, before_us: int | None, on_step: Callable[[], object]) -> None:
@@ -175,7 +179,8 @@ class Copier:
                 is_new = seq > done[session] and stored_at_us < before_us
                 if is_new or (session, seq) in edited:
                     self.missing += is_new
-                    if is_new and body and is_call(session, split_exported(body)[0]):
+                    is_imported = not self._manifest.export_id or is_imported_id(sender_id)
+                    if is_new and is_imported and body and is_call(session, split_exported(body)[0]):
                         actors.add((session,))
                     packed = pack_headers(dict(headers)) if headers else b""
                     yield partitions[session], stored_at_us, session, seq, sender_id, n, sent_at_us, body, packed, is_new
@@ -276,13 +281,24 @@ class Copier:
             if value is not None and (ref := ref_of_body(body)) is not None:
                 await self._requests.write_arguments(session, value)
                 await self._requests.note_use(session, ref, seq)
-        placed_id = sender_id
-        if not sender_id.endswith(SHARED_ID):
-            outbox_id = imported_id_of(form_of(RUN, sender_id), body, headers) if body else IMPORTED_ID
-            placed_id = sender_id_of(sender_of(sender_id), outbox_id)
-        copy = Copy(session, seq, stored_at_us, [PlacedMessage(placed_id, sent_at_us, body, headers)], [key])
-        # An export of an earlier release may lack the states. Workers must then see from the sender id that a call has run.
-        return copy._replace(producer_id=sender_id, first_n=n) if has_epochs(sender_id) and self._manifest.export_id else copy
+        is_whole = bool(self._manifest.export_id)
+        message = PlacedMessage(_placed_id(sender_id, body, headers, is_whole=is_whole), sent_at_us, body, headers)
+        copy = Copy(session, seq, stored_at_us, [message], [key])
+        return copy._replace(producer_id=sender_id, first_n=n) if is_whole and has_epochs(sender_id) else copy
+
+
+def _placed_id(sender_id: str, body: bytes | None, headers: bytes, *, is_whole: bool) -> str:
+    """Return an id that no live sender uses, and that readers and workers take for one of the same kind.
+
+    An export of an earlier release may lack the states. Workers must then see from the id that a call has run.
+    """
+    if sender_id.endswith(SHARED_ID):
+        return sender_id
+    if is_whole and not has_epochs(sender_id) and not is_imported_id(sender_id):
+        outbox_id = MOVED_HANDLER_ID if is_handler_id(sender_id) else MOVED_ID
+    else:
+        outbox_id = imported_id_of(form_of(RUN, sender_id), body, headers) if body else IMPORTED_ID
+    return sender_id_of(sender_of(sender_id), outbox_id)
 
 
 def _continues(earlier: Copy, later: Copy) -> bool:

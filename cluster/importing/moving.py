@@ -101,7 +101,7 @@ class MoveRound:
     async def run(self, check_options: Callable[[], None], *, dry_run: bool) -> dict[str, Any]:
         """Return the fields of the `ImportReport`. `check_options` is called once `is_wanted` has seen all sessions."""
         async with self._client as client:
-            parts_of(client).links.moved_export = self._receiving.export
+            parts_of(client).links.name_export(self._receiving.export)
             await parts_of(client).links.layout()
             with (
                 closing(Descriptions()) as descriptions,

@@ -12,7 +12,7 @@ from typing import Final
 
 from trilogue.actors.protocol.format.handler_sessions import identity_of
 from trilogue.actors.protocol.format.records import RUN, Run
-from trilogue.actors.protocol.ids import is_handler_id, sender_of
+from trilogue.actors.protocol.ids import MOVED_HANDLER_ID, is_handler_id, sender_of
 from trilogue.client.commits.commits import HandlerCommit, rank_of
 from trilogue.client.commits.partition_io import partition_for
 from trilogue.client.parts import ClientParts
@@ -38,7 +38,11 @@ class _Receiver:
         if run.first_seq > self.upto + 1 or self.size_bytes > KEPT_BYTES_MAX:
             self.clear()
         self.upto = run.first_seq + len(run.bodies) - 1
-        if run.sender_id.startswith(sender_prefix) and is_handler_id(run.sender_id):
+        if (
+            run.sender_id.startswith(sender_prefix)
+            and is_handler_id(run.sender_id)
+            and not run.sender_id.endswith(MOVED_HANDLER_ID)
+        ):
             bodies = self.by_sender.setdefault(sender_of(run.sender_id), {})
             for n, body in enumerate(run.bodies, run.first_n):
                 bodies[rank_of(identity_of(run.sender_id)), n] = None if run.kind != RUN else body

@@ -185,7 +185,8 @@ def decide_placement(
     numbers[marker] = first_seq - 1 - head or 1
     records: list[tuple[Any, ...]] = [(SKIP, session, one, 1, now_us) for one in numbers if one != marker]
     start, properties = _records_before_messages(placement, properties, now_us)
-    placed, properties = records_of_messages(session, first_seq, messages, last_n, numbers, properties, now_us)
+    marked = [one._replace(headers=with_import_mark(one.headers)) if one.is_written else one for one in messages]
+    placed, properties = records_of_messages(session, first_seq, marked, last_n, numbers, properties, now_us)
     answer = MutationResult(MutationOutcome.DONE, first_seq, first_seq + len(messages) - 1, 0, properties)
     return PlacementDecision(answer, [*records, *start, *placed], numbers)
 
@@ -199,7 +200,7 @@ def records_of_messages(
     properties: Properties,
     now_us: int,
 ) -> tuple[list[tuple[Any, ...]], Properties]:
-    """Apply rule 5, and return the records and the resulting properties. `numbers` overrides `last_n`, and gets the changes."""
+    """Return the records of these messages, and the new properties. `numbers` overrides `last_n`, and gets the changes."""
     records: list[tuple[Any, ...]] = []
     erasures: list[tuple[Any, ...]] = []
     seq = first_seq
@@ -267,6 +268,6 @@ def _run_record(session: str, first_n: int, first_seq: int, now_us: int, run: Se
     """Return the RUN record for consecutive messages of one sender. An erased message gets an empty body."""
     sent_at_us = [one.sent_at_us for one in run]
     bodies = [one.body or b"" for one in run]
-    headers = [with_import_mark(one.headers) if one.is_written else one.headers for one in run]
+    headers = [one.headers for one in run]
     record = (RUN, session, run[0].sender_id, first_n, first_seq, now_us, sent_at_us, bodies)
     return (*record, headers) if any(headers) else record

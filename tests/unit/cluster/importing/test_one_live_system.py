@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import shutil
+import subprocess
+import sys
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
@@ -44,6 +46,15 @@ def new(old) -> Iterator[TestSystem]:
         yield system
 
 
+def started(data, **settings):
+    return launch(in_process=True, data=data, allow_tmpfs=True, listen="127.0.0.1:0", **settings)
+
+
+def command(*words) -> None:
+    done = subprocess.run([sys.executable, "-m", "trilogue.cluster", *words], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
 def move(old, new, place, *, last=False, **options):
     export_to(old, place, last=last)
     return load(new, place, **options)
@@ -77,19 +88,19 @@ def test_only_one_system_takes_writes_and_an_outbox_waits_for_the_last_round(old
 
 
 def test_both_systems_stay_closed_after_restarts_and_the_retention_rules_move(tmp_path) -> None:
-    def system(name, **settings):
-        return launch(in_process=True, data=tmp_path / name, allow_tmpfs=True, **settings)
-
-    with system("old", partitions=2, keep={"room": "30d"}, keep_bytes="1GiB") as old, system("new", partitions=1) as new:
+    with (
+        started(tmp_path / "old", partitions=2, keep={"room": "30d"}, keep_bytes="1GiB") as old,
+        started(tmp_path / "new", partitions=1) as new,
+    ):
         with SyncClient(sender="ann", address=old.address, token=old.token) as client:
             client.send("room", b"first")
             policy = client.retention()
         move(old, new, tmp_path / "moved")
         export_to(old, tmp_path / "moved", last=True)
-    with system("old") as old, system("new") as new:
+    with started(tmp_path / "old") as old, started(tmp_path / "new") as new:
         assert (bool(closed(old)), bool(closed(new))) == (True, True)
         load(new, tmp_path / "moved")
-    with system("new") as new, SyncClient(sender="ann", address=new.address, token=new.token) as client:
+    with started(tmp_path / "new") as new, SyncClient(sender="ann", address=new.address, token=new.token) as client:
         assert client.send("room", b"second").seq == 2
         assert client.retention() == policy._replace(keep_bytes=2 * policy.keep_bytes)
 
@@ -186,3 +197,37 @@ def test_sessions_that_an_earlier_round_has_left_out_cannot_follow(old, new, tmp
     move(old, new, tmp_path, exclude=["room"])
     with pytest.raises(ImportConflict, match="'room' has messages that are older"):
         move(old, new, tmp_path)
+
+
+@pytest.mark.part("programs")
+def test_the_export_of_a_restored_source_is_refused(tmp_path) -> None:
+    with started(tmp_path / "new") as new:
+        with started(tmp_path / "old") as old, SyncClient(sender="ann", address=old.address, token=old.token) as client:
+            client.send("room", b"first")
+            move(old, new, tmp_path / "moved")
+            command("backup", "--data", tmp_path / "old", "--to", tmp_path / "backup")
+        command("restore", tmp_path / "backup", "--data", tmp_path / "restored")
+        with started(tmp_path / "restored") as restored:
+            for place in ("moved", "another"):
+                with pytest.raises(ImportConflict, match="restored from a backup"):
+                    move(restored, new, tmp_path / place)
+
+
+@pytest.mark.part("programs")
+def test_many_keys_of_one_session_move_across_a_restart_and_the_log_verifies(old, tmp_path) -> None:
+    def send_all(client, keys: range) -> list[int]:
+        batches = [client.send_batch("busy", [b"a", b"b"], key=f"batch {k}", sender="ann")[0].seq for k in keys]
+        return batches + [client.send("busy", b"c", key=f"key {k}", sender="ann").seq for k in keys]
+
+    old.client.send("gone", b"x", key="trimmed")
+    old.client.trim("gone", before=2)
+    seqs = []
+    for keys in range(80), range(80, 160):  # A store lists only fewer senders at once.
+        seqs += send_all(old.client, keys)
+        old.client.erase("gone", 1)
+        with started(tmp_path / "new") as new:
+            move(old, new, tmp_path / "moved", last=keys.start > 0)
+    with started(tmp_path / "new") as new, SyncClient(sender="ann", address=new.address, token=new.token) as client:
+        assert send_all(client, range(80)) + send_all(client, range(80, 160)) == seqs
+        assert client.send("gone", b"x", key="trimmed").seq == 1
+        command("verify", "--data", tmp_path / "new")

@@ -154,7 +154,6 @@ nav:
       - Internal terms: internals/terms.md
       - Formats: internals/formats.md
       - Kinds of stored data: internals/stored-data.md
-      - Fixed limits: internals/fixed-limits.md
       - Benchmark methods: internals/benchmark-methods.md
       - Releases before 0.5.0: internals/earlier-releases.md
   - Project:

@@ -9,9 +9,9 @@ import html
 import inspect
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from importlib.metadata import entry_points
-from itertools import pairwise
+from itertools import groupby, pairwise
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +19,7 @@ import typer
 
 from trilogue import client
 from trilogue.actors.protocol.format.stored_kinds import STORED_KINDS, Eraser, Lifetime, Moving, Reach, ReadBy
+from trilogue.actors.protocol.limits import FixedLimits
 from trilogue.cli.main import app
 from trilogue.cluster import launch  # noqa: F401  (Defines `NeedsRescue`, which belongs in the hierarchy of errors.)
 from trilogue.cluster.health.kinds import KINDS
@@ -87,57 +88,26 @@ def _subclasses(error: type, depth: int) -> Iterator[tuple[int, type]]:
             yield from _subclasses(subclass, depth + 1)
 
 
-# The fields of `Limits` that take effect in a client or a gateway, by their sections on the users' page.
-_SETTABLE = {
-    "Sending": """body_bytes_max outbox_messages_max outbox_bytes_max send_linger_ms post_linger_ms settle_ms submit_bytes_max
-        run_messages_max keyed_run_messages_max turn_runs_max in_flight_messages_max in_flight_bytes_max writes_at_once_max
-        outbox_commit_bytes_max outbox_tidy_ms lanes_max""",
-    "Reading": """history_messages_max history_bytes_max heads_sessions_max records_sessions_max subscribe_sessions_max
-        credit_bytes_max hedge_ms""",
-    "Read positions": "positions_sessions_max positions_kept_max positions_messages_max positions_message_sessions_max",
-    "Connections": """request_timeout_ms handshake_timeout_ms offline_ms dead_peer_ms ping_ms ping_idle_ms pong_ms look_ms
-        old_route_ms link_tick_ms link_tick_min_ms link_proven_ms where_gap_ms where_next_ms where_timeout_ms questions_kept_ms
-        wire_bytes_max handshake_bytes_max stranger_bytes_max turn_frames_max turn_bytes""",
-    "A gateway's limits for each user": """http_requests_per_s http_request_sessions_max http_bytes_per_s http_burst_ms
-        http_open_max http_queued_max http_queue_ms http_member_bodies_percent""",
-    "A gateway's requests and streams": """http_answer_ms http_bodies_bytes_max http_tokens_kept_max http_keys_poll_ms
-        http_repeated_gap_ms sse_ms sse_comment_ms long_poll_ms live_bytes_max page_messages_max page_bytes_max
-        credit_messages_max subscriptions_per_connection_max""",
-}
-# The fields that no user can change, but that a user can run into.
-_OBSERVABLE = {
-    "Fixed limits of connections: the system's actors and the HTTP server of `trilogue gateway` always use these values": """
-        connections_max http_connections_max http_head_bytes_max http_head_ms http_body_ms http_idle_ms"""
-}
+# The fixed limits that a user can run into.
+_OBSERVABLE = "connections_max http_connections_max http_head_bytes_max http_head_ms http_body_ms http_idle_ms"
 
 
 def settings() -> Iterator[str]:
-    return _limits_tables({section: names.split() for section, names in (_SETTABLE | _OBSERVABLE).items()})
+    for section, fields in groupby(_field_comments(client.Limits), lambda field: field[1]):
+        yield f"## {section}\n"
+        yield from _limits_table(fields)
+    yield "## Fixed limits of connections\n"
+    yield "The system's actors and the HTTP server of `trilogue gateway` always use these values.\n"
+    yield from _limits_table(field for field in _field_comments(FixedLimits) if field[0] in _OBSERVABLE.split())
 
 
-def fixed_limits() -> Iterator[str]:
-    for_users = " ".join((_SETTABLE | _OBSERVABLE).values()).split()
-    sections: dict[str, list[str]] = {}
-    for name, section, _ in _field_comments(client.Limits):
-        if name not in (*for_users, "_"):  # `_` is the marker `KW_ONLY`.
-            sections.setdefault(section, []).append(name)
-    return _limits_tables(sections)
-
-
-def _limits_tables(sections: dict[str, list[str]]) -> Iterator[str]:
-    """Yield a table for each list of fields of `Limits`. What follows a colon in a section's title becomes a note."""
-    explanations = {name: explanation for name, _, explanation in _field_comments(client.Limits)}
-    for section, names in sections.items():
-        title, _, note = section.partition(": ")
-        yield f"## {title}\n"
-        if note:
-            yield f"{note[0].upper()}{note[1:]}.\n"
-        yield "| Field | Default | Meaning |\n|---|---|---|"
-        for name in names:
-            if not explanations[name]:
-                sys.exit(f"Limits.{name} has no explanation: add a comment on its line, or directly above it")
-            yield f"| `{name}` | {_quantity(name, getattr(client.DEFAULT_LIMITS, name))} | {_escaped(explanations[name])} |"
-        yield ""
+def _limits_table(fields: Iterable[tuple[str, str, str]]) -> Iterator[str]:
+    yield "| Field | Default | Meaning |\n|---|---|---|"
+    for name, _, explanation in fields:
+        if not explanation:
+            sys.exit(f"Limits.{name} has no explanation: add a comment on its line, or directly above it")
+        yield f"| `{name}` | {_quantity(name, getattr(client.DEFAULT_LIMITS, name))} | {_escaped(explanation)} |"
+    yield ""
 
 
 def _field_comments(cls: type) -> Iterator[tuple[str, str, str]]:
@@ -220,7 +190,6 @@ def main(only_checks: bool) -> None:
         "reference/errors": errors,
         "reference/problems": problems,
         "reference/settings": settings,
-        "internals/fixed-limits": fixed_limits,
         "internals/stored-data": stored_data,
     }
     for page, generator in pages.items():

@@ -23,11 +23,11 @@ import math
 import time
 import traceback
 from collections.abc import AsyncIterator, Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from datetime import timedelta
 from typing import Final
 
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.client import Client
 from trilogue.client.commits.failures.notes import Shelf
@@ -44,7 +44,7 @@ from trilogue.testing.worker import Observations, ProbedPartition, ProbedWorker
 
 logger = logging.getLogger(__name__)
 
-LIMITS: Final = replace(DEFAULT_LIMITS, call_tries_max=1, checkpoint_ms=7 * 86_400_000)
+LIMITS: Final = tuned(call_tries_max=1, checkpoint_ms=7 * 86_400_000)
 """The limits of a test's workers. Each failed attempt is committed, so that all retries follow the virtual clock.
 
 Checkpoints are a week apart, so that moving the clock rarely causes one to be written.

@@ -7,7 +7,9 @@ comment explains the field on its line or below it. A new bound that concerns on
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import KW_ONLY, dataclass, fields
+from dataclasses import dataclass
+from functools import partial
+from inspect import get_annotations
 from itertools import pairwise
 from typing import Final
 
@@ -41,7 +43,7 @@ LOG_TEXT_MAX = 600  # characters per logged event
 LOG_EVENTS_MAX = 2_000  # maximum number of logged events in one response
 LAGGING_PLACES_MAX = 10_000  # how many subscribed sessions are examined, at most, to measure reader lag
 CONTENT_TYPE_BYTES_MAX = 127
-SMALL_BODY_BYTES_MAX = 1 * MIB  # the body limit while a writer or one of its stores is older than wire version 6
+SMALL_BODY_BYTES_MAX = 1 * MIB  # the default body limit if the other limits are too low for the usual one
 TIME_END_US = 253_402_300_800_000_000  # the start of the year 10000; readers cannot display later timestamps
 EARLY_MESSAGES = 1_024  # how many out-of-order messages a subscription buffers until the earlier ones arrive
 
@@ -62,29 +64,14 @@ for _delays in (RETRY_MS, RECONNECT_MS):
 require(RECONNECT_MS[-1] <= RETRY_MS[0], "a client reconnects before it resends messages")
 
 
-@dataclass(frozen=True, slots=True)
-class Limits:
-    """The limits and timeouts of one process. The defaults are meant for production; tests use smaller values.
-
-    Pass fields by name. Their positional order is fixed, so new fields are added at the end. Raises `InvariantBroken` if the
-    limits are inconsistent with each other.
-    """
-
-    # Messages
-    body_bytes_max: int = 2 * MIB  # Maximum size of a message body.
-    run_messages_max: int = 4096  # Maximum number of messages in a run.
+class FixedLimits:
+    """The limits and timeouts that no user can set. Tests use smaller values, through `tuned`."""
 
     # The wire protocol
-    wire_bytes_max: int = 8 * MIB  # Maximum size of a wire message.
-    handshake_bytes_max: int = 4 * KIB  # Maximum size of a wire message from an unauthenticated peer.
-    handshake_timeout_ms: int = 5_000  # Timeout for connecting, and for the handshake.
     connections_max: int = 4096  # Maximum number of authenticated connections to one actor.
-    request_timeout_ms: int = 10_000  # Default timeout for a request's response.
-    dead_peer_ms: int = 10_000  # The kernel closes a connection after this long without a packet from the peer's machine.
 
     # Access control and rate limits
     strangers_max: int = 512  # Maximum number of unauthenticated connections.
-    stranger_bytes_max: int = 64 * KIB  # Maximum bytes from an unauthenticated peer, including its certificates.
     failure_ms: int = 50  # The penalty that a peer's machine gets for each failed handshake (see `suspect_ms`).
     suspect_ms: int = 3_000  # A machine's TLS handshakes are throttled while its accumulated penalty exceeds this time.
     # When this many throttled handshakes are queued, machines that already have an authenticated connection bypass the queue.
@@ -103,35 +90,6 @@ class Limits:
     watch_ms: int = 1_000  # Minimum polling interval of `top`, `logs --follow` and the plain metrics endpoint.
     metrics_ms: int = 5_000  # Interval at which an actor exports its metrics to Ray.
     handlers_metrics_ms: int = 60_000  # Interval at which handler metrics are collected.
-
-    # Client submissions
-    # Target size of a submission. Even with one more body, a submission fits the 3 MiB limit of wire version 5.
-    submit_bytes_max: int = 1 * MIB
-    in_flight_messages_max: int = 16_384  # Maximum number of submitted messages without a response, per partition.
-    in_flight_bytes_max: int = 16 * MIB  # Maximum size of the submitted messages without a response, per partition.
-    keyed_run_messages_max: int = 128  # Maximum number of messages in a run with idempotency keys.
-    outbox_messages_max: int = 65_536  # Maximum number of unacknowledged messages in an outbox.
-    outbox_bytes_max: int = 64 * MIB  # Maximum size of the unacknowledged messages in an outbox.
-    outbox_commit_bytes_max: int = 4 * MIB  # Target total size of the messages in one outbox file transaction.
-    lanes_max: int = 131_072  # An outbox has one queue per session and sender. At this many, it evicts the idle ones.
-    writes_at_once_max: int = 8  # Concurrent WRITE requests to one partition.
-    outbox_tidy_ms: int = 1_000  # An idle outbox deletes acked and refused messages from its file after this delay.
-    settle_ms: int = 1_000  # How long a client waits for an abandoned message's outcome before it raises `GivenUp`.
-
-    # Client connections
-    ping_ms: int = 2_000  # A connection that awaits a response is pinged after this long without traffic.
-    ping_idle_ms: int = 10_000  # An idle connection is pinged after this long without traffic.
-    pong_ms: int = 4_000  # A connection is considered dead if a ping gets no response for this long.
-    look_ms: int = 300  # While a response is overdue, a client looks up the partition's writer again at this interval.
-    old_route_ms: int = 100  # After losing a connection, a client waits this long for a new writer before it reconnects.
-    link_tick_ms: int = 1_000  # Maximum interval at which a connection checks for messages to resubmit.
-    link_tick_min_ms: int = 20  # Minimum interval at which a connection checks for messages to resubmit.
-    link_proven_ms: int = 5_000  # A connection that stays open this long resets the client's reconnection backoff.
-    offline_ms: int = 2_000  # A client considers itself offline after it has reached no actor for this long.
-    where_gap_ms: int = 10  # Minimum interval between a client's lookups of where partitions are served.
-    where_next_ms: int = 20  # A partition lookup waits this long for the first actor before it also queries another.
-    where_timeout_ms: int = 2_000  # Timeout for one actor's response to a lookup of where partitions are served.
-    questions_kept_ms: int = 5_000  # A connection that is used for queries is closed after it has been idle this long.
 
     # Idempotency keys
     key_honoured_ms: int = 24 * 3600 * 1000  # Lifetime of an idempotency key, in log time.
@@ -173,7 +131,6 @@ class Limits:
     spread_after_ms: int = 10_000
     join_frames_max: int = 1_024  # A joining store is dropped if it has not caught up after this many new frames.
     copy_bytes_per_s: int = 64 * MIB  # Rate limit of a backfill.
-    hedge_ms: int = 500  # Time to wait for a store's response before also querying another store.
     where_gather_ms: int = 50  # Time to wait for all stores to report the partitions' locations.
     store_find_ms: int = 100  # Interval at which a SessionActor tries to reconnect to a lost store's last address.
     store_ask_ray_ms: int = 3_200  # Interval at which a SessionActor queries Ray for a lost store's new address.
@@ -201,33 +158,16 @@ class Limits:
     retention_look_ms: int = 10_000  # Interval at which a writer checks for messages beyond the age or size limit.
     erase_every_ms: int = 600_000  # Minimum interval between segment rewrites whose only purpose is to erase messages.
 
-    # Read positions
-    positions_sessions_max: int = 65_536  # Maximum number of sessions with a read position per user.
-    positions_kept_max: int = 500_000  # Maximum number of read positions that a client caches across all users.
-    positions_messages_max: int = 256  # After this many updates, a client compacts a user's read positions into a snapshot.
-    # Maximum number of read positions per message. They must fit even if JSON needs six bytes for each byte of a session name.
-    positions_message_sessions_max: int = 512
-
     # Gateways
     http_connections_max: int = 20_000  # Maximum number of connections to one gateway. The open file limit may lower it.
     http_head_bytes_max: int = 32 * KIB  # Maximum size of a request line and its headers.
     http_head_ms: int = 10_000  # Timeout for receiving a request line and its headers.
     http_body_ms: int = 30_000  # Timeout for receiving a request body.
     http_idle_ms: int = 75_000  # Keep-alive timeout between requests. It exceeds the idle timeouts of load balancers.
-    http_answer_ms: int = 10_000  # A gateway responds with 503 if the system has not responded within this time.
-    http_bodies_bytes_max: int = 64 * MIB  # Maximum total size of the bodies of all pending requests.
-    http_requests_per_s: int = 500  # Request rate limit per user, unless the user's token sets another.
-    # For rate limiting, a request counts once more for each group of this many sessions that it names.
-    http_request_sessions_max: int = 100
-    http_burst_ms: int = 5_000  # In one burst, a user may send as much as its rate limits allow in this time.
-    # A user's default limit on open live reads. The same limit applies separately to the user's other open requests.
-    http_open_max: int = 256
-    http_tokens_kept_max: int = 16_384  # Number of verified tokens that a gateway caches.
     http_refused_bytes_per_s: int = 16 * MIB  # Rate at which the rest of a refused request body is read and discarded.
-    sse_ms: int = 3_600_000  # Lifetime of an SSE stream, after which its reader reconnects.
-    long_poll_ms: int = 20_000  # Time for which a long poll waits for new messages.
-    sse_comment_ms: int = 15_000  # Interval between keep-alive comments on an SSE stream.
-    live_bytes_max: int = 64 * KIB  # Buffer size for a followed session's newest messages. The last batch may exceed it.
+    gateway_report_ms: int = 5_000  # Interval of a gateway's reports to the Supervisors.
+    gateway_listed_ms: int = 600_000  # How long a gateway stays listed after a report.
+    gateways_listed_max: int = 1_024  # Maximum number of gateways that a Supervisor lists.
 
     # The metadata quorum (the register)
     register_round_ms: int = 1_000  # Timeout for one request to a voter.
@@ -255,25 +195,11 @@ class Limits:
     silence_longest_ms: int = 5_000  # Upper bound on a lengthened heartbeat timeout.
 
     # The work in one event loop iteration: heartbeats and all other connections wait for that work
-    turn_frames_max: int = 128  # Maximum number of wire frames handled from one connection per loop iteration.
-    # Limit on the bytes handled per connection and loop iteration. The last wire frame may exceed the limit.
-    turn_bytes: int = 256 * KIB
-    turn_runs_max: int = 4_096  # Maximum number of runs in one submission.
     turn_states_max: int = 512  # Maximum number of session lookup results that are processed per loop iteration.
 
     # Reading
-    history_messages_max: int = 10_000  # Maximum number of messages in a page of history.
-    history_bytes_max: int = 4 * MIB  # Target size of a page of history. The last run may exceed it.
-    heads_sessions_max: int = 10_000  # Maximum number of sessions in one request for last seqs.
     records_pages_at_once_max: int = 8  # Maximum number of concurrent RECORDS requests to one store.
-    records_sessions_max: int = 4_096  # Maximum number of sessions in one page of a RECORDS or SESSIONS request.
-    page_messages_max: int = 2_048  # Maximum number of messages in a page that a lagging subscription reads.
-    page_bytes_max: int = 512 * KIB  # Target size of a page that a lagging subscription reads.
     page_again_ms: int = 200  # If no store returns a subscription's page, the read is retried after this delay.
-    credit_messages_max: int = 65_536  # Maximum flow-control credit, in messages, that one SUBSCRIBE request grants.
-    credit_bytes_max: int = 4 * MIB  # Maximum flow-control credit, in bytes, that a subscription holds.
-    subscribe_sessions_max: int = 2_000  # Maximum number of sessions in one subscribe request.
-    subscriptions_per_connection_max: int = 65_536  # Maximum number of sessions that one connection follows.
 
     # A partition's feed
     feed_bytes_max: int = 32 * MIB  # Size of the newest runs that a SessionActor keeps in memory for workers.
@@ -336,36 +262,110 @@ class Limits:
     command_close_ms: int = 200  # How long a command waits for its client to close after a send has timed out.
     second_signal_ms: int = 10_000  # A second signal stops a command at once, if at least this long has passed since the first.
 
-    _: KW_ONLY  # Earlier releases promised the positions of the fields above.
 
-    # Gateways
-    http_bytes_per_s: int = 8 * MIB  # Byte rate limit per user, unless the token sets one.
-    http_queued_max: int = 1_024  # Maximum number of throttled requests per user.
-    # Longest time for which a request is throttled. It is below 300 s, after which Node's `fetch` gives up.
-    http_queue_ms: int = 240_000
-    http_member_bodies_percent: int = 25  # One user's share of `http_bodies_bytes_max`.
-    http_repeated_gap_ms: int = 1_000  # Response delay for a repeated out-of-order request.
-    http_keys_poll_ms: int = 1_000  # Interval at which key files are checked for changes.
-    gateway_report_ms: int = 5_000  # Interval of a gateway's reports to the Supervisors.
-    gateway_listed_ms: int = 600_000  # How long a gateway stays listed after a report.
-    gateways_listed_max: int = 1_024  # Maximum number of gateways that a Supervisor lists.
+@dataclass(frozen=True, kw_only=True)
+class Limits(FixedLimits):
+    """The limits and timeouts of a client or a gateway. Raises `InvariantBroken` if they are inconsistent with each other."""
 
-    # Client submissions
+    # Sending
+    body_bytes_max: int = 2 * MIB  # Maximum size of a message body.
+    outbox_messages_max: int = 65_536  # Maximum number of unacknowledged messages in an outbox.
+    outbox_bytes_max: int = 64 * MIB  # Maximum size of the unacknowledged messages in an outbox.
     send_linger_ms: int = 25  # A busy client batches `send` messages for up to this long.
     # A busy client batches `post` messages for a time proportional to the sessions with waiting messages: this long for 1,500.
     # If it posts to several partitions without a pause, it takes this long for each of them, up to 16.
     post_linger_ms: int = 100
+    settle_ms: int = 1_000  # How long a client waits for an abandoned message's outcome before it raises `GivenUp`.
+    # Target size of a submission.
+    submit_bytes_max: int = 1 * MIB
+    run_messages_max: int = 4096  # Maximum number of messages in a run.
+    keyed_run_messages_max: int = 128  # Maximum number of messages in a run with idempotency keys.
+    turn_runs_max: int = 4_096  # Maximum number of runs in one submission.
+    in_flight_messages_max: int = 16_384  # Maximum number of submitted messages without a response, per partition.
+    in_flight_bytes_max: int = 16 * MIB  # Maximum size of the submitted messages without a response, per partition.
+    writes_at_once_max: int = 8  # Concurrent WRITE requests to one partition.
+    outbox_commit_bytes_max: int = 4 * MIB  # Target total size of the messages in one outbox file transaction.
+    outbox_tidy_ms: int = 1_000  # An idle outbox deletes acked and refused messages from its file after this delay.
+    lanes_max: int = 131_072  # An outbox has one queue per session and sender. At this many, it evicts the idle ones.
+
+    # Reading
+    history_messages_max: int = 10_000  # Maximum number of messages in a page of history.
+    history_bytes_max: int = 4 * MIB  # Target size of a page of history. The last run may exceed it.
+    heads_sessions_max: int = 10_000  # Maximum number of sessions in one request for last seqs.
+    records_sessions_max: int = 4_096  # Maximum number of sessions in one page of a RECORDS or SESSIONS request.
+    subscribe_sessions_max: int = 2_000  # Maximum number of sessions in one subscribe request.
+    credit_bytes_max: int = 4 * MIB  # Maximum flow-control credit, in bytes, that a subscription holds.
+    hedge_ms: int = 500  # Time to wait for a store's response before also querying another store.
+
+    # Read positions
+    positions_sessions_max: int = 65_536  # Maximum number of sessions with a read position per user.
+    positions_kept_max: int = 500_000  # Maximum number of read positions that a client caches across all users.
+    positions_messages_max: int = 256  # After this many updates, a client compacts a user's read positions into a snapshot.
+    # Maximum number of read positions per message. They must fit even if JSON needs six bytes for each byte of a session name.
+    positions_message_sessions_max: int = 512
+
+    # Connections
+    request_timeout_ms: int = 10_000  # Default timeout for a request's response.
+    handshake_timeout_ms: int = 5_000  # Timeout for connecting, and for the handshake.
+    offline_ms: int = 2_000  # A client considers itself offline after it has reached no actor for this long.
+    dead_peer_ms: int = 10_000  # The kernel closes a connection after this long without a packet from the peer's machine.
+    ping_ms: int = 2_000  # A connection that awaits a response is pinged after this long without traffic.
+    ping_idle_ms: int = 10_000  # An idle connection is pinged after this long without traffic.
+    pong_ms: int = 4_000  # A connection is considered dead if a ping gets no response for this long.
+    look_ms: int = 300  # While a response is overdue, a client looks up the partition's writer again at this interval.
+    old_route_ms: int = 100  # After losing a connection, a client waits this long for a new writer before it reconnects.
+    link_tick_ms: int = 1_000  # Maximum interval at which a connection checks for messages to resubmit.
+    link_tick_min_ms: int = 20  # Minimum interval at which a connection checks for messages to resubmit.
+    link_proven_ms: int = 5_000  # A connection that stays open this long resets the client's reconnection backoff.
+    where_gap_ms: int = 10  # Minimum interval between a client's lookups of where partitions are served.
+    where_next_ms: int = 20  # A partition lookup waits this long for the first actor before it also queries another.
+    where_timeout_ms: int = 2_000  # Timeout for one actor's response to a lookup of where partitions are served.
+    questions_kept_ms: int = 5_000  # A connection that is used for queries is closed after it has been idle this long.
+    wire_bytes_max: int = 8 * MIB  # Maximum size of a wire message.
+    handshake_bytes_max: int = 4 * KIB  # Maximum size of a wire message from an unauthenticated peer.
+    stranger_bytes_max: int = 64 * KIB  # Maximum bytes from an unauthenticated peer, including its certificates.
+    turn_frames_max: int = 128  # Maximum number of wire frames handled from one connection per loop iteration.
+    # Limit on the bytes handled per connection and loop iteration. The last wire frame may exceed the limit.
+    turn_bytes: int = 256 * KIB
+
+    # A gateway's limits for each user
+    http_requests_per_s: int = 500  # Request rate limit per user, unless the user's token sets another.
+    # For rate limiting, a request counts once more for each group of this many sessions that it names.
+    http_request_sessions_max: int = 100
+    http_bytes_per_s: int = 8 * MIB  # Byte rate limit per user, unless the token sets one.
+    http_burst_ms: int = 5_000  # In one burst, a user may send as much as its rate limits allow in this time.
+    # A user's default limit on open live reads. The same limit applies separately to the user's other open requests.
+    http_open_max: int = 256
+    http_queued_max: int = 1_024  # Maximum number of throttled requests per user.
+    # Longest time for which a request is throttled. It is below 300 s, after which Node's `fetch` gives up.
+    http_queue_ms: int = 240_000
+    http_member_bodies_percent: int = 25  # One user's share of `http_bodies_bytes_max`.
+
+    # A gateway's requests and streams
+    http_answer_ms: int = 10_000  # A gateway responds with 503 if the system has not responded within this time.
+    http_bodies_bytes_max: int = 64 * MIB  # Maximum total size of the bodies of all pending requests.
+    http_tokens_kept_max: int = 16_384  # Number of verified tokens that a gateway caches.
+    http_keys_poll_ms: int = 1_000  # Interval at which key files are checked for changes.
+    http_repeated_gap_ms: int = 1_000  # Response delay for a repeated out-of-order request.
+    sse_ms: int = 3_600_000  # Lifetime of an SSE stream, after which its reader reconnects.
+    sse_comment_ms: int = 15_000  # Interval between keep-alive comments on an SSE stream.
+    long_poll_ms: int = 20_000  # Time for which a long poll waits for new messages.
+    live_bytes_max: int = 64 * KIB  # Buffer size for a followed session's newest messages. The last batch may exceed it.
+    page_messages_max: int = 2_048  # Maximum number of messages in a page that a lagging subscription reads.
+    page_bytes_max: int = 512 * KIB  # Target size of a page that a lagging subscription reads.
+    credit_messages_max: int = 65_536  # Maximum flow-control credit, in messages, that one SUBSCRIBE request grants.
+    subscriptions_per_connection_max: int = 65_536  # Maximum number of sessions that one connection follows.
 
     def __post_init__(self) -> None:
         make_fields_plain(self)
-        for name, fitted in _DEPENDENT_DEFAULTS.items():
-            if getattr(self, name) == _DEFAULTS[name]:
-                object.__setattr__(self, name, fitted(self, getattr(self, name)))
-        self._check()
-
-    def _check(self) -> None:
+        if self.body_bytes_max == Limits.body_bytes_max and self.body_bytes_max > _room_for_body_bytes(self):
+            object.__setattr__(self, "body_bytes_max", SMALL_BODY_BYTES_MAX)
         for description, holds in _CONSTRAINTS:
             require(holds(self), description)
+
+    def __reduce__(self) -> tuple[Callable[[], Limits], tuple[()]]:
+        """Pickle the fields by name, because Ray may send a program's limits to a machine with another release."""
+        return partial(type(self), **vars(self)), ()
 
     @property
     def answer_s(self) -> float:
@@ -373,35 +373,25 @@ class Limits:
         return 3 * self.request_timeout_ms / 1000
 
 
-_DEFAULTS: Final = {one.name: one.default for one in fields(Limits)}
+@dataclass(frozen=True, kw_only=True)
+class _TunedLimits(Limits):
+    """Limits in which the fixed ones are fields too. Their defaults are the inherited attributes."""
+
+    __annotations__ = dict.fromkeys(get_annotations(FixedLimits), int)
 
 
-def _fitted_body_bytes(x: Limits, default: int) -> int:
-    """Return the default body limit, or `SMALL_BODY_BYTES_MAX` if the other limits are too low for the default."""
+def tuned(base: Limits | None = None, **changes: int) -> Limits:
+    """Return `base`, or else the defaults, with these changes. Fixed limits may change too, so this is not for users."""
+    return _TunedLimits(**(vars(base) if base else {}) | changes)
+
+
+def _room_for_body_bytes(x: Limits) -> int:
     submission_bytes = min(x.wire_bytes_max - x.history_bytes_max, x.frame_bytes_max - x.frame_bytes_target)
-    room_bytes = min(submission_bytes - x.submit_bytes_max, x.outbox_bytes_max) - 64 * KIB
-    return default if default <= room_bytes else SMALL_BODY_BYTES_MAX
+    return min(submission_bytes - x.submit_bytes_max, x.outbox_bytes_max) - 64 * KIB
 
-
-_DEPENDENT_DEFAULTS: Final[dict[str, Callable[[Limits, int], int]]] = {
-    "body_bytes_max": _fitted_body_bytes,
-    "redis_segment_bytes": lambda x, default: max(default, x.frame_bytes_max + 64 * KIB),
-    "clock_tolerance_ms": lambda x, default: min(default, x.key_honoured_ms - 1),
-    "writer_rest_ping_ms": lambda x, default: max(x.writer_ping_ms, min(default, x.writer_silent_ms - x.writer_ping_ms)),
-    "silence_longest_ms": lambda x, default: max(default, x.supervisor_silent_ms, x.writer_silent_ms),
-    "silence_remembered_ms": lambda x, default: max(default, x.silence_longest_ms),
-    "supervisor_ping_ms": lambda x, default: min(default, (x.supervisor_silent_ms - 1) // 2),
-    "supervisor_take_ms": lambda x, default: max(default, x.supervisor_silent_ms + 1),
-    "ask_timeout_ms": lambda x, default: max(default, x.supervisor_silent_ms + 1),
-    "register_move_ms": lambda x, default: max(default, x.register_round_ms + 1),
-}
-"""The fields whose defaults adapt to the other limits. Each function returns the valid value that is nearest to the default.
-
-A program written for an earlier release does not set these fields, so fixed defaults could conflict with the limits it sets.
-"""
 
 _CONSTRAINTS: Final[tuple[tuple[str, Callable[[Limits], bool]], ...]] = (
-    ("every limit is positive", lambda x: all(getattr(x, name) > 0 for name in _DEFAULTS)),
+    ("every limit is positive", lambda x: all(value > 0 for value in vars(x).values())),
     # Sizes
     ("one body fits the outbox", lambda x: x.body_bytes_max < x.outbox_bytes_max),
     (

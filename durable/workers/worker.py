@@ -24,7 +24,6 @@ import secrets
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextvars import copy_context
-from dataclasses import replace
 from functools import partial
 from itertools import chain, takewhile
 from operator import itemgetter
@@ -45,6 +44,7 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import sender_id_of
 from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.layout import Layout
+from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.sequencing.conditional_writes import RunOutcome
 from trilogue.actors.runtime.clocks import wall_us
@@ -387,7 +387,7 @@ class _PartitionWorker:
         self._access = access
         self._routes = access.links.routes
         self.limits = limits = self._access.limits
-        self._brief_limits = replace(limits, call_ms=min(limits.call_ms, SHARED_TURN_MS))
+        self._brief_limits = tuned(limits, call_ms=min(limits.call_ms, SHARED_TURN_MS))
         group = worker.group
         self._patterns = pack_patterns(group.name, group.patterns)
         self._dispatcher = self._dispatcher_class(

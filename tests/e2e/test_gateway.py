@@ -23,7 +23,7 @@ from local_system.gateway import SECRET, LocalGateway, token_of
 from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
 from manual import block_with
-from trilogue.client import Limits
+from trilogue.actors.protocol.limits import tuned
 from trilogue.cluster.gateway import Gateway
 from trilogue.cluster.running.locate import locate
 from trilogue.gateway.serving import server
@@ -163,7 +163,7 @@ def test_time_spent_throttled_does_not_count_towards_the_timeout_for_a_request_b
     async def statuses() -> list[int]:
         ready, gateway = asyncio.Queue[str](), Gateway(keys=[key], client=locate(None, system.data).client)
         with server.bind("127.0.0.1", 0) as listener:
-            serving = asyncio.create_task(server.serve(gateway, listener, ready.put_nowait, Limits(http_body_ms=3000)))
+            serving = asyncio.create_task(server.serve(gateway, listener, ready.put_nowait, tuned(http_body_ms=3000)))
             url = await asyncio.wait_for(ready.get(), COMMAND_TIMEOUT_S)
             async with httpx.AsyncClient(base_url=url, headers=headers, timeout=COMMAND_TIMEOUT_S, trust_env=False) as http:
                 answers = [await http.request(method, "v1/stream/slow", json="x" * 600_000) for method in ("PUT", "POST")]

@@ -33,12 +33,13 @@ pytestmark = pytest.mark.part("web")
 
 ROOT = Path(__file__).parents[2]
 SYSTEM = """
-import dataclasses, sys
+import sys
 from trilogue import launch
+from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.store.compactor import Compactor
 
 def erasing_soon(self, journal, held, indexes, limits, *more, create=Compactor.__init__):
-    create(self, journal, held, indexes, dataclasses.replace(limits, erase_every_ms=1_000), *more)
+    create(self, journal, held, indexes, tuned(limits, erase_every_ms=1_000), *more)
 
 Compactor.__init__ = erasing_soon
 with launch(in_process=True, partitions={partitions}, data="{data}") as cluster:

@@ -9,7 +9,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from local_system.bare import PATIENCE_S, TOKEN, BareSystem, serving
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import tuned
 from trilogue.cluster.export.exporting import ExportSelection, export
 from trilogue.cluster.running.locate import LocatedSystem
 
@@ -37,7 +37,7 @@ def test_export_is_complete_after_a_failover(tmp_path: Path, fault: str) -> None
 
     async def export_all() -> None:
         async with asyncio.timeout(PATIENCE_S):
-            known, small = LocatedSystem(system.addresses, TOKEN, None), Limits(part_rows_max=1000, export_file_rows_max=1000)
+            known, small = LocatedSystem(system.addresses, TOKEN, None), tuned(part_rows_max=1000, export_file_rows_max=1000)
             await export(known, str(tmp_path / "export"), ExportSelection([], None), progress, small)
             [failover] = failovers
             await failover

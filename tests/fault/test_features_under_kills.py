@@ -14,7 +14,8 @@ from features.checker import Policy, Record
 from features.load import FeatureLoad
 from local_system.bare import NEW, PATIENCE_S, TOKEN
 from seeds import seed
-from trilogue.client import Limits, RetentionRule
+from trilogue.actors.protocol.limits import tuned
+from trilogue.client import RetentionRule
 
 RULES = (RetentionRule("order-*"), RetentionRule("log-*", last=5), RetentionRule("token-*", keep_s=2))
 
@@ -41,7 +42,7 @@ class Features(AsyncWorkload):
 @pytest.mark.guarantee("G15", "G17", "G18", "G19", "G20")
 @pytest.mark.parametrize("kills", [7])
 def test_all_features_used_at_once_keep_their_guarantees_while_processes_are_killed(tmp_path: Path, kills: int) -> None:
-    record, limits = NEW._replace(keep_rules=RULES), Limits(retention_look_ms=300, erase_every_ms=2_000)
+    record, limits = NEW._replace(keep_rules=RULES), tuned(retention_look_ms=300, erase_every_ms=2_000)
     with SupervisedSystem(tmp_path, record=record, limits=limits) as system, Features(system, seed()) as features:
         run_campaign(features, in_turn(WRITERS_AND_STORES, kills), system.faults())
     print(dict(features.counts))

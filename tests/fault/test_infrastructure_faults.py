@@ -22,7 +22,7 @@ from local_system.waiting import eventually
 from redis_server import NewServer
 from redis_store import DURABLE
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.limits import MIB, Limits
+from trilogue.actors.protocol.limits import MIB, tuned
 from trilogue.client import Ack, SyncClient
 
 WRITER, SPARE_STORE = "session-0", "store-4"
@@ -93,7 +93,7 @@ def test_a_store_whose_disk_was_full_is_used_again_once_space_is_freed(tmp_path:
     large = [bytes([k]) * MIB for k in range(10)]
     with (
         small_disk(tmp_path / "store-2", size_bytes=128 * MIB, free_bytes=14 * MIB) as ballast,  # Room for one journal file.
-        BareSystem(tmp_path, stores=4, limits=Limits(journal_file_bytes=8 * MIB)) as system,
+        BareSystem(tmp_path, stores=4, limits=tuned(journal_file_bytes=8 * MIB)) as system,
     ):
         system.start(*FIRST_REPLICAS, WRITER)
         with under_load(system) as load:

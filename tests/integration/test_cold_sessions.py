@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from local_system.bare import NO_TIMEOUTS, BareSystem, serving
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import tuned
 from trilogue.client import Ack, Client, Message
 
-FEW = Limits(
+FEW = tuned(
     sessions_hot_max=64, senders_hot_max=96, session_senders_hot_max=2, states_names_max=50, subscribe_sessions_max=64,
     loads_at_once_max=1,
 )  # fmt: skip

@@ -13,13 +13,13 @@ import pytest
 from local_system.bare import NEW, TOKEN, BareSystem
 from trilogue.actors.protocol.format.frames import decode_frame
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import tuned
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.running.status import gather
 
 from .conftest import read, run, send
 
-PATIENT = Limits(member_grace_ms=60_000)  # Allow for a store that starts slowly on a busy machine.
+PATIENT = tuned(member_grace_ms=60_000)  # Allow for a store that starts slowly on a busy machine.
 
 
 def frames_of(system: BareSystem, store: str, last: int) -> list[tuple[int, int]]:

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import ssl
 from collections.abc import AsyncIterator
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -16,13 +15,13 @@ from trilogue.actors.net.addresses import is_beyond_loopback, split_address
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB
+from trilogue.actors.protocol.limits import MIB, tuned
 from trilogue.cli.operations.certs import issue
 from trilogue.client import NotAuthorized, Prefix, Rights, TrilogueError, new_token
 
 pytestmark = pytest.mark.part("gate")
 
-LIMITS = replace(DEFAULT_LIMITS, tokens_look_ms=20)
+LIMITS = tuned(tokens_look_ms=20)
 BODY = b"the combination of the safe"
 
 

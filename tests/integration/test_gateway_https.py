@@ -15,6 +15,7 @@ import pytest
 import uvloop
 
 from local_system.waiting import eventually
+from trilogue.actors.protocol.limits import tuned
 from trilogue.cli.operations.gateway_launcher import parse_gateway_options, parse_up_http_options
 from trilogue.client import DEFAULT_LIMITS, Limits, UsageError
 from trilogue.gateway.serving import server
@@ -91,8 +92,8 @@ def test_the_connection_limit_and_the_deadline_cover_unfinished_handshakes(tmp_p
                 writer.close()
             return line
 
-    assert b" 429 " in uvloop.run(first_lines(Limits(http_connections_max=3), 3))
-    assert b" 408 " in uvloop.run(first_lines(Limits(http_head_ms=2000), 1))
+    assert b" 429 " in uvloop.run(first_lines(tuned(http_connections_max=3), 3))
+    assert b" 408 " in uvloop.run(first_lines(tuned(http_head_ms=2000), 1))
 
 
 def test_a_renewed_certificate_is_served_and_a_half_renewed_one_is_not(tmp_path, caplog):

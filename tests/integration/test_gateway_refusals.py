@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import uvloop
 
+from trilogue.actors.protocol.limits import tuned
 from trilogue.client import DEFAULT_LIMITS, Limits
 from trilogue.gateway.serving import server
 from trilogue.gateway.serving.https import Certificate
@@ -84,7 +85,7 @@ def test_a_refusal_reaches_a_client_that_is_still_sending(tmp_path, caplog, has_
 @pytest.mark.parametrize("bound", ["time", "number"])
 def test_a_refused_client_that_never_stops_sending_is_disconnected(monkeypatch, bound):
     monkeypatch.setattr(server, "LINGERING_SPARE", 0)
-    limits = Limits(http_body_ms=1000) if bound == "time" else Limits(http_body_ms=10**6, http_connections_max=1)
+    limits = tuned(http_body_ms=1000) if bound == "time" else tuned(http_body_ms=10**6, http_connections_max=1)
 
     async def keep_sending(writer: asyncio.StreamWriter) -> None:
         while not writer.is_closing():

@@ -13,13 +13,13 @@ from trilogue.actors.net.dialling import connect
 from trilogue.actors.protocol.format.frames import decode_frame, payload_of
 from trilogue.actors.protocol.format.records import ALIAS, KEYED, unpack_items
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import tuned
 from trilogue.client import Ack, ConflictingKey
 from trilogue.cluster.verify.log_checker import Findings, PartitionChecker
 
 pytestmark = pytest.mark.part("gate")
 
-FEW = Limits(session_keys_hot_max=256, keys_hot_max=256, index_recent_bytes_max=64 * 1024, index_resting_bytes_max=64 * 1024)
+FEW = tuned(session_keys_hot_max=256, keys_hot_max=256, index_recent_bytes_max=64 * 1024, index_resting_bytes_max=64 * 1024)
 REQUESTS = [(f"order-{k % 3}", f"request-{k}", b"pay %d" % k) for k in range(900)]
 PATIENCE_S = 600
 

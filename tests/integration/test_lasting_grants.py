@@ -15,7 +15,7 @@ import pytest
 from local_system.bare import NEW, PATIENCE_S, BareSystem, serving
 from local_system.ports import unused_port
 from members import begun, keyed_gateway, member
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import tuned
 from trilogue.client import Client
 from trilogue.cluster import App, Context, launch
 from trilogue.testing import at_every_crash_point
@@ -96,7 +96,7 @@ def test_retention_spares_grants(tmp_path):
             assert await client.grants("ann") == {"hall": "read", "room": "write"}
 
     record = NEW._replace(copies=1, min_copies=1, keep_s=1)
-    with BareSystem(tmp_path, stores=1, record=record, limits=Limits(retention_look_ms=100)) as system:
+    with BareSystem(tmp_path, stores=1, record=record, limits=tuned(retention_look_ms=100)) as system:
         system.start("store-1", "session-0")
         system.take("session-0")
         asyncio.run(run(system))

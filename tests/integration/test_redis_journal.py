@@ -40,11 +40,11 @@ from trilogue.actors.journal.scan import Scanner
 from trilogue.actors.protocol.errors import Corrupt, ServerUnusable, Unavailable
 from trilogue.actors.protocol.format.frames import decode_frame
 from trilogue.actors.protocol.format.records import EDIT, RUN
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, tuned
 from trilogue.actors.store.contents import StoreContents
 from trilogue.bench.harness.redis_process import HOST, RedisServer
 
-IMPATIENT = Limits(hedge_ms=250, member_lag_ms=500, redis_timeout_ms=1_000)
+IMPATIENT = tuned(hedge_ms=250, member_lag_ms=500, redis_timeout_ms=1_000)
 KEY = f"trilogue:{{{CLUSTER[:12]}/store-1}}"
 
 
@@ -240,7 +240,7 @@ def test_a_redis_replica_is_refused_even_if_it_was_the_master_before(
 
 def test_an_append_fails_unless_the_required_replicas_have_it_on_disk(new_server: NewServer, tmp_path: Path) -> None:
     server = new_server(**DURABLE)
-    store = RedisStore(server, tmp_path / "store-1", Limits(redis_timeout_ms=4_000), options="?replicas=1")
+    store = RedisStore(server, tmp_path / "store-1", tuned(redis_timeout_ms=4_000), options="?replicas=1")
     if not can_wait(server):
         with pytest.raises(ServerUnusable, match="it cannot wait for replicas' disks"):
             store.open()

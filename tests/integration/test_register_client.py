@@ -14,7 +14,7 @@ from trilogue.actors.net.dialling import connect
 from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits, tuned
 from trilogue.actors.protocol.register.proposal import ValueFound, ValueWritten, VersionConflict
 from trilogue.actors.protocol.register.voter_set import VoterSet
 from trilogue.actors.replication.register_client import RegisterClient
@@ -24,7 +24,7 @@ TOKEN = "the token"
 STORES = ("store-1", "store-2", "store-3", "store-4")
 FOUNDERS = STORES[:3]
 DEADLINE_S = 300
-QUICK = Limits(register_round_ms=300, register_wait_ms=600)
+QUICK = tuned(register_round_ms=300, register_wait_ms=600)
 
 
 class Store:
@@ -191,7 +191,7 @@ def test_a_write_takes_two_round_trips_to_the_voters_and_a_read_takes_one(tmp_pa
 def test_dead_or_unresponsive_acceptor_does_not_delay_operations(tmp_path: Path) -> None:
     async def scenario(system: System) -> None:
         # The timeouts are long, because the operations must finish without waiting for one.
-        client = system.client(Limits(register_round_ms=20_000, register_wait_ms=40_000, register_move_ms=40_000))
+        client = system.client(tuned(register_round_ms=20_000, register_wait_ms=40_000, register_move_ms=40_000))
         await client.voter_set()
         system.stores["store-1"].silent = True
         assert await client.compare_and_set("k", 0, b"a") == ValueWritten(1)

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.protocol.register.proposal import ValueFound, ValueWritten
 from trilogue.actors.protocol.register.voter_set import VoterSet
 from trilogue.cluster.control.register_keeper import RegisterKeeper
@@ -17,7 +17,7 @@ from trilogue.cluster.control.register_keeper import RegisterKeeper
 from .test_register_client import FOUNDERS, STORES, System, run_scenario
 
 KEYS = ("k", "absent")
-QUICK = Limits(register_look_ms=20, register_gone_ms=300)
+QUICK = tuned(register_look_ms=20, register_gone_ms=300)
 
 
 def keeper_of(system: System) -> RegisterKeeper:

@@ -10,10 +10,10 @@ import pytest
 from local_system.bare import NEW, PATIENCE_S, BareSystem
 from retention_model import RetentionModel
 from sizes import full_size
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import tuned
 from trilogue.client import RetentionRule
 
-LOOKS_OFTEN = Limits(retention_look_ms=50, member_grace_ms=500)
+LOOKS_OFTEN = tuned(retention_look_ms=50, member_grace_ms=500)
 
 
 @pytest.mark.guarantee("G18")

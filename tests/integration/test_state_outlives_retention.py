@@ -9,7 +9,7 @@ import pytest
 
 from local_system.bare import NEW, PATIENCE_S, BareSystem
 from local_system.working import working
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import Limits, tuned
 from trilogue.client import Client, HistoryTrimmed
 from trilogue.client.client import parts_of
 from trilogue.client.commits.partition_io import PartitionAccess
@@ -18,7 +18,7 @@ from trilogue.durable.management import operator_commands
 
 pytestmark = pytest.mark.part("programs")
 
-LOOKS_OFTEN = Limits(retention_look_ms=50, member_grace_ms=500)
+LOOKS_OFTEN = tuned(retention_look_ms=50, member_grace_ms=500)
 KEEPS_NOTHING = NEW._replace(keep_bytes=1, copies=1, min_copies=1)
 COMMITS, RESULTS = "$trilogue/commits/shop/cart~0", "$trilogue/results/shop/cart~0"
 
@@ -71,7 +71,7 @@ def test_retention_keeps_the_newest_handler_state_and_deletes_older_states(tmp_p
             async with system.client("ann") as other:
                 assert (await parts_of(other).positions.load("ann")).of("cart") == 2
 
-            await asyncio.to_thread(take_over, "session-2", 2, Limits(retention_look_ms=50, key_honoured_ms=1_100))
+            await asyncio.to_thread(take_over, "session-2", 2, tuned(retention_look_ms=50, key_honoured_ms=1_100))
             while await first_available(client, RESULTS) == 1:  # noqa: ASYNC110
                 await asyncio.sleep(0.05)
             async with client.subscribe("reminders") as reminders, working(system, app):

@@ -17,7 +17,7 @@ from local_system.small_disk import small_disk
 from local_system.waiting import eventually
 from local_system.working import working
 from trilogue import App, Context, SyncClient
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import Limits, tuned
 from trilogue.actors.protocol.retention_policy import RetentionRule
 from trilogue.client import HistoryTrimmed, Unavailable
 from trilogue.client.client import parts_of
@@ -96,7 +96,7 @@ def test_a_call_whose_message_and_result_have_expired_is_listed_and_resumed(tmp_
                     handle = await client.actor(Order, id).pay.handle(1)
                     assert await (await handle.resume()).result() == f"note {id}"
 
-    record, limits = NEW._replace(copies=1, min_copies=1, **retention), Limits(retention_look_ms=50, key_honoured_ms=1_100)
+    record, limits = NEW._replace(copies=1, min_copies=1, **retention), tuned(retention_look_ms=50, key_honoured_ms=1_100)
     with BareSystem(tmp_path, stores=1, sessions=2, record=record, limits=limits) as system:
         system.start("store-1", "session-0")
         system.take("session-0")

@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from trilogue.actors.protocol.ids import partition_of
+from trilogue.actors.protocol.limits import tuned
 from trilogue.client import Client, HistoryTrimmed, SyncClient, UsageError
 from trilogue.client.client import parts_of
 from trilogue.cluster import read_sessions
@@ -144,11 +145,10 @@ def dying(parts: list[Any], mark: str, trims: str | None = None) -> Any:
 
     The class is local so that Ray pickles it by value, because Ray's workers cannot import the tests.
     """
-    from trilogue.actors.protocol.limits import Limits
     from trilogue.cluster.export.datasource import ReadTask, SessionsDatasource, read_in_task
 
     def killed_once(part: Any) -> Any:
-        for number, block in enumerate(read_in_task(part, ["seq"], Limits(part_rows_max=300))):
+        for number, block in enumerate(read_in_task(part, ["seq"], tuned(part_rows_max=300))):
             if number == 4 and not os.path.exists(mark):
                 with open(mark, "x"):
                     pass

@@ -9,11 +9,11 @@ from collections.abc import Iterator
 import pytest
 
 from local_system.bare import NEW, BareSystem, serving
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.protocol.sequencing.message_cache import LEASE_US
 from trilogue.client import Ack, Client, HistoryTrimmed, InvalidRange
 
-LOOKS_OFTEN = Limits(retention_look_ms=200)
+LOOKS_OFTEN = tuned(retention_look_ms=200)
 MESSAGES = 300
 PATIENCE_S = 600
 

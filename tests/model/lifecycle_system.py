@@ -19,7 +19,7 @@ from lifecycle_model import CALL
 from asgi import AsgiRequest
 from trilogue.actors.config import SessionConfig, StoreConfig
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import tuned
 from trilogue.client import Client, HistoryTrimmed
 from trilogue.client.reading.cursors import parse_cursor
 from trilogue.cluster import App, Context, read_only
@@ -83,8 +83,8 @@ class System:
         with mock.patch.multiple(
             in_process,
             InProcessActors=lambda count, token, **_: actors(count, token),
-            SessionConfig=partial(SessionConfig, limits=Limits(retention_look_ms=20)),
-            StoreConfig=partial(StoreConfig, limits=Limits(journal_file_bytes=8 << 20)),  # Each backup copies whole files.
+            SessionConfig=partial(SessionConfig, limits=tuned(retention_look_ms=20)),
+            StoreConfig=partial(StoreConfig, limits=tuned(journal_file_bytes=8 << 20)),  # Each backup copies whole files.
         ):
             self.test = TestSystem(partitions=partitions, timeout_s=DEADLINE_S)
         self.client, self.kept = self.test.client, 0

@@ -27,7 +27,7 @@ from pathlib import Path
 from local_system.bare import NEW, BareSystem
 from local_system.working import working
 from trilogue import App, Client, Context
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits, tuned
 from trilogue.client.commits.failures.notes import Shelf
 from trilogue.durable.bookkeeping.failures import failure_review
 
@@ -37,7 +37,7 @@ BURST = 1_000
 KEPT_S = 5
 ACTORS = 200
 STEP_BYTES = 8_000
-SHORTENED = Limits(journal_file_bytes=8 << 20, retention_look_ms=1_000, key_honoured_ms=1_000 * KEPT_S)
+SHORTENED = tuned(journal_file_bytes=8 << 20, retention_look_ms=1_000, key_honoured_ms=1_000 * KEPT_S)
 
 
 @app.actor

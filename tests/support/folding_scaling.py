@@ -19,14 +19,14 @@ import sys
 import tempfile
 import time
 from collections import Counter
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 from figures import report_figures
 from local_system.bare import NEW, BareSystem
 from local_system.trimming import SMALL
 from local_system.working import working
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, tuned
 from trilogue.cluster import App
 
 ACTORS, CALLERS = 100, 4
@@ -92,7 +92,7 @@ def start(system: BareSystem, epoch: int) -> None:
 def measure(root: Path, calls: int, journal_bytes: int) -> tuple[int, int, float]:
     """Return the disk use in bytes, the same without the files of bounded size, and the median start-up time in seconds."""
     limits = SMALL if journal_bytes < DEFAULT_LIMITS.journal_file_bytes else DEFAULT_LIMITS
-    limits = replace(limits, journal_file_bytes=journal_bytes, key_honoured_ms=KEEP_S * 1000, clock_tolerance_ms=1_000)
+    limits = tuned(limits, journal_file_bytes=journal_bytes, key_honoured_ms=KEEP_S * 1000, clock_tolerance_ms=1_000)
     rounds, times_s = calls // (ACTORS * CALLERS), []
     with BareSystem(root, stores=3, limits=limits, record=NEW._replace(keep_s=KEEP_S)) as system:
         start(system, 0)

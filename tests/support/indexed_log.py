@@ -11,11 +11,11 @@ from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.index.partition import PartitionIndex
 from trilogue.actors.protocol.format.frames import decode_frame, encode_frame
 from trilogue.actors.protocol.format.records import KEYED, RUN, SKIP, Run, Skip, messages_of, pack_records
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.protocol.messages import Message
 
 SESSIONS, SENDERS = ("s", "t", "ü"), ("a/" + "0" * 32, "b/" + "1" * 32)
-SMALL = Limits(index_recent_bytes_max=1 << 20, index_resting_bytes_max=1, index_merge_segments_max=2)
+SMALL = tuned(index_recent_bytes_max=1 << 20, index_resting_bytes_max=1, index_merge_segments_max=2)
 FOR_EVER = float("inf")
 Step = tuple[int, int, int]
 """(session index, sender index, message count or 0 for a skip). An odd count ends the frame."""

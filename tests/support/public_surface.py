@@ -57,14 +57,15 @@ def _python() -> Iterator[str]:
 
 
 def _class(owner: str, cls: type) -> Iterator[str]:
-    yield from (f"{owner} extends {base.__name__}" for base in cls.__mro__[1:-1] if not base.__name__.startswith("_"))
+    bases = [base for base in cls.__mro__ if base.__name__ != "FixedLimits"]
+    yield from (f"{owner} extends {base.__name__}" for base in bases[1:-1] if not base.__name__.startswith("_"))
     if issubclass(cls, tuple):
         yield f"{owner} unpacks as {', '.join(cls._fields)}"
     if issubclass(cls, enum.Enum):
         yield from (f"{owner}.{member.name} = {member.value!r}" for member in cls)
     elif cls.__name__ not in RETURNED_ONLY:
         yield from _constructors(owner, cls)
-    for base in (base for base in cls.__mro__ if base.__module__.startswith("trilogue.")):
+    for base in (base for base in bases if base.__module__.startswith("trilogue.")):
         for name in {*vars(base), *inspect.get_annotations(base), *_assigned_attributes(base)}:
             if name.isidentifier() and (not name.startswith("_") or PROTOCOL_METHODS.fullmatch(name)):
                 yield f"{owner}.{name}"

@@ -19,7 +19,7 @@ from trilogue.actors.journal.medium import Medium
 from trilogue.actors.protocol.format.compacted_frame import find_record, header_of
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.format.records import RUN, Run, TrimmedRun, pack_records
-from trilogue.actors.protocol.limits import KIB, Limits
+from trilogue.actors.protocol.limits import KIB, tuned
 from trilogue.actors.protocol.storage.store_state import BackfillRequestEvent, FenceRequestEvent
 from trilogue.actors.store.compactor import Compactor
 from trilogue.actors.store.contents import StoreContents
@@ -30,7 +30,7 @@ LOG_ID, EPOCH = 7, 1
 FILLER = 2, "w"
 """The epoch and name of the writer that backfills missing frames."""
 ANN = "ann/" + "0" * 32
-SMALL = Limits(
+SMALL = tuned(
     body_bytes_max=4 * KIB, submit_bytes_max=8 * KIB, frame_bytes_target=4 * KIB, frame_bytes_max=96 * KIB,
     journal_file_bytes=160 * KIB, history_bytes_max=8 * KIB, page_bytes_max=4 * KIB, credit_bytes_max=8 * KIB,
 )  # fmt: skip

@@ -12,7 +12,7 @@ from typing import Any
 from trilogue.actors.protocol.format.frames import Header, decode_frame, encode_frame
 from trilogue.actors.protocol.format.records import pack_records
 from trilogue.actors.protocol.format.wire_messages import Code, FenceResponse, MessageType, StoreView, TailEntry
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.protocol.replication.partition_record import Replica
 from trilogue.actors.protocol.replication.takeover import FenceRefusedEvent
 from trilogue.actors.protocol.replication.writer_events import (
@@ -36,7 +36,7 @@ from trilogue.actors.protocol.storage.store_state import (
 
 LOG_ID, PARTITION = 7, 3
 A, B, C, D, E = (Replica(f"store-{letter}", f"uuid-{letter}", 1) for letter in "abcde")
-LIMITS = Limits(frames_in_flight_max=3, join_frames_max=6)
+LIMITS = tuned(frames_in_flight_max=3, join_frames_max=6)
 
 
 def damaged(member: Replica) -> Replica:

@@ -15,7 +15,7 @@ from recording_handler import DOINGS, HOPELESS, RecordingHandler, anomalies_of
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, RUN, Expiry, messages_of
 from trilogue.actors.protocol.invariants import InvariantBroken
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.session.retention import expiry_rules
 from trilogue.client.commits.commit_codec import commit_of, pack_commit
 from trilogue.client.commits.commits import AT_ONCE, SPAN_US, WRITER, GroupSessionNames, pack, unpack
@@ -40,8 +40,8 @@ POLICIES = (
     RetryPolicy(2), RetryPolicy(2), RetryPolicy(4, first_delay_s=2, backoff=20),
     RetryPolicy(3, first_delay_s=5, dead_letter="dead"),
 )  # fmt: skip
-ROOMY = Limits(commits_kept_max=3, call_tries_max=2)
-TIGHT = Limits(
+ROOMY = tuned(commits_kept_max=3, call_tries_max=2)
+TIGHT = tuned(
     commits_kept_max=1, commit_targets_max=2, busy_sessions_max=2, busy_bytes_max=600, idle_sessions_max=1, feed_bytes_max=600,
     page_messages_max=2, call_ms=1, checkpoint_sessions_max=1, call_tries_max=2,
 )  # fmt: skip

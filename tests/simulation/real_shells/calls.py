@@ -21,9 +21,9 @@ from real_shells.world import BEGIN_S
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.actors.protocol.delivery.shares import divide, share_of
 from trilogue.actors.protocol.ids import partition_of
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, tuned
 from trilogue.actors.replication.replicated_log import ReplicatedLog
-from trilogue.client import Client, Limits
+from trilogue.client import Client
 from trilogue.client.commits import commits
 from trilogue.cluster import App, read_only
 from trilogue.cluster.files import SUPERVISOR
@@ -53,7 +53,7 @@ class CallsSystem(System):
 
     APP = app
     TALLY: Any = Tally
-    LIMITS = Limits(commits_kept_max=3)
+    LIMITS = tuned(commits_kept_max=3)
 
     def __init__(self, *arguments: Any) -> None:
         plant([(commits, "RESULTS_MAX", 3)])

@@ -22,7 +22,7 @@ from trilogue.actors.config import SessionConfig
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.limits import KIB, Limits
+from trilogue.actors.protocol.limits import KIB, Limits, tuned
 from trilogue.actors.session import followers
 from trilogue.client import Client, RetentionRule, Unavailable
 from trilogue.cluster.files import SUPERVISOR, ClusterRecord, Desired
@@ -55,7 +55,7 @@ class SystemWithRules(WithoutPrograms):
             (followers, "thread_time", world.clock),
         ])  # fmt: skip
         self.newest_record = record._replace(keep_rules=tuple(map(RetentionRule._make, FIRST_RULES)))
-        limits = replace(limits, retention_look_ms=world.rng.choice((300, 1_000)), erase_every_ms=2_000)
+        limits = tuned(limits, retention_look_ms=world.rng.choice((300, 1_000)), erase_every_ms=2_000)
         super().__init__(world, self.newest_record, limits, *more)
 
 

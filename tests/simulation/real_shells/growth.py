@@ -20,8 +20,8 @@ from real_shells.system import PORT, TOKEN, System
 from real_shells.validated import ValidatedWorker
 from real_shells.world import BEGIN_S, Process
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.client import Client, Limits
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, tuned
+from trilogue.client import Client
 from trilogue.client.commits import chunked_log, commits, state_log
 from trilogue.client.values.collections import paged, stored
 from trilogue.cluster.files import SUPERVISOR
@@ -77,7 +77,7 @@ class GrowthSystem(System):
         plant([(state_cache, "CACHED_STATES_BYTES_MAX", rng.choice((0, 1 << 20, 1 << 20)))])
 
     def client(self, name: str) -> Client:
-        limits = Limits(commits_kept_max=3, call_tries_max=100, checkpoint_ms=self._checkpoint_ms)
+        limits = tuned(commits_kept_max=3, call_tries_max=100, checkpoint_ms=self._checkpoint_ms)
         return Client(name, address=f"{SUPERVISOR}:{PORT}", token=TOKEN, limits=limits, connect_timeout_s=100)
 
     async def _run_program(self, name: str) -> None:

@@ -11,7 +11,8 @@ from real_shells.validated import ValidatedWorker
 from real_shells.world import Process
 from recording_handler import DOINGS, TARGETS, RecordingHandler, anomalies_of
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
-from trilogue.client import Client, Limits
+from trilogue.actors.protocol.limits import tuned
+from trilogue.client import Client
 from trilogue.cluster.files import SUPERVISOR
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.management import operator_commands
@@ -30,7 +31,7 @@ class HandlersSystem(System):
         self._compete = self.world.rng.random() < 0.5
 
     def client(self) -> Client:
-        limits = Limits(commits_kept_max=3, call_tries_max=100 if self._compete else 2)
+        limits = tuned(commits_kept_max=3, call_tries_max=100 if self._compete else 2)
         return Client("user", address=f"{SUPERVISOR}:{PORT}", token=TOKEN, limits=limits, connect_timeout_s=100)
 
     async def _run_program(self, name: str) -> None:

@@ -26,8 +26,8 @@ from real_shells.validated import ValidatedWorker
 from real_shells.world import BEGIN_S, Process
 from trilogue import CallFailed
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.client import Client, Limits
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, tuned
+from trilogue.client import Client
 from trilogue.cluster.files import SUPERVISOR
 from trilogue.durable.workers.awaiting import call_outcomes
 from trilogue.durable.workers.rules.scheduling import scheduler
@@ -38,7 +38,7 @@ DEPLOY_S = 1.5
 RUN_S_MAX = 90.0
 JOBS_AT_ONCE = 3
 PROBES = 8
-LIMITS = Limits(calls_at_once_max=8)
+LIMITS = tuned(calls_at_once_max=8)
 SMALL_BOUNDS = [
     (scheduler, "LIGHT_SESSIONS_MAX", 2),
     (scheduler, "STARTING_SESSIONS_MAX", 4),

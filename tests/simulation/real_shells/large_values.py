@@ -9,7 +9,7 @@ from planting import plant
 
 from real_shells import calls
 from trilogue import App, Context, read_only
-from trilogue.client import Limits
+from trilogue.actors.protocol.limits import tuned
 from trilogue.client.direct import value_store
 from trilogue.durable.workers.values import value_transfers
 
@@ -50,7 +50,7 @@ class LargeValuesSystem(calls.CallsSystem):
 
     APP = app
     TALLY = Tally
-    LIMITS = Limits(commits_kept_max=3, commit_bytes_max=COMMIT_BYTES)
+    LIMITS = tuned(commits_kept_max=3, commit_bytes_max=COMMIT_BYTES)
 
     def __init__(self, *arguments: Any) -> None:
         plant([(value_store, "PIECE_BYTES_MAX", COMMIT_BYTES // 3)])

@@ -16,11 +16,12 @@ from real_shells.system import PORT, TOKEN, System
 from real_shells.validated import ValidatedWorker
 from real_shells.world import Process
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
-from trilogue.client import Client, Limits
+from trilogue.actors.protocol.limits import tuned
+from trilogue.client import Client
 from trilogue.cluster.files import SUPERVISOR
 
 CALLS_AT_ONCE = 4
-LIMITS = Limits(commits_kept_max=3, credit_bytes_max=TIGHT.credit_bytes_max, subscribe_sessions_max=1)
+LIMITS = tuned(commits_kept_max=3, credit_bytes_max=TIGHT.credit_bytes_max, subscribe_sessions_max=1)
 
 
 def new_client(name: str) -> Client:

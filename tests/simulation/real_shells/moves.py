@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Sequence
-from dataclasses import replace
 from typing import Any
 
 from planting import Patch, first_detection, plant
@@ -16,7 +15,7 @@ from planting import Patch, first_detection, plant
 from history_checker.journals import FILL, FRAME, HEADER, MAGIC, THIN
 from real_shells.seeded_run import COPIES, Outcome, Plan, SystemRun, plan_of, play
 from real_shells.system import Disk
-from trilogue.actors.protocol.limits import KIB
+from trilogue.actors.protocol.limits import KIB, tuned
 from trilogue.actors.protocol.replication.log_writer import LogWriter
 from trilogue.actors.protocol.replication.moves import ReplicaMove
 from trilogue.actors.protocol.storage.store_state import WriteJoin
@@ -33,7 +32,7 @@ SEEDS_MAX = 20
 def moves_plan(seed: int) -> Plan:
     """Generate the plan for a seed. Every fifth has no faults, and then no log may ever lack a whole copy."""
     plan = plan_of(seed)
-    limits = replace(plan.limits, copy_bytes_per_s=512 * KIB, fill_frames_max=8, machines_look_ms=100, spread_after_ms=500)
+    limits = tuned(plan.limits, copy_bytes_per_s=512 * KIB, fill_frames_max=8, machines_look_ms=100, spread_after_ms=500)
     return Plan(max(plan.stores, 4 + seed % 3), plan.min_copies, limits, plan.steps if seed % 5 else [])
 
 

@@ -22,7 +22,7 @@ from real_shells.world import Process
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.limits import KIB, Limits
+from trilogue.actors.protocol.limits import KIB, tuned
 from trilogue.actors.store.acceptor import Acceptor
 from trilogue.cluster.config.settings import changed
 from trilogue.cluster.files import SUPERVISOR, ClusterRecord, Desired, actor_names, store_names
@@ -30,7 +30,7 @@ from trilogue.cluster.running.locate import ask
 
 FAULTS = {"kill": 8, "kill_at_work": 3, "take_out": 3, "vanish": 1, "pause": 3, "cut_off": 2, "reset": 2, "power_cut": 1}
 SESSION_ACTORS = ("session-0", "session-1", "session-2")
-SLOW_COPYING = Limits(copy_bytes_per_s=64 * KIB, fill_frames_max=2, machines_look_ms=100)
+SLOW_COPYING = tuned(copy_bytes_per_s=64 * KIB, fill_frames_max=2, machines_look_ms=100)
 """Faults hit the copying, and a Supervisor that ends the growth too early does so at once."""
 GROWTH_S = 60.0
 

@@ -29,7 +29,7 @@ from local_system.load import Program
 from real_shells.system import PORT, SESSIONS, Disk, System
 from real_shells.world import BEGIN_S, World
 from torn_writes import torn
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, Limits
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, Limits, tuned
 from trilogue.cluster.files import SUPERVISOR, ClusterRecord, Places, session_names, store_names
 from trilogue.durable.replay import assumptions
 
@@ -47,7 +47,7 @@ FAULTS = {
 """The relative weight of each fault."""
 
 
-TIGHT = Limits(
+TIGHT = tuned(
     sessions_hot_max=1, senders_hot_max=8, session_senders_hot_max=3, states_names_max=32, loads_at_once_max=1,
     subscribe_sessions_max=1, senders_answered_max=2, index_recent_bytes_max=16 * KIB, index_resting_bytes_max=1,
     index_merge_segments_max=2, page_messages_max=16, credit_bytes_max=64 * KIB, frames_in_flight_max=2,

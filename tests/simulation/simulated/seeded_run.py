@@ -29,7 +29,7 @@ from trilogue.actors.protocol.errors import ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import payload_of_records
 from trilogue.actors.protocol.format.records import ALIAS, keys_of, unpack_items
 from trilogue.actors.protocol.invariants import InvariantBroken
-from trilogue.actors.protocol.limits import KIB, Limits
+from trilogue.actors.protocol.limits import KIB, tuned
 from trilogue.actors.protocol.replication.ensemble import ReplicationOptions
 
 STORES = ("store-1", "store-2", "store-3", "store-4")
@@ -41,7 +41,7 @@ PATIENCE_MS = 8_000
 CLOCKS_MS = 2_500
 """How long a run with clock faults continues after the clocks are corrected. All stored messages are old by then."""
 
-SMALL = Limits(
+SMALL = tuned(
     body_bytes_max=64,
     run_messages_max=64,
     submit_bytes_max=512,

@@ -190,9 +190,9 @@ class BareSystem:
         return list(self._addresses.values())
 
     def _config(self, name: str) -> dict[str, Any]:
-        record, usual = self.record, asdict(DEFAULT_LIMITS)
+        record = self.record
         # As under Ray, each version uses its own defaults.
-        limits = {name: value for name, value in asdict(self.limits).items() if value != usual[name]}
+        limits = {name: value for name, value in asdict(self.limits).items() if value != getattr(DEFAULT_LIMITS, name)}
         common = {
             "name": name, "cluster_id": record.cluster, "log_id": record.log_id, "partitions": record.partitions,
             "token": TOKEN, "listen": self._addresses[name], "limits": limits,

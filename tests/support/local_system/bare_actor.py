@@ -17,8 +17,8 @@ from typing import Any
 import uvloop
 
 from trilogue.actors.config import SessionConfig, StoreConfig
+from trilogue.actors.protocol import limits
 from trilogue.actors.protocol.errors import DataError, Unavailable
-from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.session.actor import SessionActor
 from trilogue.actors.store.actor import StoreActor
 
@@ -57,7 +57,7 @@ def slow_syncs_with(file: Path) -> None:
 async def run(config: dict[str, Any]) -> None:
     """Run the configured actor until the process is stopped."""
     book = config.pop("book", None)
-    config["limits"] = Limits(**config["limits"])
+    config["limits"] = getattr(limits, "tuned", limits.Limits)(**config["limits"])  # Released code lacks `tuned`.
     actor: Any
     if book is None:
         slow_syncs_with(Path(f"{config['directory']}.slow"))

@@ -10,7 +10,6 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -20,12 +19,13 @@ from local_system.waiting import eventually
 from trilogue.actors.net.dialling import connect
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
+from trilogue.actors.protocol.limits import tuned
 from trilogue.client import SyncClient
 from trilogue.cluster.files import ClusterRecord, write_record
 
-PATIENT = replace(SMALL, member_lag_ms=60_000, redis_timeout_ms=120_000)
+PATIENT = tuned(SMALL, member_lag_ms=60_000, redis_timeout_ms=120_000)
 """A slow store stays a replica. Without a Supervisor, a replaced store would keep its files as they are."""
-FOLDS_SOON = replace(PATIENT, key_honoured_ms=1_500, clock_tolerance_ms=1_000, erase_every_ms=500)
+FOLDS_SOON = tuned(PATIENT, key_honoured_ms=1_500, clock_tolerance_ms=1_000, erase_every_ms=500)
 ROOMS = ("room-a", "room-b", "room-" + "c" * 200)
 KEPT = "kept"
 """A session that is never trimmed."""

@@ -19,7 +19,8 @@ import uvloop
 from campaigns.processes import respawn_when_killed
 from recording_handler import RecordingHandler
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
-from trilogue.client import Client, Limits
+from trilogue.actors.protocol.limits import tuned
+from trilogue.client import Client
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.workers.worker import HandlerWorker
 
@@ -33,7 +34,7 @@ async def work(life: int, addresses: str, token_file: str, steps_file: str, plac
     diary.saw = lambda *step: os.write(steps, f"\n{json.dumps(step)}".encode())
     group.add("s-*", dict, diary.handle)
     seat = WorkerSlot(GROUP if int(places) else "rival", str(os.getpid()), int(place), int(places) or 1)
-    token, limits = Path(token_file).read_text().strip(), Limits(commits_kept_max=4)
+    token, limits = Path(token_file).read_text().strip(), tuned(commits_kept_max=4)
     async with Client(address=addresses, token=token, limits=limits, connect_timeout_s=600) as client:
         await HandlerWorker(group, client, seat).run()
 

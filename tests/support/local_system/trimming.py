@@ -33,11 +33,11 @@ from history_checker import (
 )
 from local_system.bare import NEW, TOKEN
 from local_system.waiting import eventually
-from trilogue.actors.protocol.limits import KIB, Limits
+from trilogue.actors.protocol.limits import KIB, tuned
 from trilogue.client import Ack, Client, HistoryTrimmed, Unavailable
 from trilogue.cluster.files import write_record
 
-SMALL = Limits(
+SMALL = tuned(
     body_bytes_max=16 * KIB, submit_bytes_max=32 * KIB, frame_bytes_target=64 * KIB, frame_bytes_max=192 * KIB,
     journal_file_bytes=256 * KIB, retention_look_ms=300, index_recent_bytes_max=64 * KIB, index_resting_bytes_max=16 * KIB,
 )  # fmt: skip

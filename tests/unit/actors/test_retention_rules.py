@@ -12,7 +12,7 @@ from in_process_system import TOKEN, System, in_system
 from retention_model import RetentionModel, first_available
 from trilogue.actors.config import SessionConfig
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.client import Client, Forbidden, Prefix, Rights, Unavailable, new_token
 from trilogue.cluster import App, Context, Event
@@ -29,7 +29,7 @@ LOOK_S = 0.02
 
 @pytest.fixture(autouse=True)
 def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    limits = Limits(retention_look_ms=int(1000 * LOOK_S))
+    limits = tuned(retention_look_ms=int(1000 * LOOK_S))
     monkeypatch.setattr("trilogue.testing.in_process.SessionConfig", partial(SessionConfig, limits=limits))
 
 

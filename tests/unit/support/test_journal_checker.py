@@ -26,13 +26,13 @@ from trilogue.actors.protocol.format.compacted_frame import compact_frame, encod
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, encode_frame
 from trilogue.actors.protocol.format.records import TRIM, pack_records
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.limits import KIB, Limits
+from trilogue.actors.protocol.limits import KIB, tuned
 from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica, encode_record
 from trilogue.actors.store.acceptor import Acceptor
 from trimmed_store import Store, filled
 
 LOG_ID = 4711
-LIMITS = Limits(
+LIMITS = tuned(
     body_bytes_max=4 * KIB,
     submit_bytes_max=8 * KIB,
     frame_bytes_target=8 * KIB,

@@ -17,7 +17,7 @@ from trilogue.actors.protocol.errors import ConflictingKey, GivenUp, MessageTooL
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import sender_id_of
-from trilogue.actors.protocol.limits import KIB, Limits
+from trilogue.actors.protocol.limits import KIB, tuned
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.timing.backoff import ReconnectPacer
 from trilogue.client.connection.links import runs_of
@@ -33,7 +33,7 @@ BYTES = 16 * KIB
 SCALE = 100
 """Simulated ms per second of the client's backoff. The simulation runs about ten times as fast as production."""
 
-LIMITS = Limits(
+LIMITS = tuned(
     body_bytes_max=128,
     run_messages_max=4,
     submit_bytes_max=512,

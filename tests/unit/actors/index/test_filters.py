@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import replace
 from pathlib import Path
 from random import Random
 
@@ -12,6 +11,7 @@ import pytest
 from indexed_log import FOR_EVER, SENDERS, SMALL, Log
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.protocol.format.records import RUN, Run
+from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
 
 NAMES = [f"s-{k}" for k in range(12)]
@@ -22,7 +22,7 @@ class Store:
 
     def __init__(self, directory: Path, filters_max: int) -> None:
         self.logs, self.heads = [Log([]), Log([])], [Counter[str](), Counter[str]()]
-        self._directory, self._limits = directory, replace(SMALL, index_filters_max=filters_max)
+        self._directory, self._limits = directory, tuned(SMALL, index_filters_max=filters_max)
         self.open()
 
     def open(self) -> None:

@@ -29,11 +29,11 @@ from trilogue.actors.net.server import Server, respond_later
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavailable
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, Limits
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, Limits, tuned
 
 TOKEN = "the token"
 DEADLINE_S = 600
-SMALL = Limits(
+SMALL = tuned(
     body_bytes_max=100, submit_bytes_max=200, frame_bytes_target=100, frame_bytes_max=80 * KIB, wire_bytes_max=160 * KIB,
     states_names_max=8, records_sessions_max=8,
     journal_file_bytes=160 * KIB, history_bytes_max=8 * KIB, page_bytes_max=4 * KIB,
@@ -749,7 +749,7 @@ def test_unfinished_handshake_times_out_on_both_sides() -> None:
 
 def test_connection_above_the_limit_is_rejected_with_a_reason() -> None:
     async def check() -> None:
-        async with server(Limits(connections_max=1)) as (one, _, _ended):
+        async with server(tuned(connections_max=1)) as (one, _, _ended):
             first = await dial(one.address)
             with pytest.raises(Unavailable, match="over 1 connections here"):
                 await dial(one.address)

@@ -21,7 +21,7 @@ from trilogue.actors.net.server import Server
 from trilogue.actors.net.tls import Tls, check_actors_files
 from trilogue.actors.net.tokens import Trust, token_with_patterns
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB, Limits
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB, Limits, tuned
 from trilogue.cli import main as cli
 from trilogue.cli.operations.certs import issue
 from trilogue.client import NotAuthorized, ProtocolError, Rights
@@ -182,7 +182,7 @@ async def test_connection_survives_token_expiry_only_if_renewed_with_the_same_ri
 
 @in_loop
 async def test_idle_unauthenticated_connections_do_not_block_authenticated_peers() -> None:
-    server = await echo("t", Limits(strangers_max=4, connections_max=2))
+    server = await echo("t", tuned(strangers_max=4, connections_max=2))
     strangers = [await asyncio.open_connection(*split_address(server.address)) for _ in range(20)]
     assert await (await dial(server, "t")).request(MessageType.PING) == []
     assert (server.status()["strangers"], server.counts.turned_away) == (3, 17)

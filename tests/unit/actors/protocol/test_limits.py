@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 from typing import Any
 
@@ -11,16 +12,16 @@ from trilogue.actors.protocol.format.frames import HEADER_BYTES
 from trilogue.actors.protocol.format.records import RUN, pack_records
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, SENDER_BYTES_MAX, SESSION_BYTES_MAX
 from trilogue.actors.protocol.invariants import InvariantBroken
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, MIB, Limits
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, MIB, Limits, tuned
 
 pytestmark = pytest.mark.quick
 
 
-@pytest.mark.parametrize("name", [field.name for field in dataclasses.fields(Limits)])
+@pytest.mark.parametrize("name", [field.name for field in dataclasses.fields(tuned())])
 @pytest.mark.parametrize("value", [0, -1])
 def test_every_limit_must_be_positive(name: str, value: int) -> None:
     with pytest.raises(InvariantBroken, match="positive"):
-        Limits(**{name: value})
+        tuned(**{name: value})
 
 
 @pytest.mark.parametrize(
@@ -40,7 +41,7 @@ def test_every_limit_must_be_positive(name: str, value: int) -> None:
 )
 def test_inconsistent_limits_are_refused(changed: dict[str, Any], what: str) -> None:
     with pytest.raises(InvariantBroken, match=what):
-        Limits(**changed)
+        tuned(**changed)
 
 
 def test_small_buffer_limits_lower_the_default_body_limit_to_one_mib() -> None:
@@ -52,6 +53,17 @@ def test_small_buffer_limits_lower_the_default_body_limit_to_one_mib() -> None:
         assert Limits(**chosen).body_bytes_max == MIB
 
 
+def test_only_the_settings_of_clients_and_gateways_can_be_passed() -> None:
+    with pytest.raises(TypeError, match="tick_ms"):
+        Limits(tick_ms=10)
+    assert (Limits().tick_ms, tuned(Limits(ping_ms=900), tick_ms=10).tick_ms) == (50, 10)
+
+
+@pytest.mark.parametrize("limits", [Limits(ping_ms=900), tuned(tick_ms=10)])
+def test_limits_survive_copying(limits: Limits) -> None:
+    assert copy.deepcopy(limits) == limits != DEFAULT_LIMITS
+
+
 def test_limits_are_immutable() -> None:
     with pytest.raises(dataclasses.FrozenInstanceError):
         DEFAULT_LIMITS.body_bytes_max = 1  # type: ignore[misc]
@@ -59,7 +71,7 @@ def test_limits_are_immutable() -> None:
 
 def test_every_limit_has_a_unit_in_its_name() -> None:
     units = ("_percent", "_bytes_max", "_bytes_high", "_messages_max", "_max", "_ms", "_bytes", "_bytes_target", "_per_s")
-    assert [field.name for field in dataclasses.fields(Limits) if not field.name.endswith(units)] == []
+    assert [field.name for field in dataclasses.fields(tuned()) if not field.name.endswith(units)] == []
 
 
 def test_frame_with_the_largest_possible_message_stays_within_the_frame_limit() -> None:

@@ -19,7 +19,7 @@ from trilogue.actors.protocol.format.compacted_frame import header_of, items_of,
 from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.format.records import GONE, pack_records
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.protocol.replication.partition_record import PartitionRecord, Range, Replica
 from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
 from trilogue.actors.protocol.storage.store_state import JoinRequestEvent
@@ -168,7 +168,7 @@ def test_backfill_slows_down_while_frames_are_being_committed_unless_reads_wait_
 
 
 def test_small_frames_are_copied_in_large_batches_even_after_large_frames(tmp_path: Path) -> None:
-    limits, source, target = Limits(frame_bytes_target=16 * 1024), Store(tmp_path / "a"), Store(tmp_path / "b")
+    limits, source, target = tuned(frame_bytes_target=16 * 1024), Store(tmp_path / "a"), Store(tmp_path / "b")
     for k in range(40):
         source.append(run("s", 4 * k + 1))
     for _ in range(272):

@@ -11,10 +11,10 @@ import pytest
 from trilogue.actors.config import SessionConfig
 from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.replication import store_links
 
-LIMITS = Limits(store_find_ms=1, store_ask_ray_ms=2)
+LIMITS = tuned(store_find_ms=1, store_ask_ray_ms=2)
 CONFIG = SessionConfig("session-0", 1, "c", 7, ("store-1",), 1, 1, "the token", "127.0.0.1:0", LIMITS)
 
 

@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     LookupEffect,
     LookupResultEvent,
@@ -22,7 +22,7 @@ from trilogue.actors.session import lookups
 from trilogue.actors.session.lookups import Lookups
 
 ALICE = "alice/" + "0" * 32
-LIMITS = Limits(turn_states_max=2)
+LIMITS = tuned(turn_states_max=2)
 ORDER = LookupEffect(5, [SessionStateQuery("s", [ALICE], []), SessionStateQuery("t", [], []), SessionStateQuery("u", [], [])])
 
 

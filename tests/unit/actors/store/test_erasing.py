@@ -27,7 +27,7 @@ from trilogue.actors.protocol.format.records import (
 )
 from trilogue.actors.protocol.format.wire_messages import HistoryRange
 from trilogue.actors.protocol.ids import producer_id_of
-from trilogue.actors.protocol.limits import MIB, Limits
+from trilogue.actors.protocol.limits import MIB, tuned
 from trilogue.actors.protocol.provenance import form_of, shown_time_us
 from trilogue.actors.protocol.sequencing.duplicates import resolve_retry
 from trilogue.actors.protocol.sequencing.mutations import APPEND, REPLACE, Mutation, MutationOutcome, decide
@@ -201,7 +201,7 @@ def test_verify_reports_three_kinds_of_invalid_records(tmp_path: Path) -> None:
 @pytest.mark.guarantee("G1", "G8")
 def test_mutation_gets_its_response_only_after_its_records_are_committed() -> None:
     """All its records go into one frame."""
-    sequencer = Sequencer(0, 1, Limits(frame_bytes_target=1))
+    sequencer = Sequencer(0, 1, tuned(frame_bytes_target=1))
     last = Mutation("s", APPEND, producer_id_of("ann", "p", 0), 1, body=b"bye", closes=True)
     [look_up] = sequencer.mutate("first", last, 5)
     assert sequencer.handle(LookupResultEvent(look_up.asked, [StoredSessionState(7, {}, True)], 5)) == []

@@ -12,7 +12,7 @@ import pytest
 
 from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, TRIM
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.limits import MIB, Limits
+from trilogue.actors.protocol.limits import MIB, tuned
 from trilogue.actors.store.pattern_scan import _watermarks_at, origin_of
 from trilogue.actors.store.reader import StoreReader
 from trimmed_store import SMALL, Store, filled, run, seqs
@@ -98,7 +98,7 @@ def test_retention_frees_the_last_message_of_a_session_only_after_a_newer_one_ar
 
 
 def test_a_segment_that_is_trimmed_gradually_keeps_shrinking(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("trimmed_store.SMALL", Limits(journal_file_bytes=8 * MIB))
+    monkeypatch.setattr("trimmed_store.SMALL", tuned(journal_file_bytes=8 * MIB))
     with contextlib.closing(Store(tmp_path / "store")) as store:
         for k in range(90):
             store.append(run("s", 100 * k + 1, count=100))

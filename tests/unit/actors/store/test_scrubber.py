@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -16,12 +15,12 @@ from trilogue.actors.journal.journal import Journal
 from trilogue.actors.journal.media.files import FilesMedium
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.format.frames import Header, decode_frame, encode_frame
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, Limits
+from trilogue.actors.protocol.limits import KIB, Limits, tuned
 from trilogue.actors.protocol.storage.partition_state import Fence, PartitionState
 from trilogue.actors.store.scrubber import BATCH_BYTES, FRAME_COST_BYTES, FramesOnDisk, Round, Scrubber, ScrubTarget
 
 LOG_ID = 7
-LIMITS = replace(DEFAULT_LIMITS, scrub_bytes_per_s=100 * KIB, scrub_round_ms=1)
+LIMITS = tuned(scrub_bytes_per_s=100 * KIB, scrub_round_ms=1)
 
 
 class Stored:
@@ -82,7 +81,7 @@ def test_scrubber_never_exceeds_its_read_rate_even_after_a_long_pause() -> None:
 
 
 def test_scrubber_reads_a_small_store_at_most_once_per_interval() -> None:
-    limits = replace(LIMITS, scrub_round_ms=60_000)
+    limits = tuned(LIMITS, scrub_round_ms=60_000)
     scrub = Round(made_up((0, 1, 100)), limits)
     assert keys(scrub.take(5.0)) == [(0, 1)]
     assert scrub.wait_s(5.0) == 60.0

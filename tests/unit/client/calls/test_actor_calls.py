@@ -12,6 +12,7 @@ import pydantic
 import pytest
 
 from in_process_system import System, in_system
+from trilogue.actors.protocol.limits import tuned
 from trilogue.client import (
     CallFailed,
     CallTimeout,
@@ -19,7 +20,6 @@ from trilogue.client import (
     ConflictingKey,
     InvalidArguments,
     InvalidSession,
-    Limits,
     MessageTooLarge,
     NoResult,
     SessionParked,
@@ -355,7 +355,7 @@ async def test_actors_that_await_each_other_do_not_pause_the_feed(system: System
         def echo(self, ctx: Context) -> str:
             return ctx.id
 
-    limits = Limits(checkpoint_sessions_max=4, calls_at_once_max=8)
+    limits = tuned(checkpoint_sessions_max=4, calls_at_once_max=8)
     async with system.working(relays, limits=limits):
         results = await asyncio.gather(*(system.client.actor(Relay, k).forward() for k in range(30)))
     assert results == [f"{k}'" for k in range(30)]

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 from dataclasses import dataclass
 
 import pytest
 
 from in_process_system import in_system
 from trilogue.actors.protocol.ids import partition_of
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.protocol.limits import tuned
 from trilogue.client import InvalidRange, UsageError
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.cluster import App, RetryPolicy, read_only, retried
@@ -116,7 +115,7 @@ async def test_a_call_that_waits_for_a_permit_neither_times_out_nor_blocks_other
     """While it waits, it stores no claim and occupies none of the worker's slots for calls."""
     app, Mailer, Other, service = capped(1)
     actor = system.client.actor
-    async with system.working(app, limits=dataclasses.replace(DEFAULT_LIMITS, calls_at_once_max=2)):
+    async with system.working(app, limits=tuned(calls_at_once_max=2)):
         service.is_open.clear()
         await actor(Mailer, "first").mail.send()
         await until(lambda: service.active)

@@ -19,7 +19,7 @@ import pytest
 
 from trilogue.actors.net.tokens import token_with_patterns
 from trilogue.actors.protocol.errors import TrilogueError
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import tuned
 from trilogue.cli import main as cli
 from trilogue.cli.commands import data
 from trilogue.client import Rights
@@ -35,7 +35,7 @@ from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock
-SMALL = Limits(part_rows_max=4, export_file_rows_max=8)
+SMALL = tuned(part_rows_max=4, export_file_rows_max=8)
 app = App("visits")
 
 

@@ -18,14 +18,14 @@ from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.records import RUN, Run
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import tuned
 from trilogue.client import Client
 from trilogue.client.connection.discovery import find
 from trilogue.cluster.export.datasets import assign, nodes_of, plan
 from trilogue.cluster.export.manifest import RANGES
 from trilogue.cluster.export.read_tasks import Cutter, Part, read
 
-SMALL = Limits(part_rows_max=100)
+SMALL = tuned(part_rows_max=100)
 
 
 @asynccontextmanager
@@ -156,7 +156,7 @@ def test_dataset_blocks_are_split_the_same_way_however_the_messages_are_grouped_
         if len(expected[-1]) == rows or sum(expected[-1]) >= size_bytes:
             expected.append([])
         expected[-1].append(size)
-    cutter, tables, at = Cutter(Limits(part_rows_max=rows, part_bytes=size_bytes)), list[pa.Table](), 0
+    cutter, tables, at = Cutter(tuned(part_rows_max=rows, part_bytes=size_bytes)), list[pa.Table](), 0
     for count in [*cuts, len(sizes)]:
         if bodies := [b"x" * size for size in sizes[at : at + count]]:
             tables += cutter.take(Run(RUN, "s", f"a/{'0' * 32}", at + 1, at + 1, 1, [1] * len(bodies), bodies))

@@ -14,7 +14,7 @@ from in_process_system import TOKEN, in_system
 from trilogue.actors.protocol.errors import WrongCluster
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.layout import Layout
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import Limits, tuned
 from trilogue.client.reading.cursors import parse_cursor
 from trilogue.cluster import import_messages
 from trilogue.cluster.export import exporting, read_tasks
@@ -23,7 +23,7 @@ from trilogue.cluster.export.datasets import plan_after
 from trilogue.cluster.export.manifest import ExportManifest
 from trilogue.cluster.importing.requests import Requests
 
-SMALL = Limits(part_rows_max=8, export_file_rows_max=16)
+SMALL = tuned(part_rows_max=8, export_file_rows_max=16)
 
 
 @pytest.fixture

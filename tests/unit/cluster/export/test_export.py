@@ -25,7 +25,7 @@ from trilogue.actors.protocol.errors import DirectoryInUse, NewerFormat, Trilogu
 from trilogue.actors.protocol.format.records import RUN, Run
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import tuned
 from trilogue.client.reading.tables import SCHEMA
 from trilogue.cluster.export import exporting
 from trilogue.cluster.export.comparison import compare
@@ -46,7 +46,7 @@ from trilogue.cluster.export.target import ExportTarget
 from trilogue.cluster.running.locate import LocatedSystem
 
 EVERYTHING = ExportSelection([], None)
-SMALL = Limits(part_rows_max=20, export_file_rows_max=40)
+SMALL = tuned(part_rows_max=20, export_file_rows_max=40)
 """Row groups of about 20 rows, files of about 40."""
 
 

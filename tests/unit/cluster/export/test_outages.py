@@ -11,7 +11,7 @@ import pytest
 
 from in_process_system import System, in_system
 from trilogue.actors.protocol.errors import Unavailable
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.store.reader import StoreReader
 from trilogue.cluster.export.exporting import ExportSelection, export
 
@@ -28,7 +28,7 @@ async def test_an_export_outlasts_an_outage_of_up_to_two_minutes(system: System,
 
     for _ in range(12):
         await system.client.send("room", bytes(1_000_000))
-    small = Limits(part_rows_max=1, export_file_rows_max=1)
+    small = tuned(part_rows_max=1, export_file_rows_max=1)
     exporting = export(system.known, str(place), ExportSelection([], None), progress, small)
     try:
         if outage_s > 120:

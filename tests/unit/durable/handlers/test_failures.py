@@ -16,7 +16,7 @@ import msgpack
 import pytest
 
 from in_process_system import PARTITIONS, System, in_system
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.protocol.pattern_relations import covers
 from trilogue.client import SessionParked, TerminalError, UsageError
 from trilogue.client.commits.commit_codec import commit_of
@@ -94,7 +94,7 @@ async def test_deploys_that_interrupt_a_long_step_do_not_count_as_worker_crashes
     charges: list[str] = []
     await system.client.send("s", b"1000")
     for _ in range(6):
-        async with system.working(charging(charges), limits=Limits(worker_end_ms=100)):
+        async with system.working(charging(charges), limits=tuned(worker_end_ms=100)):
             await asyncio.sleep(1)
     assert (len(charges), (await status(system))["parked"]) == (6, [])
 

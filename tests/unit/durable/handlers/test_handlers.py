@@ -14,7 +14,7 @@ import pytest
 
 from in_process_system import PARTITIONS, System, in_system
 from trilogue.actors.protocol.ids import partition_of
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import Limits, tuned
 from trilogue.client import InvalidRange, SessionParked, Unavailable, UsageError
 from trilogue.client.client import parts_of
 from trilogue.client.commits.commits import GroupSessionNames
@@ -59,7 +59,7 @@ def now() -> float:
 
 @in_system
 async def test_many_waiting_messages_are_handled_with_a_single_commit(system: System) -> None:
-    async with system.working(app := app_of(), limits=Limits(commits_kept_max=3)):
+    async with system.working(app := app_of(), limits=tuned(commits_kept_max=3)):
         assert await handled(system, app, *[b""] * 300) == {"seen": [*range(1, 301)]}
         for _ in range(3):
             await handled(system, app, b"")
@@ -125,7 +125,7 @@ async def test_a_worker_loads_the_commit_of_a_session_only_if_an_earlier_worker_
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Dispatcher, "loaded", lambda self, one, *more: loaded.append(one.session) or real(self, one, *more))
         for session in ("s1", "s2"):  # The second worker reads the first one's messages again, from the last checkpoint.
-            async with system.working(app, limits=Limits(checkpoint_ms=3_600_000)):
+            async with system.working(app, limits=tuned(checkpoint_ms=3_600_000)):
                 await asyncio.sleep(1)
                 await handled(system, app, b"", session=session)
     assert (calls, loaded) == ([("s1", 1), ("s2", 1)], ["s1"])
@@ -317,7 +317,7 @@ async def cancelled(event: Event, ctx: Context) -> None:
 async def test_a_session_parked_by_a_handler_bug_continues_after_a_fix_and_retry(
     system: System, function: Any, state: type, reason: str
 ) -> None:
-    async with system.working(app := app_of(function, state=state), limits=Limits(call_tries_max=1)):
+    async with system.working(app := app_of(function, state=state), limits=tuned(call_tries_max=1)):
         with pytest.raises(SessionParked):
             await handled(system, app, b"")
     assert reason in (await group_status.status(system.client, "g"))["parked"][0]["reason"]

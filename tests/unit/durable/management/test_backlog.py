@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import pytest
 
 from in_process_system import in_system
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.runtime import clocks
 from trilogue.client.commits.commits import pack
 from trilogue.client.commits.partition_io import PartitionAccess
@@ -169,7 +169,7 @@ async def test_a_checkpoint_of_an_earlier_release_and_a_bounded_status_show_over
     await asyncio.sleep(12)
     whole = await behind(system)
     assert (whole["timers"], whole["oldest"], whole["exact"]) == (60, "Order/late 0", True)
-    async with system.new_client(Limits(checkpoint_sessions_max=10)) as client:
+    async with system.new_client(tuned(checkpoint_sessions_max=10)) as client:
         bounded = (await group_status.status(client, "g", parked_max=1))["behind"]
     assert (bounded["timers"], bounded["oldest"], bounded["exact"]) == (20, "Order/late 0", False)
 
@@ -200,7 +200,7 @@ async def test_more_obsolete_alarms_than_a_status_reads_do_not_hide_that_the_wor
         await asyncio.sleep(2)
     await asyncio.sleep(6)
     assert await behind(system) == NOTHING
-    async with system.new_client(Limits(checkpoint_sessions_max=10)) as client:
+    async with system.new_client(tuned(checkpoint_sessions_max=10)) as client:
         found = await group_status.status(client, "g", parked_max=1)
     assert (found["behind"]["exact"], found["delayed"]["for_s"]) == (False, pytest.approx(4, abs=1))
     assert found["behind"]["oldest_s"] == found["delayed"]["for_s"]

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import pytest
 
 from in_process_system import PARTITIONS, in_system
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import tuned
 from trilogue.client import UsageError
 from trilogue.cluster import App, Context, RetryPolicy
 from trilogue.durable.management import group_status, operator_commands
@@ -155,7 +155,7 @@ async def test_a_bounded_status_reads_only_a_part_of_a_large_backlog(system):
     async with system.working(failing(set())):
         await asyncio.sleep(2)
     await asyncio.gather(*(system.client.post(f"s{k}", b"") for k in range(100)))
-    async with system.new_client(Limits(checkpoint_sessions_max=20)) as client:
+    async with system.new_client(tuned(checkpoint_sessions_max=20)) as client:
         behind = (await group_status.status(client, "g", parked_max=1))["behind"]
         assert (behind["sessions"], behind["exact"]) == (20 * PARTITIONS, False)
         behind = (await group_status.status(client, "g", parked_max=10))["behind"]

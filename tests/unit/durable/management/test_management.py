@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 import enum
 import itertools
 from collections.abc import Iterator
@@ -18,6 +17,7 @@ import pyarrow as pa
 import pytest
 
 from in_process_system import System, in_system
+from trilogue.actors.protocol.limits import tuned
 from trilogue.client import HistoryTrimmed, InvalidSession, NoResult, SessionParked, UsageError
 from trilogue.client.client import parts_of
 from trilogue.client.connection.links import Links
@@ -80,7 +80,7 @@ def erasing_every_second(monkeypatch: pytest.MonkeyPatch) -> None:
     create = Compactor.__init__
 
     def created(self: Compactor, journal: Any, held: Any, indexes: Any, limits: Any, *more: Any) -> None:
-        create(self, journal, held, indexes, dataclasses.replace(limits, erase_every_ms=1_000), *more)
+        create(self, journal, held, indexes, tuned(limits, erase_every_ms=1_000), *more)
 
     monkeypatch.setattr(Compactor, "__init__", created)
 

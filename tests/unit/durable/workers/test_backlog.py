@@ -12,7 +12,7 @@ import pytest
 
 from in_process_system import System, in_system
 from trilogue.actors.protocol.format.records import RUN, Run
-from trilogue.actors.protocol.limits import KIB, MIB, Limits
+from trilogue.actors.protocol.limits import KIB, MIB, tuned
 from trilogue.client.direct.write_requests import Writes
 from trilogue.cluster import App, Context, Event
 from trilogue.durable.workers import worker
@@ -69,7 +69,7 @@ async def flood(system: System, count: int) -> None:
 @in_system
 async def test_a_message_overtakes_the_backlog_of_another_client(system: System, memory_bytes: int) -> None:
     ran: list[Any] = []
-    limits = Limits(calls_at_once_max=64, busy_bytes_max=memory_bytes)
+    limits = tuned(calls_at_once_max=64, busy_bytes_max=memory_bytes)
     async with system.working(recording(ran, sleep_s=1), limits=limits), system.new_client() as light:
         await asyncio.sleep(1)
         await flood(system, 800)
@@ -95,7 +95,7 @@ async def test_an_awaited_call_overtakes_the_one_way_calls_of_its_own_client(sys
 async def test_an_actor_that_fans_out_takes_turns_with_another_of_its_class(system: System) -> None:
     ran: list[str] = []
     app, tally = tallies(ran)
-    async with system.working(app, limits=Limits(calls_at_once_max=64)):
+    async with system.working(app, limits=tuned(calls_at_once_max=64)):
         await system.client.actor(tally, "heavy").spread(1_000)
         await asyncio.sleep(0.5)
         await system.client.actor(tally, "light").spread(1)
@@ -144,7 +144,7 @@ async def test_a_call_of_a_capped_class_does_not_wait_for_all_the_permits_of_a_f
 async def test_a_new_message_overtakes_what_was_sent_while_no_worker_ran(system: System) -> None:
     ran: list[Any] = []
     await flood(system, 1_500)
-    limits = Limits(calls_at_once_max=64, busy_bytes_max=64 * KIB)
+    limits = tuned(calls_at_once_max=64, busy_bytes_max=64 * KIB)
     async with system.working(recording(ran, sleep_s=1), limits=limits):
         await asyncio.sleep(0.5)
         await asyncio.gather(system.client.post("s-light", b""), system.client.post("s1499", b""))
@@ -157,7 +157,7 @@ async def test_a_new_message_overtakes_what_was_sent_while_no_worker_ran(system:
 async def test_an_old_backlog_advances_beside_a_flood_that_never_ends(system: System) -> None:
     ran: list[Any] = []
     await flood(system, 200)
-    limits = Limits(calls_at_once_max=16, busy_bytes_max=64 * KIB)
+    limits = tuned(calls_at_once_max=16, busy_bytes_max=64 * KIB)
     async with system.working(recording(ran, sleep_s=1), limits=limits):
         for second in range(25):
             await asyncio.gather(*(system.client.post(f"s-new-{second}-{k}", b"") for k in range(100)), asyncio.sleep(1))
@@ -169,7 +169,7 @@ async def test_an_old_backlog_advances_beside_a_flood_that_never_ends(system: Sy
 async def test_the_next_worker_handles_what_a_killed_one_had_queued_or_left_unread(system: System, begin: str) -> None:
     ran: list[Any] = []
     await system.client.send("s-before", b"")
-    app, limits = recording(ran, sleep_s=1, begin=begin), Limits(calls_at_once_max=32, busy_bytes_max=64 * KIB)
+    app, limits = recording(ran, sleep_s=1, begin=begin), tuned(calls_at_once_max=32, busy_bytes_max=64 * KIB)
     async with system.working(app, limits=limits) as first:
         await asyncio.sleep(1)
         for _ in range(2):
@@ -195,7 +195,7 @@ async def test_a_timer_fires_during_a_backlog(system: System) -> None:
         else:
             ctx.later(1.5, name="remind")
 
-    async with system.working(app, limits=Limits(calls_at_once_max=32, checkpoint_sessions_max=64)):
+    async with system.working(app, limits=tuned(calls_at_once_max=32, checkpoint_sessions_max=64)):
         await asyncio.sleep(1)
         await system.client.send("t", b"")
         await flood(system, 500)
@@ -237,7 +237,7 @@ async def test_a_hot_session_blocks_the_loop_only_briefly_once_another_client_ha
 
 @pytest.mark.parametrize("senders", [1, 100, 5_000])
 def test_the_queued_runs_stay_within_their_memory(senders: int) -> None:
-    backlog, parties, [handler] = Backlog(Limits(busy_bytes_max=MIB)), Parties(), recording([]).group.handlers
+    backlog, parties, [handler] = Backlog(tuned(busy_bytes_max=MIB)), Parties(), recording([]).group.handlers
     arrival, accepted = Arrival(0, is_old=False, is_unseen=True), 0
     for k in range(5_000):
         run = Run(RUN, f"s{k}", f"alice/{k % senders:032x}", 1, 1, 0, [0], [bytes(KIB)])
@@ -246,7 +246,7 @@ def test_the_queued_runs_stay_within_their_memory(senders: int) -> None:
 
 
 def test_a_worker_that_serves_several_runs_in_a_turn_keeps_up_with_them():
-    backlog, parties, [handler] = Backlog(Limits(busy_bytes_max=MIB)), Parties(), recording([]).group.handlers
+    backlog, parties, [handler] = Backlog(tuned(busy_bytes_max=MIB)), Parties(), recording([]).group.handlers
     served = Counter()
     for k in range(20_000):
         run = Run(RUN, f"s{k % 100}", f"alice/{0:032x}", 1, k // 100 + 1, 0, [0], [b""])

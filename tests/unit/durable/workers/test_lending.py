@@ -8,7 +8,8 @@ import pytest
 from in_process_system import in_system
 from source_patches import fails_without
 from trilogue import App, CallFailed, Context, RetryPolicy
-from trilogue.client import Limits, UsageError
+from trilogue.actors.protocol.limits import tuned
+from trilogue.client import UsageError
 from trilogue.durable.task_machine import TaskMachine
 from trilogue.durable.workers.calls.lending import Lending
 
@@ -90,7 +91,7 @@ async def test_a_step_leaves_its_places_to_other_calls_between_its_retries(syste
         async def send(self, ctx: Context) -> None:
             await ctx.once("post", post, ctx.id, retry=RetryPolicy(attempts=3, first_delay_s=4))
 
-    async with system.working(app, limits=Limits(calls_at_once_max=1)):
+    async with system.working(app, limits=tuned(calls_at_once_max=1)):
         refused = await system.client.actor(Letter, "refused").send.start()
         await asyncio.sleep(1)
         await system.client.actor(Letter, "other").send()

@@ -8,13 +8,13 @@ import pytest
 
 from in_process_system import in_system
 from trilogue import App, Context
-from trilogue.client import Limits
+from trilogue.actors.protocol.limits import tuned
 from trilogue.durable.management import group_status
 from trilogue.durable.workers.rules.scheduling import scheduler
 
 pytestmark = pytest.mark.environments("pythons")
 
-FEW_SLOTS = Limits(calls_at_once_max=4)
+FEW_SLOTS = tuned(calls_at_once_max=4)
 
 
 @pytest.fixture(autouse=True)
@@ -165,7 +165,7 @@ async def test_a_small_job_passes_a_large_one(system, cap, limit, shape):
 @in_system
 async def test_a_small_job_gets_a_slot_beside_the_long_steps_of_a_large_one(system):
     office = Office()
-    async with system.working(office.app, limits=Limits(calls_at_once_max=64)) as worker:
+    async with system.working(office.app, limits=tuned(calls_at_once_max=64)) as worker:
         await system.client.actor(office.Job, "large").run.start(160, "wide", 1_000)
         await office.has_sent(120)
         await system.client.actor(office.Job, "small").run.options(timeout_s=3)(1, "wide")

@@ -9,7 +9,8 @@ import pytest
 
 from in_process_system import PARTITIONS, in_system
 from trilogue import App, Context
-from trilogue.client import CallFailed, Limits
+from trilogue.actors.protocol.limits import tuned
+from trilogue.client import CallFailed
 from trilogue.client.direct import value_store
 from trilogue.client.direct.value_store import ValueStore
 from trilogue.durable.handlers import method_runner
@@ -106,7 +107,7 @@ async def until(condition):
 async def test_reads_are_bounded_and_hold_up_no_small_call(system, patch):
     patch.setattr(value_transfers, "UNDER_WAY_BYTES_MAX", 2.5 * LARGE)
     notes, reads = Gate(patch, "note_use", lambda _: False), Gate(patch, "_read")
-    async with system.working(app, limits=Limits(calls_at_once_max=2)):
+    async with system.working(app, limits=tuned(calls_at_once_max=2)):
         handle = await system.client.actor(Node, "root").spread.start(5, 0)
         await until(lambda: notes.calls == 5 and reads.calls >= 2)
         for name in "abcdef":

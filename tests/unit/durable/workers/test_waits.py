@@ -13,8 +13,8 @@ import pytest
 from in_process_system import System, in_system
 from trilogue.actors.protocol.delivery import result_waiters
 from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.session.router import MessageRouter
-from trilogue.client import Limits
 from trilogue.client.client import parts_of
 from trilogue.client.commits.commits import SPAN_US
 from trilogue.client.commits.partition_io import all_partitions
@@ -25,7 +25,7 @@ from trilogue.durable.workers.rules.scheduling import scheduler
 
 app = App("harbour")
 world = SimpleNamespace()
-SMALL = Limits(checkpoint_sessions_max=4, calls_at_once_max=64)
+SMALL = tuned(checkpoint_sessions_max=4, calls_at_once_max=64)
 SHIPS = 24
 
 

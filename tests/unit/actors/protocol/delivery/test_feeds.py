@@ -8,7 +8,7 @@ import msgpack
 import pytest
 
 from trilogue.actors.protocol.delivery.feeds import FeedOwnership, FeedResponse, Feeds, WorkerSlot
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB, Limits
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB, tuned
 
 pytestmark = pytest.mark.quick
 
@@ -66,7 +66,7 @@ def test_worker_feed_includes_the_reserved_sessions_for_alarms_but_not_those_for
 
 
 def test_a_feed_omits_runs_that_are_too_old_or_too_large_so_that_workers_read_them_from_the_stores() -> None:
-    feeds = Feeds(0, Limits(feed_bytes_max=12 * MIB))
+    feeds = Feeds(0, tuned(feed_bytes_max=12 * MIB))
     ask(feeds, "a")
     for upto, size in enumerate((3, 3, 3, 5), 1):
         feeds.committed(upto, [run("s", bytes(size * MIB))], 0)

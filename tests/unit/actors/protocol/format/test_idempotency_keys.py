@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -14,7 +13,7 @@ from trilogue.actors.protocol.format.idempotency_keys import KnownKey, digest_of
 from trilogue.actors.protocol.format.records import ALIAS, KEYED, RUN, SKIP, Alias, Run, keys_of, pack_records, unpack_record
 from trilogue.actors.protocol.format.records import unpack_items as items_of
 from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits, tuned
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     AckedEffect,
@@ -32,7 +31,7 @@ pytestmark = pytest.mark.quick
 
 ANN, BOB = "ann/" + "0" * 32, "bob/" + "1" * 32
 HONOURED_US = 1000 * DEFAULT_LIMITS.key_honoured_ms
-FEW = replace(
+FEW = tuned(
     DEFAULT_LIMITS, keyed_run_messages_max=2, session_keys_hot_max=4, keys_hot_max=4, sessions_hot_max=2, loads_at_once_max=1,
     subscribe_sessions_max=1,
 )  # fmt: skip

@@ -18,7 +18,7 @@ from trilogue.actors.protocol.format.records import RUN, SKIP, Record, pack_reco
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.invariants import InvariantBroken
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, Limits
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, KIB, Limits, tuned
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     AckedEffect,
@@ -41,7 +41,7 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
 pytestmark = pytest.mark.quick
 
 ALICE, BOB = "alice/" + "0" * 32, "bob/" + "1" * 32
-SMALL = Limits(
+SMALL = tuned(
     body_bytes_max=8,
     submit_bytes_max=200,
     frame_bytes_target=2700,
@@ -528,7 +528,7 @@ def test_new_writer_continues_an_existing_session_and_recognizes_its_retries() -
 # ---------------------------------------------------------------------- against a model
 
 
-TINY = replace(
+TINY = tuned(
     SMALL, sessions_hot_max=1, senders_hot_max=2, session_senders_hot_max=1, states_names_max=2, loads_at_once_max=1,
     subscribe_sessions_max=1,
 )  # fmt: skip

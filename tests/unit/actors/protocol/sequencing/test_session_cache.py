@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -10,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trilogue.actors.protocol.format.wire_messages import Code
-from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.limits import Limits, tuned
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     AckedEffect,
@@ -30,7 +29,7 @@ pytestmark = pytest.mark.quick
 
 ALICE, BOB, CAROL = (f"{name}/{k:032d}" for k, name in enumerate(("alice", "bob", "carol")))
 NEW = StoredSessionState(0, {}, True)
-FEW = Limits(sessions_hot_max=2, senders_hot_max=8, session_senders_hot_max=2, loads_at_once_max=1, subscribe_sessions_max=2)
+FEW = tuned(sessions_hot_max=2, senders_hot_max=8, session_senders_hot_max=2, loads_at_once_max=1, subscribe_sessions_max=2)
 
 
 class Writer:
@@ -152,7 +151,7 @@ def test_invalid_names_are_not_looked_up(writer: Writer, session: str, sender: s
 @pytest.mark.guarantee("G3")
 def test_lookup_in_a_flood_of_sessions_needs_the_frames_of_the_evicted_sessions_and_not_the_newest() -> None:
     """The stores' indexes lag under a flood. A lookup that needed the newest frame could wait until the flood ends."""
-    writer = Writer(replace(FEW, sessions_hot_max=32, senders_hot_max=64))
+    writer = Writer(tuned(FEW, sessions_hot_max=32, senders_hot_max=64))
     frames = {}
     for k in range(200):
         writer.store(f"s{k}")
@@ -207,7 +206,7 @@ def test_session_with_a_waiting_run_is_not_evicted(writer: Writer) -> None:
 
 
 def test_many_sessions_that_cannot_be_evicted_yet_do_not_block_the_eviction_of_others() -> None:
-    writer = Writer(replace(FEW, sessions_hot_max=2))
+    writer = Writer(tuned(FEW, sessions_hot_max=2))
     sessions = [f"s{k}" for k in range(200)]
     writer.submit(*((session, ALICE, 1) for session in sessions))
     writer.tell(*[NEW] * 200)
@@ -311,7 +310,7 @@ def test_failed_lookup_refuses_the_waiting_runs_in_order_as_unavailable(writer: 
 
 
 def test_sessions_beyond_the_lookup_limit_wait_for_the_next_lookup() -> None:
-    writer = Writer(replace(FEW, states_names_max=4))
+    writer = Writer(tuned(FEW, states_names_max=4))
     writer.submit(*((f"s{k}", ALICE, 1) for k in range(5)))
     assert [len(order.asked) for order in writer.asked] == [2]
     writer.submit(("s1", BOB, 1), ("s4", BOB, 1))
@@ -323,7 +322,7 @@ def test_sessions_beyond_the_lookup_limit_wait_for_the_next_lookup() -> None:
 
 
 def test_senders_beyond_the_lookup_limit_are_looked_up_in_batches() -> None:
-    writer = Writer(replace(FEW, states_names_max=3))
+    writer = Writer(tuned(FEW, states_names_max=3))
     senders = [f"a{k}/{k:032d}" for k in range(9)]
     writer.submit(*(("s", sender, 1) for sender in senders))
     rounds = 0
@@ -357,7 +356,7 @@ def test_reader_of_a_cached_session_does_not_wait_for_a_sender_lookup(writer: Wr
 
 
 def test_reader_is_notified_only_once_when_its_lookup_fails() -> None:
-    writer = Writer(replace(FEW, states_names_max=2))
+    writer = Writer(tuned(FEW, states_names_max=2))
     writer.do(HeadsRequestedEvent("r", ["s", "t", "u"]))
     assert writer.do(LookupResultEvent(writer.asked.pop(0).asked, None, 7)) == [HeadsLoadedEffect("r", None)]
     while writer.asked:
@@ -372,7 +371,7 @@ def test_reader_is_notified_only_once_when_its_lookup_fails() -> None:
 
 @given(st.lists(st.tuples(st.sampled_from("stuv"), st.integers(0, 5), st.booleans()), max_size=60))
 def test_sender_count_stays_correct_through_any_loads_and_evictions(steps: list[tuple[str, int, bool]]) -> None:
-    writer = Writer(replace(FEW, senders_hot_max=4))
+    writer = Writer(tuned(FEW, senders_hot_max=4))
     log: dict[str, dict[str, int]] = {}
     for session, k, is_whole in steps:
         sender = f"a{k}/{k:032d}"
@@ -416,7 +415,7 @@ def test_reads_of_new_sessions_do_not_overfill_the_cache(writer: Writer) -> None
 
 
 def test_a_burst_of_new_sessions_needs_no_lookup_when_the_cache_is_full() -> None:
-    writer = Writer(Limits(sessions_hot_max=64, subscribe_sessions_max=64, loads_at_once_max=1))
+    writer = Writer(tuned(sessions_hot_max=64, subscribe_sessions_max=64, loads_at_once_max=1))
     writer.machine.uncached_names.page_read([], None)
     for burst in range(20):
         writer.submit(*((f"s{burst}-{k}", ALICE, 1) for k in range(16)))

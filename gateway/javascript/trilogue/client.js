@@ -186,11 +186,9 @@ class Client {
   /** @param {string} room */
   async leave(room) {
     const left = Promise.resolve(this.#leaves.get(checkName(room))).then(async () => {
-      const drop = () => this.#database.write(tx => rooms.dropPosition(tx, room))
       await sendBeforeLeaving(this.#gateway, this.#database, room)
-      if (this.#gateway.isOlder) await drop()  // There, a queued position would join again.
       await this.#gateway.ask("POST", "v1/read", { value: { [room]: null } })
-      await drop()
+      await this.#database.write(tx => rooms.dropPosition(tx, room))
     })
     this.#leaves.set(room, left.catch(() => {}))
     const [oldest] = this.#leaves.keys()

@@ -12,7 +12,6 @@
 // listed              a time at which the stored rooms were all that the member had
 // evicted             an id that changes when copies are dropped for lack of space
 // forgotten           an id that changes with each sign-out
-// older               when a client of release 0.4 was last known to use this storage, or 0
 // suspect/ID          SuspectRecord
 // outbox              the outbox's counters
 // entry/ID            EntryRecord

@@ -27,7 +27,6 @@ import { Bell } from "./waiting.js"
 const DRAIN_MAX_MS = 10_000
 const FAREWELL_MAX_MS = 1000
 const RESUMED_SILENCE_MAX_MS = 5000
-const OLDER_TABS_MAX_MS = 7 * 86_400_000
 const EVENTS = ["change", "message", "delivered", "refused", "state", "signal", "activity", "reset", "error"]
 
 export class Engine {
@@ -54,7 +53,6 @@ export class Engine {
   /** @type {Leader | undefined} */
   #leader
   #feed
-  #hasHeardOlder = false
   #hasAskedForToken = false
   /** @type {Promise<void> | undefined} */
   #closure
@@ -79,7 +77,6 @@ export class Engine {
       standing: () => ({ state: this.state, problem: this.problem, token: tokens.summary }),
       setStanding: ({ state, problem }) => this.#setState(state, problem),
       canDoBetter: leader => this.#canDoBetter(leader).catch(() => false),
-      heardOlder: () => this.#heardOlder(),
       resumed: () => this.#resumed(),
       notices: notices => notices.forEach(notice => this.#notice(notice)),
     })
@@ -158,17 +155,15 @@ export class Engine {
   /** Opens the storage, and returns the name by which the clients that share it find each other. */
   async #channelName() {
     const { member } = this.gateway.tokens
-    const { name, olderAt } = await this.database.write(async tx => {
+    const name = await this.database.write(async tx => {
       /** Writes only what is missing, so that a full storage opens too. @param {string} key @param {unknown} first */
       const settled = async (key, first) => await tx.get(key) ?? (tx.put(key, first), first)
-      const older = await settled("older", await tx.get("channel") ? Date.now() : 0)
       const owner = await settled("member", member)
       if (owner !== member) throw new TypeError(`this storage belongs to ${owner}: give each member one`)
       await settled("listed", Date.now())
-      return { name: await settled("channel", `trilogue ${newId()}`), olderAt: older }
+      return settled("channel", `trilogue ${newId()}`)
     })
     if (!(this.#storage instanceof IndexedDbStorage)) return this.#storage instanceof MemoryStorage ? undefined : name
-    this.#storage.mustLock = Date.now() - olderAt < OLDER_TABS_MAX_MS
     return this.#storage.name  // A browser may clear its database.
   }
 
@@ -195,12 +190,6 @@ export class Engine {
       if (!own || own.rights === token.rights || own.exp <= token.exp) return false
     }
     return this.gateway.isReachable()
-  }
-
-  #heardOlder() {
-    if (this.#hasHeardOlder || !(this.#storage instanceof IndexedDbStorage)) return
-    this.#hasHeardOlder = this.#storage.mustLock = true
-    this.database.write(tx => tx.put("older", Date.now())).catch(error => this.#report(error))
   }
 
   /** The connections may have died while the page stood still, and another tab may have signed out. */

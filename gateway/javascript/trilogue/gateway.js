@@ -5,13 +5,12 @@
 import { closedError, TrilogueError } from "./errors.js"
 import { Exchange } from "./exchange.js"
 import { pathHeaders, withProxyRefusal } from "./proxies.js"
-import { errorOf, ForeignError, GatewayClock, jsonOf, mayBeOfOlderGateway, ResponseError, TIME_HEADER } from "./responses.js"
+import { errorOf, ForeignError, GatewayClock, jsonOf, ResponseError, TIME_HEADER } from "./responses.js"
 import { Bell, controllerWith, retryDelayMs } from "./waiting.js"
 
 const UPLOAD_MIN_BYTES_PER_MS = 1  // `fetch` does not report an upload's progress, so a body gets the time for this rate.
 const POOL_CONNECTIONS = 6  // what a browser keeps open to one host
 const PROBE_MAX_MS = 2000
-const IDENTIFY_MAX_REQUESTS = 3
 
 /** @typedef {{ value?: unknown, headers?: Record<string, string>, signal?: AbortSignal, extraMs?: number }} RequestOptions */
 
@@ -30,8 +29,6 @@ export class Gateway {
   #retryNow = new Bell()
   #isProbing = false
   clock = new GatewayClock()
-  /** Whether the last stream was of a gateway of release 0.4. */
-  isOlder = false
 
   /** @param {URL} root @param {Tokens} tokens @param {AbortSignal} closed @param {(error: unknown) => void} report */
   constructor(root, tokens, closed, report) {
@@ -58,9 +55,7 @@ export class Gateway {
     const isOfSession = headers.has("stream-next-offset") || headers.has("stream-revision")
     const isCut = !text && status !== 204 && method.toUpperCase() !== "HEAD" && !isOfSession
     if (json === undefined || isCut) throw new ForeignError(status)
-    const isProven = headers.has(TIME_HEADER) || isOfSession
-      || (mayBeOfOlderGateway(response, text) && await this.#hasOlder(options.signal))
-    if (!isProven) throw new ForeignError(status)
+    if (!headers.has(TIME_HEADER) && !isOfSession) throw new ForeignError(status)
     return { status, headers, json }
   }
 
@@ -80,10 +75,8 @@ export class Gateway {
     const { exchange, response } = await this.#open("GET", path, options)
     try {
       const { status, headers } = response
-      const isMarked = headers.has(TIME_HEADER)
       const isStream = headers.get("content-type")?.startsWith("text/event-stream")
-      if (!isStream || !(isMarked || await this.#hasOlder(options.signal))) throw new ForeignError(status)
-      this.isOlder = !isMarked
+      if (!isStream || !headers.has(TIME_HEADER)) throw new ForeignError(status)
       exchange.isStream = !options.extraMs
       yield* exchange.chunks(response)
     } finally {
@@ -122,20 +115,6 @@ export class Gateway {
    */
   abandonSilentSince(time, { onlyStreams = false } = {}) {
     for (const exchange of this.#exchanges) if (exchange.heardAt < time && (exchange.isStream || !onlyStreams)) exchange.end()
-  }
-
-  /**
-   * A gateway of release 0.4 does not mark its responses, so one counts only if such a gateway answers right after it.
-   * During an upgrade, a load balancer has both kinds.
-   * @param {AbortSignal} [signal]
-   */
-  async #hasOlder(signal) {
-    for (let asked = 0; asked < IDENTIFY_MAX_REQUESTS; asked++) {
-      const response = await this.#identify(signal)
-      if (!response) return false
-      if (this.isOlder || !response.headers.has(TIME_HEADER)) return true
-    }
-    return false
   }
 
   /** @param {AbortSignal} [signal] */

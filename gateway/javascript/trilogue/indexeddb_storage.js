@@ -3,8 +3,8 @@
 //
 // A tab may stop at any moment, as for a dialog, and would keep IndexedDB's lock meanwhile. So transactions are optimistic:
 // each read commits by itself, and the writes commit together, without waiting for a response. They add the next *version* as a
-// numeric key, which fails if another tab was faster. A transaction holds the lock only after several such conflicts, or beside
-// tabs of release 0.4, which know no versions. In Firefox, the writes do wait for their responses (see `canCommitEarly`).
+// numeric key, which fails if another tab was faster. A transaction holds the lock only after several such conflicts.
+// In Firefox, the writes do wait for their responses (see `canCommitEarly`).
 
 /** @import { Storage, Table } from "../trilogue.js" */
 
@@ -116,8 +116,6 @@ class Draft {
 
 /** @implements {Storage} */
 export class IndexedDbStorage {
-  /** Whether a tab of release 0.4 may be open. */
-  mustLock = true
   /** @type {IDBDatabase | undefined} */
   #database
   #commitsEarly = false
@@ -132,7 +130,7 @@ export class IndexedDbStorage {
     for (let failures = 0, conflicts = 0, isFull = false; ;) {
       try {
         const database = this.#database ?? await this.#open()
-        if (this.mustLock || isFull || conflicts >= CONFLICTS_MAX) return await this.#locking(database, work, mode, isFull)
+        if (isFull || conflicts >= CONFLICTS_MAX) return await this.#locking(database, work, mode, isFull)
         return await this.#optimistic(database, work, mode)
       } catch (error) {
         if (!(error instanceof DOMException) || (isFull && isStorageFull(error))) throw error
@@ -160,7 +158,7 @@ export class IndexedDbStorage {
     const result = await work(draft)
     if (!draft.written.size && !draft.removed.length) return result
     if (!draft.isFresh) await draft.read("", "")
-    if (!draft.isFresh || this.mustLock) throw conflict()
+    if (!draft.isFresh) throw conflict()
     const store = begin(database, mode)
     const added = draft.apply(store, true)
     if (this.#commitsEarly) store.transaction.commit()

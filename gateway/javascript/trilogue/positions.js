@@ -9,7 +9,6 @@
 
 import { keyOf } from "./database.js"
 import { isRefusal, problemOf } from "./errors.js"
-import { ResponseError, TIME_HEADER } from "./responses.js"
 import { dropPosition, getRoom, isConfirmed, pendingPosition } from "./rooms.js"
 
 const REQUEST_MAX_POSITIONS = 500
@@ -36,7 +35,7 @@ export async function positions(gateway, database) {
 export async function sendBeforeLeaving(gateway, database, name) {
   const record = await database.read(tx => pendingPosition(tx, name))
   if (!record?.position || record.isSent) return
-  await post(gateway, database, [record], gateway.isOlder).catch(error => {
+  await post(gateway, [record]).catch(error => {
     if (!isRefusal(error)) throw error
   })
 }
@@ -48,7 +47,7 @@ async function send(gateway, database, records) {
   /** @type {Record<string, number | null> | null} */
   let seqs = null
   try {
-    seqs = await post(gateway, database, records, gateway.isOlder)
+    seqs = await post(gateway, records)
   } catch (error) {
     if (!isRefusal(error)) throw error
     problem = problemOf(error)
@@ -64,22 +63,15 @@ async function send(gateway, database, records) {
 }
 
 /**
- * A gateway of release 0.4 takes only seqs, each of which joins its room.
- * @param {Gateway} gateway @param {Database} database @param {PositionRecord[]} records @param {boolean} isOlder
+ * @param {Gateway} gateway @param {PositionRecord[]} records
  * @returns {Promise<Record<string, number | null> | null>}
  */
-async function post(gateway, database, records, isOlder) {
-  const rooms = isOlder ? await database.read(tx => Promise.all(records.map(one => getRoom(tx, one.room)))) : records
-  const entries = records.filter((_, k) => rooms[k]).map(({ room, position, read, joined }) => {
+async function post(gateway, records) {
+  const entries = records.map(({ room, position, read, joined }) => {
     const [read_at, joined_at] = [read, joined].map(time => time ? Math.max(gateway.clock.timeOf(time.at), time.after) : 0)
-    return [room, isOlder || !(read || joined) ? position : { seq: position, read_at, joined_at }]
+    return [room, read || joined ? { seq: position, read_at, joined_at } : position]
   })
-  try {
-    return (await gateway.ask("POST", "v1/read", { value: Object.fromEntries(entries) })).json
-  } catch (error) {
-    if (isOlder || !(error instanceof ResponseError) || error.status !== 400 || error.headers.has(TIME_HEADER)) throw error
-    return post(gateway, database, records, true)
-  }
+  return (await gateway.ask("POST", "v1/read", { value: Object.fromEntries(entries) })).json
 }
 
 /**

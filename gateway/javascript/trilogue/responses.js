@@ -2,7 +2,7 @@
 
 import { failure, TrilogueError } from "./errors.js"
 
-/** The gateway's clock, in every response after release 0.4. */
+/** The gateway's clock, in every response. */
 export const TIME_HEADER = "trilogue-time"
 const PROBLEM_PREFIX = "urn:trilogue:problem:"
 
@@ -39,13 +39,6 @@ export function errorOf(method, response, text) {
  */
 export const streamError = ({ type, status, detail }) =>
   new TrilogueError({ type: type.slice(PROBLEM_PREFIX.length), status, message: detail })
-
-/**
- * Returns whether a success without the time header has the form that a gateway of release 0.4 gives it.
- * @param {Response} response @param {string} text
- */
-export const mayBeOfOlderGateway = ({ status, headers }, text) =>
-  status === 204 || Boolean(text && headers.get("content-type")?.startsWith("application/json"))
 
 /**
  * Returns undefined if the text is not JSON.

@@ -24,7 +24,6 @@ const PAUSE_MAX_MS = 250
 const STEADY_MIN_MS = 1000
 const POLLING_FIRST_MS = 60_000
 const POLLING_MAX_MS = 3_600_000
-const ROW_DELAY_MAX_MS = 10_000
 const LARGE_HEADER_STATUSES = [400, 413, 431, 494]
 const HEADER_ATTEMPTS_MAX = 3
 
@@ -77,11 +76,9 @@ class Connection {
 
   /** @param {Transaction} tx @param {WireRow[]} rows */
   async #keepRows(tx, rows) {
-    const { clock, isOlder } = this.#gateway
-    const stored = await tx.get("listed") ?? this.beganAt
-    // A gateway of release 0.4 does not know when a room was granted, so the time should be as late as possible.
-    const listedAt = isOlder && this.isListed ? Math.max(stored, Date.now() - ROW_DELAY_MAX_MS) : stored
-    const absentAt = (joinedAt = listedAt) => clock.timeOf(isOlder ? joinedAt : Math.min(joinedAt, listedAt))
+    const { clock } = this.#gateway
+    const listedAt = await tx.get("listed") ?? this.beganAt
+    const absentAt = (joinedAt = listedAt) => clock.timeOf(Math.min(joinedAt, listedAt))
     for (const row of rows) {
       this.#listed.add(row.session)
       await keepRow(tx, row, this.#member, absentAt)

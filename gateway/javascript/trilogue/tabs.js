@@ -12,7 +12,7 @@ import { newId } from "./ids.js"
 const ASK_EVERY_MS = 2000
 const ANSWER_MAX_MS = 3000
 const FIRST_ANSWER_MAX_MS = 200
-const VERSION = 2  // A tab of release 0.4 sends none.
+const VERSION = 2  // A tab that hears a message without it holds IndexedDB's lock, up to release 0.8.
 const THROTTLED_AFTER_MS = 5000
 
 /**
@@ -20,8 +20,7 @@ const THROTTLED_AFTER_MS = 5000
  * @typedef {{ kind: "ask", isVisible: boolean } | ({ kind: "lead", term: number, id: string } & Standing)
  *   | { kind: "resign" } | { kind: "notices", notices: Notice[] }} TabMessage
  * @typedef {{ lead(): void, follow(): void, standing(): Standing, setStanding(standing: Standing): void,
- *   notices(notices: Notice[]): void, canDoBetter(leader: Standing): Promise<boolean>, heardOlder(): void,
- *   resumed(): void }} Tab
+ *   notices(notices: Notice[]): void, canDoBetter(leader: Standing): Promise<boolean>, resumed(): void }} Tab
  */
 
 export class Tabs {
@@ -90,9 +89,8 @@ export class Tabs {
     this.#channel = undefined
   }
 
-  /** @param {TabMessage & { version?: number }} message */
+  /** @param {TabMessage} message */
   #receive(message) {
-    if (!message.version) this.#tab.heardOlder()
     if (message.kind === "notices") this.#tab.notices(message.notices)
     if (message.kind === "resign" && !this.#isLeader) {
       this.#follow()

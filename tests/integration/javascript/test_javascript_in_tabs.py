@@ -73,8 +73,6 @@ SEND_UNTIL_DIALOG = """
     alert("done")
   })
 """
-# A client that has heard a tab of release 0.4 holds IndexedDB's lock during its transactions.
-ASK_AS_OLD_TAB = "new BroadcastChannel(`trilogue client ${location.origin}/ ${client.member}`).postMessage({ kind: 'ask' })"
 SIGN_OUT_TWICE = """
   const outcomes = await Promise.allSettled([0, 1].map(() => client.close({ forget: true })))
   return outcomes.map(({ status, reason }) => reason?.message ?? status)
@@ -136,12 +134,9 @@ def test_a_dialog_at_any_callback_of_indexeddb_does_not_stop_another_tab(context
     assert sorted(http.get(f"stream/{room}").json()) == list(range(2 * callbacks + 2))
 
 
-@pytest.mark.parametrize("locks", [False, pytest.param(True, marks=pytest.mark.long)])
-def test_a_tab_takes_over_from_a_frozen_one_which_catches_up_when_it_resumes(gateway, http, room, locks):
+def test_a_tab_takes_over_from_a_frozen_one_which_catches_up_when_it_resumes(gateway, http, room):
     with plain_pages() as new_page:
         frozen, other = (joined(new_page(), gateway, room) for _ in range(2))
-        if locks:
-            frozen.run(ASK_AS_OLD_TAB)
         if other.run(f"return {LEADS}"):
             frozen, other = other, frozen
         frozen.run("listen(); document.onfreeze = () => heard.push(`freezes ${client.state}`)")

@@ -19,8 +19,6 @@ export const tokenOf = (sub, seconds) =>
 
 export class FakeGateway {
   system = "first"
-  /** Whether it behaves like release 0.4. */
-  isOlder = false
   rooms = new Map()
   streams = new Set()
   requests = []
@@ -39,7 +37,7 @@ export class FakeGateway {
 
   #marked(response) {
     if (response instanceof Promise) return response.then(later => this.#marked(later))
-    return this.isOlder ? response : marked(response)
+    return marked(response)
   }
 
   requested(method, route) {
@@ -103,7 +101,6 @@ export class FakeGateway {
 
   #read(positions) {
     const isQueued = Object.values(positions).some(position => position?.seq !== undefined)
-    if (isQueued && this.isOlder) return problem(400, "invalid-request")
     for (const [name, position] of Object.entries(positions)) {
       this.room(name).position = position?.seq ?? position
       this.push("rooms", [this.row(name)])
@@ -150,7 +147,6 @@ export class FakeGateway {
   }
 
   #sync(signal, cursor) {
-    if (cursor !== null && this.isOlder) return problem(400, "invalid-request")
     let controller
     const body = new ReadableStream({ start: given => controller = given })
     const heartbeat = setInterval(() => stream.write(":\n\n"), 5000)

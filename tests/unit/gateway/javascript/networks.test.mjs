@@ -17,10 +17,10 @@ const FOREIGN = {
   "a 501": () => new Response("", { status: 501 }),
 }
 
-for (const [name, respond] of Object.entries(FOREIGN)) for (const isOlder of [false, true]) {
-  test(`${name} from a proxy decides nothing, with ${isOlder ? "an older" : "a current"} gateway`, async t => {
+for (const [name, respond] of Object.entries(FOREIGN)) {
+  test(`${name} from a proxy decides nothing`, async t => {
     const { gateway, online, pass, within } = worldOf(t)
-    Object.assign(gateway, { isOlder }).append("a", 1)
+    gateway.append("a", 1)
     const client = await online()
     gateway.intercept = respond
     const result = client.call("Room", "a", "remove", { name: "bob" })

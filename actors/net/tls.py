@@ -272,9 +272,9 @@ def read_pem(path: str | os.PathLike[str]) -> bytes:
     try:
         lines = map(str.strip, read_text(path).replace("\ufeff", "").split("\n"))
     except TextFileError as error:
-        if error.errno != errno.EILSEQ:
+        if error.errno != errno.EILSEQ or b"-\0-\0" in (data := Path(path).read_bytes()):  # The error explains UTF-16.
             raise
-        return Path(path).read_bytes()  # PEM allows any bytes between its blocks, so leave validation to the parser.
+        return data  # PEM allows any bytes between its blocks, so leave validation to the parser.
     return "".join(f"{line}\n" for line in lines if line).encode()
 
 

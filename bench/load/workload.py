@@ -22,7 +22,6 @@ from pydantic import AfterValidator, BaseModel, ConfigDict, ValidationError
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.ids import check_sender, check_session, partition_of
-from trilogue.actors.text_files import detect_encoding
 from trilogue.bench import limits
 
 SENDER = "bench"
@@ -165,10 +164,10 @@ def read_conversation(path: Path) -> list[Line]:
 
 
 def _text_lines(path: Path) -> Iterator[str]:
-    """Yield the lines of a file in UTF-8, UTF-16 or UTF-32, which may be gzipped. Invalid bytes become surrogates."""
+    """Yield the lines of a file in UTF-8, which may be gzipped. Invalid bytes become surrogates."""
     with open(path, "rb") as raw:
         file = gzip.GzipFile(fileobj=raw) if raw.peek(2).startswith(b"\x1f\x8b") else raw
-        with io.TextIOWrapper(file, detect_encoding(file.peek(4)), "surrogateescape") as text:
+        with io.TextIOWrapper(file, "utf-8-sig", "surrogateescape") as text:
             yield from text
 
 

@@ -68,7 +68,7 @@ def read_key(path: str | Path, *, allow_empty_jwks: bool = False) -> list[Key]:
             raise InvalidSettings(f"{path} is larger than {KEY_FILE_BYTES_MAX:,} bytes, so it is not a key file: {_ADVICE}")
         text = decode_text(data, str(path)).strip()
     except TextFileError:
-        raise InvalidSettings(f"{path} has no key, because it is not text: {_ADVICE}") from None
+        raise InvalidSettings(f"{path} has no key, because it is not UTF-8 text: {_ADVICE}") from None
     except OSError as error:
         raise InvalidSettings(f"the gateway's key file {path} cannot be read: {error.strerror}") from None
     if "PRIVATE KEY-----" in text:

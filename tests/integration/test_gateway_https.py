@@ -142,7 +142,7 @@ def test_unusable_files_are_refused_with_their_cause(tmp_path, chain, key, why):
 
 def test_one_file_from_windows_may_hold_both_parts_and_an_expired_certificate_causes_a_warning(tmp_path, caplog):
     parts = write_certificate(tmp_path, "a", valid_days=-1)
-    (both := tmp_path / "both.pem").write_text("".join(one.read_text() for one in parts), "utf-16", newline="\r\n")
+    (both := tmp_path / "both.pem").write_text("".join(one.read_text() for one in parts), "utf-8-sig", newline="\r\n")
     assert parse_up_http_options("0", None, None, None, None, None, both).certificate_key == str(both)
     assert "has expired" in caplog.text
     with pytest.raises(UsageError, match="also pass --http PORT"):

@@ -318,7 +318,7 @@ def test_tls_connection_requires_a_trusted_certificate(new_server: NewServer, tm
     url = f"rediss://{HOST}:{port}/0?ca_file={certificate}"
     assert store.open(url) == []
     store.append(store.frame(0, b"in secret"))
-    certificate.write_text(certificate.read_text(), "utf-16", newline="\r\n")  # Windows PowerShell saves it like this.
+    certificate.write_text(certificate.read_text(), "utf-8-sig", newline="\r\n")  # Editors on Windows save it like this.
     assert store.open(url) == store.book
 
 

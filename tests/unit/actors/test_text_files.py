@@ -7,9 +7,8 @@ from trilogue.actors.text_files import TextFileError, read_text
 
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r"])
 @pytest.mark.parametrize("mark", ["", "\ufeff"])
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be", "utf-32-le", "utf-32-be"])
-def test_byte_order_mark_and_line_endings_do_not_change_the_text(tmp_path, encoding, mark, newline):
-    (tmp_path / "file").write_bytes(f"{mark}first{newline}{newline}zwölf 🙂{newline}".encode(encoding))
+def test_byte_order_mark_and_line_endings_do_not_change_the_text(tmp_path, mark, newline):
+    (tmp_path / "file").write_bytes(f"{mark}first{newline}{newline}zwölf 🙂{newline}".encode())
     assert read_text(tmp_path / "file") == "first\n\nzwölf 🙂\n"
 
 
@@ -18,6 +17,8 @@ def test_byte_order_mark_and_line_endings_do_not_change_the_text(tmp_path, encod
     [
         (b"ok\nsecret\xe9", r"not valid UTF-8 \(line 2\)"),
         (b"secret\0", "zero bytes"),
+        ("secret".encode("utf-16"), "save it as UTF-8"),
+        ("secret".encode("utf-16-le"), "UTF-16: save it as UTF-8"),
         (b"secret" * 20, "larger than 100 bytes"),
     ],
 )

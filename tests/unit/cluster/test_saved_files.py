@@ -20,8 +20,6 @@ WAYS = {
     "two BOMs": lambda text: f"\ufeff{text}".encode("utf-8-sig"),
     "CRLF": lambda text: text.replace("\n", "\r\n").encode(),
     "CR": lambda text: text.replace("\n", "\r").encode(),
-    "PowerShell": lambda text: text.replace("\n", "\r\n").encode("utf-16"),
-    "utf-16 without BOM": lambda text: text.encode("utf-16-be"),
     "blank lines and indentation": lambda text: f"\n{text}".replace("\n", " \n\n  ").encode(),
     "no final newline": lambda text: text.rstrip().encode(),
 }

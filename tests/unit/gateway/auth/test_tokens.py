@@ -50,7 +50,7 @@ def accepts(members: Members, token: str) -> bool:
         return False
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 @pytest.mark.parametrize("newline", ["\n", "\r\n", "\r\n\r\n"])
 def test_key_files_are_read_in_common_encodings_and_line_endings(tmp_path: Path, encoding: str, newline: str) -> None:
     files = [("HS256", SECRET)]
@@ -71,7 +71,7 @@ def test_an_unusable_key_file_is_refused_instead_of_used_as_a_shared_secret(tmp_
         (json.dumps({"keys": [jwk_of("RS256", use="enc"), jwk_of("RS256", alg="HS256"), {"kty": "new"}, 7]}), "has no key"),
         ("https://login.example/.well-known/jwks.json", "has no key"),
         ("<html><title>502 Bad Gateway</title></html>", "has no key"),
-        (bytes(range(128, 192)), "not text"),
+        (bytes(range(128, 192)), "not UTF-8 text"),
     ):
         with pytest.raises(InvalidSettings, match=why):
             members_with(tmp_path / "key", content)

@@ -48,7 +48,7 @@ with launch(in_process=True, partitions={partitions}, data="{data}") as cluster:
 """
 INTERRUPTED_DELETION = """
 import os, backend, trilogue
-setattr({owner}, "{name}", lambda *all, real={owner}.{name}: os._exit(9) if {condition} else real(*all))
+setattr({owner}, "{name}", lambda *all, real={owner}.{name}, **more: os._exit(9) if {condition} else real(*all, **more))
 backend.web.test_client().delete("/account?name=maximilian")
 """
 WAIT_MS = DEADLINE_S * 1000

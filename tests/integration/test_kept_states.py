@@ -125,7 +125,7 @@ def test_damage_to_one_state_is_named_and_spares_the_others(trilogue, back_up, t
         assert path.name in trilogue("verify", "--backup", "backup", fails=True)
         if path == newest:
             assert "--at" in trilogue("restore", "backup", "--data", "x", fails=True)
-            assert history_at(trilogue, "backup", time) == [b"secret"]
+            assert history_at(trilogue, "backup", time) == [b""]  # The data directory knows the erasure.
         else:
             assert path.name in trilogue("restore", "backup", "--data", "x", "--at", time, fails=True)
             assert restored(trilogue, "backup") == [b""]

@@ -862,14 +862,14 @@ class Client:
     def _close_at_exit(self) -> None:
         if self._owner.is_inherited or not self._has_anything_at_stake:
             return
-        if not self._loop.is_running():
-            with asyncio.Runner(loop_factory=new_loop) as runner:
-                runner.run(self._close_in_new_loop())
-        else:
+        if self._loop.is_running():
             try:
                 asyncio.run_coroutine_threadsafe(self._close(), self._loop).result(self._close_timeout_s + LOOP_RESPONDS_S)
             except TimeoutError:
                 raise Unsent(self._outbox.messages) from None
+        elif self._outbox.has_posts:
+            with asyncio.Runner(loop_factory=new_loop) as runner:
+                runner.run(self._close_in_new_loop())
         self._raise_if_lost()
 
     def _raise_if_lost(self) -> None:
@@ -887,8 +887,6 @@ class Client:
 
     async def _close_in_new_loop(self) -> None:
         """Close the client although its own loop will not run again. Nothing that belongs to that loop may be touched."""
-        if not self._outbox.has_posts:
-            return
         self._former_parts = self._parts  # If they were collected, their tasks would disturb the outbox as they end.
         self._loop = asyncio.get_running_loop()
         self._owner.begin()

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import atexit
+import concurrent.futures.thread  # noqa: F401  # uvloop needs it, and it cannot be imported once the program exits.
 import contextlib
 import ctypes
 import hashlib

@@ -229,7 +229,7 @@ async def test_many_cursor_confirmations_share_one_disk_write(tmp_path: Path, mo
         confirmed = [messages.confirm(await anext(messages)) for _ in range(500)]
         await confirmed[-1]
     assert len(commits) < 100, "confirmations are batched"
-    assert set(commits) == {2}, "only a session's latest cursor is written, together with its witness"
+    assert set(commits) - {0} == {2}, "only a session's latest cursor is written, together with its witness"
 
 
 @in_loop

@@ -12,11 +12,13 @@ import pytest
 
 from in_process_system import in_system
 from trilogue import App, Context, RetryPolicy, TerminalError, retried
+from trilogue.actors.protocol.format.move_states import MoveStage, MoveState
 from trilogue.actors.protocol.format.stored_kinds import STORED_KINDS, Eraser, Reach, stored_kind_of
 from trilogue.client import Rights
 from trilogue.client.client import parts_of
 from trilogue.client.commits.failures.drops import record_drop
 from trilogue.client.commits.partition_io import all_partitions, partition_for
+from trilogue.cluster.export.closing import move_states, set_move
 from trilogue.durable.management import operator_commands
 
 app = App("all")
@@ -79,6 +81,7 @@ async def use_every_feature(system) -> None:
     access, names = await partition_for(parts_of(client), "all", "Thing/1")
     await record_drop(access, names, 1)
     await access.note(names.takeovers, b"")
+    await set_move(access.links, await move_states(access.links), MoveState(MoveStage.ARRIVED))
 
 
 async def internal_sessions(system) -> dict[str, bytes]:

@@ -11,7 +11,6 @@ from collections.abc import Callable
 from functools import cache
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final, Protocol
-from zlib import crc32
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.actors.protocol.limits import Limits
@@ -20,7 +19,9 @@ from trilogue.client.values.value_format import BadValue
 from trilogue.durable.handlers.event_ledger import Action, Began, Emitted, Ended, Reused
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.branches import Branch
+from trilogue.durable.replay.code_positions import emit_position
 from trilogue.durable.replay.journal import Kind
+from trilogue.durable.replay.old_journals import emit_position_by_line
 from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.step_runs import StepRun, current_run
 
@@ -78,9 +79,8 @@ class Emitter:
         if self._taken_bytes + self._waiting_bytes + len(value) > CALL_EVENTS_BYTES_MAX:
             raise MessageTooLarge(f"the events of a call may take {CALL_EVENTS_BYTES_MAX:,} bytes: use several calls")
         if run is None:
-            code = caller.f_code
-            site = crc32(code.co_qualname.encode(errors="replace"), max(0, caller.f_lineno - code.co_firstlineno))
-            self._add(Emitted(value, is_replay, None, self._host.drawing_branch().id, site), len(value))
+            sites = (emit_position(caller), emit_position_by_line(caller)) if is_replay else (emit_position(caller),)
+            self._add(Emitted(value, is_replay, None, self._host.drawing_branch().id, sites), len(value))
         else:
             self._add(Emitted(value, is_replay, run), len(value))
 

@@ -29,7 +29,7 @@ class Emitted(NamedTuple):
     is_replay: bool  # True if recorded work lies ahead.
     run: StepRun | None = None
     branch: bytes = b""
-    site: int = 0
+    sites: Sequence[int] = ()  # The digests of its place in the code. The first is stored, and a stored event may have any.
 
 
 class Began(NamedTuple):
@@ -128,7 +128,7 @@ class EventLedger:
         return groups
 
     def _emitted(self, action: Emitted) -> None:
-        value, is_replay, run, branch, site = action
+        value, is_replay, run, branch, sites = action
         if run is None:
             self.events += 1
             self.size_bytes += len(value)
@@ -139,7 +139,7 @@ class EventLedger:
         if self._branches and not is_replay:
             self._expect_nothing()
         if run is None:
-            self._add((), value, branch, site)
+            self._add((), value, branch, sites[0])
         else:
             self._add_in_step(run.steps, value)
 
@@ -151,7 +151,7 @@ class EventLedger:
                 passed.append(first.position)
             self._discard((), passed)
             return True
-        if action.is_replay and branch.expected and branch.expected[0].site == action.site:
+        if action.is_replay and branch.expected and branch.expected[0].site in action.sites:
             branch.pop()
             return True
         return False

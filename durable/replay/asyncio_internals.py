@@ -17,7 +17,6 @@ from functools import cache, partial, wraps
 from types import AsyncGeneratorType, FrameType, FunctionType, MethodType
 from typing import Any, Final
 from weakref import WeakSet, ref
-from zlib import crc32
 
 from trilogue.client.values.class_changes.classes import is_own_package
 from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
@@ -196,14 +195,10 @@ def module_of(task: asyncio.Task[Any]) -> str | None:
     return None if frame is None else str(frame.f_globals.get("__name__", ""))
 
 
-def position_of(branch: Branch) -> int:
-    """Return a digest of the places in the handler's own code at which the branch is suspended."""
-    own = (
-        one
-        for one in frames_of(branch.task)
-        if str(one.f_globals.get("__name__")).partition(".")[0] not in ("asyncio", "trilogue")
-    )
-    return crc32(repr([(one.f_code.co_qualname, one.f_lineno - one.f_code.co_firstlineno) for one in own]).encode())
+def own_frames(branch: Branch) -> list[FrameType]:
+    """Return the frames of the handler's own code in which the branch is suspended."""
+    frames = frames_of(branch.task)
+    return [one for one in frames if str(one.f_globals.get("__name__")).partition(".")[0] not in ("asyncio", "trilogue")]
 
 
 def has_returned(task: asyncio.Task[Any]) -> bool:

@@ -1,25 +1,25 @@
-"""A small journal as a commit's `steps`, in the form that earlier releases read and continue. Pure. The keys and values are:
+"""A small journal as a commit's `steps`. Pure. The keys and values are:
 
     a step's name    its result
     `NOTES`          [{name: type annotation}, {name: [[count, failure] …]}, crc, [entry …]]
     `CALLS`          [[[session, method, digest, outcome, is_open] …], [[session, method, sends that have left] …]]
 
-The entries omit the results and outcomes. An earlier release ignores the entries, and drops them or lets them become outdated.
-The CRC of all other values shows that. The journal is then derived from the rest, which keeps only the order of the steps.
+The entries omit the results and outcomes. They count only if the CRC is that of all other values (``old_journals``).
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
-from itertools import count, groupby
+from collections.abc import Mapping, Sequence
+from itertools import groupby
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 import msgpack
 
 from trilogue.client.commits.commits import pack, unpack
-from trilogue.durable.replay.journal import RETURNED, CallJournal, CallRecord, JournalEntry, Kind, StepResult, entry_of
+from trilogue.durable.replay.journal import RETURNED, CallJournal, JournalEntry, Kind, StepResult, entry_of
+from trilogue.durable.replay.old_journals import derived_entries
 
 NOTES: Final = ""
 CALLS: Final = "\0awaited calls"
@@ -119,31 +119,10 @@ def journal_of(steps: Mapping[str, bytes], logged: Sequence[bytes] = ()) -> Call
     if notes.crc == _crc_of(steps):
         entries = [JournalEntry(kind, subject, place, value) for kind, subject, place, value, *_ in notes.entries]
     else:
-        entries = [*_derived(steps, notes, calls, left)]
+        entries = [*derived_entries((name for name in steps if name not in (NOTES, CALLS)), notes.failures, calls, left)]
     for entry in entries:
         if entry.kind == Kind.RETURNED and isinstance(entry.subject, str):
             entry.value = StepResult(steps[entry.subject], notes.marks.get(entry.subject))
         elif entry.kind == Kind.RETURNED and isinstance(entry.subject, int):
             entry.value = calls[entry.subject].outcome
     return CallJournal(entries, sum(len(name) + len(value) for name, value in steps.items()))
-
-
-def _derived(steps: Mapping[str, bytes], notes: _Notes, calls: Sequence[_Call], left: Sequence[Any]) -> Iterator[JournalEntry]:
-    places = count(1)
-    yield JournalEntry(Kind.SHARED_SERIES, "")
-    for name, runs in notes.failures.items():
-        for repeats, failure in runs:
-            kind = Kind.FAILED if isinstance(failure, list) else Kind.TIMED_OUT
-            yield from (JournalEntry(kind, name, 0, failure) for _ in range(repeats))
-    for name in steps:
-        if name not in (NOTES, CALLS):
-            yield JournalEntry(Kind.RETURNED, name, 0 if name in notes.failures else next(places))
-    for index, call in enumerate(calls):
-        yield JournalEntry(Kind.CALLED, index, 0, CallRecord(call.session, call.method, call.digest))
-        yield JournalEntry(Kind.REQUESTED, index, next(places), (b"", 0))
-        if not call.is_open:
-            yield JournalEntry(Kind.RETRIED, index)
-        if call.outcome is not None:
-            yield JournalEntry(Kind.RETURNED, index)
-    for session, method, sends in left:
-        yield from (JournalEntry(Kind.LEFT, "", 0, CallRecord(session, method, b"")) for _ in range(sends))

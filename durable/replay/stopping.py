@@ -19,12 +19,14 @@ from collections.abc import Callable, Coroutine
 from contextvars import Context
 from typing import Any, Final
 
-from trilogue.durable.replay.asyncio_internals import Waiting, awaited_by, may_proceed, position_of, waiting_of
+from trilogue.durable.replay.asyncio_internals import Waiting, awaited_by, may_proceed, own_frames, waiting_of
 from trilogue.durable.replay.attempt import UNRECORDED_PAUSE_S_MAX, Attempt
 from trilogue.durable.replay.branches import current_task
 from trilogue.durable.replay.bystanders import Bystanders
+from trilogue.durable.replay.code_positions import await_position
 from trilogue.durable.replay.compensation import STOP_MESSAGE, Compensation
 from trilogue.durable.replay.journal import JournalEntry, Kind
+from trilogue.durable.replay.old_journals import await_position_by_line
 from trilogue.durable.replay.replay_order import Gate
 from trilogue.durable.replay.stalls import PATIENCE_S
 from trilogue.durable.replay.step_runs import interrupt
@@ -60,10 +62,11 @@ class Stop:
         branches, root = self._attempt.branches, self._attempt.branches.root
         if not self._is_recorded:
             if self._entry.value is None:
-                self._entry.value = position_of(root)  # For rule 5.
+                self._entry.value = await_position(own_frames(root))  # For rule 5.
             return self._catch_up_s <= 0 or not any(may_proceed(one, branches) for one in branches.by_task.values())
         is_busy = not root.is_inside and waiting_of(root, branches) is Waiting.OTHER
-        if not is_busy or position_of(root) == self._entry.value:
+        frames = own_frames(root) if is_busy else ()
+        if not is_busy or self._entry.value in (await_position(frames), await_position_by_line(frames)):
             return True
         if (future := awaited_by(root)) is not None and future is not self._watched:
             self._watched = future  # The next position may be the right one, and may not last until the next look.
@@ -79,7 +82,7 @@ class Stop:
             for request in attempt.order.deferred:  # A replay must wait until their branches are here again.
                 if isinstance(request.subject, str):
                     attempt.record_request(request, self._entry.place)
-            self._entry.value = position_of(root)
+            self._entry.value = await_position(own_frames(root))
             attempt.recorder.add(self._entry)
             attempt.commit_soon(0)
         attempt.machine.stop_delivered()

@@ -70,7 +70,8 @@ ALLOWED = {
     "testing/loops.py": {FRAMES, CODE},
     # The places of events, whose digests journals hold
     "durable/handlers/context.py": {FRAMES, CODE},
-    "durable/handlers/emitting.py": {FRAMES, CODE},
+    "durable/replay/code_positions.py": {FRAMES, CODE, BYTECODE},
+    "durable/replay/old_journals.py": {FRAMES, CODE},
     # Calls that are neither awaited nor sent explicitly
     "durable/replay/call_holders.py": {FRAMES, CODE},
     "durable/replay/call_sites.py": {BYTECODE},

@@ -622,7 +622,7 @@ class Client:
 
         This includes the messages that `trim` or retention has hidden, whose bodies may still be in the stores' files, backups
         and exports. It needs the rights to read and to trim. After `Unavailable`, repeat the call to finish. Raises
-        `VersionMismatch` until the stores are upgraded from 0.8.0.
+        `VersionMismatch` until all stores are upgraded.
         """
         self._owner.check_open()
         parts, name = parts_of(self), self._outbox.name(sender)

@@ -1,16 +1,13 @@
 """The forms in which a call continues a failed one, and in which an error says how. Pure. Rules:
 
-1. A *continuation* is a call with the extra argument `CONTINUED`. No parameter can have this name, so a worker of an earlier
-   release fails the call instead of running it from its start.
+1. A *continuation* is a call with the extra argument `CONTINUED`. No parameter can have this name.
 2. That argument describes the *origin*, which is the first call of its chain. The method sees the origin's key, time and
    sender, and has its restrictions.
 3. In the call of a restricted caller, the argument means nothing, and is refused like any unknown one.
 4. The error of a call that a handler awaits has the argument for its continuation as a further item. One more item says
    that the call is *lost*: it was a continuation, and its chain has expired or was deleted.
-5. Release 0.6.0 replaces all arguments of a call with the large value to which one refers. So in a continuation, that reference
-   has a `REF_PADDING`, with which that release fails the call too.
-6. If a child refuses an argument, that release silently retries the parent, which makes a new call. So a parent's continuation
-   always has such a reference, if only an empty one. That release then logs the error, and follows the parent's policy.
+5. In a continuation, a reference to large arguments has a `REF_PADDING`. A parent's continuation always has such a reference,
+   if only an empty one. Repeated continuations are compared by their bytes, so this form must stay.
 """
 
 from __future__ import annotations
@@ -139,7 +136,7 @@ def continuation_in(outcome: bytes) -> bytes | None:
 
 
 def is_lost(outcome: bytes) -> bool:
-    """Return whether this is the outcome of a lost call (rule 4). Release 0.7.0 shows only that it cannot be continued."""
+    """Return whether this is the outcome of a lost call (rule 4). So is one that cannot be continued."""
     items = _further_items(outcome)
     return items[:1] == [NOT_CONTINUABLE] or items[1:2] == [True]
 

@@ -3,9 +3,9 @@
 A *reference* is the value's SHA-256 digest and its size, so equal calls have equal bodies.
 
     call      The value is the msgpack map of all arguments. In the body, that map has the single entry `LARGE_ARGUMENTS`. No
-              parameter can have this name, so a worker of an earlier release fails the call, and quotes the name.
+              parameter can have this name.
     outcome   The value is the whole outcome. In its place stands a `Failure` that begins with `LARGE` and ends with the
-              reference. A client of an earlier release raises that failure.
+              reference.
 """
 
 from __future__ import annotations

@@ -213,7 +213,7 @@ def error_of_failure(failure: Failure) -> CallFailed:
 
 
 def _inherited(failure: Failure) -> list[str]:
-    """Return the classes that the caller's error may have. Older workers do not remove those of an inner call."""
+    """Return the classes that the caller's error may have. A stored failure may still have those of an inner call."""
     is_inner = name_of(CallFailed) in failure.classes
     classes = _without(failure.classes, (*_ABOUT_OWN_CALL, UsageError) if is_inner else _ABOUT_OWN_CALL)
     return [name for name in classes if name not in (name_of(CallFailed), name_of(TrilogueError))]

@@ -31,7 +31,7 @@ def pack_timer(call: CallMessage, party: Party, stamp_us: int = 0) -> bytes:
 
 
 def party_of_timer(body: bytes) -> Party | None:
-    """Return the party that has set an actor's timer, or None if an earlier release has not recorded it."""
+    """Return the party that has set an actor's timer, or None if the timer does not say."""
     match msgpack.unpackb(body)[len(CallMessage._fields) :]:
         case [[str(sender), bool(is_restricted), *_], *_]:
             return Party(sender, is_restricted)

@@ -8,7 +8,7 @@ and the caller takes these steps:
    differ at most in the fields that the catalogue has declared for them (``json_marks``).
 2. If the arguments are equal, the caller sends the original's body with the same key. The SessionActor then recognizes it as a
    duplicate. Because only the SessionActor makes that decision, the call counts once even if the caller's read was outdated.
-3. If the caller cannot read the original, it sends its own body as release 0.6.0 would have encoded it, if that differs.
+3. If the caller cannot read the original, it sends its own body as `without_names` returns it, if that differs.
 """
 
 from __future__ import annotations

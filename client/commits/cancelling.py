@@ -238,8 +238,8 @@ async def _was_cancelled(
 ) -> bool:
     """Return whether a call that has begun is cancelled.
 
-    A worker of release 0.4.0 may let the call end without its stop, so this waits for the worker. After a failover, one that is
-    not yet connected may be running the call. Only a suspended call is sure to get its stop from such a worker.
+    The call may end before its worker has seen the stop, so this waits for the worker. After a failover, one that is not yet
+    connected may be running the call. Only a suspended call is sure to get its stop from such a worker.
     """
     stop = stop_of(seq)
 

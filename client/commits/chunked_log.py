@@ -1,7 +1,7 @@
 """A *chunked log* lets a commit hold only what has changed. A session's state, journal and timers each may have one. Pure.
 
 1. The log is a stream of msgpack records. Its beginning is stored in *chunks*, which are the messages of the session
-   `states_of`. Retention never removes them, and workers of earlier releases never touch them. The rest is the log's *tail*.
+   `states_of`. Retention never removes them. The rest is the log's *tail*.
 2. The commit has a `ChunkManifest`, which holds the tail and lists the chunks by their seqs. Chunks are written before the
    commit that lists them. One that no commit lists, because its writer has crashed or lost a race, has no effect.
 3. Chunks are trimmed only when a stored commit lists none of them, and none before them. All chunks that a later commit adds

@@ -3,7 +3,6 @@
 1. A step is *failing* from its first failed run until it ends. Only a claim lists such steps, because only the claim's worker
    counts their attempts.
 2. An operator ends their delays with an amendment that counts one more request. The call continues on top of that commit.
-3. Release 0.6.0 ignores the list, and its amendments drop it.
 """
 
 from __future__ import annotations

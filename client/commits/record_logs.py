@@ -5,7 +5,6 @@
 3. The *timers'* records are [name, `PlacedTimer` or nil]. The log begins with a snapshot in chunks, and begins anew once it is
    twice as large as the timers. It ends with the first commit that holds the timers itself.
 4. A commit that ends a log lists its chunks as *spent*. Later commits repeat that until a worker has trimmed them.
-5. Earlier releases cannot run or skip the events of a commit that has a record log (``commit_codec``).
 """
 
 from __future__ import annotations

@@ -45,7 +45,7 @@ class SignalRequest(NamedTuple):
     is_from_handler: bool = False
 
     def for_run(self, run: PresentRun) -> CallSignal:
-        """Apply rule 4. Release 0.7.0 derives the token from the seq of any run."""
+        """Apply rule 4. A stored token may be derived from the seq of any run."""
         tokens = (token_of(seq, self.name, self.key) for seq in run.seqs)
         token = next((one for one in tokens if _has(run.commit, one)), None)
         origin = run.seq if run.chain is None else run.chain.origin

@@ -4,7 +4,7 @@
 2. The commit that records a signal in the call's journal removes it. A stop stays until its call ends, as do unwanted signals.
 3. Either way, the signal's token joins the commit's *taken* tokens, so that a repeated request adds nothing.
 4. A *suspended* call has no task. It runs again at its due time, or once it has a signal that it has not seen.
-5. Releases up to 0.7.0 could suspend a call that had been woken or cancelled. A call that they have suspended runs again once.
+5. A call whose suspension is not *verified* may have been woken or cancelled before it. So it runs again once.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ class Suspension(NamedTuple):
 
 
 class UnverifiedSuspension(Suspension):
-    """A suspension that an earlier release has written or rewritten (rule 5)."""
+    """A suspension that is stored without the mark of its verification (rule 5)."""
 
     __slots__ = ()
 

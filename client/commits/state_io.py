@@ -3,7 +3,7 @@
 1. Chunks are numbered like commits, so a writer knows the seq of each one that it has stored.
 2. If a writer does not know the session's last seq, or finds its number taken, it reads that seq. It continues only if its
    commit is still the newest after that. So once forgetting has replaced the commit, and has taken as many numbers as a
-   writer sends at once, no chunk can follow. A write's first chunks go singly, because an earlier release takes one number.
+   writer sends at once, no chunk can follow. A write's first chunks go singly, so that one taken number stops them.
 3. A reader that misses a chunk has an outdated commit, unless that commit is still the newest.
 4. After a division, a writer continues in the session's new partition, as it does after an unknown outcome.
 """

@@ -8,7 +8,7 @@
 4. A gateway also records when the member joins and leaves, under the key "", which names no session. A device may send what it
    has *queued* much later, or twice. Only what it did after the member's last leave counts, and reading joins nothing.
 5. A removed position is remembered, so that leaving makes nothing unread: it applies in a granted room, and after a new join.
-   A snapshot records it as {session: [seq]}, which earlier releases ignore, and [0] forgets it.
+   A snapshot records it as {session: [seq]}, and [0] forgets it.
 """
 
 from __future__ import annotations

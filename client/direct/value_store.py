@@ -67,7 +67,7 @@ class ValueHeader(NamedTuple):
     digest: bytes
     size_bytes: int
     piece_bytes: int
-    crc: int | None = None  # Release 0.6.0 neither writes nor reads this field.
+    crc: int | None = None  # A stored header may lack it.
 
     @property
     def ref(self) -> ValueRef:

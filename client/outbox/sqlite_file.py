@@ -24,7 +24,7 @@ thread and executes the commits that ``durable`` prepares. Rules:
 9. A file in an earlier format is migrated when it is opened (``actors.migrations.outbox``).
 10. Settled messages are wiped from disk: deleted batches are zeroed, and a *scrub* empties the WAL within `SCRUB_S`.
     A batch that still has pending messages is rewritten without its settled ones (``durable``, rule 8).
-11. The file normally has format 3, which an earlier release can open. The first message with headers switches it to format 4.
+11. The file normally has format 3. The first message with headers switches it to format 4.
     The first attachment switches it to format 5 (``attachment_table``). It returns to format 3 when it is closed with no
     messages in it.
 
@@ -393,7 +393,7 @@ def _open_current(path: str, outbox_id: str | None) -> tuple[sqlite3.Connection,
             lock.release()
             raise
 
-    # If FILE-shm exists, an earlier release may have the file open. So use `migrate`, which checks that release's lock.
+    # If FILE-shm exists, a program with another kind of lock may have the file open. `migrate` checks that lock.
     if not (os.path.exists(f"{path}-shm") and os.path.exists(path)):
         with contextlib.suppress(OlderFormat):
             return connect()

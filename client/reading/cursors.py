@@ -4,7 +4,7 @@ A cursor is "c2" followed by unpadded URL-safe base64. The encoded bytes are a m
 big-endian). The array starts with a digest of the system's id. Then come four numbers per partition: the fields `frame` and
 `passed` of its `LogPosition`, how many frames later its `Mark` lies, and the mark's CRC.
 
-A cursor without marks begins with "c1", and has only the first two numbers. Earlier releases read and write only that form.
+A cursor without marks begins with "c1", and has only the first two numbers.
 The cursor of a reader of changes begins with "c3". It has nine numbers per partition: those four, and its `ChangePosition`.
 
 A cursor stays valid when the partitions are divided: each new partition takes its ancestor's numbers (``protocol.layout``).

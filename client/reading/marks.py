@@ -52,7 +52,7 @@ class PartitionMarks:
         """Like `at`, for a position that was saved without a mark. Also raises if its frame was written after a restore."""
         found = await self.find(frame, known)
         partition = partition_number(self._log)
-        text = f"partition {partition} was restored from a backup or rescued, and an earlier release saved this position"
+        text = f"partition {partition} was restored from a backup or rescued, and this position was saved without a mark"
         if found.epoch >= SET_BACK_EPOCH:
             raise InvalidRange(f'{text}, so it may skip messages: read again from "start" or from "now"')
         if found.epoch >= EPOCH_STEP:  # That may have been long ago, so a refusal would stop readers that are correct.

@@ -191,7 +191,7 @@ def headers_column(rows: int, packed: Mapping[int, bytes] | None = None) -> pa.A
 
 
 def with_headers_column(rows: pa.Table) -> pa.Table:
-    """Return the rows, with an empty column `headers` added if it is missing. Exports of earlier releases lack that column."""
+    """Return the rows, with an empty column `headers` added if it is missing. An export may lack that column."""
     return rows if "headers" in rows.column_names else rows.append_column("headers", headers_column(rows.num_rows))
 
 

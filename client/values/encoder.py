@@ -138,7 +138,7 @@ def _is_same(one: Any, other: Any) -> bool:
         return len(one) == len(other) and all(map(_is_same, one, other))
     if isinstance(one, dict):
         return _is_same([*one.items()], [*other.items()])
-    if is_array(cls):  # The overlay restores the dtype. Older releases can read the serializer's output, but no array.
+    if is_array(cls):  # The overlay restores the dtype. The data stays the serializer's output.
         return are_equal_arrays(one, other)
     if not is_always_tagged(cls):  # As for an array, the serializer's output is preferred.
         with contextlib.suppress(BadValue):
@@ -293,7 +293,7 @@ class Encoder:
 
     def _tagged(self, value: Any, hint: Hint) -> Encoded:
         """Check the value against its hint, but encode it for a reader that lacks the hint, if that is possible."""
-        if self._memory.items is not None:  # A state is not checked, because earlier releases have stored anything here.
+        if self._memory.items is not None:  # A state is not checked, because a stored one may have anything here.
             return self.encode(value, ANY)
         untagged, has_serializers = _untagged(hint)
         value = value if hint.option_for(type(value)) else _converted(value, hint)

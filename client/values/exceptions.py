@@ -29,7 +29,7 @@ OBJECTS_BYTES_MAX: Final = 8_192
 """The limit on all HTTP objects and exceptions that an exception holds in its attributes."""
 SUBCLASSES_CACHED_MAX: Final = 1_024
 _SHORTENED_CHARACTERS_MAX: Final = 512
-_OBJECTS: Final = "__objects__"  # The stored field that has those objects. To earlier releases, it is an ordinary attribute.
+_OBJECTS: Final = "__objects__"  # The stored field that has those objects.
 _EXCEPTION: Final = "exception"
 _RECORD: Final = "__record__"
 

@@ -1,7 +1,7 @@
 """Keeps what a custom serializer's output lacks: which fields of its models are unset, and the dtypes of its arrays.
 
 An *overlay* is None, or ``[unset fields or dtype, {field or position: overlay}]``. It is stored among the marks of the nearest
-enclosing dataclass or model, under a key that names no field, so that older releases ignore it.
+enclosing dataclass or model, under a key that names no field.
 """
 
 from __future__ import annotations

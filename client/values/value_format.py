@@ -10,7 +10,7 @@ There are three layouts:
                 instead of losing types
 
 A durable collection (``collections``) that is stored within a value has the form of a list or a dict. If its hint does not
-declare its class, its detail has the key "durable", which release 0.2.0 ignores.
+declare its class, its detail has the key "durable".
 
 The detail of an enum's member and of a named tuple has their ``names``, even if the hint implies the class.
 

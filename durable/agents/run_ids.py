@@ -110,7 +110,7 @@ class RunIds:
         for entry in attempt.journal.entries:
             if entry.kind in (REQUESTED, RETURNED) and isinstance(entry.subject, str) and (id := _id_in(entry.subject)):
                 first_steps.setdefault(id, entry.subject)
-        self._has_traits = all(attempt.journal.get(Kind.RUN, str(id)) for id in first_steps)  # Earlier releases noted none.
+        self._has_traits = all(attempt.journal.get(Kind.RUN, str(id)) for id in first_steps)  # A journal may lack them.
         self._recorded = {id: self._record_of(id, name) for id, name in first_steps.items()}
         self._by_turn = {id.turn: record for id, record in self._recorded.items()}
         self._matcher = Matcher(self._recorded.values(), attempt.journal, attempt.landmarks, attempt.own_findings())

@@ -4,9 +4,9 @@
 2. A worker replaces the parts and the busy sessions of its own shares, and copies the others from the preceding checkpoint.
 3. It may do so only if no other worker has written a part for these shares since it resumed from them. That worker may have
    fired alarms which are now trimmed, so only its list of busy sessions still leads to their work.
-4. The checkpoint's own fields hold for all shares, so an earlier release can resume from them.
-5. A busy session may have a *bookmark* instead of an entry: an alarm for the start of the checkpoint's span. A worker of any
-   release fires that span's alarms when it resumes.
+4. The checkpoint's own fields hold for all shares.
+5. A busy session may have a *bookmark* instead of an entry: an alarm for the start of the checkpoint's span. A worker
+   fires that span's alarms when it resumes.
 """
 
 from __future__ import annotations
@@ -86,10 +86,10 @@ class Checkpoint(NamedTuple):
 def checkpoint_of(body: bytes | None, now_us: int) -> Checkpoint:
     """Deserialize a checkpoint. If the body is missing, return a checkpoint at frame 0.
 
-    The body can be missing because retention in an earlier release deleted checkpoints along with the handled messages.
+    The body can be missing if retention has deleted the checkpoint along with the handled messages.
     """
     if not body:
         return Checkpoint(0, now_us // SPAN_US, {}, (), 0)
     checkpoint = Checkpoint(*unpack(body)[: len(Checkpoint._fields)])
-    stored: Sequence[Any] = checkpoint.parts  # An earlier release writes fewer fields, and a later one may write more.
+    stored: Sequence[Any] = checkpoint.parts  # A stored part may have fewer fields, or more.
     return checkpoint._replace(parts=[CheckpointPart(*part[: len(CheckpointPart._fields)]) for part in stored])

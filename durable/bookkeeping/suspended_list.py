@@ -3,10 +3,10 @@
 1. A worker lists the actors that it has found suspended before it writes the checkpoint that omits them.
 2. An entry is *obsolete* if its actor has no unfinished event. Once many are obsolete or repeated, the others are appended
    again, and the list is trimmed. So its length follows the number of suspended actors.
-3. A worker of release 0.4.0 lists nothing, and drops `Checkpoint.listed_since`. The list is *complete* if that has never
+3. A checkpoint without `Checkpoint.listed_since` is from a worker that listed nothing. The list is *complete* if that has never
    happened, or if a *scan* of all actors has begun since, and has listed the suspended ones. Until then, readers scan too.
 4. A review wakes the actors whose suspension is unverified (``commits.signals``, rule 5). It looks only at those that a scan
-   has found or an earlier release has listed, which did so under another sender's name.
+   has found, or that are listed under another sender's name.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of, 
 
 SAMPLE_ENTRIES: Final = 16
 OBSOLETE_SHARE_MAX: Final = 0.25
-SCAN_INTERVAL_S_MIN: Final = 600.0  # While workers of both releases run, every scan is soon outdated.
-WAKE_INTERVAL_S_MIN: Final = 60.0  # A worker of an earlier release only lists a woken actor again.
+SCAN_INTERVAL_S_MIN: Final = 600.0
+WAKE_INTERVAL_S_MIN: Final = 60.0
 _SENDER: Final = "idle"
 
 

@@ -1,7 +1,7 @@
 """The stored form of the catalogue: the newest message of the session `$trilogue/classes`.
 
 Its body is the msgpack map ``{class name: [group, description]}``. A description is compressed JSON with the keys `doc`,
-`methods` and `definitions`. Internal methods are under the key `internal` instead, where earlier releases do not see them.
+`methods` and `definitions`. Internal methods are under the key `internal` instead.
 If the group's newest code lacks the class, the description is empty, and the class name stays reserved. Later versions may
 append items and add keys.
 """

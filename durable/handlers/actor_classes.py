@@ -172,7 +172,7 @@ def _takes_context(
 ) -> bool:
     """Return whether a method's first parameter is its context. A context in another place is refused, or warned about.
 
-    The warning is for hints such as `Context | None`, which release 0.2.0 accepted in any place, as an ordinary argument.
+    The warning is for hints such as `Context | None`, which can also be those of an ordinary argument.
     """
     takes_context = False
     for at, one in enumerate(parameters):

@@ -13,24 +13,7 @@ from trilogue.actors.protocol.errors import InvalidRange, UsageError
 from trilogue.client.calls.call_messages import check_name
 from trilogue.client.calls.schedules import Duration, microseconds_in
 from trilogue.client.connection.queries import check_count
-from trilogue.durable.handlers.limit_blocks import LimitBlock, open_blocks, warn_if_held
-from trilogue.durable.handlers.limit_deadlocks import SLEEPS, held_warning
-from trilogue.durable.handlers.limit_host import (
-    GrantedUse,
-    LimitHost,
-    RenewedCost,
-    ReturningCost,
-    continues_entry,
-    limit_host,
-    waiting_thread,
-)
-
-__all__ = [
-    "Limit", "limit_settings",
-    # Earlier releases define these here.
-    "SLEEPS", "GrantedUse", "LimitHost", "RenewedCost", "ReturningCost", "continues_entry", "held_warning", "limit_host",
-    "open_blocks", "waiting_thread", "warn_if_held",
-]  # fmt: skip
+from trilogue.durable.handlers.limit_blocks import LimitBlock
 
 RATE_MAX: Final = 10**12
 PER_S_MIN: Final = 0.001

@@ -104,8 +104,6 @@ class ActorRunner:
     `concurrency` is the class's cap on concurrent calls, which the worker applies (``permits``), like `lend_permits`.
     """
 
-    lend_permits: bool | None = None  # A runner that an earlier release has pickled lacks it.
-
     def __init__(
         self,
         interface: ActorInterface,

@@ -146,7 +146,7 @@ class _SessionRebuild:
         if not commit.state:  # The session was forgotten meanwhile.
             return None
         if commit.trail is None:
-            raise Refusal("an earlier release has handled it, which did not record its timers and skipped messages")
+            raise Refusal("its commits do not record its timers and skipped messages")
         after = trail_of(commit.trail).after
         if self._replay is None or self._replay.after != after:
             self._replay = self._new_replay(after)

@@ -47,12 +47,12 @@ class Kind(IntEnum):
     CALLED = 7  # A `CallRecord`.
     STORED = 8  # The call's seq, or 0 if it was refused. Only in a log; otherwise the commit's `call_seqs` has it.
     CAUGHT = 9  # None. The handler has acted on the call's failure.
-    PINNED = 10  # Only earlier releases write this. Another call has wrongly taken this call's record.
+    PINNED = 10  # Only read. Another call has wrongly taken this call's record.
     LEFT = 11  # The `CallRecord` of a one-way send that has left before an awaited call.
     SET = 12  # None. The timer was pending when something else was recorded.
     FIRED = 13  # Whether the timer has cancelled a request.
-    SHARED_SERIES = 14  # None. An earlier release began the event, so all branches draw from one random series.
-    GUESSED = 15  # Only earlier releases write this. A call with other arguments has taken this call's record.
+    SHARED_SERIES = 14  # None. Only read. All branches draw from one random series.
+    GUESSED = 15  # Only read. A call with other arguments has taken this call's record.
     WAITING = 16  # The due time of a wait, or 0 if it has none.
     WOKEN = 17  # A wait's `Woken`.
     STOPPED = 18  # The position in the code at which the handler got its stop.
@@ -94,7 +94,7 @@ class RequestOrigin(NamedTuple):
 class StepBasis(NamedTuple):
     """What the run of a step that has returned was based on (``premises``)."""
 
-    draws: int | None  # `Branch.draws`. Earlier releases noted neither of these.
+    draws: int | None  # `Branch.draws`. Both are None if they were not noted.
     arguments: int | None  # From ``argument_digests``.
 
 
@@ -112,7 +112,7 @@ NO_CALL: Final = Match(b"", b"", False)
 
 
 class StepResult(NamedTuple):
-    """An encoded result. If it is plain msgpack, its type annotation is separate, so that older workers can read it."""
+    """An encoded result. If it is plain msgpack, its type annotation is separate."""
 
     packed: bytes
     mark: Any = None
@@ -125,17 +125,17 @@ class KeptMessage(NamedTuple):
     stored_at_us: int
     body: bytes
     headers: bytes
-    sent_at_us: int | None = None  # `Event.sent_at_us`, which earlier releases neither write nor read.
+    sent_at_us: int | None = None  # `Event.sent_at_us`, if it was noted.
 
 
 class CallRecord(NamedTuple):
-    """What identifies a call or a send in later attempts. An earlier release recorded only the first three fields."""
+    """What identifies a call or a send in later attempts. A stored record may have only the first three fields."""
 
     session: str
     method: str
     digest: bytes  # Of the arguments.
     branch: bytes | None = None
-    shape: bytes = b""  # Of the arguments as text. Earlier releases omit times and UUIDs from it, and match by it.
+    shape: bytes = b""  # Of the arguments as text. In a stored record, it may omit times and UUIDs.
     name: str = ""
     preview: str = ""  # The beginning of the arguments, for error messages.
     after: Subject | None = None  # The landmark that precedes a one-way send, or "" if none does.

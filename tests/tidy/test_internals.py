@@ -59,7 +59,7 @@ ALLOWED = {
     "cluster/on_ray/shipping.py": {CODE},
     "durable/handlers/group.py": {CODE},
     # The places that warnings and errors name, and the files that a command reloads
-    "actors/protocol.caller_warnings.py": {FRAMES},
+    "actors/protocol/caller_warnings.py": {FRAMES},
     "cli/operations/source_watch.py": {PATHS},
     "cli/operations/user_code.py": {FRAMES, CODE, PATHS},
     "durable/handlers/tracebacks.py": {FRAMES, BYTECODE},

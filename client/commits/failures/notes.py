@@ -4,7 +4,7 @@
     $trilogue/states/GROUP:kept-Sd/SESSION~K    the chunks of its `FailedWork`
     $trilogue/parked/GROUP:kept-S:KIND~K        a `ListedFailure` for each failure of one class, method and error type
 
-S is a `Shelf`. No release expires these prefixes. A division moves the first two with their actor, and copies the lists. Rules:
+S is a `Shelf`. These prefixes never expire. A division moves the first two with their actor, and copies the lists. Rules:
 
 1. A failure's work and its entry in the list are written before the commit that ends the call. They only point.
 2. That commit has the failure's note, which alone says that the call has failed. The note is then *published*: copied to the
@@ -160,10 +160,10 @@ class FailureNote(NamedTuple):
     has_large_outcomes: bool = False
     has_children: bool = False
     signals: Sequence[CallSignal] = ()  # See rule 6.
-    state_digest: bytes = b""  # Of the state from which the call began. Earlier releases noted none.
+    state_digest: bytes = b""  # Of the state from which the call began, if that is known.
     is_expected: bool = False  # Set for a continuation's refusal too, which is kept among the errors.
-    is_awaited: bool = False  # Whether a parent has awaited the call, and not merely started it. Earlier releases noted none.
-    commit_number: int = 0  # The commit that was to hold this note. Earlier releases noted none.
+    is_awaited: bool = False  # Whether a parent has awaited the call, and not merely started it.
+    commit_number: int = 0  # The commit that was to hold this note, or 0 if that is unknown.
 
     @property
     def has_refused(self) -> bool:

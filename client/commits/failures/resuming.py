@@ -120,7 +120,7 @@ async def check_not_parked(parts: ClientParts, group: str, session: str, seq: in
 
 def _may_continue(actor: ActorFailures, failure: FailureNote) -> bool:
     is_wanted = not actor.is_called_off(failure) or actor.next_seq(failure) is not None
-    return is_wanted and (failure.may_continue or failure.error_type == SKIPPED.type_name)  # Release 0.7.0 marks no skip.
+    return is_wanted and (failure.may_continue or failure.error_type == SKIPPED.type_name)  # A skip may lack the mark.
 
 
 async def find_continuations(

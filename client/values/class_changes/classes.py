@@ -92,7 +92,7 @@ def class_named(name: str, fits: Callable[[type], bool] = lambda _: True) -> typ
     if (found := _attribute(name)) is None:
         found = _known.get(name)
         if found is None or _is_replaced(found):
-            is_removed = found is not None and module != "__main__" and module in sys.modules  # By a later release.
+            is_removed = found is not None and module != "__main__" and module in sys.modules  # By a later deploy.
             found = _search(
                 module, qualname, lambda cls: fits(cls) and not (is_removed and cls.__module__ == module), is_removed
             )

@@ -1,7 +1,7 @@
 """The *names* in a mark, which say what a stored number or position has meant. Pure.
 
 An enum's member is stored as its value, and a named tuple as a list. An edit of the class can give either another meaning. So
-the detail of their mark has one of these keys, which earlier releases ignore:
+the detail of their mark has one of these keys:
 
     MEMBER   the member's name, or a list of its name and its aliases. A member whose value is text has none
     BITS     {bit: name or names} for a combination of flags
@@ -94,7 +94,7 @@ def needs_stand_in(mark: Mark) -> bool:
 
 
 def without_names(packed: bytes) -> bytes:
-    """Return a serialized value as release 0.6.0 has written it. Bytes that are no such value are returned as they are."""
+    """Return a serialized value without its names. Digests of this are stored. Any other bytes stay as they are."""
     if packed[:1] in MARKED_STARTS:
         with contextlib.suppress(Exception):  # A caller can store any bytes.
             data, mark = split(packed)

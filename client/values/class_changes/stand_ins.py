@@ -4,7 +4,7 @@
    The detail of its mark then has the key `STAND_IN`.
 2. A loaded class is preferred. But `namedtuple` is often called with one name and varying fields. Such a class counts only if
    it has the stored fields.
-3. Release 0.6.0 has stored no fields for the rows of `ROW_MODULES`. Their stand-ins have the fields `_0`, `_1` and so on.
+3. The rows of `ROW_MODULES` may be stored without fields. Their stand-ins have the fields `_0`, `_1` and so on.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ A validator is identified by its name, which survives edits and Python upgrades.
 
     seen    the names of the validators that its class had
     former  the names of validators that earlier versions of the class had. A rollback must not make them look new
-    stamp   a checksum of the validators' bytecode. Release 0.2.0 wrote only this, and runs the validators if it differs
+    stamp   a checksum of the validators' bytecode. While it is equal, none of them runs. A detail may have only this
 """
 
 from __future__ import annotations

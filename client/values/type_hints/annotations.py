@@ -18,7 +18,7 @@ from weakref import WeakKeyDictionary, WeakSet
 logger = logging.getLogger(__name__)
 
 TAGGED: Final = "stored with its types"
-"""Marks a hint that earlier releases read as `Any`. Its values keep that form, and are checked everywhere but in a state."""
+"""Marks a hint whose values are stored as those of `Any` are. They are checked everywhere but in a state."""
 TYPE_ARGUMENT_CHARACTERS_MAX: Final = 1_000  # This ends a recursion such as that of `Tree[T]` with a field `Tree[list[T]]`.
 UNRESOLVED: Final = (NameError, TypeError, AttributeError)
 Variables = Mapping[Any, Any]
@@ -72,7 +72,7 @@ def _own_hints(cls: type, default: Any = Any) -> dict[str, Any]:
         with contextlib.suppress(*UNRESOLVED):
             scope = classes | _types_in(vars(cls)) | _type_parameters(cls)
             found[name] = _tagged(resolved := _resolved(written, module, scope))
-            if scope == classes or _resolved(written, module, classes) == resolved:  # Earlier releases see only classes.
+            if scope == classes or _resolved(written, module, classes) == resolved:  # The stored form depends on this.
                 found[name] = resolved
         if name not in found:
             found[name] = default

@@ -26,7 +26,7 @@ from trilogue.client.values.type_hints.models import hints_within
 
 
 class CarriedHints(dict[type, dict[str, Any]]):
-    """The hints that each class itself declares. It is unpickled as a plain dict, which earlier releases ignore."""
+    """The hints that each class itself declares. It is unpickled as a plain dict."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return dict, ([*self.items()],)

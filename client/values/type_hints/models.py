@@ -69,7 +69,7 @@ class RecordSchema:
         self.initializers = self._initializers(validators) if is_declared else []
         """Functions that compute the attributes that are not fields. Such attributes are not stored."""
         self.stamp = crc32(repr([_code_of(one) for one in self.upgrades.values()]).encode())
-        """Release 0.2.0 runs the "before" validators on stored data unless it finds this checksum there (``upgrades``)."""
+        """Stored data that has this checksum needs none of the "before" validators (``upgrades``)."""
         self.is_simple = is_declared and not (
             self.is_root
             or self.allows_extra

@@ -72,7 +72,7 @@ class CallTurns:
         self._journal = attempt.journal
         self._host = host
         self.seqs_logged, seqs = listed_seqs(attempt.machine.call_seqs)  # The journal has the seqs of this many calls.
-        self._has_seqs = self.seqs_logged + len(seqs) == len(self._journal.calls)  # An earlier release may have dropped them.
+        self._has_seqs = self.seqs_logged + len(seqs) == len(self._journal.calls)  # A commit may have lost them.
         self._sending = SharedWork()
 
     def add(self, sends: Iterable[Leaving], calls: int) -> None:
@@ -106,7 +106,7 @@ class CallTurns:
         return _as_seq(seqs[index - first])
 
     def check_seqs(self) -> None:
-        """Raise `UsageError` if an earlier release has dropped the seqs."""
+        """Raise `UsageError` if the commit has lost the seqs."""
         if not self._has_seqs:
             raise UsageError("the outcome of a call that an earlier attempt awaited is not stored any more")
 

@@ -23,7 +23,7 @@ def digest_of(data: bytes) -> bytes:
 
 def call_record(session: str, method: str, arguments: Arguments, branch: bytes, name: str = "") -> CallRecord:
     """Describe a call that a branch makes."""
-    for value in arguments.values():  # Journals of earlier releases have digests without names.
+    for value in arguments.values():  # Stored digests are those without names.
         if value[:1] in MARKED_STARTS:
             arguments = {key: without_names(one) if isinstance(one, bytes) else one for key, one in arguments.items()}
             break

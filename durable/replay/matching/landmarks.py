@@ -200,7 +200,7 @@ class Landmarks:
         return bounds
 
     def section_of(self, subject: Subject) -> Section:
-        """Return the section of a recorded request. An earlier release gave no place to one that it inserted at the start."""
+        """Return the section of a recorded request. One without a place was inserted at the start."""
         return self.section_at(self.positions.get(subject, 1), is_inserted=subject in self._inserted)
 
     def section_after(self, landmark: Subject, offset: int) -> Section | None:

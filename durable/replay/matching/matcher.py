@@ -80,7 +80,7 @@ class Matcher:
         return self._take_equal(seeker, self.records.here(seeker, (Fit.EQUAL, seeker.call.digest)))
 
     def _would_displace(self, seeker: Seeker, equal: Record) -> bool:
-        """Return whether a record precedes `equal` that an earlier release has matched without noting the arguments."""
+        """Return whether a record precedes `equal` that was matched without a note of the arguments."""
         first = self.records.here(seeker, (ANY, seeker.call.branch))
         return first is not None and first is not equal and first.was_placed and not first.matches
 

@@ -64,7 +64,7 @@ class Record:
     call: CallRecord
     section: Section
     order: int = 0
-    was_placed: bool = False  # True if an earlier release has given it to a call with other arguments.
+    was_placed: bool = False  # True if it has gone to a call with other arguments, which were not noted.
     floor: int = -1  # As in `Seeker`.
     next_call: int | None = None  # For a send, the index of the awaited call before which it has left.
     matches: Sequence[Match] = ()

@@ -104,7 +104,7 @@ def _records_in(journal: CallJournal, landmarks: Landmarks) -> list[Record]:
     """Return the records of the calls and the sends."""
     records, calls, sends = list[Record](), enumerate(journal.calls), enumerate(journal.left)
     floors: dict[tuple[str, bytes | None], int] = {}
-    unplaced: dict[str, list[Record]] = {}  # An earlier release noted no place for a send, but it precedes the next call.
+    unplaced: dict[str, list[Record]] = {}  # A send that is stored without a place precedes the next call.
     for order, kind in enumerate(one.kind for one in journal.entries if one.kind in (Kind.CALLED, Kind.LEFT)):
         index, call = next(calls if kind == Kind.CALLED else sends)
         if kind == Kind.LEFT:

@@ -4,7 +4,7 @@
 2. Once a commit shows that a call has begun, it is awaited without a limit, and without further requests. Any cycle of waiting
    actors includes a call that has not begun, so rule 1 ends every deadlock.
 3. An outcome that retention has deleted is read from the ``bookkeeping.kept_outcomes``.
-4. The call of a stopped caller is cancelled, or gets a stop. If its worker runs an earlier release, it may run on.
+4. The call of a stopped caller is cancelled, or gets a stop.
 5. The default timeout ends only when two *looks* in a row have found the called actor stuck at the same call, without being
    queued (``queued_calls``) in between. Looks are half a timeout apart, or more while the call itself is the queued one.
    An actor that is working, or awaits one that is, is not stuck (``sleeping_calls``, rule 6).

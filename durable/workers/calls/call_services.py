@@ -112,7 +112,7 @@ class CallServices(CommitDraft):
         return self.machine.is_over
 
     def stamp_us(self) -> int:
-        """See `RunningCall`. An event keeps the stamp of its first request, even if an earlier release has given it none."""
+        """See `RunningCall`. An event keeps the stamp of its first request, even if that has none."""
         if self.start.stamp_us or (self._requests is not None and self._requests.attempt.journal.requests):
             return self.start.stamp_us
         event, origin, setbacks, moved = self.event, self.origin, self.host.setbacks, self._effect.commit.moved

@@ -32,7 +32,7 @@ async def begin_group(client: Client, group: Group) -> None:
 
 
 async def _trim_removed_results(access: PartitionAccess, names: GroupSessionNames, removal: int) -> None:
-    """Delete the archived results that an earlier release kept when it removed the group with checkpoint number `removal`."""
+    """Delete the archived results that were left when the group was removed with checkpoint number `removal`."""
 
     async def is_still_removed() -> bool:  # Otherwise another worker has started, and may have archived new results.
         return (await access.heads([names.checkpoints]))[names.checkpoints] == removal

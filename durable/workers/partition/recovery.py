@@ -4,7 +4,7 @@ When a worker gains shares, it marks them in the log before calling any handler.
 handled. So a worker that finds a mark on a gained share knows that its predecessor did not finish. Each call then claims its
 session before the handler runs (`set_careful`). If the worker crashes, the claim shows which session was running.
 
-The record is [count, packed marks]. An earlier release knows only the count, which is above zero if anything is marked.
+The record is [count, packed marks]. The count is above zero if anything is marked.
 """
 
 from __future__ import annotations

@@ -82,7 +82,7 @@ def without_chain(session: str, sender_id: str, continuation: Continuation, now_
     if is_imported_id(sender_id):
         text = f"an imported continuation of a call to {session!r} does not run, because that call has not failed here"
         return TerminalError(f"{text}: it has taken effect when it ran again, or was not imported")
-    # Within the shorter period, no release has expired the note that would say that the chain has ended.
+    # Within the shorter period, the note that would say that the chain has ended cannot have expired.
     if not continuation.has_journal and now_us < continuation.failed_us + Shelf.REFUSALS.kept_us:
         return InheritedWork()
     return lost_chain(session, continuation)
@@ -104,7 +104,7 @@ class ResumedLongAgo(TerminalError):
 
 
 def outcome_of_lost(error: TerminalError, continuation: Continuation) -> bytes:
-    """Return the outcome of a continuation that must not run. After a resumption, not even release 0.7.0 makes a new call."""
+    """Return the outcome of a continuation that must not run. After a resumption, the parent makes no new call."""
     packed = continuation.packed() if isinstance(error, ResumedLongAgo) else NOT_CONTINUABLE
     return continuable(describe_error(TerminalError(str(error))).to_outcome(), packed, is_lost=True)
 

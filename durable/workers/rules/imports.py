@@ -1,11 +1,11 @@
 """How a worker treats what an import has stored. Pure. Rules:
 
 1. An imported call has already run in another system. An actor that begins with such calls is paused, and an operator decides
-   whether they run again. An import of an earlier release announced that they would run, so those calls wait only if the
+   whether they run again. Calls with `FORMER_IMPORTED_ID` were announced to run, so they wait only if the
    actor's first calls are missing.
 2. An imported call that runs again sends nothing, because its sends were imported with their own sessions. If it would
    await a call, which cannot be left out, it is parked instead.
-3. An earlier release imported messages under the sender id of a handler's first sends. A committed send whose number such a
+3. `FORMER_IMPORTED_ID` is also the sender id of some handlers' first sends. A committed send whose number such a
    message has taken is stored under another sender id. That id depends only on the number, so every worker chooses the same.
 4. Rules 1 and 2 do not apply to the messages that were still waiting for a state that has moved (``commits.moves``).
 """

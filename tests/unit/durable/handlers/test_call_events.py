@@ -352,7 +352,7 @@ def test_a_reader_ends_with_a_call_that_is_cancelled_or_forgotten(system):
 )
 def test_a_bad_event_fails_its_call_which_keeps_its_earlier_events(system, how, error):
     handle = system.client.actor(Show, "s").bad.start(how)
-    assert values_of(handle.events())[:2] == [{"amount": "1.5", "day": "2030-01-02"}, None]
+    assert values_of(handle.events())[:2] == [{"amount": "1.5", "day": "2030-01-02"}, "NaN"]
     with pytest.raises(CallFailed, match=error):
         handle.result()
 

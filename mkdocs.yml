@@ -155,7 +155,7 @@ nav:
       - Formats: internals/formats.md
       - Kinds of stored data: internals/stored-data.md
       - Benchmark methods: internals/benchmark-methods.md
-      - Releases before 0.5.0: internals/earlier-releases.md
+      - Releases before 0.8.0: internals/earlier-releases.md
   - Project:
       - Contributing: contributing.md
       - Reporting a vulnerability: reporting.md

@@ -406,7 +406,10 @@ def test_what_members_without_a_token_left_unsent_is_stored_once_the_owner_opens
         gateway.start()
 
         page = device.tab(token=gateway.token("owner"))  # The service worker may still serve the released page.
-        eventually(lambda: page.reload() and page.locator("#console").count(), DEADLINE_S, "the page is replaced")
+        expect(page.locator("#me")).not_to_be_empty()
+        is_cached = """async () => (await (await caches.match("account.js")).text()).includes("namesWithoutToken")"""
+        eventually(lambda: page.evaluate(is_cached), DEADLINE_S, "the page is replaced")
+        page.reload()
         eventually(lambda: page.title() and len(room.texts()) == 2, DEADLINE_S, "both are sent")
     assert sorted((one.sender, json.loads(one.body)["text"]) for one in client.history(room.name)) == [
         ("ann", "from ann"),

@@ -1,6 +1,7 @@
 """Finds the members of one partition that have a grant of a session, and revokes those grants.
 
-The first search reads all the partition's grants. From then on, each commit updates them in memory. The result may include a
+The first search reads all the partition's grants. From then on, each commit updates them in memory. Beyond `KEPT_GRANTS_MAX`,
+only those of the last searched session are kept, so each search for another one reads them all again. The result may include a
 member whose grant is already revoked, which is harmless, but it never misses one.
 """
 
@@ -23,6 +24,7 @@ from trilogue.actors.session.open_partition import OpenPartition
 from trilogue.actors.session.page_reads import SHORT_PAGE_MESSAGES_MAX
 
 MEMBERS_AT_ONCE_MAX: Final = 256
+KEPT_GRANTS_MAX: Final = 250_000
 
 
 class GrantHolders:
@@ -31,7 +33,8 @@ class GrantHolders:
     def __init__(self, partition: OpenPartition) -> None:
         self._partition = partition
         self._holders: dict[str, set[str]] = {}
-        self._is_begun = False
+        self._grants = 0  # The number of entries in `_holders`, while it has all sessions.
+        self._searched: str | None = None
         self._read_upto: str | None = GRANTS  # The last name that was read, or None after all.
         self._reading = asyncio.Lock()
         self._sender_id = sender_id_of(SENDER, RELAYED + secrets.token_hex((OUTBOX_ID_HEX_DIGITS - len(RELAYED)) // 2))
@@ -39,12 +42,15 @@ class GrantHolders:
 
     def committed(self, runs: list[Run]) -> None:
         """Note newly committed runs of grants sessions, which may be plain tuples."""
-        for run in runs if self._is_begun else ():
+        for run in runs if self._searched is not None else ():
             self._take(run[SESSION], run[BODIES], may_remove=self._read_upto is None)
 
     async def revoke(self, session: str) -> list[tuple[str, int]]:
         """Revoke all committed grants of the session. Return each revocation's session and seq. Raises `Unavailable`."""
         async with self._reading:
+            if self._grants > KEPT_GRANTS_MAX and session != self._searched:
+                self._holders, self._read_upto = {}, GRANTS
+            self._searched = session
             try:
                 await self._read_all()
             except Refused as refused:
@@ -70,7 +76,7 @@ class GrantHolders:
         return decided
 
     async def _read_all(self) -> None:
-        log, self._is_begun = self._partition.log, True
+        log = self._partition.log
         while self._read_upto is not None:
             listed, above = await log.ask(MessageType.SESSIONS, log.partition, log.committed, self._read_upto)
             listed = [bounds for bounds in listed if bounds[0].startswith(GRANTS)]
@@ -99,9 +105,15 @@ class GrantHolders:
         """Apply a member's messages. While older and newer ones may arrive in any order, grants are only added."""
         changes = {session: level for body in bodies for session, level in changes_in(body).items()}
         for session, level in changes.items():
-            if level is not None:
+            has_all = self._grants <= KEPT_GRANTS_MAX
+            is_known = holder in self._holders.get(session, ())
+            if level is not None and not is_known and (has_all or session == self._searched):
                 self._holders.setdefault(session, set()).add(holder)
-            elif may_remove and (holders := self._holders.get(session)) is not None:
-                holders.discard(holder)
-                if not holders:
+                self._grants += has_all
+                if has_all and self._grants > KEPT_GRANTS_MAX:
+                    self._holders = {one: holders for one, holders in self._holders.items() if one == self._searched}
+            elif level is None and is_known and may_remove:
+                self._holders[session].remove(holder)
+                self._grants -= has_all
+                if not self._holders[session]:
                     del self._holders[session]

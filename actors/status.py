@@ -109,6 +109,7 @@ class SessionActorStatus(ProcessStatus):
     blocking_calls: NotRequired[dict[str, list[BlockingCall]]]  # by group
     waiting_bytes: int
     refuses_messages: NotRequired[str]  # names a full replica; the partition still serves reads and deletions
+    stores_list_keys: NotRequired[bool]  # whether an export can get the idempotency keys, which a move needs
     closed: NotRequired[str]  # why a move has closed the partition; it still serves reads
     floor: int
     retention_behind_s: NotRequired[int]  # how long the deletion of expired messages is overdue

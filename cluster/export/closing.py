@@ -21,15 +21,10 @@ WORKERS_LEAVE_S: Final = 5.0
 """How long a worker that has just ended may still be listed."""
 
 
-async def outdated_actors(system: LocatedSystem) -> list[str]:
-    """Return the actors whose release would ignore a move."""
-    actors = (await gather(system))["actors"]
-    return sorted(name for name, one in actors.items() if one.get("version", CLOSING_SINCE) < CLOSING_SINCE)
-
-
 async def check_upgraded(system: LocatedSystem) -> None:
     """Raise `VersionMismatch` if an actor would ignore a move."""
-    if old := await outdated_actors(system):
+    actors = (await gather(system))["actors"]
+    if old := sorted(name for name, one in actors.items() if one.get("version", CLOSING_SINCE) < CLOSING_SINCE):
         raise VersionMismatch(f"a move needs a newer release on every machine: upgrade {', '.join(old)} first")
 
 

@@ -61,7 +61,7 @@ from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.client.client import parts_of
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange, each
-from trilogue.cluster.export.closing import check_is_no_target, close_source, move_states, outdated_actors, reopen_source
+from trilogue.cluster.export.closing import check_is_no_target, close_source, move_states, reopen_source
 from trilogue.cluster.export.editing import Bodies, delete_rows, edit_file
 from trilogue.cluster.export.file_writer import FileWriter
 from trilogue.cluster.export.formats import migrate, read_manifest, read_ranges, write_ranges
@@ -150,7 +150,7 @@ async def export(
                 await checked_marks()  # An export that cannot be continued must not close the system.
                 closing = await close_source(system, parts.links)
             begun = None
-            if system.trust.rights is None and not await outdated_actors(system):
+            if system.trust.rights is None:
                 begun = await retry_until(_outage_deadline(), partial(begin_round, parts, layout, closing))
             marks = await checked_marks()
             await asyncio.to_thread(migrate, target, progress)

@@ -33,8 +33,11 @@ class Surveyed(NamedTuple):
     warnings: list[str]
 
 
-async def begin_round(parts: ClientParts, layout: Layout, closing: str) -> Round:
-    """Describe the system as a run begins."""
+async def begin_round(parts: ClientParts, layout: Layout, closing: str) -> Round | None:
+    """Describe the system as a run begins. Return None if it is too old for a move."""
+    for log in layout.logs:
+        if not (await parts.links.ask(log, dict, MessageType.STATUS)).get("stores_list_keys"):
+            return None
     responses = [await parts.links.ask(log, list, MessageType.SEEK, log, [CATALOGUE], 0, True) for log in layout.logs]
     times_us = [now_us for now_us, _ in responses]
     began_us = min(max(times_us), min(times_us) + CLOCK_SPREAD_US_MAX) + 1
@@ -51,7 +54,7 @@ async def take_survey(
 ) -> Surveyed:
     """Survey the system for a run that has selected these sessions. It needs an unrestricted token, and lists no file.
 
-    `begun` is what `begin_round` has returned before the messages were read, or None if the system is too old for a move.
+    `begun` is what `begin_round` has returned before the messages were read.
     """
     before = manifest.survey or Survey()
     scope = before.scope.including(selected)

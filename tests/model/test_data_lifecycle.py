@@ -218,11 +218,14 @@ class Run:
         """Continue on a new system, with all that the export has."""
         self.continue_export()
         exported = self.resumables["export"]
+        has_rule = bool(self.system.client.retention().rules)
         self.system.test.close()
         self.system = System(self.folder, partitions=self.choose([1, 2, 3]))
+        if has_rule:  # A test system has no Supervisor that the import could ask for this.
+            self.system.keep(EXPIRING, self.kept)
         import_messages(exported.handle, source_stopped=True, progress=lambda _: None)
         self.model = self.model.moved()
-        self.kept, self.files, self.backup = 0, [], None
+        self.files, self.backup = [], None
         self.resumables = {kind: Resumable() for kind in self.resumables}
         self.system.start_workers()
 

@@ -340,6 +340,7 @@ def test_failed_and_parked_calls_can_be_resumed(old, new, tmp_path) -> None:
     broken.clear()
     assert desk.resume(new.client, failed) == [2, 2]
     new.retry("chat-1")
+    new.settle()
     assert [new.client.actor(Order, name).charge.result(2) for name in "12"] == [len(receipt)] * 2
     assert (runs["charge"], len({*keys} - {""}), bodies(new, "answers")) == (2, 2, [b"1: hi"])
 

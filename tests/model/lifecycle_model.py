@@ -100,5 +100,5 @@ class Model:
         """Return the model of a new system that has imported an export of this one."""
         new = Model()
         new.positions = self.positions
-        new.sessions |= {name: replace(session, keys={}, files=set()) for name, session in self.sessions.items()}
+        new.sessions |= {name: replace(session, files=set()) for name, session in self.sessions.items()}
         return new

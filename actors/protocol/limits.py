@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from inspect import get_annotations
 from itertools import pairwise
 from typing import Final
 
@@ -377,7 +376,7 @@ class Limits(FixedLimits):
 class _TunedLimits(Limits):
     """Limits in which the fixed ones are fields too. Their defaults are the inherited attributes."""
 
-    __annotations__ = dict.fromkeys(get_annotations(FixedLimits), int)
+    __annotations__ = dict.fromkeys(FixedLimits.__annotations__, int)
 
 
 def tuned(base: Limits | None = None, **changes: int) -> Limits:

@@ -14,6 +14,9 @@ RELEASE = releases.ALL[-1]
 
 def name_in(promise):
     """Return the word by which a manual or a changelog would name the subject of a line of the snapshot."""
+    if promise.startswith("logger "):
+        return promise.removeprefix("logger ")
+    promise = re.sub(r" takes \w+ at position .*", "", promise)  # Another order is a break of the whole function.
     subject = re.search(r" (?:takes|requires|has label|has|prints JSON key) ([-\w]+)", promise)
     return subject[1] if subject else re.split(r"[ .]", re.split(r" is a | = | extends | unpacks as |\(|\[\]$", promise)[0])[-1]
 

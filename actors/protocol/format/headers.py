@@ -4,7 +4,7 @@
    bytes. For a message without headers, these bytes are empty.
 2. The packed headers count towards every limit that the body counts towards.
 3. If any message of a run has headers, the run has one extra item that lists them. Other runs do not have this item.
-4. A repeated key must have the same headers as its original, apart from the trace context (`compared_headers`). A sender's own
+4. A repeated key must have no headers or those of its original, apart from the trace context (`drops_headers`). A sender's own
    retry under the same number is compared by its body alone.
 5. An import marks a message of `Client.write` by packing its headers, even if there are none, as msgpack's longest kind of
    map. No sender may use that encoding, and every release reads the same headers from it (``provenance``).
@@ -89,6 +89,11 @@ def compared_headers(packed: bytes) -> bytes:
     """Return a digest of the headers that a repeat must share with its original, in any order (rule 4). Empty if none."""
     pairs = sorted(pair for pair in unpack_headers(packed).items() if pair[0] not in _TRACE_CONTEXT)
     return digest_of(msgpack.packb(pairs)) if pairs else b""
+
+
+def drops_headers(repeat: bytes, original: bytes | None) -> bool:
+    """Return whether an ack would lose a repeat's headers. `original` is `compared_headers`, or None if they are gone."""
+    return original is not None and compared_headers(repeat) not in (b"", original)
 
 
 def with_import_mark(packed: bytes) -> bytes:

@@ -31,7 +31,7 @@ from typing import Any, Final, NamedTuple
 from trilogue.actors.protocol.errors import InvalidBatch, MessageTooLarge, ProtocolError
 from trilogue.actors.protocol.format.body_forms import FORM_REVISION_MAX, FORM_SENDER_ID, BodyForm, form_numbers
 from trilogue.actors.protocol.format.grants import is_revocation
-from trilogue.actors.protocol.format.headers import check_packed, compared_headers
+from trilogue.actors.protocol.format.headers import check_packed, drops_headers
 from trilogue.actors.protocol.format.records import (
     CLEARED,
     EDIT,
@@ -337,6 +337,6 @@ def resolve_duplicate(mutation: Mutation, duplicate: MutationResult, originals: 
 def compare_headers(mutation: Mutation, duplicate: MutationResult, stored: Sequence[bytes | None]) -> MutationResult:
     """Refuse a duplicate whose headers are not the `stored` ones, which are `compared_headers`, or None if they are gone."""
     packed = [headers for _, headers in mutation.batch] or [mutation.headers]
-    if all(original in (None, compared_headers(one)) for one, original in zip(packed, stored, strict=True)):
+    if not any(drops_headers(one, original) for one, original in zip(packed, stored, strict=True)):
         return duplicate
     return duplicate._replace(outcome=MutationOutcome.OTHER_BODY, seq=duplicate.seq if mutation.batch else 0)

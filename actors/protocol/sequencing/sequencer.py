@@ -36,7 +36,7 @@ from collections.abc import Iterator, Sequence
 from itertools import accumulate, groupby
 from typing import Any, Final
 
-from trilogue.actors.protocol.format.headers import Content, HeadedBody, body_in, compared_headers, joined, split
+from trilogue.actors.protocol.format.headers import Content, HeadedBody, body_in, compared_headers, drops_headers, joined, split
 from trilogue.actors.protocol.format.idempotency_keys import NO_MESSAGE, UNREAD_HEADERS, KnownKey, digest_of, new_upto
 from trilogue.actors.protocol.format.records import (
     ALIAS,
@@ -817,8 +817,8 @@ def _difference(session: str, repeat: Content, original: KnownKey) -> str:
     """Describe the original of a repeated key if it is not the same message, or return ""."""
     if digest_of(body := body_in(repeat)) != original.digest:
         return "another message"
-    headers = compared_headers(repeat.headers) if isinstance(repeat, HeadedBody) else b""
-    return "" if original.headers in (None, headers) or is_call(session, body) else "a message with other headers"
+    differs = isinstance(repeat, HeadedBody) and drops_headers(repeat.headers, original.headers) and not is_call(session, body)
+    return "a message with other headers" if differs else ""
 
 
 def _unavailable(item: list[Any]) -> RunRefusal:

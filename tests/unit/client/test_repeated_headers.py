@@ -13,7 +13,10 @@ Headers = dict[str, str] | None
 Send = Callable[[Client, str, Headers], Awaitable[Ack]]
 ORIGINALS: dict[str, Headers] = {"bare": None, "headed": {"tenant": "acme", "kind": "order", "traceparent": "1"}}
 EQUALS: dict[str, Headers] = {"bare": {"tracestate": "2"}, "headed": {"kind": "order", "tenant": "acme"}}
-OTHERS: dict[str, list[Headers]] = {"bare": [{"tenant": "acme"}], "headed": [None, {"tenant": "other", "kind": "order"}]}
+OTHERS: dict[str, list[Headers]] = {
+    "bare": [{"tenant": "acme"}],
+    "headed": [{"tenant": "acme"}, {"tenant": "other", "kind": "order"}],
+}
 
 
 def by_send(client: Client, key: str, headers: Headers) -> Awaitable[Ack]:
@@ -39,6 +42,7 @@ async def test_only_a_repeat_with_equal_headers_is_a_duplicate(system: System, s
                     await send(client, key, headers)
             ack = await send(client, key, EQUALS[key])
             assert (ack.seq, ack.duplicate) == (seq, True)
+            assert (await send(client, key, None)).seq == seq, "a repeat without headers loses none"
         assert await client.heads(["s"]) == {"s": seqs["headed"]}
 
 

@@ -39,7 +39,7 @@ _AFTER_OTHER_FINALIZERS: Final = -100
 _POOLS: Final = ("multiprocessing.pool", "concurrent.futures.process")
 
 
-class Watched(Protocol):
+class WatchedClient(Protocol):
     """What this module needs from a client."""
 
     def _close_at_exit(self) -> None:
@@ -54,7 +54,7 @@ class _Process:
     """The state of this process. A forked child starts with a new one."""
 
     def __init__(self) -> None:
-        self.clients: dict[Watched, None] = {}
+        self.clients: dict[WatchedClient, None] = {}
         self.prune_at = PRUNED_FROM_CLIENTS
         self.has_hooks = False
         self.is_ending = False
@@ -77,7 +77,7 @@ def _begin_child() -> None:
 os.register_at_fork(after_in_child=_begin_child)
 
 
-def watch(client: Watched) -> None:
+def watch(client: WatchedClient) -> None:
     """Apply rule 1 to a client that has just opened."""
     process = _process
     if len(process.clients) >= process.prune_at:
@@ -94,7 +94,7 @@ def watch(client: Watched) -> None:
             util.register_after_fork(process, _hook_child)  # A child may open a client while it imports the main module.
 
 
-def release(client: Watched) -> None:
+def release(client: WatchedClient) -> None:
     """Stop watching a client."""
     _process.clients.pop(client, None)
 

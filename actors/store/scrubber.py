@@ -72,7 +72,7 @@ class FramesOnDisk:
         return self._places[key.partition].at(key.frame_index)
 
 
-class Round:
+class ScrubRound:
     """Decides which frames the scrubber reads next, and when. It does no I/O, and the time is passed in."""
 
     def __init__(self, frames: FramesOnDisk, limits: Limits) -> None:
@@ -144,7 +144,7 @@ class Scrubber:
         self._found_bad = found_bad
         self._in_thread = in_thread
         self._frames = frames
-        self._round = Round(frames, limits)
+        self._round = ScrubRound(frames, limits)
         self.frames_read = 0
 
     async def run(self) -> None:

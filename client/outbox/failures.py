@@ -91,7 +91,7 @@ class _Failure:
         return f"{self.where}{others}: {type(self.error).__name__}: {self.error}"
 
 
-class Failures:
+class PostFailures:
     """The failures that one client's program may not have seen."""
 
     def __init__(self) -> None:

@@ -37,7 +37,7 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.rights import Rights
 from trilogue.client.outbox.bulk_posts import BulkPost
 from trilogue.client.outbox.bulk_window import BulkWindow
-from trilogue.client.outbox.failures import AnyFuture, Failures, post_future_of
+from trilogue.client.outbox.failures import AnyFuture, PostFailures, post_future_of
 from trilogue.client.outbox.heads import Heads
 from trilogue.client.outbox.partition_flow import PartitionFlow
 from trilogue.client.outbox.sender_queue import GIVEN_UP_BEFORE, MESSAGE_OVERHEAD_BYTES, Attachment, Flush, SenderQueue, Waiter
@@ -107,7 +107,7 @@ class Outbox:
         # Returns whether the attachment at this place is in the system. If not, it schedules the queue once that is so.
         self.prepare: Callable[[SenderQueue, int], bool] = lambda _queue, _place: False
         self.window = BulkWindow()
-        self.failures = Failures()
+        self.failures = PostFailures()
         self.drainers: list[Waiter] = []  # `drain` calls that wait until the outbox is half empty.
         # The messages and bytes of a `post_many` that did not fit, until `drain` returns (rule 4).
         self.wanted_room: tuple[int, int] | None = None

@@ -53,7 +53,7 @@ from trilogue.actors.protocol.timing.backoff import retry_after_s
 from trilogue.actors.protocol.timing.response_time import ResponseTime
 from trilogue.client.outbox.bulk_posts import PositionWaiter, ack_run
 from trilogue.client.outbox.bulk_window import BulkWindow, cost_bytes
-from trilogue.client.outbox.failures import Failures
+from trilogue.client.outbox.failures import PostFailures
 from trilogue.client.outbox.heads import Heads
 from trilogue.client.outbox.sender_queue import GIVEN_UP_BEFORE, MESSAGE_OVERHEAD_BYTES, SenderQueue, SubmitOutcome, Waiter
 from trilogue.client.outbox.submit_pacing import EXTENDED_MESSAGES_MIN, FLOOD_RUNS_MAX, PIPELINE_MESSAGES_MIN, Pacer
@@ -77,7 +77,7 @@ class FlowOwner(Protocol):
 
     limits: Limits
     heads: Heads
-    failures: Failures
+    failures: PostFailures
     messages: int
     bytes: int
     messages_settled: int

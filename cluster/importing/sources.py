@@ -89,7 +89,7 @@ class InputSource:
         if "://" not in self._where and not os.path.isdir(self._where):
             return None
         target = _target(self._where)
-        manifest = read_manifest(target) if target.is_local or _remote_kind(target) != fs.FileType.File else None
+        manifest = read_manifest(target) if _kind_of(target) != fs.FileType.File else None
         return None if manifest is None else (target, manifest)
 
     def files(self) -> Iterator[FileRecords]:
@@ -100,8 +100,7 @@ class InputSource:
                 yield from self._file(file, self._begin(where, is_alone=True))
             return
         target = _target(where)
-        kind = target.system.get_file_info(target.root).type if target.is_local else _remote_kind(target)
-        if kind == fs.FileType.File:
+        if _kind_of(target) == fs.FileType.File:
             with io.BufferedReader(target.system.open_input_file(target.root)) as file:
                 yield from self._file(file, self._begin(target.root, is_alone=True))
         elif (manifest := read_manifest(target)) is not None:
@@ -209,7 +208,9 @@ def _target(where: str) -> ExportTarget:
     return ExportTarget(system, root, where)
 
 
-def _remote_kind(target: ExportTarget) -> fs.FileType:
+def _kind_of(target: ExportTarget) -> fs.FileType:
+    if target.is_local:
+        return target.system.get_file_info(target.root).type
     try:
         return target.request(lambda: target.system.get_file_info(target.root)).type
     except OSError:  # Credentials that are limited to a folder's files may not look at the folder itself.

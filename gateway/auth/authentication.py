@@ -61,7 +61,7 @@ class TokenPolicy(NamedTuple):
             raise InvalidSettings(f"the leeway is {self.leeway_s}: give 0 to {LEEWAY_S_MAX} seconds")
 
 
-class Credentials(NamedTuple):
+class VerifiedToken(NamedTuple):
     """The rights in a valid token, and the key that has verified it."""
 
     rights: MemberRights
@@ -86,7 +86,7 @@ class Members:
         self._credentials = lru_cache(limits.http_tokens_kept_max)(self._verified)
         self._open: dict[Access, Key] = {}
 
-    def credentials_of(self, headers: dict[bytes, bytes], unix_s: float) -> Credentials:
+    def credentials_of(self, headers: dict[bytes, bytes], unix_s: float) -> VerifiedToken:
         """Verify the token of the request with these headers. Raises `BadRequest`."""
         credentials = self._credentials(headers.get(b"authorization", b""))
         if unix_s >= credentials.rights.expires_s:
@@ -114,7 +114,7 @@ class Members:
         advice = f"`{owner.COMMAND}` prints one" if self.serves_owner else "ask the application for one"
         return BadRequest(401, f"{why}: send `Authorization: Bearer TOKEN` with a valid token; {advice}", BEARER)
 
-    def _verified(self, authorization: bytes) -> Credentials:
+    def _verified(self, authorization: bytes) -> VerifiedToken:
         scheme, _, token = authorization.partition(b" ")
         if scheme.lower() != b"bearer" or not (token := token.strip()):
             raise self._refusal("there is no token")
@@ -125,7 +125,7 @@ class Members:
             keys = [key for key in self._source.keys if kid is None or key.kid in (None, kid)]
             for key in keys:
                 with contextlib.suppress(jwt.InvalidSignatureError, jwt.InvalidAlgorithmError):
-                    return Credentials(self._rights_in(self._claims_in(token, key)), key)
+                    return VerifiedToken(self._rights_in(self._claims_in(token, key)), key)
             why = "this gateway has no key with its `kid`" if kid and not keys else "it was not signed with this gateway's key"
             if keys and all(key.algorithm != algorithm for key in keys):
                 accepted = " or ".join(sorted({key.algorithm for key in keys}))

@@ -20,6 +20,7 @@ ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = ("actors", "client", "durable", "cluster", "gateway", "cli", "testing", "bench")
 DOCUMENTS = [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("tests/**/README.md")]
 
+HANDLER_LOGS = "trilogue.client.handlers"  # The name of a logger, and not of a module.
 CLIENT_NAMES = {
     "ActorRef",
     "SyncActorRef",
@@ -35,6 +36,7 @@ CLIENT_NAMES = {
     "RetentionPolicy",
     "RetentionRule",
     "Rights",
+    "Prefix",
     "new_token",
     "enable_tracing",
     "disable_tracing",
@@ -154,7 +156,7 @@ def test_cluster_exports_exactly_the_public_names() -> None:
 def test_modules_and_paths_that_a_document_mentions_exist(document: Path) -> None:
     text = document.read_text()
     folders, missing = "|".join(FOLDERS), []
-    for name in sorted(set(re.findall(rf"\btrilogue\.(?:{folders})\b(?:\.[a-z_]+)*", text))):
+    for name in sorted(set(re.findall(rf"\btrilogue\.(?:{folders})\b(?:\.[a-z_]+)*", text)) - {HANDLER_LOGS}):
         parent, _, last = name.rpartition(".")
         if not _exists(name) and not (_exists(parent) and hasattr(importlib.import_module(parent), last)):
             missing.append(name)

@@ -95,7 +95,7 @@ class TypedValue:
         text = self.dump_json(value)
         if value is None or b"null" not in text:
             return text
-        plain = self.json_adapter.dump_python(value, by_alias=True, warnings=False)
+        plain = self.json_adapter.dump_python(with_exact_times(value), by_alias=True, warnings=False)
         if not _NOT_FINITE.search(to_json(plain, inf_nan_mode="constants", bytes_mode="hex", serialize_unknown=True)):
             return text
         return json.dumps(_named_floats(json.loads(text), plain), ensure_ascii=False, separators=(",", ":")).encode()

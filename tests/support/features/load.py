@@ -104,7 +104,7 @@ class FeatureLoad:
             name, head, new, await asyncio.gather(*(client.post(name, one.body, key=key, headers=one.headers) for one in new))
         )
         if key is not None:
-            self._acked(name, head, new, [await client.send(name, new[0].body, key=key, headers={"of": "a duplicate"})])
+            self._acked(name, head, new, [await client.send(name, new[0].body, key=key, headers=new[0].headers)])
 
     async def _send_batch(self, client: Client, name: str) -> None:
         head, new = self._new_messages(name, self._rng.randint(2, 6))

@@ -31,7 +31,7 @@ pytestmark = pytest.mark.guarantee("G17")
 
 @contextlib.asynccontextmanager
 async def member(system: System, key: Path, *read: str, **rights: Any) -> AsyncIterator[Callable[..., AsgiRequest]]:
-    """Yield a function that sends a GET with a token that may read these patterns."""
+    """Yield a function that sends a GET with a token that may read these names. A final `*` marks a prefix."""
     key.write_text(SECRET)
     gateway = Gateway(client=system.new_client, keys=[key])
     await gateway.open()
@@ -52,7 +52,7 @@ def texts_of(request: AsgiRequest) -> list[str]:
 async def test_http_pages_continue_at_their_cursor_and_report_trims(system: System, tmp_path_factory: Any) -> None:
     for session, body in (("chat-1", b"a"), ("chat-1", b"b"), ("chat-1", b"\xff"), ("chat-secret", b"x"), ("other", b"y")):
         await system.client.send(session, body)
-    async with member(system, tmp_path_factory.mktemp("keys") / "key", "chat-?", "other") as get:
+    async with member(system, tmp_path_factory.mktemp("keys") / "key", "chat-1", "other") as get:
         first = (await get("follow?pattern=chat-*&limit=1")).json
         assert ([(one["session"], one["seq"], one["text"]) for one in first["messages"]], first["upToDate"]) == (
             [("chat-1", 1, "a")], False,
@@ -76,7 +76,7 @@ async def test_pages_and_streams_have_the_changes_of_the_members_sessions(system
     client, sessions = system.client, ["chat-1", "chat-2", "chat-secret"]
     for session in sessions:
         await client.send(session, b"old")
-    async with member(system, tmp_path_factory.mktemp("keys") / "key", "chat-?") as get:
+    async with member(system, tmp_path_factory.mktemp("keys") / "key", "chat-1", "chat-2") as get:
         cursor = (await get("follow?pattern=*&changes=true")).json["cursor"]
         stream = get(f"follow?pattern=*&changes=true&live=sse&cursor={cursor}")
         await asyncio.sleep(1)
@@ -100,10 +100,10 @@ async def test_pages_and_streams_have_the_changes_of_the_members_sessions(system
         assert (await get("follow?pattern=*&changes=yes")).status == 400
 
 
-@pytest.mark.parametrize("form", ["room-{}", "room-{}[*]", "room-{}/*", "room-{}/?"])
+@pytest.mark.parametrize("form", ["room-{}", "room-{}[x]", "room-{}/*", "room-{}/?"])
 @in_system
 async def test_a_token_with_thousands_of_rooms_follows_exactly_those(system: System, tmp_path_factory: Any, form: str) -> None:
-    rooms = [form.format(k).replace("[*]", "*") for k in (7, 1999, 2000)]
+    rooms = [form.format(k) for k in (7, 1999, 2000)]
     async with member(system, tmp_path_factory.mktemp("keys") / "key", *map(form.format, range(2000))) as get:
         stream = get("follow?pattern=*&cursor=now&live=sse")
         await asyncio.sleep(1)
@@ -142,7 +142,7 @@ async def test_a_stream_follows_the_granted_rooms_as_they_change(system: System,
 async def test_an_event_stream_resumes_with_last_event_id(system: System, tmp_path_factory: Any) -> None:
     path = "follow?pattern=chat-*&cursor=now&live=sse"
     await system.client.send("chat-1", b"old")
-    async with member(system, tmp_path_factory.mktemp("keys") / "key", "chat-?") as get:
+    async with member(system, tmp_path_factory.mktemp("keys") / "key", "chat-1", "chat-2", "chat-3") as get:
         stream = get(path)
         await asyncio.sleep(1)
         await system.client.send("chat-2", b"one\n\nid:forged")

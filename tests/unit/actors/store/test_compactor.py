@@ -425,7 +425,7 @@ def test_idle_partition_does_not_keep_writing_low_watermark_records(store: Store
     reader = StoreReader(store.journal, store.held, store.indexes, lambda *_: None, SMALL)
 
     def old(before_us: int, keep_bytes: int = 1 << 40) -> int:
-        found = reader.reading(MessageType.OLD, [0, store.places.last_index, before_us, keep_bytes])()
+        found = reader.reading(MessageType.OLD, [0, store.places.last_index, before_us, keep_bytes, []])()
         assert isinstance(found, int)
         return found
 

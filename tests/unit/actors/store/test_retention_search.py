@@ -130,7 +130,7 @@ def test_a_slow_store_finds_the_expired_frames(looking: Looking, monkeypatch: py
     for module in (reader, retention_search):
         monkeypatch.setattr(module, "monotonic", lambda: next(seconds), raising=False)
     reads = reader.StoreReader(store.journal, store.held, store.indexes, store.found_bad, SMALL)
-    assert reads.reading(MessageType.OLD, [0, 171, *limits])() == (101 if limits[0] else 171)
+    assert reads.reading(MessageType.OLD, [0, 171, *limits, []])() == (101 if limits[0] else 171)
 
 
 def test_retention_search_finds_the_newest_frame_that_exceeds_the_size_limit(tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.format.frames import Header, decode_frame, encode_frame
 from trilogue.actors.protocol.limits import KIB, Limits, tuned
 from trilogue.actors.protocol.storage.partition_state import Fence, PartitionState
-from trilogue.actors.store.scrubber import BATCH_BYTES, FRAME_COST_BYTES, FramesOnDisk, Round, Scrubber, ScrubTarget
+from trilogue.actors.store.scrubber import BATCH_BYTES, FRAME_COST_BYTES, FramesOnDisk, Scrubber, ScrubRound, ScrubTarget
 
 LOG_ID = 7
 LIMITS = tuned(scrub_bytes_per_s=100 * KIB, scrub_round_ms=1)
@@ -57,7 +57,7 @@ def keys(targets: Sequence[ScrubTarget]) -> list[tuple[int, int]]:
 
 def test_every_frame_including_new_ones_is_read_once_per_scrub_pass() -> None:
     stored = made_up((0, 1, 100), (0, 2, 100), (3, 5, 100), (3, 9, 100))
-    scrub = Round(stored, LIMITS)
+    scrub = ScrubRound(stored, LIMITS)
     assert keys(scrub.take(0.0)) == [(0, 1), (0, 2), (3, 5), (3, 9)]
     assert scrub.finished == 1
     assert scrub.take(0.0) == []
@@ -67,7 +67,7 @@ def test_every_frame_including_new_ones_is_read_once_per_scrub_pass() -> None:
 
 def test_scrubber_never_exceeds_its_read_rate_even_after_a_long_pause() -> None:
     size = 50_000
-    scrub = Round(made_up(*((0, index, size) for index in range(1, 101))), LIMITS)
+    scrub = ScrubRound(made_up(*((0, index, size) for index in range(1, 101))), LIMITS)
     now, read = 1000.0, 0
     for _ in range(12):
         taken = scrub.take(now)
@@ -82,10 +82,10 @@ def test_scrubber_never_exceeds_its_read_rate_even_after_a_long_pause() -> None:
 
 def test_scrubber_reads_a_small_store_at_most_once_per_interval() -> None:
     limits = tuned(LIMITS, scrub_round_ms=60_000)
-    scrub = Round(made_up((0, 1, 100)), limits)
+    scrub = ScrubRound(made_up((0, 1, 100)), limits)
     assert keys(scrub.take(5.0)) == [(0, 1)]
     assert scrub.wait_s(5.0) == 60.0
-    empty = Round(made_up(), limits)
+    empty = ScrubRound(made_up(), limits)
     assert empty.take(5.0) == []
     assert empty.wait_s(5.0) == 60.0
     assert empty.finished == 0

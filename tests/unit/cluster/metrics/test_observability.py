@@ -18,7 +18,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS, LOG_REPEATS_MAX
 from trilogue.actors.runtime.counters import Counts
 from trilogue.actors.runtime.event_log import EventLog, line_of, read_logs
 from trilogue.cli.operations.certs import issue
-from trilogue.client import NumberTooHigh
+from trilogue.client import ConflictingRetry, NumberTooHigh
 from trilogue.cluster.health.doctor import of_clock, of_disk, of_machines
 from trilogue.cluster.metrics.activity import ActorActivity, activity_between
 from trilogue.cluster.metrics.definitions import METRICS, PREFIX, samples_of
@@ -32,7 +32,8 @@ from virtual_time import Clock
 async def test_metrics_count_the_operations_and_contain_no_session_name(system: System) -> None:
     client = system.client
     await asyncio.gather(*(client.post("room", b"a") for _ in range(9)))
-    for _ in range(2):
+    await client.write("room", b"b", n=1)
+    with pytest.raises(ConflictingRetry):
         await client.write("room", b"b", n=1)
     with pytest.raises(NumberTooHigh):
         await client.write("room", b"c", n=7)

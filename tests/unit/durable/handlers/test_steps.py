@@ -243,15 +243,15 @@ async def test_a_step_timeout_recurs_in_later_attempts_if_the_handler_caught_it_
     assert [await disk.attempt(handler), await disk.attempt(handler), delays_s] == ["wallet", "wallet", [0]]
 
 
-@pytest.mark.parametrize("result", [{"connection": threading.Lock()}, bytes(20_000)], ids=["type", "size"])
+@pytest.mark.parametrize("make", [lambda: {"connection": threading.Lock()}, lambda: bytes(65 << 20)], ids=["type", "size"])
 @pytest.mark.parametrize("crash", [0, 2])
 @in_loop
-async def test_a_step_whose_result_cannot_be_stored_never_runs_again(result, crash):
+async def test_a_step_whose_result_cannot_be_stored_never_runs_again(make, crash):
     calls, disk = [], Disk(crash)
 
     async def handler(once):
         try:
-            await once("charge", lambda: calls.append("charge") or result)
+            await once("charge", lambda: calls.append("charge") or make())
         except Exception:
             await once("fallback", calls.append, "fallback")
 

@@ -87,7 +87,7 @@ async def test_a_stream_has_each_event_and_resumes_by_id_or_position(system):
         assert events_in(await http("GET", f"{path}?after=1", last_event_id=4)) == [*expected[4:], END]
         assert events_in(await http("GET", f"{path}?after=99")) == [END]
         await system.client.actor(Writer, "b").measure()
-        assert values_in(await http("GET", "result/Writer/b/1/events")) == [[None, None]]
+        assert values_in(await http("GET", "result/Writer/b/1/events")) == [["NaN", "Infinity"]]
         for wrong, headers, status, cause in [
             (f"{path}?after=-1", {}, 400, "after must be"),
             (f"{path}?offset=1", {}, 400, "no parameter 'offset'"),

@@ -8,11 +8,13 @@ import msgpack
 import pytest
 
 from trilogue.actors.protocol.delivery.feeds import FeedOwnership, FeedResponse, Feeds, WorkerSlot
+from trilogue.actors.protocol.delivery.shares import ALL_SHARES
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, MIB, tuned
 
 pytestmark = pytest.mark.quick
 
 SEATS = {name: WorkerSlot("g", name, place, 3) for place, name in enumerate("abc")}
+SESSIONS = [f"Chat/{number}" for number in range(60)]
 
 
 def run(session: str, body: bytes = b"") -> list[Any]:
@@ -27,32 +29,50 @@ def ask(feeds: Feeds, name: str, above: int | None = None, committed: int = 0, n
     return feeds.ask(name, 1, SEATS[name], above, committed, now_ms)
 
 
-def test_another_worker_owns_a_partition_only_while_the_preferred_worker_is_disconnected() -> None:
-    feeds = Feeds(1, DEFAULT_LIMITS)
-    assert [turns(ask(feeds, name)) for name in "bac"] == [{"b": FeedOwnership.ON}, {}, {}]
-    assert turns(feeds.lost("b", 0)) == {"c": FeedOwnership.ON}
-    assert ask(feeds, "c", 0) == []
-    assert turns(ask(feeds, "b")) == {"b": FeedOwnership.ON, "c": FeedOwnership.OFF}
+def owners(feeds: Feeds) -> dict[str, Any]:
+    return {session: feeds.owner("g", session) for session in SESSIONS}
+
+
+def poll(feeds: Feeds, answers: list[FeedResponse]) -> None:
+    """Let each worker that has got a response ask again, until all wait."""
+    while answers:
+        answers = [later for fed in answers for later in ask(feeds, fed.source, 0)]
+
+
+def test_other_workers_own_a_worker_s_shares_only_while_it_is_disconnected() -> None:
+    feeds = Feeds(0, DEFAULT_LIMITS)
+    for name in "bac":
+        poll(feeds, ask(feeds, name))
+    before = owners(feeds)
+    assert set(before.values()) == {*"abc"}
+    poll(feeds, feeds.lost("b", 0))
+    assert set(owners(feeds).values()) == {*"ac"}
+    poll(feeds, ask(feeds, "b"))
+    assert owners(feeds) == before
 
 
 def test_two_workers_configured_with_the_same_slot_number_share_the_partitions() -> None:
-    def first_of(partition: int) -> str:
-        feeds = Feeds(partition, DEFAULT_LIMITS)
+    def owners_of(partition: int) -> str:
+        feeds = Feeds(partition, DEFAULT_LIMITS, 4)
         for name in "xy":
             feeds.ask(name, 1, WorkerSlot("g", name, 0, 1), None, 0, 0)
         return "".join(name for name, is_on in feeds.workers["g"].items() if is_on)
 
-    assert [*map(first_of, range(4))] == [*"xyxy"]
+    assert sorted(map(owners_of, range(4))) == [*"xxyy"]
 
 
-def test_a_worker_that_was_unresponsive_is_told_on_its_next_request_that_it_lost_the_partition() -> None:
-    """It regains ownership with its next request."""
+def test_a_worker_that_was_unresponsive_is_told_on_its_next_request_that_it_lost_its_shares() -> None:
+    """It regains them with the request after that."""
     feeds, silent_ms = Feeds(0, DEFAULT_LIMITS), DEFAULT_LIMITS.feed_silent_ms
     ask(feeds, "a")
     ask(feeds, "b")
+    ask(feeds, "b", 0)
+    [before] = ask(feeds, "a")
     assert feeds.tick(silent_ms - 1) == []
-    assert turns(feeds.tick(silent_ms)) == {"b": FeedOwnership.ON}
-    assert [turns(ask(feeds, "a", now_ms=silent_ms)) for _ in range(2)] == [{"a": FeedOwnership.OFF}, {"a": FeedOwnership.ON}]
+    assert [(fed.source, fed.shares) for fed in feeds.tick(silent_ms)] == [("b", ALL_SHARES)]
+    assert turns(ask(feeds, "a", now_ms=silent_ms)) == {"a": FeedOwnership.OFF}
+    [after] = ask(feeds, "a", now_ms=silent_ms)
+    assert (after.source, after.turn, after.shares) == ("a", FeedOwnership.ON, before.shares)
 
 
 def test_worker_feed_includes_the_reserved_sessions_for_alarms_but_not_those_for_commits() -> None:

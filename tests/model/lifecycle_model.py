@@ -28,6 +28,8 @@ class Session:
     rows: dict[int, Row] = field(default_factory=dict)  # Trimmed rows stay, because an export may have them.
     keys: dict[str, int] = field(default_factory=dict)
     files: set[str] = field(default_factory=set)
+    is_forgotten: bool = False  # The last messages that were removed went by `forget`.
+    had_erasure: bool = False
 
     def readable(self) -> dict[int, Row]:
         return {seq: row for seq, row in self.rows.items() if seq >= self.first}
@@ -61,10 +63,12 @@ class Model:
     def edit(self, name: str, seq: int, body: bytes | None) -> None:
         rows = self.sessions[name].rows
         rows[seq] = replace(rows[seq], body=body)
+        self.sessions[name].had_erasure |= body is None
 
-    def delete(self, name: str) -> None:
+    def delete(self, name: str, *, forgets: bool = False) -> None:
         old = self.sessions[name]
-        self.sessions[name] = Session(head=old.head, first=old.head + 1, deleted=old.head, files=old.files)
+        if old.head > old.deleted:
+            self.sessions[name] = replace(old, first=old.head + 1, deleted=old.head, rows={}, keys={}, is_forgotten=forgets)
 
     def expire(self, kept: int) -> None:
         session = self.sessions[EXPIRING]
@@ -75,7 +79,7 @@ class Model:
         session = self.sessions[name]
         if file in session.files:
             return True
-        if session.head > session.deleted:
+        if session.head > session.deleted or session.is_forgotten or session.had_erasure:
             return False
         session.files.add(file)
         for sender, body in rows:
@@ -100,5 +104,7 @@ class Model:
         """Return the model of a new system that has imported an export of this one."""
         new = Model()
         new.positions = self.positions
-        new.sessions |= {name: replace(session, files=set()) for name, session in self.sessions.items()}
+        for name, session in self.sessions.items():
+            has_erasure = any(row.body is None for row in session.rows.values())
+            new.sessions[name] = replace(session, files=set(), is_forgotten=False, had_erasure=has_erasure)
         return new

@@ -140,7 +140,7 @@ class Run:
     def forget(self) -> None:
         name = self.choose(SESSIONS)
         self.system.client.forget(name)
-        self.model.delete(name)
+        self.model.delete(name, forgets=True)
 
     def retain(self) -> None:
         self.kept = self.choose([0, 1, 3])

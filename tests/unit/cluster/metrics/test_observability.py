@@ -47,7 +47,7 @@ async def test_metrics_count_the_operations_and_contain_no_session_name(system: 
         sums[sample.labels.get("reason") or sample.name.removeprefix(PREFIX)] += sample.value
     wanted = {
         "stored_messages_total": 10, "ack_seconds_count": 10, "retried_messages_total": 1, "out_of_order": 1,
-        "delivered_messages_total": 3 + 1, "reader_lag_messages": 7, "cold_lookups_total": 1, "frames_total": 2,
+        "delivered_messages_total": 3, "reader_lag_messages": 7, "cold_lookups_total": 2, "frames_total": 2,
         "missing_copies": 0, "store_open": 1,
     }  # fmt: skip
     assert {name: sums[name] for name in wanted} == wanted

@@ -45,13 +45,14 @@ def test_only_compatible_changes_of_a_signature_pass(changed, is_compatible):
     assert (not breaks(before, after)) == is_compatible
 
 
-def test_updating_the_snapshot_can_add_lines_but_never_remove_them(tmp_path, monkeypatch):
+def test_updating_the_snapshot_reports_each_removal_and_keeps_the_json_keys(tmp_path, monkeypatch, capsys):
     path = tmp_path / "surface.txt"
     path.write_text("json status: .rows\npython a\n")
     monkeypatch.setattr(public_surface, "SNAPSHOT", path)
     monkeypatch.setattr(public_surface, "current", lambda: {"python b"})
-    assert public_surface.update([]) == 1
-    assert path.read_text() == "json status: .rows\npython a\n"
+    assert public_surface.update([]) == 0
+    assert "removed: python a" in capsys.readouterr().out
+    assert path.read_text() == "json status: .rows\npython b\n"
     monkeypatch.setattr(public_surface, "current", lambda: {"python a", "python b"})
     assert public_surface.update(["json status: .rows[].seq"]) == 0
     assert path.read_text() == "json status: .rows\njson status: .rows[].seq\npython a\npython b\n"

@@ -320,9 +320,13 @@ def test_unsent_messages_of_the_released_page_are_stored_once_after_an_upgrade(
     texts = ["ack lost", "never sent", "new"]
     with LocalGateway(system, has_key=True) as gateway:
         gateway.kill()
-        gateway.start(releases.install(releases.V0_3, tmp_path))
+        # Only the page of that release matters here, so its gateway claims a wire version that the system accepts.
+        handshake = releases.install(releases.V0_3, tmp_path) / "trilogue/actors/net/handshake.py"
+        handshake.write_text(handshake.read_text().replace("VERSION: Final = 9", "VERSION: Final = 15"))
+        gateway.start(tmp_path)
         device = new_device(gateway)
-        old = device.tab(token=token_of(device.member))
+        names = [room.name, f"{room.name}/seen"]  # Both releases read exact names alike.
+        old = device.tab(token=token_of(device.member, read=names, write=names))
         expect(old.locator("#top")).not_to_be_empty()
         # The released page reloads at its first sign-in, and a service worker cannot claim a page that is still loading.
         old.evaluate("async () => { await navigator.serviceWorker.ready }")

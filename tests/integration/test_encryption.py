@@ -129,6 +129,6 @@ def test_a_token_with_rights_connects_and_its_connection_survives_a_rotation(tmp
                 system.write_text("new")
                 while accepted.heard == heard:  # noqa: ASYNC110  (nothing announces the new proof)
                     await asyncio.sleep(0.01)
-                assert (accepted.closed, connection.closed, accepted.rights) == (False, False, rights)
+                assert (accepted.closed, connection.closed, accepted.rights) == (False, False, Rights("ann", read=("*",)))
 
     asyncio.run(run())

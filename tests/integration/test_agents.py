@@ -27,6 +27,7 @@ from manual import block_with
 from trilogue.actors.protocol.retention_policy import RetentionPolicy
 from trilogue.client import Client, ConflictingRetry, SyncClient, Unavailable, UsageError
 from trilogue.client.agents.openai import TrilogueSession
+from trilogue.client.direct.write_requests import Writes
 
 pytestmark = [pytest.mark.part("programs"), pytest.mark.environments("lowest-extras", "newest"), pytest.mark.starts_first]
 
@@ -585,14 +586,14 @@ def test_agent_threads_start_anew_after_their_sessions_are_deleted(client: SyncC
 
 
 def test_write_whose_response_is_lost_is_stored_once(client: SyncClient, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    session, write = TrilogueSession(name, client), Client.write
+    session, write = TrilogueSession(name, client), Writes.write
 
     async def lossy(*arguments: Any, **named: Any) -> Any:
         if not (ack := await write(*arguments, **named)).duplicate:
             raise Unavailable("the answer is lost")
         return ack
 
-    monkeypatch.setattr(Client, "write", lossy)
+    monkeypatch.setattr(Writes, "write", lossy)
     asyncio.run(session.add_items(items(LARGE)))
     assert held(session) == [LARGE]
 

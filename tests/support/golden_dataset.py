@@ -1,6 +1,6 @@
 """`python -m golden_dataset SESSIONS [CURSOR]`: print a dataset's cursor and its rows as JSON. SESSIONS is a JSON array.
 
-It starts a Ray of its own, and also runs on released code (see ``releases.PROGRAMS``).
+It starts a Ray of its own.
 """
 
 import json

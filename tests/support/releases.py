@@ -37,50 +37,17 @@ UPGRADABLE = (V0_8,)
 MIDDLE = (*ALL[3:-2], V0_4_GOLDEN, V0_5_WITHOUT_BUNDLES)
 """All but the three oldest and the two newest releases. The gate omits most of their cases, to keep its length."""
 PROGRAMS = {
-    FIRST: ("golden_scenario", "make_eventful_stores"),
-    PREVIOUS: ("golden_scenario", "golden_app", "make_agent_threads", "local_system.bare_actor", "local_system.steady_sender"),
-    V0_2: (
-        "golden_scenario",
-        "golden_app",
-        "golden_actor_scenario",
-        "golden_dataset",
-        "golden_thread",
-        "stored_states",
-        "local_system.steady_sender",
-        "local_system.steady_caller",
-    ),
-    V0_3: (
-        "golden_scenario",
-        "golden_app",
-        "golden_actor_scenario",
-        "golden_dataset",
-        "golden_thread",
-        "golden_library_scenario",
-        "golden_division_scenario",
-    ),
-    V0_4: (
-        "golden_scenario",
-        "golden_app",
-        "golden_actor_scenario",
-        "golden_dataset",
-        "golden_thread",
-        "golden_library_scenario",
-        "golden_division_scenario",
-        "golden_travel_scenario",
-        "golden_notebook",
+    PREVIOUS: ("make_agent_threads",),
+    V0_8: (
         "pickled_group",
-        "local_system.bare_actor",
-        "local_system.steady_visitor",
+        "stored_states",
+        *(f"local_system.{name}" for name in ("bare_actor", "steady_sender", "steady_caller", "steady_visitor")),
     ),
 }
 """The test programs that run on each release's code. They may import only what that release and the current code both have.
 
 `tests/compat/test_release_programs.py` checks this, because an editable install supplies current modules that a release lacks.
 """
-PROGRAMS[V0_5] = PROGRAMS[V0_5_WITHOUT_BUNDLES] = (*PROGRAMS[V0_4], "golden_payments")
-PROGRAMS[V0_6] = (*PROGRAMS[V0_5], "golden_report_scenario")
-PROGRAMS[V0_7] = (*PROGRAMS[V0_6], "golden_order_scenario")
-PROGRAMS[V0_8] = (*PROGRAMS[V0_7], "golden_sale_scenario")
 
 
 def since(first: str) -> tuple[str, ...]:

@@ -10,6 +10,7 @@
 4. A batch's idempotency key is a producer name, so a new generation frees it. A partial deletion keeps the generation. If it
    has removed the key's batch, the key's next batch uses the producer's next epoch.
 5. The DELETE of a `forget` is sent under the reserved producer name `_FORGETTER`, so that an import can tell it from others.
+   If the session is deleted already, an APPEND without a body leaves the same mark for the life that has ended.
 """
 
 from __future__ import annotations
@@ -132,7 +133,10 @@ class MutationSender:
 
     async def delete_as_forgotten(self, session: str) -> MutationResult:
         """Send a DELETE, and record that the session was forgotten (rule 5)."""
-        return await self.of_producer(Mutation(session, DELETE, n=1), "operator", _FORGETTER)
+        result = await self.of_producer(Mutation(session, DELETE, n=1), "operator", _FORGETTER)
+        if result.outcome == MutationOutcome.MISSING and result.properties.life:
+            await self.numbered(Mutation(session, APPEND), forgetter_id(result.properties.life - 1), 1)
+        return result
 
     async def created_life(self, session: str, sender: str) -> int | None:
         """Return the session's current generation (`life`) if `sender` created the session, and otherwise None."""
@@ -175,7 +179,7 @@ def creator_id(sender: str, life: int) -> str:
 
 
 def forgetter_id(life: int) -> str:
-    """Return the sender id that a session has if this life of it ended by `forget` (rule 5)."""
+    """Return the sender id that a session has if this life of it was forgotten (rule 5)."""
     return producer_id_of("operator", _FORGETTER, life)
 
 

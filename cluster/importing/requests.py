@@ -93,9 +93,11 @@ class Requests:
                 yield edit
 
     async def was_erased(self, session: str, life: int) -> bool:
-        """Return whether any of the session's messages was erased, or the life before this one has ended by `forget`."""
-        is_forgotten = life > 0 and await self.has(session, forgetter_id(life - 1))
-        return is_forgotten or any([edit.body is None async for edit in self.edits(session)])
+        """Return whether any of the session's messages was erased, or a life before this one was forgotten."""
+        for earlier in reversed(range(life)):
+            if await self.has(session, forgetter_id(earlier)):
+                return True
+        return any([edit.body is None async for edit in self.edits(session)])
 
     async def erase(self, session: str, seq: int) -> None:
         """Erase a message, even a trimmed one."""

@@ -28,7 +28,7 @@ class Session:
     rows: dict[int, Row] = field(default_factory=dict)  # Trimmed rows stay, because an export may have them.
     keys: dict[str, int] = field(default_factory=dict)
     files: set[str] = field(default_factory=set)
-    is_forgotten: bool = False  # The last messages that were removed went by `forget`.
+    is_forgotten: bool = False  # A `forget` has followed one of its messages.
     had_erasure: bool = False
 
     def readable(self) -> dict[int, Row]:
@@ -67,8 +67,9 @@ class Model:
 
     def delete(self, name: str, *, forgets: bool = False) -> None:
         old = self.sessions[name]
+        old.is_forgotten |= forgets and old.head > 0
         if old.head > old.deleted:
-            self.sessions[name] = replace(old, first=old.head + 1, deleted=old.head, rows={}, keys={}, is_forgotten=forgets)
+            self.sessions[name] = replace(old, first=old.head + 1, deleted=old.head, rows={}, keys={})
 
     def expire(self, kept: int) -> None:
         session = self.sessions[EXPIRING]

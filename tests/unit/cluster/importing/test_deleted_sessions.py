@@ -62,19 +62,17 @@ def crash() -> None:
     raise Unavailable("crashed")
 
 
-@pytest.mark.parametrize("how", ["forget", "erase"])
+@pytest.mark.parametrize("how", ["forget", "erase delete", "delete forget", "delete forget forget", "forget send delete"])
 def test_a_corrected_file_brings_back_no_forgotten_or_erased_row_unasked(room, how) -> None:
     room.load("ab")
-    if how == "forget":
-        room.client.forget("room")
-    else:
-        room.client.erase("room", 1)
-        room.client.delete("room")
+    for call in how.split():
+        getattr(room.client, call)("room", *{"erase": [1], "send": [b"live"]}.get(call, []))
+    assert not room.client.delete("room")
     with pytest.raises(ImportConflict, match=r"forgotten or erased.*--revive"):
         room.load("aB")
     assert room.messages == []
     room.load("aB", revive=["room"])
-    assert room.messages == [(3, "a"), (4, "B")]
+    assert room.messages == [*enumerate("aB", 4 if "send" in how else 3)]
 
 
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from itertools import zip_longest
 from typing import Any, Final
 
 from trilogue.actors.protocol.format.body_forms import BodyForm
-from trilogue.actors.protocol.format.headers import has_import_mark, unpack_headers
+from trilogue.actors.protocol.format.headers import CLIENT_HEADER, has_import_mark, unpack_headers
 from trilogue.actors.protocol.format.records import EDIT_FORMS, RUN
 from trilogue.actors.protocol.ids import (
     IMPORTED_ID,
@@ -36,8 +36,6 @@ from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 
 EDITED: Final = ""
 """Takes the place of the sender id for a body of unknown form."""
-CLIENT_HEADER: Final = "trilogue-id"
-"""The JavaScript client gives this header to each of its messages."""
 SAFE_INTEGER_MAX: Final = 2**53 - 1
 WRITE_DELAY_US_MAX: Final = 86_400_000_000
 """An import keeps the sender id of `Client.write`, and earlier releases have not marked such a message (``headers``). `write`

@@ -31,12 +31,11 @@ from zlib import crc32
 
 from trilogue.actors.protocol.errors import InvalidHeaders
 from trilogue.actors.protocol.format.body_forms import BodyForm
-from trilogue.actors.protocol.format.headers import pack_headers
+from trilogue.actors.protocol.format.headers import CLIENT_HEADER, pack_headers
 from trilogue.actors.protocol.ids import EPOCH_NUMBERS
 from trilogue.actors.protocol.limits import CONTENT_TYPE_BYTES_MAX, Limits
 from trilogue.actors.protocol.messages import Edit, Message
 from trilogue.actors.protocol.provenance import (
-    CLIENT_HEADER,
     form_of,
     form_of_message,
     shown_time_us,

@@ -24,6 +24,8 @@ HEADERS_MAX: Final = 64
 HEADER_NAME_BYTES_MAX: Final = 255
 HEADERS_BYTES_MAX: Final = 8_192
 """The maximum total size of one message's header names and values, in UTF-8."""
+CLIENT_HEADER: Final = "trilogue-id"
+"""The JavaScript client gives this header to each of its messages."""
 
 
 _LONG_MAP: Final = b"\xdf"

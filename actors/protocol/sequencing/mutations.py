@@ -31,7 +31,7 @@ from typing import Any, Final, NamedTuple
 from trilogue.actors.protocol.errors import InvalidBatch, MessageTooLarge, ProtocolError
 from trilogue.actors.protocol.format.body_forms import FORM_REVISION_MAX, FORM_SENDER_ID, BodyForm, form_numbers
 from trilogue.actors.protocol.format.grants import is_revocation
-from trilogue.actors.protocol.format.headers import check_packed, drops_headers
+from trilogue.actors.protocol.format.headers import CLIENT_HEADER, check_packed, drops_headers, unpack_headers
 from trilogue.actors.protocol.format.records import (
     CLEARED,
     EDIT,
@@ -336,6 +336,9 @@ def resolve_duplicate(mutation: Mutation, duplicate: MutationResult, originals: 
 
 def compare_headers(mutation: Mutation, duplicate: MutationResult, stored: Sequence[bytes | None]) -> MutationResult:
     """Refuse a duplicate whose headers are not the `stored` ones, which are `compared_headers`, or None if they are gone."""
+    # The JavaScript client adds its id to the stored messages of the page of 0.3 too, whose first attempt had no headers.
+    if [*stored] == [b""] and unpack_headers(mutation.headers).keys() == {CLIENT_HEADER}:
+        return duplicate
     packed = [headers for _, headers in mutation.batch] or [mutation.headers]
     if not any(drops_headers(one, original) for one, original in zip(packed, stored, strict=True)):
         return duplicate

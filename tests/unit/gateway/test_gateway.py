@@ -459,3 +459,15 @@ async def test_message_headers_are_stored_and_returned_only_as_json(system: Syst
     assert ([one["headers"] for one in view.json], plain.json) == ([headers], [1])
     assert "set-cookie" not in view.headers
     assert [message.headers for message in await system.client.history("s")] == [headers]
+
+
+@in_system
+async def test_a_producers_retry_may_add_only_the_id_of_the_javascript_client(system: System) -> None:
+    async with serving(system) as request:
+
+        async def post(seq: int, headers: dict[str, str]) -> int:
+            return (await request("POST", "stream/s", 1, message_headers=json.dumps(headers), **producer(seq))).status
+
+        with_id = {"trilogue-id": "a"}
+        assert [await post(0, one) for one in ({}, with_id, with_id | {"kind": "x"})] == [200, 204, 409]
+        assert [await post(1, one) for one in (with_id, with_id, {"trilogue-id": "b"})] == [200, 204, 409]

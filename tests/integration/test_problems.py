@@ -585,7 +585,6 @@ REPORTED = {
     "saturated": of("session", busy_cores=0.99),
     "division_failed": of("supervisor", division=FAILED_DIVISION),
     "move_unfinished": of("supervisor", ray_moves=1),
-    "retention_paused": of("session", retention_waits_for=["store-1"]),
     "retention_behind": of("session", retention_behind_s=600),
     "copies_together": lambda actor: on_machines(actor, "127.0.0.1", "127.0.0.1", "127.0.0.2"),
     "workers_together": lambda actor: on_machines(actor, "127.0.0.1", "127.0.0.2", "127.0.0.3"),

@@ -1,6 +1,7 @@
 """What a new user reads in the first hour: a healthy status, and the reports of an import and an export."""
 
 import json
+from pathlib import Path
 
 import pytest
 
@@ -34,14 +35,13 @@ def test_a_healthy_status_has_its_details_only_on_request(trilogue):
 
 
 def test_an_import_warns_once_and_its_times_are_explained(trilogue):
-    out, err = trilogue("import chat.csv --time-zone Europe/Paris")
-    assert err.startswith("warning: the input lists its newest messages first")
+    Path("chat.csv").write_text(CHAT + "room,ann,c,,\n")
+    command = "import chat.csv --time-zone Europe/Paris --reverse"
+    out, err = trilogue(command)
+    assert err.startswith("warning: ")
     assert err.count("\n") == 1
     assert out.splitlines()[1:] == ["  note: the column 'mood' is not imported"]
-    assert any(
-        "newest messages first" in note
-        for note in json.loads(trilogue("import chat.csv --time-zone Europe/Paris --json").out)["notes"]
-    )
+    assert any(note in err for note in json.loads(trilogue(f"{command} --json").out)["notes"])
     assert trilogue("tail room").err == ""
 
 

@@ -197,7 +197,8 @@ class Gateway:
 
     def _invite(self) -> None:
         """Say how to sign in. Only the server around the gateway knows its URL, and that server's output is usually a log."""
-        token = owner.owner_token(self._system_token()) if sys.stderr.isatty() else f"$({owner.COMMAND})"
+        is_terminal = hasattr(sys.stderr, "isatty") and sys.stderr.isatty()  # A server may put any writer in its place.
+        token = owner.owner_token(self._system_token()) if is_terminal else f"$({owner.COMMAND})"
         write_lines(f"trilogue: to sign in, open the gateway's URL with /#token={token} at its end", stderr=True)
 
     def _system_token(self) -> str:

@@ -336,7 +336,7 @@ class Client:
         client with the same sender name, until the session is deleted. Reusing a key with different bodies or headers
         raises `ConflictingKey`. The keys of batches are separate from those of `post`.
 
-        Raises `InvalidBatch`, `SessionClosed`, `VersionMismatch` if the session's SessionActor is too old, and the errors of
+        Raises `InvalidBatch`, `SessionClosed`, and the errors of
         `post` for invalid arguments. In these cases the call stored nothing.
         """
         self._owner.check_open()
@@ -572,8 +572,8 @@ class Client:
         raises `HistoryTrimmed`, whose `gone` maps each session to the seq below which all its messages are removed.
 
         Raises `InvalidSession` for a bad pattern, and `InvalidRange` for a bad cursor. Entering or iterating raises
-        `InvalidRange` for another system's cursor and for one that a restore has made invalid, `VersionMismatch` if the system
-        is too old, and `Unavailable` if a partition does not respond at the start. Once started, a live subscription waits
+        `InvalidRange` for another system's cursor and for one that a restore has made invalid, and
+        `Unavailable` if a partition does not respond at the start. Once started, a live subscription waits
         through any outage.
         """
         return PatternSubscription(
@@ -741,7 +741,6 @@ class Client:
         """Return the member's granted sessions in code point order, each with "read" or "write".
 
         The result reflects every change that returned before the call, in any client. Rights and errors are as for `grant`.
-        Also raises `VersionMismatch` if a SessionActor is too old.
         """
         return {**await parts_of(self).grants.of(member)}
 

@@ -291,13 +291,6 @@ class ReplicatedLog:
         """Return the stores below this wire version. A store that is down is judged by its last known version."""
         return self._links.older_than(version)
 
-    def allow_version(self, version: int) -> bool:
-        """Return whether data that needs this wire version may be logged now. If so, stop using any older store."""
-        if self._links.older_than(version) or self.why_waiting():
-            return False
-        self._links.require(version)
-        return True
-
     def propose(self, payload: bytes, count: int) -> None:
         """Make `payload` the next frame and send it to every replica."""
         log = self._log

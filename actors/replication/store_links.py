@@ -5,8 +5,6 @@
    its address, and is up before Ray knows of it. Meanwhile, Ray is asked for the store's address every `store_ask_ray_ms`. That
    query can take seconds, so it runs in the background. Reconnecting must not wait for it, because the partition may have no
    other spare store.
-3. A store never receives a record that it is too old to read. Once the log is known to have such a record, the store is kept
-   disconnected until it is upgraded.
 """
 
 from __future__ import annotations
@@ -22,8 +20,6 @@ from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, Unavai
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.replication.partition_record import Replica
 from trilogue.actors.runtime.process import spawn
-
-TOO_OLD = "its release cannot read the records in this log: upgrade its machine"
 
 
 class StoreLinks:
@@ -54,7 +50,6 @@ class StoreLinks:
         self._wanted: set[str] = set()
         self._sought: set[str] = set()  # stores with a running `_keep_connected` task
         self._versions: dict[str, int] = {}  # store name -> the wire version of its latest connection
-        self._version_min = 0
 
     def connect_to(self, stores: Sequence[str]) -> None:
         """Set the stores to stay connected to. Connections to other stores stay open, but are not reestablished if lost."""
@@ -85,13 +80,7 @@ class StoreLinks:
     def older_than(self, version: int) -> list[str]:
         """Return the stores in use whose wire version was below `version` when they were last connected."""
         seen = ((name, own) for name, own in self._versions.items() if name in self._wanted or name in self._by_name)
-        return sorted(name for name, own in seen if self._version_min <= own < version)
-
-    def require(self, version: int) -> None:
-        """Disconnect the stores with an older wire version, and refuse them from now on (rule 3)."""
-        self._version_min = max(version, self._version_min)
-        for connection in [one for one in self.by_key.values() if one.version < version]:
-            connection.close(TOO_OLD)
+        return sorted(name for name, own in seen if own < version)
 
     async def _keep_connected(self, store: str) -> None:
         limits = self._config.limits
@@ -148,8 +137,6 @@ class StoreLinks:
         problem = ""
         if info.get("name") != store or info.get("cluster") != config.cluster_id:
             problem = f"{address} is {info.get('name')!r} of cluster {info.get('cluster')!r}, not {store} of this one"
-        elif connection.version < self._version_min:
-            problem = TOO_OLD
         elif not isinstance(uuid, str) or not isinstance(incarnation, int):
             status = await connection.request(MessageType.STATUS)
             problem = str(status.get("state", "not open yet"))

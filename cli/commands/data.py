@@ -50,7 +50,9 @@ def export(
     partition: Annotated[int | None, option("P", "Export only this partition.")] = None,
     everything: Annotated[bool, flag("Export everything (the default).", "--all")] = False,
     last: Annotated[bool, flag("The last round of a move: first close this system to writers and workers.", "--last")] = False,
-    abandon: Annotated[bool, flag("Undo --last, and export nothing. First stop the new system for good.", "--abandon")] = False,
+    abandon: Annotated[
+        bool, flag("Undo --last, and export nothing. First stop the new system permanently.", "--abandon")
+    ] = False,
     address: Address = None,
     data: Data = None,
     json: Json = False,

@@ -75,7 +75,7 @@ def import_(
         bool, typer.Option("--messages-only", help="Add only the messages of another system's export; begin no move.")
     ] = False,
     source_stopped: Annotated[
-        bool, typer.Option("--source-stopped", help="End a move whose old system is lost or stopped for good.")
+        bool, typer.Option("--source-stopped", help="End a move whose old system is lost or permanently stopped.")
     ] = False,
 ) -> None:
     from trilogue.client.client import Client

@@ -75,8 +75,8 @@ from trilogue.client.reading.following import PatternSubscription
 from trilogue.client.reading.subscriptions import Subscription
 from trilogue.client.sync import SyncClient, SyncPatternSubscription, SyncSubscription
 from trilogue.client.tracing import disable_tracing, enable_tracing
-from trilogue.client.values.collections.durable_dict import DurableDict
-from trilogue.client.values.collections.durable_list import DurableList
+from trilogue.values.collections.durable_dict import DurableDict
+from trilogue.values.collections.durable_list import DurableList
 
 __all__ = [
     "Client",

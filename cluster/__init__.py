@@ -14,10 +14,10 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from trilogue.actors.protocol.errors import TerminalError
     from trilogue.cluster.app import App, Workers
-    from trilogue.cluster.export.datasets import read_sessions
-    from trilogue.cluster.importing.datasets import write_sessions
-    from trilogue.cluster.importing.job import ImportReport, import_messages
     from trilogue.cluster.on_ray.launcher import Cluster, launch
+    from trilogue.data_tools.export.datasets import read_sessions
+    from trilogue.data_tools.importing.datasets import write_sessions
+    from trilogue.data_tools.importing.job import ImportReport, import_messages
     from trilogue.durable.handlers.actor_classes import caller_may_signal, internal, read_only, retried
     from trilogue.durable.handlers.context import Context
     from trilogue.durable.handlers.event import Event
@@ -49,8 +49,8 @@ __all__ = [
 _HOMES = {
     "Cluster": "cluster.on_ray.launcher",
     "launch": "cluster.on_ray.launcher",
-    "read_sessions": "cluster.export.datasets",
-    "write_sessions": "cluster.importing.datasets",
+    "read_sessions": "data_tools.export.datasets",
+    "write_sessions": "data_tools.importing.datasets",
     "App": "cluster.app",
     "Workers": "cluster.app",
     "Event": "durable.handlers.event",
@@ -64,8 +64,8 @@ _HOMES = {
     "RebuildReport": "durable.management.rebuilding",
     "UnfinishedCall": "durable.management.unfinished_calls",
     "TerminalError": "actors.protocol.errors",
-    "import_messages": "cluster.importing.job",
-    "ImportReport": "cluster.importing.job",
+    "import_messages": "data_tools.importing.job",
+    "ImportReport": "data_tools.importing.job",
 }
 
 if not TYPE_CHECKING:  # A type checker that saw `__getattr__` would accept every misspelt name.

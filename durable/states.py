@@ -15,10 +15,10 @@ import msgpack
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.client.commits.chunked_log import is_manifest
-from trilogue.client.values.class_changes.names import without_names
-from trilogue.client.values.collections.references import Attacher, Separator, SplitState, State, data_of, root_of
-from trilogue.client.values.large.large_fields import split_in_place
-from trilogue.client.values.large.size_bounds import (
+from trilogue.values.class_changes.names import without_names
+from trilogue.values.collections.references import Attacher, Separator, SplitState, State, data_of, root_of
+from trilogue.values.large.large_fields import split_in_place
+from trilogue.values.large.size_bounds import (
     STATE_BOUND_BYTES,
     STATE_BYTES_MAX,
     VALUE_BOUND_BYTES,
@@ -27,13 +27,13 @@ from trilogue.client.values.large.size_bounds import (
     checked_size,
     pack_bounded,
 )
-from trilogue.client.values.value_format import BadValue, Mark, Memory, UnknownFields, join, pack_exact, split
+from trilogue.values.value_format import BadValue, Mark, Memory, UnknownFields, join, pack_exact, split
 
 if TYPE_CHECKING:
-    from trilogue.client.values.codec import ValueCodec
-    from trilogue.client.values.collections.base import Codecs, DurableCollection
-    from trilogue.client.values.shortcuts import Shortcut
     from trilogue.durable.lost_attributes.state_watch import CallWatch, StateWatch
+    from trilogue.values.codec import ValueCodec
+    from trilogue.values.collections.base import Codecs, DurableCollection
+    from trilogue.values.shortcuts import Shortcut
 
 IN_PLACE_BYTES_MIN: Final = 1 << 20
 COMPARED_BYTES_MIN: Final = 16 << 10  # A smaller root is loaded again sooner than it is compared field by field.
@@ -175,7 +175,7 @@ class StateCodec:
         memory.unknown = {} if self._unknown is None else self._unknown
         try:
             if memory.unknown:
-                from trilogue.client.values.class_changes.unknown_fields import pass_on_unknown_fields
+                from trilogue.values.class_changes.unknown_fields import pass_on_unknown_fields
 
                 pass_on_unknown_fields(self._owners or self._views_by_path(), state, memory)
             root = _codec_of(self._kind).dump(state, memory, VALUE_BOUND_BYTES if self._splits else STATE_BOUND_BYTES)
@@ -192,7 +192,7 @@ class StateCodec:
         """Return true if decoding the changed fields proves that the state can be loaded, and nothing needs a loaded copy."""
         if len(self._loaded) < COMPARED_BYTES_MIN or memory.has_attributes:
             return False
-        from trilogue.client.values.large.changed_fields import loads_like
+        from trilogue.values.large.changed_fields import loads_like
 
         trial = Memory(items=memory.items)
         if isinstance(packed, bytes):
@@ -204,7 +204,7 @@ class StateCodec:
 
     def _views_by_path(self) -> dict[Any, Any]:
         """Return where the collections were when the state was loaded. Few calls need that, so a second load finds it out."""
-        from trilogue.client.values.class_changes.unknown_fields import owners_in
+        from trilogue.values.class_changes.unknown_fields import owners_in
 
         if self._base is None:
             return {}
@@ -226,7 +226,7 @@ class StateCodec:
         state = codec.decode(*parts, memory)
         self._loaded = root_of(packed)
         if memory.unknown or memory.has_collections:
-            from trilogue.client.values.class_changes.unknown_fields import owners_in
+            from trilogue.values.class_changes.unknown_fields import owners_in
 
             self._owners = owners_in(state, memory)
         return state
@@ -302,8 +302,8 @@ def dump_new_state(kind: type, state: Any) -> bytes:
 @cache
 def constant_new_state(kind: type) -> bytes | None:
     """Return the serialized state of each new actor of this class, or None if the user's code takes part in making it."""
-    from trilogue.client.values.type_hints.hints import is_record
-    from trilogue.client.values.type_hints.models import hints_within, record_of
+    from trilogue.values.type_hints.hints import is_record
+    from trilogue.values.type_hints.models import hints_within, record_of
 
     if kind is dict:
         return b""
@@ -346,7 +346,7 @@ def has_changed(kind: type, state: Any, committed: State) -> bool:
             return False
     except FarTooLarge:
         return True
-    from trilogue.client.values.comparing.equality import are_equal
+    from trilogue.values.comparing.equality import are_equal
 
     first = StateCodec(kind).load(committed)
     if are_equal(first, state) or saved(first) == packed:
@@ -370,7 +370,7 @@ def check_state_class(kind: type, warn: Callable[[str], None] | None = None) -> 
 
 @cache
 def _untyped() -> Codecs:
-    from trilogue.client.values.item_codec import UNTYPED
+    from trilogue.values.item_codec import UNTYPED
 
     return UNTYPED
 
@@ -384,14 +384,14 @@ def _watch_of(kind: type) -> StateWatch:
 
 @cache
 def _codec_of(kind: type) -> ValueCodec:
-    from trilogue.client.values.codec import ValueCodec
+    from trilogue.values.codec import ValueCodec
 
     return ValueCodec(Any, "state", msgpack_compatible=True) if kind is dict else ValueCodec(kind, "state")
 
 
 @cache
 def _shortcut_of(kind: type) -> Shortcut:
-    from trilogue.client.values.shortcuts import shortcut_for
+    from trilogue.values.shortcuts import shortcut_for
 
     return shortcut_for(_codec_of(kind).hint)
 

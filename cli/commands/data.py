@@ -57,7 +57,7 @@ def export(
     data: Data = None,
     json: Json = False,
 ) -> None:
-    from trilogue.cluster.export import exporting, selection
+    from trilogue.data_tools.export import exporting, selection
 
     if (session is not None) + (partition is not None) + everything > 1:
         raise UsageError("pass only one of --session, --partition and --all")
@@ -80,7 +80,7 @@ def _print_abandoned(report: dict[str, Any]) -> None:
 
 
 def _print_exported(report: dict[str, Any]) -> None:
-    from trilogue.cluster.export.left_behind import left_behind_lines
+    from trilogue.data_tools.export.left_behind import left_behind_lines
 
     _print_exported_messages(report)
     if report["left_behind"] is None:
@@ -244,7 +244,7 @@ def verify(
             report = verify_place(open_place(backup), bars)
         end_with(report, json, _print_verified, report["ok"])
     if export is not None:
-        from trilogue.cluster.export.comparison import compare
+        from trilogue.data_tools.export.comparison import compare
 
         with long_work("comparing the export with the stores", "nothing was changed") as bars:
             report = run(compare(locate(address, data), export, bars))

@@ -79,8 +79,8 @@ def import_(
     ] = False,
 ) -> None:
     from trilogue.client.client import Client
-    from trilogue.cluster.importing.job import ImportJob, ImportOptions
-    from trilogue.cluster.importing.meter import Meter
+    from trilogue.data_tools.importing.job import ImportJob, ImportOptions
+    from trilogue.data_tools.importing.meter import Meter
 
     columns = by_name("--column", column, "FIELD=NAME", "body=message")
     defaults = by_name("--default", default, "FIELD=VALUE", "session=general")
@@ -99,7 +99,7 @@ def import_(
 
 
 def _print_imported(report: dict[str, Any], warned: list[str]) -> None:
-    from trilogue.cluster.export.left_behind import left_behind_lines
+    from trilogue.data_tools.export.left_behind import left_behind_lines
 
     stored = f"{report['stored']:,} stored"
     if report["dry_run"]:

@@ -25,7 +25,6 @@ from trilogue.client.commits.commits import HandlerCommit, check_group
 from trilogue.client.commits.partition_io import PartitionAccess, access_to
 from trilogue.client.commits.state_io import current_state
 from trilogue.client.connection.queries import SEQ_MAX, check_count
-from trilogue.client.values.collections.references import State
 from trilogue.cluster.running.locate import LocatedSystem, check_system_responds, client_of
 from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue, ClassDescription, NotInCatalogue, read_catalogue
 from trilogue.durable.catalogue.readable import readable, result_json
@@ -36,6 +35,7 @@ from trilogue.durable.management.timeline.reading import read_past
 from trilogue.durable.management.unfinished_calls import CallQuery
 from trilogue.durable.states import MISSING_CHUNKS
 from trilogue.durable.workers.awaiting.sleeping_calls import WaitStatus, sleeps_of
+from trilogue.values.collections.references import State
 
 Mode = Literal["wait", "start", "one-way"]
 

@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Any, Final
 from trilogue.actors.protocol.errors import Forbidden, InvalidArguments, UsageError
 from trilogue.client.calls.call_messages import Arguments, CallMessage
 from trilogue.client.calls.outcomes import JSON, VALUE, error_of_failure, failure_in, unsent_call
-from trilogue.client.values.class_changes.names import without_names
-from trilogue.client.values.large.size_bounds import FarTooLarge
-from trilogue.client.values.type_hints.annotations import UNRESOLVED, adopt_hints, is_importable, method_hints, signature_of
+from trilogue.values.class_changes.names import without_names
+from trilogue.values.large.size_bounds import FarTooLarge
+from trilogue.values.type_hints.annotations import UNRESOLVED, adopt_hints, is_importable, method_hints, signature_of
 
 if TYPE_CHECKING:
-    from trilogue.client.values.methods.parameters import Parameter
-    from trilogue.client.values.methods.typed_value import TypedValue
+    from trilogue.values.methods.parameters import Parameter
+    from trilogue.values.methods.typed_value import TypedValue
 
 INTERFACE: Final = "__trilogue_actor__"
 """The class attribute that holds an actor class's `ActorInterface`."""
@@ -69,7 +69,7 @@ class MethodInterface:
     @cached_property
     def values(self) -> dict[str, Parameter]:
         """The codec of each parameter."""
-        from trilogue.client.values.methods.parameters import Parameter  # This module imports pydantic, which is slow to load.
+        from trilogue.values.methods.parameters import Parameter  # This module imports pydantic, which is slow to load.
 
         package = self.cls.__module__.partition(".")[0]
         return {name: Parameter(self.hints.get(name, Any), one, package) for name, one in self.signature.parameters.items()}
@@ -77,7 +77,7 @@ class MethodInterface:
     @cached_property
     def result(self) -> TypedValue:
         """The codec of the return value."""
-        from trilogue.client.values.methods.typed_value import TypedValue
+        from trilogue.values.methods.typed_value import TypedValue
 
         return TypedValue(self.hints.get("return", Any), f"the result of {self.label}")
 
@@ -163,7 +163,7 @@ class MethodInterface:
 
         An omitted argument counts as its default value.
         """
-        from trilogue.client.values.comparing.equality import are_equal
+        from trilogue.values.comparing.equality import are_equal
 
         defaults = {name: one.default for name, one in self.signature.parameters.items()}
         # Equal encodings need no comparison, which a default or a validator that reads a clock would fail.
@@ -205,7 +205,7 @@ class ActorInterface:
         self.methods = methods
 
     def __getstate__(self) -> dict[str, Any]:
-        from trilogue.client.values.type_hints.carried_hints import hints_to_carry
+        from trilogue.values.type_hints.carried_hints import hints_to_carry
 
         return {**vars(self), "carried_hints": hints_to_carry(self.cls, self.hints)}
 

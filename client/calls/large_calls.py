@@ -44,7 +44,7 @@ from trilogue.client.calls.large_values import (
 from trilogue.client.connection.links import Links
 from trilogue.client.outbox.outbox import Outbox
 from trilogue.client.outbox.sender_queue import Attachment, SenderQueue
-from trilogue.client.values.value_format import VALUE_BYTES_MAX, over_limit_text
+from trilogue.values.value_format import VALUE_BYTES_MAX, over_limit_text
 
 FRESH_US: Final = 300_000_000
 """This is far shorter than a lease, so that a submitted call has ample time to be stored."""

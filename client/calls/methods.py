@@ -23,8 +23,8 @@ from trilogue.client.calls.pending_schedules import ScheduledCall, listed_argume
 from trilogue.client.calls.schedules import Duration, check_schedule_name, new_schedule
 from trilogue.client.calls.unfinished import ClientExpression, Expression, Scheduler
 from trilogue.client.connection.queries import SEQ_MAX, check_count
-from trilogue.client.values.large.size_bounds import FarTooLarge
-from trilogue.client.values.value_format import over_limit_text
+from trilogue.values.large.size_bounds import FarTooLarge
+from trilogue.values.value_format import over_limit_text
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -49,7 +49,7 @@ def seq_or_none(seq: int) -> int | None:
 
 def pack_signal(name: str, value: Any) -> bytes:
     """Encode a signal's value, or raise `UsageError`."""
-    from trilogue.client.values.methods.typed_value import TypedValue  # pydantic would slow down the command line.
+    from trilogue.values.methods.typed_value import TypedValue  # pydantic would slow down the command line.
 
     try:
         return TypedValue(Any, f"signal {name!r}").dump_untyped(value)

@@ -16,7 +16,7 @@ from trilogue.client.calls.interface import ActorInterface, MethodInterface
 from trilogue.client.calls.methods import DEFAULT_TIMEOUT_S, check_timeout, seq_or_none
 from trilogue.client.calls.schedules import Duration, check_schedule_name, new_schedule
 from trilogue.client.calls.unfinished import Expression, Scheduler
-from trilogue.client.values.large.size_bounds import arguments_too_large
+from trilogue.values.large.size_bounds import arguments_too_large
 
 P = ParamSpec("P")
 R = TypeVar("R", default=Any)

@@ -22,8 +22,8 @@ import msgpack
 from trilogue.actors.protocol import errors
 from trilogue.actors.protocol.errors import CallFailed, InvalidArguments, TrilogueError, UsageError
 from trilogue.actors.protocol.format.handler_sessions import CANCELLED_TYPE
-from trilogue.client.values.class_changes.classes import name_of
-from trilogue.client.values.exceptions import (
+from trilogue.values.class_changes.classes import name_of
+from trilogue.values.exceptions import (
     SUBCLASSES_CACHED_MAX,
     any_codec,
     args_of,
@@ -41,7 +41,7 @@ from trilogue.client.values.exceptions import (
     text_of,
     unpacked_args,
 )
-from trilogue.client.values.value_format import BadValue, Memory, split
+from trilogue.values.value_format import BadValue, Memory, split
 
 VALUE: Final = b"\x00"
 JSON: Final = b"\x01"

@@ -70,7 +70,7 @@ def listed_arguments(method: MethodInterface, call: CallMessage) -> dict[str, An
 
 def _stale_argument(method: MethodInterface, name: str, encoded: bytes | str) -> Any:
     """Return the value with its declared type, or else as it was stored, or else still encoded."""
-    from trilogue.client.values.codec import ValueCodec  # It loads pydantic, which is slow.
+    from trilogue.values.codec import ValueCodec  # It loads pydantic, which is slow.
 
     with contextlib.suppress(Exception):
         return method.values[name].load_accepted(encoded)

@@ -22,8 +22,8 @@ from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.calls.large_calls import DetachedBody, LargeCalls, detached, whole_call
 from trilogue.client.calls.outcomes import ARE_EQUAL
 from trilogue.client.connection.queries import History
-from trilogue.client.values.class_changes.names import without_names
-from trilogue.client.values.json.json_marks import without_marks
+from trilogue.values.class_changes.names import without_names
+from trilogue.values.json.json_marks import without_marks
 
 Query = Callable[[bytes], Awaitable[bytes]]
 """Sends a body to the actor's worker, without a timeout, and returns the outcome."""

@@ -26,7 +26,7 @@ from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE
 from trilogue.client.calls.outcomes import MESSAGE_CHARACTERS_MAX, Failure, failure_behind, failure_in
 from trilogue.client.outbox.failures import error_in
 from trilogue.client.outbox.outbox import ManyMessages
-from trilogue.client.values.exceptions import text_of
+from trilogue.values.exceptions import text_of
 
 _W3C: Final = TraceContextTextMapPropagator()
 _OPERATIONS: Final = {CALL: "call", SEND: "send", SCHEDULE: "schedule", UNSCHEDULE: "unschedule"}

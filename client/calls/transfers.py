@@ -30,7 +30,7 @@ from trilogue.actors.runtime.huge_pages import buffer_of
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.calls.large_values import LargeValue
 from trilogue.client.calls.outcomes import ERROR, VALUE, Failure
-from trilogue.client.values.class_changes.classes import name_of
+from trilogue.values.class_changes.classes import name_of
 
 STEP: Final = b"\xc1"  # No msgpack value begins with this byte.
 PUT: Final = 1

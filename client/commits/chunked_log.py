@@ -22,7 +22,7 @@ import msgpack
 from trilogue.actors.protocol.format.handler_sessions import STATES, LogKind, name_in_partition, plain_name
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.commits.commits import GroupSessionNames, pack, unpack
-from trilogue.client.values.value_format import BIN32, SEALED
+from trilogue.values.value_format import BIN32, SEALED
 
 MANIFEST: Final = SEALED + SEALED
 CHUNK_BYTES_MAX: Final = 256 << 10

@@ -12,7 +12,7 @@ from typing import Final
 
 from trilogue.client.commits.byte_delta import ANCHOR_BYTES, ByteMatch, Delta, delta_from
 from trilogue.client.commits.table_delta import matches_with_tables, sample_of
-from trilogue.client.values.large.large_fields import large_fields_of
+from trilogue.values.large.large_fields import large_fields_of
 
 TWINS_COMPARED_MAX: Final = 4
 SEARCHED_BYTES_MAX: Final = 16 << 20  # Apart from the two searches that each changed field gets.

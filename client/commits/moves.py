@@ -1,4 +1,4 @@
-"""What a commit keeps after an import has placed it (``cluster.importing.states``). Pure. Rules:
+"""What a commit keeps after an import has placed it (``data_tools.importing.states``). Pure. Rules:
 
 1. An imported message has the sender id and the time of its import. If it was still waiting in the old system, the commit says
    how it had arrived there. It then runs as it would have: with its sends, its replies, its restrictions and its time.

@@ -24,7 +24,7 @@ from trilogue.client.commits.partition_io import PartitionAccess, partition_for
 from trilogue.client.commits.state_log import StateReader, StoredState, inline
 from trilogue.client.connection.routes import Divided
 from trilogue.client.reading.bulk import SeqRange
-from trilogue.client.values.collections.references import State
+from trilogue.values.collections.references import State
 
 READ_CHUNKS_MAX: Final = 512
 TURN_BYTES: Final = 128 << 10  # A reader lets the event loop run after it has applied this much.

@@ -34,7 +34,7 @@ from trilogue.client.commits.chunked_log import (
 from trilogue.client.commits.commits import pack
 from trilogue.client.commits.large_delta import large_delta_of
 from trilogue.client.commits.table_delta import delta_with_tables
-from trilogue.client.values.collections.references import (
+from trilogue.values.collections.references import (
     DROP,
     NEW_DICT,
     NEW_LIST,
@@ -44,8 +44,8 @@ from trilogue.client.values.collections.references import (
     creation_of,
     root_of,
 )
-from trilogue.client.values.collections.stored import DictBuilder, ListBuilder, in_parts, item_sizes
-from trilogue.client.values.value_format import SEALED, pack_mark, with_mark_packed
+from trilogue.values.collections.stored import DictBuilder, ListBuilder, in_parts, item_sizes
+from trilogue.values.value_format import SEALED, pack_mark, with_mark_packed
 
 ROOT: Final = -1
 INLINE_BYTES_MAX: Final = 4_096

@@ -8,8 +8,8 @@ from __future__ import annotations
 import struct
 from typing import Final, NamedTuple
 
-from trilogue.client.values.tables.flatbuffers import field_at, number_at, target_of
-from trilogue.client.values.value_format import BIN32
+from trilogue.values.tables.flatbuffers import field_at, number_at, target_of
+from trilogue.values.value_format import BIN32
 
 FALSE_STARTS_MAX: Final = 256
 STREAMS_MAX: Final = 8_192

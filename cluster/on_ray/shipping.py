@@ -19,7 +19,8 @@ from ray import cloudpickle
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.limits import MIB
-from trilogue.client.values.type_hints.annotations import (
+from trilogue.durable.handlers.group import Group
+from trilogue.values.type_hints.annotations import (
     UNRESOLVED,
     annotations_of,
     is_alias,
@@ -27,8 +28,7 @@ from trilogue.client.values.type_hints.annotations import (
     written_bases,
     written_hints,
 )
-from trilogue.client.values.type_hints.carried_hints import CarriedHints
-from trilogue.durable.handlers.group import Group
+from trilogue.values.type_hints.carried_hints import CarriedHints
 
 SHIPPED_BYTES_MAX: Final = 90 * MIB  # Ray refuses a class of over 95 MiB.
 _ADVICE: Final = "create it in an @app.resource function, or move it to a module that each node has"

@@ -17,11 +17,11 @@ from weakref import WeakKeyDictionary
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.calls.call_messages import check_name
 from trilogue.client.calls.schedules import Duration
-from trilogue.client.values.type_hints.annotations import signature_of, written_hints
 from trilogue.durable.agents.run_ids import RunClaim, RunId, RunIds, RunInputs, digest
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.replay.once import Steps, in_step
 from trilogue.durable.retries import RetryPolicy
+from trilogue.values.type_hints.annotations import signature_of, written_hints
 
 P = ParamSpec("P")
 T = TypeVar("T")

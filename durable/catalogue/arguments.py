@@ -23,7 +23,6 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import InvalidArguments
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
-from trilogue.client.values.json.json_marks import MARK
 from trilogue.durable.catalogue.entries import SCALAR, ClassDescription, Schema
 from trilogue.durable.catalogue.exact_json import (
     Column,
@@ -38,6 +37,7 @@ from trilogue.durable.catalogue.exact_json import (
 )
 from trilogue.durable.catalogue.scalar_checks import check_of_rules
 from trilogue.durable.catalogue.schema_errors import Explainer
+from trilogue.values.json.json_marks import MARK
 
 ERROR_CHARACTERS_MAX: Final = 400
 EQUAL_HASHES_MAX: Final = 256

@@ -21,11 +21,11 @@ from trilogue.client.calls.large_values import ref_of_call
 from trilogue.client.calls.outcomes import JSON
 from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.calls.schedules import NAME_CHARACTERS_MAX, UNSET, schedule_of
-from trilogue.client.values.class_changes.names import is_root_model
-from trilogue.client.values.collections.references import DURABLE_CLASSES, State, unpack_state
-from trilogue.client.values.libraries.arrays import OBJECTS, as_lists, is_of_objects, load_array, load_objects
-from trilogue.client.values.libraries.shortening import shortened
-from trilogue.client.values.value_format import ARRAY, DECLARED, INPUT, MARKED_STARTS, TABLE, Mark, pack_exact, split
+from trilogue.values.class_changes.names import is_root_model
+from trilogue.values.collections.references import DURABLE_CLASSES, State, unpack_state
+from trilogue.values.libraries.arrays import OBJECTS, as_lists, is_of_objects, load_array, load_objects
+from trilogue.values.libraries.shortening import shortened
+from trilogue.values.value_format import ARRAY, DECLARED, INPUT, MARKED_STARTS, TABLE, Mark, pack_exact, split
 
 WHOLE_ARRAY_BYTES_MAX: Final = 4 << 10
 _NO_MARK: Final[Mark] = (None, None, None)
@@ -120,7 +120,7 @@ def _readable(data: Any, mark: Mark, shortens: bool) -> Any:
         convert = shortened if shortens and len(data) > WHOLE_ARRAY_BYTES_MAX else as_lists
         return _readable(convert(load_array(data, detail)), None, shortens)
     if tag == TABLE:
-        from trilogue.client.values.tables.rows import stored_rows
+        from trilogue.values.tables.rows import stored_rows
 
         return stored_rows(data, detail, lambda part: _readable(part[0], part[1], shortens), shortens)
     if tag in (DECLARED, INPUT):

@@ -16,8 +16,8 @@ from pydantic.json_schema import JsonSchemaMode
 from pydantic_core import to_json
 
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
-from trilogue.client.values.json.json_values import JsonSchemas
 from trilogue.durable.catalogue.entries import SCALAR, ClassDescription, MethodDescription, Schema
+from trilogue.values.json.json_values import JsonSchemas
 
 DOC_CHARACTERS_MAX: Final = 4_000
 _RESULT: Final = "return"  # No parameter can have this name.

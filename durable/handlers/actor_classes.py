@@ -15,13 +15,13 @@ from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.client.calls.call_messages import check_name
 from trilogue.client.calls.interface import INTERFACE, ActorInterface, MethodInterface, static_advice
 from trilogue.client.connection.queries import check_count
-from trilogue.client.values.type_hints.annotations import signature_of, written_hints
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.handlers.context_parameter import is_context, is_named_context
 from trilogue.durable.handlers.group import Group, Handler, is_async_function
 from trilogue.durable.handlers.method_runner import ActorRunner
 from trilogue.durable.retries import RetryPolicy
 from trilogue.durable.states import check_state_class
+from trilogue.values.type_hints.annotations import signature_of, written_hints
 
 F = TypeVar("F", bound=Callable[..., Any])
 _READ_ONLY: Final = "__trilogue_read_only__"

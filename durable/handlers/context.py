@@ -32,13 +32,13 @@ from trilogue.client.calls.schedules import Duration, microseconds_in, unix_time
 from trilogue.client.calls.unfinished import Expression
 from trilogue.client.connection.queries import LIMIT_MAX, check_count
 from trilogue.client.outbox.outbox import as_bytes, with_headers
-from trilogue.client.values.type_hints.annotations import signature_of
 from trilogue.durable.handlers.emitting import as_event
 from trilogue.durable.handlers.resources import resource_in
 from trilogue.durable.handlers.running_call import RunningCall
 from trilogue.durable.replay.once import in_step
 from trilogue.durable.replay.waits import WaitRunner, codec_for
 from trilogue.durable.retries import RetryPolicy
+from trilogue.values.type_hints.annotations import signature_of
 
 A = TypeVar("A")
 T = TypeVar("T")

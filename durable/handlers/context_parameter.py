@@ -12,8 +12,8 @@ from collections.abc import Callable, Iterator
 from functools import lru_cache
 from typing import Annotated, Any, Final, get_args, get_origin
 
-from trilogue.client.values.type_hints.annotations import is_alias
 from trilogue.durable.handlers.context import Context
+from trilogue.values.type_hints.annotations import is_alias
 
 _DEPTH_MAX: Final = 8
 _UNIONS: Final = (typing.Union, types.UnionType)
@@ -43,7 +43,7 @@ def is_named_context(parameter: inspect.Parameter) -> bool:
 
 def _is_value_class(member: Any) -> bool:
     """Whether a caller could pass a value of this type."""
-    from trilogue.client.values.type_hints.hints import (  # This module imports pydantic, which is slow to load.
+    from trilogue.values.type_hints.hints import (  # This module imports pydantic, which is slow to load.
         Hint,
         has_own_schema,
     )

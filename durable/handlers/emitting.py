@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.commits.forgetting import running_session
-from trilogue.client.values.value_format import BadValue
 from trilogue.durable.handlers.event_ledger import Action, Began, Emitted, Ended, Reused
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.branches import Branch
@@ -24,9 +23,10 @@ from trilogue.durable.replay.journal import Kind
 from trilogue.durable.replay.old_journals import emit_position_by_line
 from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.step_runs import StepRun, current_run
+from trilogue.values.value_format import BadValue
 
 if TYPE_CHECKING:
-    from trilogue.client.values.methods.typed_value import TypedValue
+    from trilogue.values.methods.typed_value import TypedValue
 
 EVENT_BYTES_MAX: Final = 256 << 10
 CALL_EVENTS_MAX: Final = 500_000
@@ -175,6 +175,6 @@ def as_event(value: Any, limits: Limits) -> bytes:
 
 @cache
 def _events() -> TypedValue:
-    from trilogue.client.values.methods.typed_value import TypedValue  # pydantic would slow down the command line.
+    from trilogue.values.methods.typed_value import TypedValue  # pydantic would slow down the command line.
 
     return TypedValue(Any, "event")

@@ -12,14 +12,14 @@ from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.pattern_relations import covers
 from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
 from trilogue.client.commits.commits import check_group
-from trilogue.client.values.class_changes.classes import note_handler_in
-from trilogue.client.values.type_hints.annotations import adopt_hints
 from trilogue.durable.handlers.context import Context
 from trilogue.durable.handlers.event import Event
 from trilogue.durable.handlers.resources import SetUp, check_set_up
 from trilogue.durable.handlers.running_call import MethodRunner
 from trilogue.durable.retries import DEFAULT_RETRY, RetryPolicy
 from trilogue.durable.states import check_state_class
+from trilogue.values.class_changes.classes import note_handler_in
+from trilogue.values.type_hints.annotations import adopt_hints
 
 logger = logging.getLogger(f"{HANDLER_LOGS}.calls")
 
@@ -55,7 +55,7 @@ class Group:
         self.handlers: list[Handler] = []
 
     def __getstate__(self) -> dict[str, Any]:
-        from trilogue.client.values.type_hints.carried_hints import (
+        from trilogue.values.type_hints.carried_hints import (
             hints_to_carry,
         )  # It imports pydantic, which is slow to load.
 
@@ -74,7 +74,7 @@ class Group:
 
     def declared_classes(self) -> list[type]:
         """Return the classes that the states, the arguments and the results declare."""
-        from trilogue.client.values.type_hints.carried_hints import declared_classes
+        from trilogue.values.type_hints.carried_hints import declared_classes
 
         hints = [hint for one in self.handlers if one.runner is not None for hint in one.runner.interface.hints]
         return declared_classes([*(one.state for one in self.handlers), *hints])

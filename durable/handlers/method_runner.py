@@ -59,9 +59,6 @@ from trilogue.client.calls.one_way import ActorCall
 from trilogue.client.calls.outcomes import ARE_EQUAL, JSON, Failure, describe_error, failure_in
 from trilogue.client.calls.parties import OWN, Party, StoredEvent, party_of_timer
 from trilogue.client.commits.commits import Parked, pack, unpack
-from trilogue.client.values.collections.references import State
-from trilogue.client.values.large.size_bounds import FarTooLarge, arguments_too_large, result_too_large
-from trilogue.client.values.value_format import PRIMITIVES, over_limit_text
 from trilogue.durable.handlers import scheduled_calls
 from trilogue.durable.handlers.call_start import (
     NO_START,
@@ -83,6 +80,9 @@ from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.loop_hooks import Scope
 from trilogue.durable.retries import DEFAULT_RETRY, LETTER_START, DeadLetter, RetryPolicy, is_expected
 from trilogue.durable.states import StateCodec, has_changed
+from trilogue.values.collections.references import State
+from trilogue.values.large.size_bounds import FarTooLarge, arguments_too_large, result_too_large
+from trilogue.values.value_format import PRIMITIVES, over_limit_text
 
 logger = logging.getLogger(f"{HANDLER_LOGS}.method_runner")
 

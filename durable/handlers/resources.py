@@ -11,8 +11,8 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.errors import LaunchError, UsageError
 from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
-from trilogue.client.values.type_hints.annotations import signature_of
 from trilogue.durable.replay.asyncio_internals import repair_task_groups
+from trilogue.values.type_hints.annotations import signature_of
 
 logger = logging.getLogger(f"{HANDLER_LOGS}.resources")
 

@@ -17,7 +17,6 @@ from trilogue.client.calls.interface import ActorInterface, MethodInterface
 from trilogue.client.calls.parties import Party, StoredEvent
 from trilogue.client.calls.unfinished import Expression
 from trilogue.client.commits.commits import Parked
-from trilogue.client.values.collections.references import State
 from trilogue.durable.handlers.call_start import CallStart
 from trilogue.durable.handlers.emitting import Emitter
 from trilogue.durable.handlers.event import Event
@@ -31,6 +30,7 @@ from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.unstarted_calls import UnstartedCalls
 from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.retries import RetryPolicy
+from trilogue.values.collections.references import State
 
 
 class UnreadablePart(Enum):

@@ -8,8 +8,8 @@ from types import FrameType, TracebackType
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import Forbidden, UsageError
-from trilogue.client.values.exceptions import PART_BYTES_MAX, text_of
 from trilogue.durable.replay.asyncio_internals import frames_of
+from trilogue.values.exceptions import PART_BYTES_MAX, text_of
 
 STEP_PART_CHARACTERS_MAX: Final = 1_000
 STEP_TRACEBACK_CHARACTERS_MAX: Final = 4_000

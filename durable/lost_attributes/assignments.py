@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from functools import cached_property, lru_cache
 from typing import Any, Final, NamedTuple
 
-from trilogue.client.values.type_hints.hints import CLASSES_CACHED_MAX
+from trilogue.values.type_hints.hints import CLASSES_CACHED_MAX
 
 _INITIALIZERS: Final = ("__post_init__", "model_post_init")
 _MUTATORS: Final = frozenset(

@@ -16,11 +16,11 @@ from typing import Any, Final, get_origin
 
 import pydantic
 
-from trilogue.client.values.libraries.arrays import is_array
-from trilogue.client.values.type_hints.annotations import written_hints
-from trilogue.client.values.type_hints.hints import Hint, is_record, members_of
-from trilogue.client.values.type_hints.models import RecordSchema
 from trilogue.durable.lost_attributes.assignments import changes_in, own_bases
+from trilogue.values.libraries.arrays import is_array
+from trilogue.values.type_hints.annotations import written_hints
+from trilogue.values.type_hints.hints import Hint, is_record, members_of
+from trilogue.values.type_hints.models import RecordSchema
 
 COPIED_ITEMS_MAX: Final = 1_000
 """A class attribute with more items than this counts as changed only if its length changes."""

@@ -20,16 +20,16 @@ from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
-from trilogue.client.values.class_changes.classes import attributes_of
-from trilogue.client.values.class_changes.unknown_fields import Path, records_in
-from trilogue.client.values.codec import ValueCodec
-from trilogue.client.values.libraries.arrays import is_array
-from trilogue.client.values.tables.kinds import kind_of
-from trilogue.client.values.type_hints.hints import is_record
-from trilogue.client.values.type_hints.models import record_of
-from trilogue.client.values.value_format import PRIMITIVES, BadValue, Memory
 from trilogue.durable.lost_attributes.assignments import changes_in
 from trilogue.durable.lost_attributes.class_attributes import is_unstored, lost_text
+from trilogue.values.class_changes.classes import attributes_of
+from trilogue.values.class_changes.unknown_fields import Path, records_in
+from trilogue.values.codec import ValueCodec
+from trilogue.values.libraries.arrays import is_array
+from trilogue.values.tables.kinds import kind_of
+from trilogue.values.type_hints.hints import is_record
+from trilogue.values.type_hints.models import record_of
+from trilogue.values.value_format import PRIMITIVES, BadValue, Memory
 
 RESOURCE_ARRAY_BYTES_MIN: Final = 1 << 20
 """An array of this size is costly to create at every load, so outside the fields it counts as a resource."""

@@ -19,7 +19,6 @@ from trilogue.client.calls.outcomes import ERROR
 from trilogue.client.calls.parties import OWN
 from trilogue.client.commits.commits import HandlerCommit
 from trilogue.client.commits.partition_io import PartitionAccess
-from trilogue.client.values.collections.references import State, data_of
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.handlers.running_call import MethodRunner
 from trilogue.durable.management.equality import different_fields
@@ -27,6 +26,7 @@ from trilogue.durable.management.replay import Refusal, Replay
 from trilogue.durable.management.replayed_answers import ReplayedAnswers
 from trilogue.durable.states import StateCodec, are_same
 from trilogue.durable.workers.rules.effects import HandledSession
+from trilogue.values.collections.references import State, data_of
 
 _STABLE_VALUES: Final = "take times and random values from ctx.now, ctx.random and ctx.uuid()"
 

@@ -10,11 +10,11 @@ from collections.abc import Iterable, Mapping
 from itertools import repeat
 from typing import Any
 
-from trilogue.client.values.collections.durable_list import DurableList
-from trilogue.client.values.comparing.equality import fields_of
-from trilogue.client.values.libraries.arrays import are_equal_objects, has_objects, is_array
-from trilogue.client.values.tables.kinds import kind_of
-from trilogue.client.values.type_hints.hints import is_record
+from trilogue.values.collections.durable_list import DurableList
+from trilogue.values.comparing.equality import fields_of
+from trilogue.values.libraries.arrays import are_equal_objects, has_objects, is_array
+from trilogue.values.tables.kinds import kind_of
+from trilogue.values.type_hints.hints import is_record
 
 
 def are_equal(old: Any, new: Any, stored: Any = None) -> bool:
@@ -25,7 +25,7 @@ def are_equal(old: Any, new: Any, stored: Any = None) -> bool:
     if old is new:  # pandas' NA has no truth value.
         return True
     if kind_of(type(old)) or kind_of(type(new)):
-        from trilogue.client.values.tables.table_codec import are_equal_tables
+        from trilogue.values.tables.table_codec import are_equal_tables
 
         return are_equal_tables(old, new, are_equal)
     if is_array(type(old)) and is_array(type(new)) and has_objects(old):

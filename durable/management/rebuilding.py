@@ -27,7 +27,6 @@ from trilogue.client.commits.state_io import read_state, write_chunks
 from trilogue.client.commits.state_log import StoredState, commit_bytes_of, inline, snapshot
 from trilogue.client.commits.trails import trail_of
 from trilogue.client.connection.routes import Divided
-from trilogue.client.values.collections.references import State
 from trilogue.durable.handlers.group import Handler
 from trilogue.durable.handlers.resources import Resources, opened, test_replacements
 from trilogue.durable.management.actor_replay import ActorReplay
@@ -37,6 +36,7 @@ from trilogue.durable.management.replayed_answers import ReplayedAnswers
 from trilogue.durable.management.sent_replies import SentReplies
 from trilogue.durable.states import are_same
 from trilogue.durable.workers.rules.effects import HandledSession
+from trilogue.values.collections.references import State
 
 SESSIONS_AT_ONCE_MAX: Final = 16
 BUSY_S_MAX: Final = 10.0

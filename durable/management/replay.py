@@ -31,7 +31,6 @@ from trilogue.client.commits.record_io import journal_of
 from trilogue.client.commits.timers import UnreadTimers, without
 from trilogue.client.commits.trails import TIMERS_MAX, Trail, digest_with, trail_of
 from trilogue.client.reading.bulk import SeqRange
-from trilogue.client.values.collections.references import SplitState, State
 from trilogue.durable.call_machine import CallMachine
 from trilogue.durable.handlers.limit_host import GrantedUse, limit_host
 from trilogue.durable.handlers.resources import Resources
@@ -41,6 +40,7 @@ from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming, HandledSession, PendingRun
 from trilogue.durable.workers.values.value_transfers import ValueRead, first_read_of
+from trilogue.values.collections.references import SplitState, State
 
 T = TypeVar("T")
 

@@ -21,11 +21,11 @@ from trilogue.client.calls.outcomes import JSON, VALUE, failure_in
 from trilogue.client.commits.commits import HandlerCommit, pack
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.reading.bulk import SeqRange
-from trilogue.client.values.value_format import split
 from trilogue.durable.management.equality import are_equal
 from trilogue.durable.management.sent_replies import SentReplies
 from trilogue.durable.management.stored_results import StoredResults
 from trilogue.durable.workers.rules.effects import CallResult, HandledSession, PendingRun
+from trilogue.values.value_format import split
 
 SHOWN_CHARACTERS_MAX: Final = 80
 REPLIES_BYTES_MAX: Final = 64 << 20

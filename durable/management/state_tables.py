@@ -26,15 +26,15 @@ from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.chunked_log import is_manifest
 from trilogue.client.commits.partition_io import with_partition_for
 from trilogue.client.commits.state_io import current_state
-from trilogue.client.values.collections.references import DURABLE_CLASSES, State
-from trilogue.client.values.json.json_values import json_form, with_exact_times
-from trilogue.client.values.libraries.arrays import is_numpy, is_numpy_scalar
-from trilogue.client.values.libraries.pandas_scalars import is_pandas_scalar
-from trilogue.client.values.scalars import SCALARS
-from trilogue.client.values.type_hints.annotations import annotations_of, variables_of
-from trilogue.client.values.type_hints.hints import Hint, Option, is_record
 from trilogue.durable.management.listing import PAGE_BYTES, Selection, pages
 from trilogue.durable.states import StateCodec
+from trilogue.values.collections.references import DURABLE_CLASSES, State
+from trilogue.values.json.json_values import json_form, with_exact_times
+from trilogue.values.libraries.arrays import is_numpy, is_numpy_scalar
+from trilogue.values.libraries.pandas_scalars import is_pandas_scalar
+from trilogue.values.scalars import SCALARS
+from trilogue.values.type_hints.annotations import annotations_of, variables_of
+from trilogue.values.type_hints.hints import Hint, Option, is_record
 
 DICT_COLUMNS_MAX: Final = 1024
 DECIMAL_DIGITS, DECIMAL_PLACES = 38, 18

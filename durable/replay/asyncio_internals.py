@@ -18,10 +18,10 @@ from types import AsyncGeneratorType, FrameType, FunctionType, MethodType
 from typing import Any, Final
 from weakref import WeakSet, ref
 
-from trilogue.client.values.class_changes.classes import is_own_package
 from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.step_runs import WithOwnVariables, is_task_cancelled, note_cancellation
+from trilogue.values.class_changes.classes import is_own_package
 
 
 class Waiting(Enum):

@@ -33,7 +33,6 @@ from itertools import takewhile
 from typing import Any, Final, Protocol
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
-from trilogue.client.values.class_changes.classes import why_lost
 from trilogue.durable.call_machine import CallMachine, CallPhase
 from trilogue.durable.replay.asyncio_internals import fail_join
 from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
@@ -66,6 +65,7 @@ from trilogue.durable.replay.step_endings import StepEnding
 from trilogue.durable.replay.step_errors import lineage_in, restore
 from trilogue.durable.replay.step_runs import RetryListener, StepRun, WorkingStep
 from trilogue.durable.retries import ASKS_CHOICE, CannotContinue
+from trilogue.values.class_changes.classes import why_lost
 
 UNSAVED_S_MAX: Final = 1.0
 UNRECORDED_PAUSE_S_MAX: Final = 5.0

@@ -28,8 +28,8 @@ from trilogue.client.calls.large_values import (
     ref_of_outcome,
     unpack_ref,
 )
-from trilogue.client.values.large.size_bounds import arguments_too_large
-from trilogue.client.values.value_format import VALUE_BYTES_MAX, over_limit_text
+from trilogue.values.large.size_bounds import arguments_too_large
+from trilogue.values.value_format import VALUE_BYTES_MAX, over_limit_text
 
 DETACHED_BYTES_MIN: Final = 256  # A reference would save too little of a smaller value.
 REFERENCE_MARK: Final = LARGE_ARGUMENTS.encode()  # A body without these bytes has no reference.

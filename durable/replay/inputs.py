@@ -14,9 +14,9 @@ from functools import cached_property, partial
 from types import CodeType
 from typing import Any, Final, NamedTuple
 
-from trilogue.client.values.comparing.argument_digests import ITEMS_MAX, ArgumentDigest
-from trilogue.client.values.comparing.fingerprints import KEPT_BYTES_MAX, Fingerprint, Fingerprints, is_bare, parts_of
-from trilogue.client.values.value_format import PRIMITIVES
+from trilogue.values.comparing.argument_digests import ITEMS_MAX, ArgumentDigest
+from trilogue.values.comparing.fingerprints import KEPT_BYTES_MAX, Fingerprint, Fingerprints, is_bare, parts_of
+from trilogue.values.value_format import PRIMITIVES
 
 WHOLE_READINGS_STEPS_MAX: Final = 100
 LATER_ITEMS_MAX: Final = 128

@@ -22,20 +22,6 @@ import msgpack
 
 from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.client.commits.commits import unpack
-from trilogue.client.values.comparing.argument_digests import digest_of_bare
-from trilogue.client.values.large.size_bounds import FarTooLarge, pack_primitive
-from trilogue.client.values.value_format import (
-    MARKED_STARTS,
-    SEALED,
-    VALUE_BYTES_MAX,
-    BadValue,
-    Memory,
-    join,
-    over_limit_text,
-    pack_mark,
-    split,
-    unpack_mark,
-)
 from trilogue.durable.replay.asyncio_internals import intercept_cancel
 from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.caught import OpenFailure
@@ -56,9 +42,23 @@ from trilogue.durable.replay.step_errors import describe, thawed
 from trilogue.durable.replay.step_retries import run_with_retries
 from trilogue.durable.replay.step_runs import RunListener, StepRun, WithOwnVariables, WorkingStep, current_run
 from trilogue.durable.retries import RetryPolicy
+from trilogue.values.comparing.argument_digests import digest_of_bare
+from trilogue.values.large.size_bounds import FarTooLarge, pack_primitive
+from trilogue.values.value_format import (
+    MARKED_STARTS,
+    SEALED,
+    VALUE_BYTES_MAX,
+    BadValue,
+    Memory,
+    join,
+    over_limit_text,
+    pack_mark,
+    split,
+    unpack_mark,
+)
 
 if TYPE_CHECKING:
-    from trilogue.client.values.codec import ValueCodec
+    from trilogue.values.codec import ValueCodec
 
 in_step = ContextVar("in_step", default=False)
 UNSTORABLE: Final = SEALED + SEALED
@@ -322,7 +322,7 @@ def _unstorable(name: str) -> str:
 @cache
 def _results() -> ValueCodec:
     """Return the codec of step results. It is imported on first use, because pydantic would slow down the command line."""
-    from trilogue.client.values.codec import ValueCodec
+    from trilogue.values.codec import ValueCodec
 
     return ValueCodec(Any, "result", msgpack_compatible=True)
 

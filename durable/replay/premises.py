@@ -19,7 +19,6 @@ from functools import partial
 from itertools import filterfalse
 from typing import Any, Final
 
-from trilogue.client.values.comparing.argument_digests import NO_DIGEST, has_digest
 from trilogue.durable.replay.branches import Branches
 from trilogue.durable.replay.journal import REQUESTED, CallJournal, CallRecord, JournalEntry, Kind, Subject
 from trilogue.durable.replay.matching.call_records import label_of
@@ -27,6 +26,7 @@ from trilogue.durable.replay.matching.landmarks import Landmarks
 from trilogue.durable.replay.matching.waits import wait_named_by
 from trilogue.durable.replay.replay_order import BranchRequest, ReplayOrder
 from trilogue.durable.replay.unreached import Unreached
+from trilogue.values.comparing.argument_digests import NO_DIGEST, has_digest
 
 _CHANGED: Final = "the actor's state has changed since the call failed"
 

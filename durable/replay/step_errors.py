@@ -6,7 +6,7 @@ from dataclasses import FrozenInstanceError
 from typing import Any, Final
 
 from trilogue.client.calls.outcomes import error_of_failure, failure_behind, failure_in
-from trilogue.client.values.exceptions import (
+from trilogue.values.exceptions import (
     PART_BYTES_MAX,
     fields_of,
     lineage_of,

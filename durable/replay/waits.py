@@ -29,7 +29,7 @@ from trilogue.durable.replay.matching.waits import SIGNAL, SLEEP, WaitMatcher
 from trilogue.durable.replay.replay_order import BranchRequest
 
 if TYPE_CHECKING:
-    from trilogue.client.values.methods.parameters import Parameter
+    from trilogue.values.methods.parameters import Parameter
 
 REFUSAL_CHARACTERS_MAX: Final = 200
 TAKEN_UNSAVED_S_MAX: Final = 0.01  # A signal's sender may wait for the commit that takes it.
@@ -224,6 +224,6 @@ def codec_for(hint: Any, package: str) -> Parameter:
 
 @lru_cache(HINTS_CACHED_MAX)
 def _codec_for(hint: Any, package: str) -> Parameter:
-    from trilogue.client.values.methods.parameters import UntypedParameter  # pydantic would slow down the command line.
+    from trilogue.values.methods.parameters import UntypedParameter  # pydantic would slow down the command line.
 
     return UntypedParameter(hint, inspect.Parameter("value", inspect.Parameter.POSITIONAL_ONLY), package)

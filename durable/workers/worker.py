@@ -63,7 +63,6 @@ from trilogue.client.commits.state_io import write_chunks
 from trilogue.client.connection.routes import Divided
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange
-from trilogue.client.values.class_changes.classes import note_handler_in
 from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER
 from trilogue.durable.bookkeeping.parked_list import retry_parked
 from trilogue.durable.catalogue.publishing import check_class_names, publish_classes
@@ -140,6 +139,7 @@ from trilogue.durable.workers.rules.effects import (
 from trilogue.durable.workers.rules.partition_progress import NEVER
 from trilogue.durable.workers.values.state_loader import StateLoader
 from trilogue.durable.workers.values.value_transfers import ValueRead, ValueTransfers, first_read_of
+from trilogue.values.class_changes.classes import note_handler_in
 
 logger = logging.getLogger(f"{HANDLER_LOGS}.worker")
 T = TypeVar("T")

@@ -47,7 +47,6 @@ from trilogue.client.calls.call_messages import CALL, SEND, pack_call, session_o
 from trilogue.client.calls.outcomes import VALUE, failure_in
 from trilogue.client.client import parts_of
 from trilogue.client.connection.queries import SEQ_MAX
-from trilogue.client.values.class_changes.classes import name_of
 from trilogue.durable.catalogue.arguments import encode_json, encode_texts
 from trilogue.durable.catalogue.entries import Catalogue, ClassDescription, NotInCatalogue, read_catalogue
 from trilogue.durable.catalogue.readable import result_json
@@ -71,6 +70,7 @@ from trilogue.gateway.responses import (
     problem,
     query_of,
 )
+from trilogue.values.class_changes.classes import name_of
 
 logger = logging.getLogger(__name__)
 T = TypeVar("T")

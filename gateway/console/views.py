@@ -19,8 +19,6 @@ from trilogue.actors.protocol.provenance import form_of, form_of_message, shown_
 from trilogue.actors.protocol.rights import Rights
 from trilogue.client.calls.call_messages import unpack_call
 from trilogue.client.commits.commits import pack
-from trilogue.client.values.collections.references import SplitState, State
-from trilogue.client.values.collections.stored import EMPTY_DICT, EMPTY_LIST, PUT, SPLICE, Stored, StoredList
 from trilogue.durable.catalogue.entries import Catalogue
 from trilogue.durable.catalogue.readable import continuation_text
 from trilogue.durable.management.timeline.building import TimelineEntry, timeline_of
@@ -28,6 +26,8 @@ from trilogue.durable.management.timeline.reading import ActorPast, Page
 from trilogue.durable.management.timeline.values import steps_of, summary_of, value_of
 from trilogue.gateway.responses import HttpResponse, json_response
 from trilogue.gateway.sessions.message_json import needs_text
+from trilogue.values.collections.references import SplitState, State
+from trilogue.values.collections.stored import EMPTY_DICT, EMPTY_LIST, PUT, SPLICE, Stored, StoredList
 
 VALUE_BYTES_MAX: Final = 4 << 10
 LARGE_VALUE_BYTES_MAX: Final = 2 << 20

@@ -14,7 +14,7 @@ from trilogue.actors.protocol.format.headers import pack_headers
 from trilogue.actors.protocol.ids import producer_id_of
 from trilogue.actors.protocol.provenance import form_of_message, shown_time_us
 from trilogue.actors.protocol.sequencing.placements import PlacedMessage, Placement
-from trilogue.cluster.importing.requests import Requests
+from trilogue.data_tools.importing.requests import Requests
 
 OLD_READER = """
 import json, sys

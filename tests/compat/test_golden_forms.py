@@ -27,11 +27,11 @@ from trilogue.client.commits.event_log import record_of
 from trilogue.client.commits.failing_steps import failing_steps_of
 from trilogue.client.commits.failures.notes import note_in, unpack_listed, unpack_note
 from trilogue.client.commits.signals import stop_of, token_of
-from trilogue.client.values.value_format import split
 from trilogue.durable.bookkeeping.checkpoints import checkpoint_of
 from trilogue.durable.bookkeeping.kept_outcomes import KeptOutcome
 from trilogue.durable.replay.inline_form import journal_of
 from trilogue.durable.replay.journal import Kind, entry_of
+from trilogue.values.value_format import split
 
 pytestmark = [pytest.mark.part("gate"), pytest.mark.quick]
 

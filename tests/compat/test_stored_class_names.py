@@ -2,10 +2,10 @@
 
 import pytest
 
-from trilogue.client.values.class_changes.classes import class_named, name_of
 from trilogue.cluster import DeadLetter, Event, RebuildReport, RetryPolicy
 from trilogue.durable.catalogue.entries import NotInCatalogue
 from trilogue.durable.handlers.event import EventWithHeaders
+from trilogue.values.class_changes.classes import class_named, name_of
 
 STORED = {
     "trilogue.client.handlers.calls:Event": Event,

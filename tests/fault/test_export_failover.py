@@ -10,8 +10,8 @@ import pytest
 
 from local_system.bare import PATIENCE_S, TOKEN, BareSystem, serving
 from trilogue.actors.protocol.limits import tuned
-from trilogue.cluster.export.exporting import ExportSelection, export
 from trilogue.cluster.running.locate import LocatedSystem
+from trilogue.data_tools.export.exporting import ExportSelection, export
 
 SESSIONS, EACH = 40, 500
 

@@ -8,9 +8,9 @@ from pyarrow import fs
 
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop
 from s3_server import PREFIX
-from trilogue.cluster.export.comparison import compare
-from trilogue.cluster.export.exporting import ExportSelection, export
 from trilogue.cluster.running.locate import LocatedSystem
+from trilogue.data_tools.export.comparison import compare
+from trilogue.data_tools.export.exporting import ExportSelection, export
 
 NO_BARS = SimpleNamespace(advance=lambda *_: None)
 

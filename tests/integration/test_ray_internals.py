@@ -86,7 +86,7 @@ def test_a_node_without_the_known_ports_starts_in_its_own_way(monkeypatch, caplo
 
 
 def test_a_read_task_counts_as_a_retry_if_ray_does_not_tell(monkeypatch, caplog):
-    from trilogue.cluster.export import datasource
+    from trilogue.data_tools.export import datasource
 
     monkeypatch.setattr("ray._private.worker.global_worker.core_worker", object(), raising=False)
     monkeypatch.setattr(datasource, "read", lambda *_, is_retry, limits: is_retry)

@@ -23,10 +23,10 @@ from trilogue.cluster.backups.manifest import manifests_in
 from trilogue.cluster.backups.places import Directory, read_manifest
 from trilogue.cluster.backups.restore import restore_backup
 from trilogue.cluster.backups.writing import write_backup
-from trilogue.cluster.export.exporting import ExportSelection, export
 from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import run
 from trilogue.cluster.verify.stopped_system import verify_down
+from trilogue.data_tools.export.exporting import ExportSelection, export
 
 PATIENCE_S = 60
 WEEK_S = 7 * 86_400

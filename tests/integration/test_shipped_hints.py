@@ -17,7 +17,7 @@ sys.stdout.buffer.write(pack(app.group))
 USE = """
 import pickle, sys
 from trilogue.client.calls.interface import interface_of
-from trilogue.client.values.codec import ValueCodec
+from trilogue.values.codec import ValueCodec
 [handler] = pickle.load(sys.stdin.buffer).handlers
 book = interface_of(handler.state).method("put").decode({"book": '{"pages": 3}'}, True)["book"]
 codec, shelf = ValueCodec(handler.state), handler.state(books=[book])
@@ -46,7 +46,7 @@ from typing import NamedTuple, NewType, TypedDict
 from ray import cloudpickle
 from typing_extensions import TypeAliasType
 from trilogue import App
-from trilogue.client.values.codec import ValueCodec
+from trilogue.values.codec import ValueCodec
 
 app, Money, Days = App("billing"), NewType("Money", Decimal), TypeAliasType("Days", list[date])
 Status = Enum("Status", ["PAID"])
@@ -71,7 +71,7 @@ sys.stdout.buffer.write(cloudpickle.dumps((Invoice(), ValueCodec(Invoice).dump(I
 """
 IN_A_TASK = """
 import pickle, sys, time
-from trilogue.client.values.codec import ValueCodec
+from trilogue.values.codec import ValueCodec
 invoice, stored, _ = pickle.load(sys.stdin.buffer)
 print(repr(ValueCodec(type(invoice)).load(stored)) == repr(invoice))
 """

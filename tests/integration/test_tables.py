@@ -15,10 +15,10 @@ from trilogue.actors.protocol.limits import tuned
 from trilogue.client import Client, HistoryTrimmed, SyncClient, UsageError
 from trilogue.client.client import parts_of
 from trilogue.cluster import read_sessions
-from trilogue.cluster.export.comparison import compare
-from trilogue.cluster.export.datasets import plan_after
-from trilogue.cluster.export.exporting import ExportSelection, export
 from trilogue.cluster.running.locate import LocatedSystem
+from trilogue.data_tools.export.comparison import compare
+from trilogue.data_tools.export.datasets import plan_after
+from trilogue.data_tools.export.exporting import ExportSelection, export
 
 from .conftest import run
 
@@ -145,7 +145,7 @@ def dying(parts: list[Any], mark: str, trims: str | None = None) -> Any:
 
     The class is local so that Ray pickles it by value, because Ray's workers cannot import the tests.
     """
-    from trilogue.cluster.export.datasource import ReadTask, SessionsDatasource, read_in_task
+    from trilogue.data_tools.export.datasource import ReadTask, SessionsDatasource, read_in_task
 
     def killed_once(part: Any) -> Any:
         for number, block in enumerate(read_in_task(part, ["seq"], tuned(part_rows_max=300))):

@@ -23,11 +23,11 @@ from trilogue.actors.protocol.limits import tuned
 from trilogue.client import Client, HistoryTrimmed
 from trilogue.client.reading.cursors import parse_cursor
 from trilogue.cluster import App, Context, read_only
-from trilogue.cluster.export import read_tasks
-from trilogue.cluster.export.datasets import plan_after
-from trilogue.cluster.export.exporting import ExportSelection, export
 from trilogue.cluster.gateway import Gateway
 from trilogue.cluster.running.locate import LocatedSystem, connection_to
+from trilogue.data_tools.export import read_tasks
+from trilogue.data_tools.export.datasets import plan_after
+from trilogue.data_tools.export.exporting import ExportSelection, export
 from trilogue.testing import TestSystem, in_process
 
 COLUMNS = ["session", "seq", "sender", "body"]

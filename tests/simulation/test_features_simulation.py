@@ -18,7 +18,7 @@ from features.load import dataset_after
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client import Client
-from trilogue.cluster.export import datasets
+from trilogue.data_tools.export import datasets
 
 SEEDS = 2
 EXPECTED_COVERAGE = ("followed", "gaps", "dataset rows", "send_batch", "erase", "delete", "searches", "changes of the rules")

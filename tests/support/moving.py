@@ -3,10 +3,10 @@
 import asyncio
 
 from trilogue.cluster import import_messages
-from trilogue.cluster.export.exporting import ExportSelection, abandon_move, export
 from trilogue.cluster.health.problems import system_problems
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.running.status import gather
+from trilogue.data_tools.export.exporting import ExportSelection, abandon_move, export
 
 
 def located(system, token=None):

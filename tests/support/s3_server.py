@@ -18,7 +18,7 @@ def serve_bucket(monkeypatch):
     for name in ("AWS_CONFIG_FILE", "AWS_SHARED_CREDENTIALS_FILE"):
         monkeypatch.setenv(name, os.devnull)
     monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
-    monkeypatch.setattr("trilogue.cluster.export.exporting.TAKEOVER_WAIT_S", 0)
+    monkeypatch.setattr("trilogue.data_tools.export.exporting.TAKEOVER_WAIT_S", 0)
     s3, app = SimpleNamespace(denies=lambda *_: False, hides_missing=False), create_backend_app("s3")
 
     def guard(environ, start):

@@ -4,10 +4,10 @@ import json
 from dataclasses import field, make_dataclass
 
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
-from trilogue.client.values.codec import ValueCodec
 from trilogue.durable.catalogue.arguments import encode_json
 from trilogue.durable.catalogue.schemas import describe
 from trilogue.durable.states import StateCodec
+from trilogue.values.codec import ValueCodec
 
 _REQUIRED = object()
 

@@ -10,7 +10,7 @@ import pytest
 pytestmark = pytest.mark.quick
 
 ROOT = Path(__file__).resolve().parents[2]
-FOLDERS = ("root", "actors", "client", "durable", "cluster", "gateway", "cli", "testing")
+FOLDERS = ("root", "actors", "values", "client", "durable", "cluster", "data_tools", "gateway", "cli", "testing")
 MENTION = re.compile(r"\b(earlier|older|old|former|previous)[\s#]+releases?\b|(?<![\w.])0\.[1-8]\.0\b(?!\.\d)", re.IGNORECASE)
 DECODERS = ("actors/migrations/", "client/commits/old_commits.py", "durable/replay/old_journals.py")
 
@@ -32,26 +32,26 @@ REMAINING = {
     "cluster/backups/restore.py",
     "cluster/control/balance_schedule.py",
     "cluster/directory_owners.py",
-    "cluster/export/history_checks.py",
-    "cluster/export/left_behind.py",
-    "cluster/export/manifest.py",
-    "cluster/export/read_tasks.py",
-    "cluster/export/state_reading.py",
-    "cluster/export/survey.py",
+    "data_tools/export/history_checks.py",
+    "data_tools/export/left_behind.py",
+    "data_tools/export/manifest.py",
+    "data_tools/export/read_tasks.py",
+    "data_tools/export/state_reading.py",
+    "data_tools/export/survey.py",
     "cluster/files.py",
     "cluster/health/doctor.py",
     "cluster/health/kinds.py",
     "cluster/health/problems.py",
-    "cluster/importing/arrow_values.py",
-    "cluster/importing/copying.py",
-    "cluster/importing/dating.py",
-    "cluster/importing/handled.py",
-    "cluster/importing/headers.py",
-    "cluster/importing/json_text.py",
-    "cluster/importing/markers.py",
-    "cluster/importing/moving.py",
-    "cluster/importing/rows.py",
-    "cluster/importing/states.py",
+    "data_tools/importing/arrow_values.py",
+    "data_tools/importing/copying.py",
+    "data_tools/importing/dating.py",
+    "data_tools/importing/handled.py",
+    "data_tools/importing/headers.py",
+    "data_tools/importing/json_text.py",
+    "data_tools/importing/markers.py",
+    "data_tools/importing/moving.py",
+    "data_tools/importing/rows.py",
+    "data_tools/importing/states.py",
     "cluster/metrics/definitions.py",
     "cluster/on_ray/deploys.py",
     "cluster/on_ray/migration.py",

@@ -17,7 +17,7 @@ from internals import Internal, defined_names, uses_of_internals
 pytestmark = pytest.mark.quick
 
 ROOT = Path(__file__).resolve().parents[2]
-FOLDERS = ("root", "actors", "client", "durable", "cluster", "gateway", "cli", "testing", "bench")
+FOLDERS = ("root", "actors", "values", "client", "durable", "cluster", "data_tools", "gateway", "cli", "testing", "bench")
 FRAMES, CODE, BYTECODE, GC, PRIVATE, PATHS = Internal
 
 ALLOWED = {
@@ -40,20 +40,20 @@ ALLOWED = {
     "cli/main.py": {GC},
     "gateway/heavy_work.py": {GC},
     # Type hints, and the classes of values and states
-    "client/values/advice.py": {PRIVATE},
-    "client/values/type_hints/carried_hints.py": {FRAMES},
-    "client/values/collections/for_libraries.py": {FRAMES, PRIVATE},
-    "client/values/conversion.py": {PRIVATE},
-    "client/values/decoder.py": {CODE},
-    "client/values/type_hints/hints.py": {PRIVATE},
-    "client/values/tables/pandas_layout.py": {PRIVATE},  # Without pandas' blocks, it reads column by column.
+    "values/advice.py": {PRIVATE},
+    "values/type_hints/carried_hints.py": {FRAMES},
+    "values/collections/for_libraries.py": {FRAMES, PRIVATE},
+    "values/conversion.py": {PRIVATE},
+    "values/decoder.py": {CODE},
+    "values/type_hints/hints.py": {PRIVATE},
+    "values/tables/pandas_layout.py": {PRIVATE},  # Without pandas' blocks, it reads column by column.
     "cluster/app.py": {FRAMES},
     "durable/handlers/context_parameter.py": {CODE},
     "durable/lost_attributes/class_attributes.py": {CODE},
     "durable/states.py": {CODE},
     # Comparing and shipping functions
-    "client/values/comparing/fingerprints.py": {CODE, BYTECODE, GC},
-    "client/values/type_hints/models.py": {CODE, BYTECODE},
+    "values/comparing/fingerprints.py": {CODE, BYTECODE, GC},
+    "values/type_hints/models.py": {CODE, BYTECODE},
     "cluster/reloading/local_workers.py": {CODE},
     "cluster/reloading/notebooks.py": {FRAMES, CODE, PRIVATE},
     "cluster/on_ray/shipping.py": {CODE},
@@ -84,7 +84,7 @@ ALLOWED = {
     "durable/agents/openai_streams.py": {PRIVATE},
     "durable/agents/openai_tools.py": {PRIVATE},
     # Ray, where a missing name costs one feature and a warning
-    "cluster/export/datasource.py": {PRIVATE},
+    "data_tools/export/datasource.py": {PRIVATE},
     "cluster/machines.py": {PRIVATE},
     "cluster/on_ray/ray_start.py": {PRIVATE},
     "cluster/ray_support/ray_auth.py": {PRIVATE},

@@ -17,7 +17,7 @@ import pytest
 pytestmark = pytest.mark.quick
 
 ROOT = Path(__file__).resolve().parents[2]
-FOLDERS = ("actors", "client", "durable", "cluster", "gateway", "cli", "testing", "bench")
+FOLDERS = ("actors", "values", "client", "durable", "cluster", "data_tools", "gateway", "cli", "testing", "bench")
 MODULES = sorted(path for folder in ("root", *FOLDERS) for path in (ROOT / folder).rglob("*.py"))
 PROTOCOL = sorted((ROOT / "actors" / "protocol").rglob("*.py"))
 ALLOWED_IN_PROTOCOL = {

@@ -21,10 +21,10 @@ from trilogue.bench.load.checker import Anomalies, Expected, Ledger, MessageColu
 from trilogue.bench.load.driver import ClientLoad, LoadTarget, Report
 from trilogue.bench.load.subprocesses import Parent
 from trilogue.bench.load.workload import Workload
-from trilogue.cluster.export.exporting import export
-from trilogue.cluster.export.selection import ExportSelection
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.running.status import gather
+from trilogue.data_tools.export.exporting import export
+from trilogue.data_tools.export.selection import ExportSelection
 
 COLUMNS = ["seq", "sender", "n", "body"]
 BATCH_ROWS = 64 * 1024

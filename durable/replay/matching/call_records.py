@@ -8,9 +8,9 @@ from typing import Final
 from trilogue.client.calls.call_messages import Arguments
 from trilogue.client.calls.large_values import LARGE_ARGUMENTS
 from trilogue.client.commits.commits import pack
-from trilogue.client.values.class_changes.names import without_names
-from trilogue.client.values.value_format import MARKED_STARTS, split
 from trilogue.durable.replay.journal import CallRecord
+from trilogue.values.class_changes.names import without_names
+from trilogue.values.value_format import MARKED_STARTS, split
 
 PREVIEW_CHARACTERS_MAX: Final = 80
 DECODED_ARGUMENT_BYTES_MAX: Final = 4_096

@@ -6,8 +6,6 @@ from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.ids import is_imported_id
 from trilogue.client.commits.state_log import INLINE_BYTES_MAX, commit_bytes_of
-from trilogue.client.values.collections.references import SplitState, State, root_of
-from trilogue.client.values.value_format import VALUE_BYTES_MAX, over_limit_text
 from trilogue.durable.handlers.context import SEND_OVERHEAD_BYTES
 from trilogue.durable.handlers.event import Event
 from trilogue.durable.handlers.running_call import MethodRunner
@@ -17,6 +15,8 @@ from trilogue.durable.replay.children.turns import bytes_of_send
 from trilogue.durable.states import long_fields
 from trilogue.durable.workers.calls.worker_services import Host
 from trilogue.durable.workers.rules.effects import CallHandlerEffect
+from trilogue.values.collections.references import SplitState, State, root_of
+from trilogue.values.value_format import VALUE_BYTES_MAX, over_limit_text
 
 _ADVICE_ON_SIZE = "declare the fields that grow as DurableList or DurableDict"
 

@@ -42,10 +42,6 @@ from trilogue.client.calls.outcomes import failure_behind
 from trilogue.client.calls.parties import StoredEvent
 from trilogue.client.commits.commits import MESSAGE_CHARACTERS_MAX, ParkCause, Parked
 from trilogue.client.commits.failures.notes import CallError
-from trilogue.client.values.collections.base import is_unreadable_item
-from trilogue.client.values.exceptions import text_of
-from trilogue.client.values.large.size_bounds import FarTooLarge
-from trilogue.client.values.value_format import has_unexpected_field
 from trilogue.durable.call_machine import RUNNING, CallPhase
 from trilogue.durable.handlers.call_start import NO_START
 from trilogue.durable.handlers.context import Context
@@ -68,6 +64,10 @@ from trilogue.durable.workers.calls.event_writers import EventWriters, may_have_
 from trilogue.durable.workers.calls.worker_services import Host
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
 from trilogue.durable.workers.values.value_transfers import ValueRead
+from trilogue.values.collections.base import is_unreadable_item
+from trilogue.values.exceptions import text_of
+from trilogue.values.large.size_bounds import FarTooLarge
+from trilogue.values.value_format import has_unexpected_field
 
 # A call with more messages than this always gets an asyncio task. That is cheaper than checking each for an async method.
 BODIES_CHECKED_MAX: Final = 16

@@ -7,10 +7,10 @@ import sys
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
-from trilogue.client.values.class_changes.classes import is_own_package
 from trilogue.durable.replay.step_runs import is_task_cancelled
 from trilogue.durable.workers.calls.worker_services import Host
 from trilogue.durable.workers.rules.effects import HandledSession
+from trilogue.values.class_changes.classes import is_own_package
 
 CALL_TASK: Final = "trilogue-call "
 """A task that runs a call has this name, followed by the session."""

@@ -23,8 +23,6 @@ from trilogue.client.commits.chunked_log import is_manifest
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.client.commits.partition_io import PartitionAccess, retry_forever
-from trilogue.client.values.collections.references import State
-from trilogue.client.values.value_format import VALUE_BYTES_MAX, over_limit_text
 from trilogue.durable.handlers.group import Group, Handler
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.workers.calls.call_variables import isolate
@@ -35,6 +33,8 @@ from trilogue.durable.workers.rules.imports import awaits_decision
 from trilogue.durable.workers.rules.scheduling.scheduler import pool_with_reserves
 from trilogue.durable.workers.values.held_values import TICK_S, HeldValues
 from trilogue.durable.workers.values.state_loader import StateLoader
+from trilogue.values.collections.references import State
+from trilogue.values.value_format import VALUE_BYTES_MAX, over_limit_text
 
 
 class ReadOnlyServer:

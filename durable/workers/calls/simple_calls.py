@@ -14,15 +14,15 @@ from trilogue.actors.protocol.ids import has_epochs, is_handler_id
 from trilogue.actors.protocol.invariants import InvariantBroken
 from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import CALL, unpack_call
-from trilogue.client.values.collections.base import is_unreadable_item
-from trilogue.client.values.collections.references import State
-from trilogue.client.values.large.size_bounds import FarTooLarge, result_too_large
 from trilogue.durable.replay.call_values import ValueWrite
 from trilogue.durable.states import StateCodec
 from trilogue.durable.workers.calls.call_table import CallHost
 from trilogue.durable.workers.calls.call_variables import isolate_arithmetic
 from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult
+from trilogue.values.collections.base import is_unreadable_item
+from trilogue.values.collections.references import State
+from trilogue.values.large.size_bounds import FarTooLarge, result_too_large
 
 
 def run_if_simple(effect: CallHandlerEffect, host: CallHost) -> CallResult | None:

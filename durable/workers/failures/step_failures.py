@@ -20,11 +20,11 @@ from typing import Final, NamedTuple, Protocol
 from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
 from trilogue.client.commits.commits import pack
 from trilogue.client.commits.failing_steps import REPORTS_APART_S, FailingStep, FailingSteps
-from trilogue.client.values.exceptions import text_of
 from trilogue.durable.handlers.tracebacks import traceback_of_step
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.step_runs import FailedRun
 from trilogue.durable.workers.rules.effects import HandledSession
+from trilogue.values.exceptions import text_of
 
 logger = logging.getLogger(f"{HANDLER_LOGS}.worker")
 

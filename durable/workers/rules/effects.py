@@ -20,13 +20,13 @@ from trilogue.client.commits.record_logs import LogsWrite
 from trilogue.client.commits.signals import Timeouts
 from trilogue.client.commits.state_log import StateWrite, StoredState
 from trilogue.client.commits.timers import Timers
-from trilogue.client.values.collections.references import State
 from trilogue.durable.call_machine import CallMachine, WaitReport
 from trilogue.durable.replay.call_values import ValueWrite
 from trilogue.durable.replay.matching.findings import Bars
 from trilogue.durable.workers.rules.endings import RunningContinuation
 from trilogue.durable.workers.rules.phases import BLOCKED, IDLE, READY, RUNNING, TRANSITIONS, Phase
 from trilogue.durable.workers.rules.scheduling.parties import PartyLoad
+from trilogue.values.collections.references import State
 
 if TYPE_CHECKING:
     from trilogue.durable.handlers.group import Handler

@@ -9,7 +9,7 @@ from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.client.commits.commits import RecordLogs
 from trilogue.client.commits.state_log import StoredState
 from trilogue.client.commits.timers import TimerIndex
-from trilogue.client.values.collections.references import root_of
+from trilogue.values.collections.references import root_of
 
 CACHED_STATES_BYTES_MAX: Final = 512 << 20
 STATE_OVERHEAD_BYTES: Final = 2_048

@@ -16,7 +16,7 @@ from typing import Final
 from trilogue.actors.protocol.limits import MIB
 from trilogue.client.calls.outcomes import VALUE
 from trilogue.client.calls.transfers import BUSY, DROP, GET, LOST, PIECE_BYTES_MAX, PUT, TransferStep, held_outcome
-from trilogue.client.values.value_format import VALUE_BYTES_MAX
+from trilogue.values.value_format import VALUE_BYTES_MAX
 
 POOL_BYTES: Final = 64 * MIB
 TICK_S: Final = 1.0

@@ -18,12 +18,12 @@ from trilogue.client.commits.state_io import read_state
 from trilogue.client.commits.state_log import StoredState
 from trilogue.client.connection.routes import Divided
 from trilogue.client.reading.bulk import SeqRange
-from trilogue.client.values.collections.durable_dict import DurableDict
-from trilogue.client.values.collections.references import SplitState
-from trilogue.client.values.collections.stored import StoredDict
 from trilogue.durable.states import views_in
 from trilogue.durable.workers.rules.effects import LoadLogEffect
 from trilogue.durable.workers.rules.state_cache import StateCache
+from trilogue.values.collections.durable_dict import DurableDict
+from trilogue.values.collections.references import SplitState
+from trilogue.values.collections.stored import StoredDict
 
 LARGE_LOG_BYTES: Final = 1 << 20
 LARGE_LOADS_AT_ONCE_MAX: Final = 2

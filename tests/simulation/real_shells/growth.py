@@ -23,12 +23,12 @@ from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, tuned
 from trilogue.client import Client
 from trilogue.client.commits import chunked_log, commits, state_log
-from trilogue.client.values.collections import paged, stored
 from trilogue.cluster.files import SUPERVISOR
 from trilogue.durable.bookkeeping import checkpoints
 from trilogue.durable.workers import worker
 from trilogue.durable.workers.group import group_start
 from trilogue.durable.workers.rules import dispatcher, partition_progress, state_cache
+from trilogue.values.collections import paged, stored
 
 WORKERS = ("worker-0", "worker-1", "worker-2")
 LATE_WORKER = "worker-3"

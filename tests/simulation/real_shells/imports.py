@@ -14,10 +14,10 @@ from real_shells.system import PORT, TOKEN
 from real_shells.world import BEGIN_S, Process
 from trilogue.client import Client, ImportConflict, Unavailable
 from trilogue.cluster.files import SUPERVISOR
-from trilogue.cluster.importing.findings import InputFindings
-from trilogue.cluster.importing.loading import Loader
-from trilogue.cluster.importing.rows import Row
-from trilogue.cluster.importing.staging import Staging
+from trilogue.data_tools.importing.findings import InputFindings
+from trilogue.data_tools.importing.loading import Loader
+from trilogue.data_tools.importing.rows import Row
+from trilogue.data_tools.importing.staging import Staging
 
 FIRST_SEQS = {"plain": 1, "trimmed": 3_000_000, "crowded": 7, "contested": 1}
 

@@ -19,7 +19,7 @@ from features.checker import Gone, Listing, Reading, Record, Removal, Search, Se
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client import Client, HistoryTrimmed, InvalidRange, Message, TrilogueError, Unavailable
 from trilogue.client.reading.cursors import parse_cursor
-from trilogue.cluster.export import datasets, read_tasks
+from trilogue.data_tools.export import datasets, read_tasks
 
 KINDS = ("order", "log", "token", "chat")
 """Each kind of session has one writer. The sessions are named KIND-NUMBER, and more of them appear during a run."""

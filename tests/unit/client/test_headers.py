@@ -22,8 +22,8 @@ from trilogue.actors.protocol.format.frames import encode_frame
 from trilogue.actors.protocol.messages import MessageWithHeaders
 from trilogue.cli.commands.sessions import _headers_of, print_json, print_line
 from trilogue.client import DEFAULT_LIMITS, Client, InvalidHeaders, MessageTooLarge, UsageError, VersionMismatch
-from trilogue.cluster.export.comparison import compare
-from trilogue.cluster.export.exporting import ExportSelection, export
+from trilogue.data_tools.export.comparison import compare
+from trilogue.data_tools.export.exporting import ExportSelection, export
 
 pytestmark = [pytest.mark.guarantee("G20"), pytest.mark.quick]
 

@@ -21,9 +21,9 @@ from local_system.gateway import SECRET, token_of
 from trilogue.cli.commands import sessions as commands
 from trilogue.client import DEFAULT_LIMITS, TrilogueError
 from trilogue.client.reading.cursors import parse_cursor
-from trilogue.cluster.export import datasets, read_tasks
 from trilogue.cluster.gateway import Gateway
 from trilogue.cluster.running.locate import LocatedSystem
+from trilogue.data_tools.export import datasets, read_tasks
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.guarantee("G17")

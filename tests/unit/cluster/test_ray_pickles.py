@@ -37,12 +37,12 @@ CROSSES_RAY = {
         unseen(actors) end(actor) former_workers(names) former_gateway(data) note_everywhere(run) content_of(path)
         ActorProcess(pid,port,options)
     """,
-    "cluster.export.datasource": "read_in_task SessionsDatasource",
-    "cluster.export.read_tasks": "Part(address,token,partition,ranges,host,tls)",
+    "data_tools.export.datasource": "read_in_task SessionsDatasource",
+    "data_tools.export.read_tasks": "Part(address,token,partition,ranges,host,tls)",
     # The tasks of `write_sessions`.
-    "cluster.importing.datasets": "write_in_task(table,found,fields) with_buckets(table,fields)",
-    "cluster.importing.block_writer": "Written",
-    "cluster.importing.block_rows": "Fields(key,order,sender)",
+    "data_tools.importing.datasets": "write_in_task(table,found,fields) with_buckets(table,fields)",
+    "data_tools.importing.block_writer": "Written",
+    "data_tools.importing.block_rows": "Fields(key,order,sender)",
     "client.connection.discovery": "DiscoveredSystem(addresses,token,source,tls) OwnSystem(addresses,token,token_file,tls)",
     # A worker's group, and what its handlers refer to. The functions of a main program are pickled with their globals.
     "durable.handlers.group": "Group Handler(pattern,state,function,is_async)",
@@ -73,7 +73,7 @@ STORE = StoreConfig("store-1", "/data/store-1", "c", 7, 2, "secret", "127.0.0.1:
 def test_classes_and_functions_pickled_through_ray_keep_their_module_and_arguments(module: str) -> None:
     for entry in CROSSES_RAY[module].split():
         name, _, arguments = entry.removesuffix(")").partition("(")
-        if module in ("cluster.export.datasource", "cluster.on_ray.shipping"):  # They import Ray, which unit tests cannot.
+        if module in ("data_tools.export.datasource", "cluster.on_ray.shipping"):  # They import Ray, which unit tests cannot.
             source = importlib.util.find_spec(f"trilogue.{module}").loader.get_source(f"trilogue.{module}")
             assert name in [getattr(node, "name", "") for node in ast.parse(source).body]
             continue

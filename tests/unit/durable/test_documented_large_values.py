@@ -9,8 +9,8 @@ import pytest
 
 from manual import ROOT
 from trilogue.client import UsageError
-from trilogue.client.values.codec import ValueCodec
 from trilogue.testing import TestSystem
+from trilogue.values.codec import ValueCodec
 
 pytestmark = pytest.mark.real_clock
 

@@ -18,7 +18,7 @@ from trilogue.client import Rights
 from trilogue.client.client import parts_of
 from trilogue.client.commits.failures.drops import record_drop
 from trilogue.client.commits.partition_io import all_partitions, partition_for
-from trilogue.cluster.export.closing import move_states, set_move
+from trilogue.data_tools.export.closing import move_states, set_move
 from trilogue.durable.management import operator_commands
 
 app = App("all")

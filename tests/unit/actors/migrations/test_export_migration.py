@@ -20,11 +20,11 @@ from pyarrow import dataset, fs
 import golden
 from fake_session_actor import TOKEN, Cluster, FakeSessionActor, in_loop
 from trilogue.actors.protocol.errors import DirectoryInUse, TrilogueError, UsageError, WrongCluster
-from trilogue.cluster.export.comparison import compare
-from trilogue.cluster.export.exporting import ExportSelection, export
-from trilogue.cluster.export.formats import migrate
-from trilogue.cluster.export.target import ExportTarget
 from trilogue.cluster.running.locate import LocatedSystem
+from trilogue.data_tools.export.comparison import compare
+from trilogue.data_tools.export.exporting import ExportSelection, export
+from trilogue.data_tools.export.formats import migrate
+from trilogue.data_tools.export.target import ExportTarget
 
 MANIFEST = "partition=00000/_trilogue.parquet"
 JSON_MANIFEST = "_trilogue/manifest.json"

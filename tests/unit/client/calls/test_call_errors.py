@@ -16,9 +16,9 @@ from trilogue import client
 from trilogue.client import CallFailed, CallTimeout, InvalidArguments, UsageError
 from trilogue.client.calls.interface import interface_of
 from trilogue.client.calls.outcomes import Failure, describe_error, error_of_failure, failure_in
-from trilogue.client.values.exceptions import lineage_of
 from trilogue.cluster import App, TerminalError
 from trilogue.durable.replay.step_errors import describe, restore
+from trilogue.values.exceptions import lineage_of
 
 pytestmark = pytest.mark.environments("pythons")
 

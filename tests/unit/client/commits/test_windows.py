@@ -15,7 +15,7 @@ from trilogue.client.commits import byte_delta
 from trilogue.client.commits.byte_delta import PatchedString, patched
 from trilogue.client.commits.state_log import StateReader, next_write, snapshot
 from trilogue.client.commits.table_delta import delta_with_tables
-from trilogue.client.values.codec import ValueCodec
+from trilogue.values.codec import ValueCodec
 
 CODEC = ValueCodec()
 ADDED_ROWS = 13

@@ -23,13 +23,13 @@ from trilogue.cli.operations.messages import PatternTail
 from trilogue.client import Client, InvalidRange, Rights, new_token
 from trilogue.client.client import parts_of
 from trilogue.client.reading.cursors import cursor_text, parse_cursor
-from trilogue.cluster.export.comparison import compare
-from trilogue.cluster.export.datasets import plan_after
-from trilogue.cluster.export.exporting import ExportSelection, export
-from trilogue.cluster.export.formats import read_manifest
-from trilogue.cluster.export.manifest import MANIFEST
-from trilogue.cluster.export.target import ExportTarget
 from trilogue.cluster.gateway import Gateway
+from trilogue.data_tools.export.comparison import compare
+from trilogue.data_tools.export.datasets import plan_after
+from trilogue.data_tools.export.exporting import ExportSelection, export
+from trilogue.data_tools.export.formats import read_manifest
+from trilogue.data_tools.export.manifest import MANIFEST
+from trilogue.data_tools.export.target import ExportTarget
 
 pytestmark = pytest.mark.guarantee("G17")
 GROWN = pytest.mark.parametrize("count", [1, 12], ids=["shorter", "grown past it"])

@@ -15,12 +15,12 @@ from pydantic import AfterValidator, BaseModel, Field, FutureDatetime, StrictInt
 from source_patches import fails_without
 from trilogue.client import InvalidArguments, Overloaded
 from trilogue.client.commits import signalling
-from trilogue.client.values.methods.arguments import UntypedArgumentDecoder
 from trilogue.cluster import App, Context, read_only
 from trilogue.durable.handlers.method_runner import ActorRunner
 from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.testing import TestSystem
+from trilogue.values.methods.arguments import UntypedArgumentDecoder
 
 pytestmark = pytest.mark.real_clock
 

@@ -24,7 +24,7 @@ from trilogue.actors.protocol.sequencing.placements import PlacedMessage, Placem
 from trilogue.client import Client
 from trilogue.client.client import parts_of
 from trilogue.cluster.gateway import Gateway
-from trilogue.cluster.importing.requests import Requests
+from trilogue.data_tools.importing.requests import Requests
 
 VALUES = [b"3.10", b"12,50", b"42", b'"done"', b"9007199254740993", b"[1]", b'{"a": 3.10}', b'{"a":1},{"a":2}']
 BODIES = [*VALUES, b"see you at 6", b" 7"]

@@ -14,7 +14,7 @@ from trilogue.actors.protocol.sequencing.placements import PlacedMessage, Placem
 from trilogue.client import ConflictingRetry
 from trilogue.cluster import App
 from trilogue.cluster.gateway import Gateway
-from trilogue.cluster.importing.requests import Requests
+from trilogue.data_tools.importing.requests import Requests
 
 WRITER = "alice/" + "0" * 32
 

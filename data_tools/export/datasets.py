@@ -1,0 +1,284 @@
+"""`read_sessions`: session histories as a Ray dataset, read in parallel on the stores' nodes.
+
+1. Each partition is read by a single task, so a session's messages arrive once and in order. If possible, the task runs on a
+   node that has a store of the partition. The tasks are balanced over those nodes.
+2. The dataset has all messages that were acked before the dataset's creation, and no later messages.
+3. The dataset's `cursor` is the log position at which the dataset ends. If the caller passes an earlier cursor as `after`, the
+   tasks read the frames between the two cursors. Otherwise the tasks read seq ranges that come from a listing of the sessions.
+   The listing may include later messages, so the ranges are truncated at the dataset's cursor.
+4. One client does all the planning. During a failover, two clients could reach different writers, and the listing would then
+   not match the cursor.
+5. Internal sessions are included only if they are named. A position in the log does not count their messages, so their seq
+   ranges are always looked up in a store's index. Their trimmed messages are skipped, because the system trims them itself.
+6. If the partitions are divided during the planning, it starts again.
+
+This module does not import Ray; ``datasource`` does.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import glob
+import logging
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+from itertools import groupby
+from typing import TYPE_CHECKING, Any, Final
+
+from trilogue.actors.protocol.delivery.pattern_pages import LogPosition
+from trilogue.actors.protocol.errors import HistoryTrimmed, UsageError, VersionMismatch
+from trilogue.actors.protocol.ids import HIDDEN, check_session, partition_of
+from trilogue.actors.protocol.layout import Layout
+from trilogue.client import Client
+from trilogue.client.client import parts_of
+from trilogue.client.connection.discovery import DiscoveredSystem, find
+from trilogue.client.extras import install_advice
+from trilogue.client.reading.bulk import SessionBounds
+from trilogue.client.reading.cursors import NOW, START, Cursor, SavedPosition, cursor_text, parse_cursor
+from trilogue.client.reading.pattern_source import LogSpan
+from trilogue.cluster.config.placement import machine_name, machine_of
+from trilogue.cluster.terminal import run
+from trilogue.data_tools.export.manifest import ranges_table, rows_of
+from trilogue.data_tools.export.read_tasks import PLAIN, AnyPart, Part, SpanPart, source_of
+
+if TYPE_CHECKING:
+    import ray.data
+
+logger = logging.getLogger(__name__)
+
+HEADS_AT_ONCE: Final = 64
+"""The maximum number of concurrent requests for a session's first seq."""
+
+
+def read_sessions(
+    sessions: Iterable[str] | None = None,
+    columns: Iterable[str] | None = None,
+    *,
+    after: str | None = None,
+    skip_trimmed: bool = False,
+) -> ray.data.Dataset:
+    """Return the given sessions, or all sessions, as a Ray dataset. It has each message once, in its session's order.
+
+    The columns are those of `Client.table`, but names are plain strings. `columns` selects a subset. This function finds the
+    system as a client does. The dataset holds the messages acked before this call, even if Ray executes the dataset later. Each
+    partition is read by one task, preferably on a node that has one of the partition's stores. Ray keeps each task's rows in
+    order, and its `preserve_order` execution option also orders the tasks.
+
+    The returned dataset has the attribute `cursor`, a short text. Pass it as `after`, with the same `sessions`, to get exactly
+    the messages stored since. If some of those were trimmed, expired or deleted, executing the dataset fails unless you pass
+    `skip_trimmed`. `cursor` is None while a part of the system is too old to support cursors.
+
+    Internal sessions (`~read/…`, `$trilogue/…`) are included only if `sessions` names them.
+
+    Ray Data cannot execute a dataset in a program that is connected through `ray://`. Trying raises `UsageError`; pass the
+    dataset to a Ray task instead.
+
+    If a name in `sessions` has never had a message, executing the dataset raises `UsageError`; its `cursor` is still valid. If
+    that name has wildcards, or `sessions` is empty, this call raises it.
+
+    Raises `UsageError`, `InvalidSession`, or `Unavailable` if the system is not found. Raises `InvalidRange` for a bad cursor,
+    and for one that a restore has made invalid.
+    """
+    if isinstance(sessions, str) or isinstance(columns, str):
+        raise UsageError("read_sessions takes lists: write read_sessions(sessions=[…], columns=[…])")
+    named = list(dict.fromkeys(columns)) if columns is not None else PLAIN.names
+    if not named or not set(named) <= set(PLAIN.names):
+        raise UsageError(f"columns={named}: must be one or more of {', '.join(PLAIN.names)}")
+    wanted = None if sessions is None else list(dict.fromkeys(check_session(session) for session in sessions))
+    if wanted == []:
+        raise UsageError("sessions=[] selects nothing: name at least one session, or pass None for all")
+    start = None if after in (None, START) else NOW if after == NOW else parse_cursor(after)
+    need_ray_data()
+    import ray
+
+    from trilogue.data_tools.export.datasource import dataset, refused_dataset
+
+    parts, hosts, cursor = run(plan_after(wanted, start, skips_trimmed=skip_trimmed))
+    nodes = nodes_of(ray.nodes()) if ray.is_initialized() else {}  # type: ignore[no-untyped-call]
+    if unknown := run(_unknown_among(wanted)) if wanted else []:
+        if patterns := [name for name in unknown if glob.escape(name) != name]:
+            raise UsageError(f"no session is named {patterns[0]!r}: read_sessions takes names, and no patterns")
+        # A program may take a cursor before its sessions exist.
+        result = refused_dataset(f"no session is named {unknown[0]!r}: correct the name, or leave it out of `sessions`")
+    else:
+        result = dataset([(nodes.get(host, ""), mine) for host, mine in assign(parts, hosts, nodes).items()], named)
+    result.cursor = cursor  # type: ignore[attr-defined]
+    return result
+
+
+async def _unknown_among(sessions: list[str]) -> list[str]:
+    found = await find(None, None)
+    async with Client(address=",".join(found.addresses), token=found.token, tls=found.tls) as client:
+        return [name for name, head in (await client.heads(sessions)).items() if not head]
+
+
+def need_ray_data() -> None:
+    """Import Ray Data. Raises `UsageError` if it is not installed."""
+    try:
+        import ray.data  # noqa: F401  # This fails without pandas.
+    except ImportError as error:
+        raise UsageError(f"Ray Data is not installed here ({error}): {install_advice('data')}") from None
+
+
+async def plan_after(
+    sessions: list[str] | None,
+    start: Cursor | str | None,
+    address: str | None = None,
+    token: str | None = None,
+    *,
+    skips_trimmed: bool = False,
+) -> tuple[Sequence[AnyPart], dict[int, list[str]], str | None]:
+    """Plan the read tasks for the messages after `start`. Return the same values as `plan`, and also the next cursor.
+
+    `start` is a cursor, `NOW`, or None for all messages.
+    """
+    found = await find(address, token)
+    async with Client(address=",".join(found.addresses), token=found.token, tls=found.tls) as client:
+        return await parts_of(client).links.across(partial(_plan_in, client, found, sessions, start, skips_trimmed))
+
+
+async def _plan_in(
+    client: Client,
+    found: DiscoveredSystem,
+    sessions: list[str] | None,
+    start: Cursor | str | None,
+    skips_trimmed: bool,
+    layout: Layout,
+) -> tuple[Sequence[AnyPart], dict[int, list[str]], str | None]:
+    located = ",".join(found.addresses)
+    tables = parts_of(client).tables
+    count, logs = layout.partitions, layout.logs
+    saved = [*start.positions_in(tables.cluster, layout)] if isinstance(start, Cursor) else [SavedPosition()] * count
+    names = _by_partition(sessions, count)
+    try:
+        starts = (source_of(client, logs[p]).marked_span(saved[p] if isinstance(start, Cursor) else NOW) for p in names)
+        spans = dict(zip(names, await asyncio.gather(*starts), strict=True))
+    except VersionMismatch:
+        if start is not None:
+            raise
+        return *await plan(client, found, sessions, layout), None
+    for p, (span, start_mark, last_mark) in spans.items():
+        saved[p] = SavedPosition(max(span.start, LogPosition(span.last)), max(start_mark, last_mark))
+    cursor = cursor_text(tables.cluster, [one.position for one in saved], [one.mark for one in saved])
+    if start is None:
+        listed, hosts = await plan(client, found, sessions, layout)
+        return (
+            await asyncio.gather(
+                *(_cut_back(client, logs[one.partition], one, saved[one.partition].position) for one in listed)
+            ),
+            hosts,
+            cursor,
+        )
+    parts: list[AnyPart] = []
+    for p, (span, _, _) in spans.items():
+        if span.start.frame < span.last:
+            parts.append(SpanPart(located, found.token, p, span, names[p], skips_trimmed, tls=found.tls, partitions=count))
+            if ranges := await _internal_ranges(client, logs[p], names[p] or (), span):
+                parts.append(Part(located, found.token, p, ranges_table(ranges), tls=found.tls))
+    stores = {part.partition: await tables.stores_of(logs[part.partition]).addresses() for part in parts}
+    return parts, {p: [*map(machine_of, addresses)] for p, addresses in stores.items()}, cursor
+
+
+async def _internal_heads(client: Client, log: int, sessions: Iterable[str], frame: int) -> dict[str, int]:
+    """Return the last seq that each internal one of these sessions has in the frames up to `frame` (rule 5)."""
+    tables = parts_of(client).tables
+    if not (names := [name for name in sessions if name.startswith(HIDDEN)]):
+        return {}
+    if await tables.marks_of(log).find(frame) is None:
+        logger.warning("cursors do not cover internal sessions such as %r until trilogue is upgraded everywhere", names[0])
+        return {}
+    return dict(zip(names, await tables.heads_at(tables.stores_of(log), names, frame), strict=True))
+
+
+async def _internal_ranges(client: Client, log: int, sessions: Iterable[str], span: LogSpan) -> list[SessionBounds]:
+    """Return the seq ranges that the internal ones of these sessions have in a span of the log."""
+    before = await _internal_heads(client, log, sessions, span.start.frame)
+    after = await _internal_heads(client, log, before, span.last)
+    stored = await _ranges_of(client, [name for name in after if before[name] < after[name]])
+    ranges = (SessionBounds(name, max(first, before[name] + 1), after[name]) for name, first, _ in stored)
+    return [one for one in ranges if one.first_seq <= one.last_seq]
+
+
+def _by_partition(sessions: list[str] | None, partitions: int) -> dict[int, frozenset[str] | None]:
+    """Group the selected sessions by partition. If `sessions` is None, map every partition to None, which means all."""
+    if sessions is None:
+        return dict.fromkeys(range(partitions))
+    key = partial(partition_of, partitions=partitions)
+    return {partition: frozenset(names) for partition, names in groupby(sorted(sessions, key=key), key)}
+
+
+async def _cut_back(client: Client, log: int, part: Part, end: LogPosition) -> Part:
+    """Remove the messages after the position `end` from a read task's seq ranges (rule 3)."""
+    source = source_of(client, log)
+    heads = await _internal_heads(client, log, (name for name, _, _ in rows_of(part.ranges)), end.frame)
+    later = {name: head + 1 for name, head in heads.items()}
+    async for page in source.stored(await source.span(end)):
+        for *_, entry in page.entries:
+            later.setdefault(entry.session, entry.first_seq)
+    if not later:
+        return part
+    ranges = (
+        SessionBounds(name, first, min(last, later.get(name, last + 1) - 1)) for name, first, last in rows_of(part.ranges)
+    )
+    return part._replace(ranges=ranges_table([one for one in ranges if one.first_seq <= one.last_seq]))
+
+
+async def plan(
+    client: Client, found: DiscoveredSystem, sessions: list[str] | None, layout: Layout
+) -> tuple[list[Part], dict[int, list[str]]]:
+    """Return the input (`Part`) of each read task, and {partition: hosts of its stores}."""
+    tables = parts_of(client).tables
+    partitions = layout.partitions
+
+    async def planned(partition: int) -> tuple[Part, list[str]]:
+        stores = tables.stores_of(layout.logs[partition])
+        if sessions is None:
+            ranges = [one async for one in tables.sessions(stores) if not one.session.startswith(HIDDEN)]
+        else:
+            ranges = await _ranges_of(client, [s for s in sessions if partition_of(s, partitions) == partition])
+        hosts = [machine_of(one) for one in await stores.addresses()]
+        return Part(",".join(found.addresses), found.token, partition, ranges_table(ranges), tls=found.tls), hosts
+
+    named = None if sessions is None else {partition_of(session, partitions) for session in sessions}
+    plans = await asyncio.gather(*(planned(p) for p in range(partitions) if named is None or p in named))
+    return [part for part, _ in plans], {part.partition: hosts for part, hosts in plans}
+
+
+async def _ranges_of(client: Client, sessions: list[str]) -> list[SessionBounds]:
+    """Return the current first and last seq of each non-empty session, sorted by name."""
+    slots = asyncio.Semaphore(HEADS_AT_ONCE)
+
+    async def first(session: str) -> int:
+        async with slots:
+            try:
+                await client.history(session, after=0, limit=1)
+            except HistoryTrimmed as trimmed:
+                return trimmed.first_available
+            return 1
+
+    names = sorted(sessions)
+    heads, firsts = await client.heads(names), await asyncio.gather(*map(first, names))
+    return [SessionBounds(name, at, heads[name]) for name, at in zip(names, firsts, strict=True) if at <= heads[name]]
+
+
+def assign(parts: Sequence[AnyPart], hosts: Mapping[int, list[str]], nodes: Mapping[str, str]) -> dict[str, list[AnyPart]]:
+    """Return the read tasks' inputs, grouped by the host on which each task should run.
+
+    Each task goes to the least loaded Ray host that stores the task's partition. If there is none, it goes to "" (any host).
+    """
+    load: Counter[str] = Counter()
+    assigned: dict[str, list[AnyPart]] = {}
+    for part in parts:
+        possible = [host for host in dict.fromkeys(hosts.get(part.partition, ())) if host in nodes]
+        host = min(possible, key=lambda one: load[one]) if possible else ""
+        load[host] += 1
+        assigned.setdefault(host, []).append(part._replace(host=host))
+    return assigned
+
+
+def nodes_of(nodes: list[dict[str, Any]]) -> dict[str, str]:
+    """Return {host: node id}. Hosts with several nodes (a simulated cluster) are omitted, because their node is ambiguous."""
+    alive = [(machine_name(node["NodeManagerAddress"]), node["NodeID"]) for node in nodes if node["Alive"]]
+    count = Counter(host for host, _ in alive)
+    return {host: node for host, node in alive if count[host] == 1}

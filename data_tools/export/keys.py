@@ -1,0 +1,91 @@
+"""The idempotency keys of an export. Only valid ones are kept, so each run replaces them.
+
+The files are notes (``manifest``, rule 4) with a compressed array of `ExportedKey`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import zlib
+from collections.abc import Callable
+from typing import Any, Final, NamedTuple
+
+import msgpack
+import pyarrow as pa
+from pydantic import TypeAdapter
+
+from trilogue.actors.protocol.errors import ProtocolError, UsageError
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.ids import RESERVED, check_key
+from trilogue.actors.protocol.layout import Layout
+from trilogue.actors.protocol.sequencing.conditional_writes import WRITE_ID_PREFIX
+from trilogue.client.parts import ClientParts
+from trilogue.data_tools.export.target import ExportTarget
+
+FILE_KEYS: Final = 50_000
+"""A file ends with the page that reaches this number."""
+
+
+class ExportedKey(NamedTuple):
+    """The order of the fields is the stored format."""
+
+    session: str
+    key: str
+    seq: int
+    stored_at_us: int
+    digest: bytes  # Of the body, if the message is trimmed.
+
+
+_SHAPE: Final = TypeAdapter(list[ExportedKey])
+
+
+async def write_keys_of(
+    parts: ClientParts,
+    layout: Layout,
+    covers: Callable[[str], bool],
+    now_us: int,
+    target: ExportTarget,
+    new_path: Callable[[], str],
+) -> tuple[str, ...]:
+    """Write the keys that are valid at the log time `now_us`, and return the files. The caller lists them in the manifest."""
+    paths: list[str] = []
+    keys: list[ExportedKey] = []
+
+    def read(response: Any) -> tuple[list[ExportedKey], list[str] | None]:
+        match response:
+            case [list(page), [str(), str()] | None as after]:
+                return [*map(ExportedKey._make, page)], after
+        raise ProtocolError("the response to KEYS is malformed")
+
+    async def write() -> None:
+        paths.append(new_path())
+        await asyncio.to_thread(target.write, paths[-1], zlib.compress(msgpack.packb(keys)))
+        keys.clear()
+
+    for stores in map(parts.tables.stores_of, layout.logs):
+        after: list[str] | None = ["", ""]
+        while after is not None:
+            page, after = await stores.ask(read, MessageType.KEYS, *after, now_us)
+            keys += (one for one in page if _is_a_users(one) and covers(one.session))
+            if len(keys) >= FILE_KEYS:
+                await write()
+    if keys:
+        await write()
+    return (*paths,)
+
+
+def _is_a_users(key: ExportedKey) -> bool:
+    return not key.session.startswith(RESERVED) and not key.key.startswith(WRITE_ID_PREFIX)
+
+
+def read_keys(target: ExportTarget, path: str) -> list[ExportedKey]:
+    """Read one file. Raises `FileNotFoundError`, or `pyarrow.ArrowInvalid` if it is damaged."""
+    if (data := target.read(path)) is None:
+        raise FileNotFoundError("it is missing")
+    try:
+        keys = _SHAPE.validate_python(msgpack.unpackb(zlib.decompress(data)))
+        for one in keys:
+            check_key(one.key)
+    except (ValueError, zlib.error, msgpack.UnpackException, UsageError):
+        raise pa.ArrowInvalid("it has no valid keys") from None
+    return keys

@@ -1,0 +1,143 @@
+"""Chooses the sessions and seq ranges that an export adds. Rules:
+
+1. A `--session` text is a name if a session has ever had it, and otherwise a pattern, which never matches internal sessions.
+   It is refused if it selects nothing, or if it is a name that also matches other sessions. Sessions that only the export still
+   has count as matches, so that a run can apply their deletion.
+2. A session that several texts select is exported once.
+3. One partition's seq ranges are listed before any is read, so that the progress is known. They are held as an Arrow table.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import glob
+from collections.abc import AsyncIterator, Callable, Iterable
+from functools import partial
+from typing import Final, NamedTuple
+
+import pyarrow as pa
+
+from trilogue.actors.protocol.errors import Forbidden, UsageError
+from trilogue.actors.protocol.globs import matches
+from trilogue.actors.protocol.ids import HIDDEN, partition_of
+from trilogue.actors.protocol.layout import Layout
+from trilogue.actors.protocol.name_filter import NameFilter
+from trilogue.client.parts import ClientParts
+from trilogue.client.reading.bulk import SessionBounds
+from trilogue.client.reading.listing import sessions_in
+from trilogue.client.reading.tables import Tables
+from trilogue.data_tools.export.manifest import RANGES, Exported, ExportScope, ranges_table, rows_of
+
+BATCH_SESSIONS: Final = 8192
+
+
+class ExportSelection(NamedTuple):
+    """What to export: the listed sessions or patterns, one partition, or everything."""
+
+    sessions: list[str]
+    partition: int | None
+
+
+class Selector:
+    """Applies an `ExportSelection` to a system. Await `resolve` first."""
+
+    def __init__(self, parts: ClientParts, tables: Tables, chosen: ExportSelection, layout: Layout) -> None:
+        self._links = parts.links
+        self._tables = tables
+        self._chosen = chosen
+        self._first_layout = layout  # `chosen.partition` is one of its partitions.
+        self._names = set[str]()
+        self._patterns = list[str]()
+
+    async def resolve(self, exported_sessions: Callable[[], Iterable[str]]) -> None:
+        """Decide which texts are names, and which are patterns (rule 1). Raises `UsageError`. `exported_sessions` may block."""
+        texts = [*dict.fromkeys(self._chosen.sessions)]
+        plain = [text for text in texts if glob.escape(text) == text or text.startswith(HIDDEN)]
+        heads = await self._tables.heads(plain)
+        self._names.update(plain)
+        unmatched = [name for name in plain if not heads[name]]
+        for text in (text for text in texts if text not in heads):
+            other = await self._links.across(partial(self._other_match, text))
+            if not await self._is_name(text):
+                self._patterns.append(text)
+                unmatched += [text] if other is None else []
+            elif other is None:
+                self._names.add(text)
+            else:
+                raise UsageError(
+                    f"--session {text!r} is the name of a session, and a pattern that matches {other!r}: write "
+                    f"{glob.escape(text)!r} for the name, or spell the pattern differently, as with ** for *"
+                )
+        if unmatched:
+            exported = await asyncio.to_thread(lambda: {*exported_sessions()})
+            for text in unmatched:
+                if text not in exported and not (text in self._patterns and any(matches(one, text) for one in exported)):
+                    problem = f"no session {'matches' if text in self._patterns else 'is named'} {text!r}"
+                    raise UsageError(f"{problem}, so nothing was exported: `trilogue sessions` lists the names")
+
+    async def _is_name(self, text: str) -> bool:
+        try:
+            return bool((await self._tables.heads([text]))[text])
+        except Forbidden:
+            return False
+
+    async def _other_match(self, pattern: str, layout: Layout) -> str | None:
+        """Return a session that the pattern matches, and whose name is not the pattern itself."""
+        for log in layout.logs:
+            async for page in sessions_in(self._links, log, NameFilter(pattern)):
+                if others := [one.session for one in page if one.session != pattern]:
+                    return others[0]
+        return None
+
+    @property
+    def scope(self) -> ExportScope:
+        """The selected sessions."""
+        if self._chosen.sessions:
+            return ExportScope((*self._names,), (*self._patterns,))
+        partition = self._chosen.partition
+        return ExportScope(partitions=((0, 1) if partition is None else (partition, self._first_layout.partitions),))
+
+    def partitions(self, layout: Layout) -> list[int]:
+        """Return the partitions that may have selected sessions."""
+        if self._names and not self._patterns:
+            return sorted({partition_of(name, layout.partitions) for name in self._names})
+        count = self._first_layout.partitions
+        return [one for one in range(layout.partitions) if self._chosen.partition in (None, layout.ancestor(one, count))]
+
+    async def new_ranges(self, layout: Layout, log: int, exported: Exported) -> pa.Table:
+        """Return the partition's selected seq ranges that are not exported yet, sorted by session."""
+        listed = await _collected(self._selected(layout, log))
+        if self._chosen.sessions:
+            merged = listed.group_by("session").aggregate([("first_seq", "max"), ("last_seq", "max")])
+            listed = merged.select(["session", "first_seq_max", "last_seq_max"]).sort_by("session")
+
+        async def unexported() -> AsyncIterator[SessionBounds]:
+            for session, first_seq, last_seq in rows_of(listed):
+                for first, last in exported.missing(session, first_seq, last_seq):
+                    yield SessionBounds(session, first, last)
+
+        return await _collected(unexported())
+
+    async def _selected(self, layout: Layout, log: int) -> AsyncIterator[SessionBounds]:
+        if not self._chosen.sessions:
+            async for bounds in self._tables.sessions(self._tables.stores_of(log)):
+                yield bounds
+        names = [name for name in self._names if layout.log_of(name) == log]
+        for name, head in (await self._tables.heads(names)).items():
+            if head:
+                yield SessionBounds(name, 1, head)
+        for pattern in self._patterns:
+            async for page in sessions_in(self._links, log, NameFilter(pattern)):
+                for one in page:
+                    yield SessionBounds(one.session, one.first_seq, one.last_seq)
+
+
+async def _collected(ranges: AsyncIterator[SessionBounds]) -> pa.Table:
+    tables = [RANGES.empty_table()]
+    batch = list[SessionBounds]()
+    async for one in ranges:
+        batch.append(one)
+        if len(batch) == BATCH_SESSIONS:
+            tables.append(ranges_table(batch))
+            batch = []
+    return pa.concat_tables([*tables, ranges_table(batch)])

@@ -1,0 +1,302 @@
+"""The states of an export's actors and handlers (``state_files``). They are no history, so each run replaces them. Rules:
+
+1. The commits are read before the messages. So the export has every message that a state has handled, or has sent earlier.
+2. They are listed again afterwards. A session is *busy* if its commit has changed or its sends were stored meanwhile, or if it
+   has work that a connected worker is about to do. The messages may then include effects of calls that its state lacks.
+3. A handled session without a commit gets an entry too. It says where the group would begin.
+4. A run begins by removing the earlier states, so that none outlives a `forget`, or stands beside newer messages.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import aclosing
+from functools import partial
+from itertools import count, groupby
+from operator import itemgetter
+from typing import Final, NamedTuple, TypeVar
+
+import msgpack
+
+from trilogue.actors.net.request_strategies import retry_until
+from trilogue.actors.protocol.format.handler_sessions import VALUES, described_by, plain_name, values_of
+from trilogue.actors.protocol.format.records import EDITS
+from trilogue.actors.protocol.globs import matches
+from trilogue.actors.protocol.ids import HIDDEN, RESERVED
+from trilogue.actors.protocol.layout import Layout
+from trilogue.actors.protocol.sequencing.restricted_calls import is_call
+from trilogue.client.commits.commit_codec import commit_of
+from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
+from trilogue.client.commits.moves import ARRIVALS_MAX, Arrivals, SenderKind
+from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commits.timers import first_due_us
+from trilogue.client.parts import ClientParts
+from trilogue.client.reading.bulk import SeqRange, SessionBounds
+from trilogue.data_tools.export.grants import concurrently
+from trilogue.data_tools.export.manifest import ExportedGroup, ExportedStates, ExportManifest, ExportScope
+from trilogue.data_tools.export.state_files import BUSY, CROWDED, PARTIAL, PAUSES, StateEntry, StreamWriter, digest_of
+from trilogue.data_tools.export.state_reading import (
+    Numbered,
+    StateRecordReader,
+    last_numbers,
+    numbered,
+    outgoing,
+    without_stored_sends,
+)
+from trilogue.data_tools.export.target import ExportTarget
+from trilogue.durable.bookkeeping.checkpoints import Checkpoint, checkpoint_of
+
+PAGE_STATES: Final = 256
+READ_ATTEMPTS_MAX: Final = 8
+"""How often a state is read again because a worker has rewritten its log meanwhile."""
+SESSIONS_NAMED_MAX: Final = 5
+_VALUES_OF_ACTOR_CHARACTERS: Final = len(values_of(""))
+T = TypeVar("T")
+
+
+class _ReadState(NamedTuple):
+    """What the second listing needs to know about a state."""
+
+    entry: StateEntry
+    listed: int  # The number of its commit in the first listing.
+    unsent: dict[Numbered, int]  # The last numbers of the senders that have more to send.
+    is_waiting: bool  # It is parked or suspended, so that a worker would not continue with its messages.
+    is_claimed: bool
+    earlier: Arrivals  # Those of an earlier move.
+    has_notes: bool = False  # Of failures. The only one may still be in the commit.
+    is_empty: bool = False  # `forget` leaves such a commit in every group, even in one that does not handle the session.
+
+
+def pages_of(items: Sequence[T]) -> Iterator[Sequence[T]]:
+    """Cut states, or their names, into the portions that are read or written together."""
+    return (items[at : at + PAGE_STATES] for at in range(0, len(items), PAGE_STATES))
+
+
+class StateExport:
+    """Exports the states of the sessions in `scope`: await `read` before the messages, and `finish` after them.
+
+    `deadline` returns until when an unavailable partition is retried.
+    """
+
+    def __init__(
+        self,
+        parts: ClientParts,
+        layout: Layout,
+        target: ExportTarget,
+        manifest: ExportManifest,
+        scope: ExportScope,
+        deadline: Callable[[], float],
+    ) -> None:
+        self._partitions = [PartitionAccess(parts, number, layout) for number in range(layout.partitions)]
+        self._covers = scope.predicate()
+        self._is_partial = not scope.is_everything
+        self._deadline = deadline
+        numbers = count()
+        self._data = StreamWriter(target, lambda: manifest.new_note("states", next(numbers)))
+        self._index = StreamWriter(target, lambda: manifest.new_note("states", next(numbers)))
+        self._read: dict[tuple[str, str], _ReadState] = {}
+        self._groups: dict[str, ExportedGroup] = {}
+        self._count = 0
+        self.paused: dict[str, str] = {}
+        """By session: why its state will not continue automatically."""
+
+    async def read(self) -> None:
+        """Write the records."""
+        for access in self._partitions:
+            groups = [group for group, exists in (await retry_until(self._deadline(), access.groups)).items() if exists]
+            if not groups:
+                continue
+            internal = {one.session: one for one in await self._listing(access, RESERVED) if one.first_seq <= one.last_seq}
+            values = defaultdict[str, list[SessionBounds]](list)
+            for bounds in (one for one in internal.values() if one.session.startswith(VALUES)):
+                values[bounds.session[:_VALUES_OF_ACTOR_CHARACTERS]].append(bounds)
+            for names in map(access.names_of, groups):
+                reader = StateRecordReader(access, names, internal, values)
+                failures = await retry_until(self._deadline(), reader.listed_failures)
+                heads = {name: one.last_seq for name, one in internal.items() if name.startswith(names.all_commits)}
+                for page in pages_of(await self._sessions_of(access, names, heads)):
+                    found = await retry_until(self._deadline(), partial(self._read_page, access, names, reader, page))
+                    for state, _ in found:
+                        session = state.entry.session
+                        entry = state.entry._replace(failures=failures.get(session, []) if state.has_notes else [])
+                        self._read[names.group, session] = state._replace(entry=entry, listed=heads[names.commits(session)])
+                    await asyncio.to_thread(self._data.add, [packed for _, packed in found])
+
+    async def finish(self) -> ExportedStates:
+        """Write the index, and return what the manifest must list."""
+        for access in self._partitions:
+            groups = await retry_until(self._deadline(), access.groups)
+            sessions = await self._listing(access, "") if any(groups.values()) else []
+            sessions = [one for one in sessions if not one.session.startswith(HIDDEN) and self._covers(one.session)]
+            for group, exists in groups.items():
+                if exists:
+                    await self._index_group(access, access.names_of(group), sessions)
+                else:
+                    self._groups.setdefault(group, ExportedGroup(is_removed=True))
+        data, index = await asyncio.to_thread(self._data.close), await asyncio.to_thread(self._index.close)
+        return ExportedStates(self._count, self._groups, index, data)
+
+    @property
+    def warnings(self) -> list[str]:
+        """What the user must know before switching to a system that has imported these states."""
+        found = []
+        for reason, named in groupby(sorted(self.paused.items(), key=itemgetter(1, 0)), itemgetter(1)):
+            sessions = [repr(session) for session, _ in named]
+            more = f" and {len(sessions) - SESSIONS_NAMED_MAX:,} more" * (len(sessions) > SESSIONS_NAMED_MAX)
+            found.append(
+                f"an import pauses each of these sessions, as {reason}: {', '.join(sessions[:SESSIONS_NAMED_MAX])}{more}"
+            )
+        return found
+
+    async def _listing(self, access: PartitionAccess, prefix: str) -> list[SessionBounds]:
+        async def once() -> list[SessionBounds]:
+            async with aclosing(access.named(prefix, reserved=bool(prefix))) as listed:
+                return [bounds async for bounds in listed]
+
+        return await retry_until(self._deadline(), once)
+
+    async def _sessions_of(self, access: PartitionAccess, names: GroupSessionNames, commits: dict[str, int]) -> list[str]:
+        """Return the selected sessions that have these commits."""
+        owners = [*map(described_by, commits)]
+        if digests := {owner for owner in owners if owner.startswith(RESERVED)}:
+            owners += (one.session for one in await self._listing(access, "") if plain_name(one.session) in digests)
+        return [one for one in owners if one not in digests and self._covers(one) and names.commits(one) in commits]
+
+    async def _read_page(
+        self, access: PartitionAccess, names: GroupSessionNames, reader: StateRecordReader, sessions: Sequence[str]
+    ) -> list[tuple[_ReadState, bytes]]:
+        found: dict[str, tuple[_ReadState, bytes]] = {}
+
+        async def read(session: str) -> bool:
+            number, stored = commits[session]
+            commit = await without_stored_sends(access, names.sender(session), stored, numbers)
+            record, is_whole = await reader.record(session, commit)
+            packed = msgpack.packb(record)
+            unsent = {one: numbers[one] for one in map(partial(numbered, names.sender(session)), outgoing(commit))}
+            is_waiting = commit.parked is not None or commit.suspension is not None
+            entry = _entry_of(names.group, session, number, commit)._replace(digest=digest_of(packed))
+            earlier = () if commit.moved is None else commit.moved.arrivals
+            is_empty = not any(stored._replace(cursor=0, moved=None))
+            is_claimed, has_notes = commit.claim is not None, bool(record.notes or commit.failure_note)
+            found[session] = _ReadState(entry, number, unsent, is_waiting, is_claimed, earlier, has_notes, is_empty), packed
+            return is_whole
+
+        for _ in range(READ_ATTEMPTS_MAX):
+            newest = zip(sessions, await access.newest([*map(names.commits, sessions)]), strict=True)
+            commits = {session: (number, commit_of(body).renamed(names)) for session, (number, body) in newest if body}
+            sends = [numbered(names.sender(one), send) for one, (_, commit) in commits.items() for send in outgoing(commit)]
+            numbers = await last_numbers(access, sends)
+            are_whole = await concurrently(read, commits)
+            if not (sessions := [session for session, is_whole in zip(commits, are_whole, strict=True) if not is_whole]):
+                break
+        return [*found.values()]
+
+    async def _index_group(self, access: PartitionAccess, names: GroupSessionNames, sessions: list[SessionBounds]) -> None:
+        group = names.group
+        [(_, body)] = await retry_until(self._deadline(), partial(access.newest, [names.checkpoints]))
+        checkpoint = checkpoint_of(body, 0)
+        known = self._groups.get(group, ExportedGroup())
+        patterns = (*dict.fromkeys([*known.patterns, *checkpoint.patterns]),)
+        has_workers = bool((await retry_until(self._deadline(), access.workers)).get(group))
+        self._groups[group] = ExportedGroup(
+            patterns, known.skips_older or checkpoint.begin > 0, known.was_running or has_workers
+        )
+        handled = [one for one in sessions if (group, one.session) in self._read or _is_handled(one.session, checkpoint)]
+        for page in pages_of(handled):
+            entries = await retry_until(self._deadline(), partial(self._entries, access, names, checkpoint, page, has_workers))
+            self._count += len(entries)
+            self.paused |= {one.session: PAUSES[one.pause] for one in entries if one.pause}
+            await asyncio.to_thread(self._index.add, map(msgpack.packb, entries))
+
+    async def _entries(
+        self,
+        access: PartitionAccess,
+        names: GroupSessionNames,
+        checkpoint: Checkpoint,
+        page: Sequence[SessionBounds],
+        has_workers: bool,
+    ) -> list[StateEntry]:
+        """Apply rules 2 and 3."""
+        states = {one.session: self._read.get((names.group, one.session)) for one in page}
+        states |= await _without_commits(access, names, checkpoint, [one for one in page if states[one.session] is None])
+        heads = await access.heads(map(names.commits, states))
+        numbers = await last_numbers(access, [one for state in states.values() if state for one in state.unsent])
+
+        async def complete(bounds: SessionBounds) -> StateEntry | None:
+            session, _, head = bounds
+            state = states[session]
+            assert state is not None
+            entry = state.entry
+            arrivals = await _arrivals(access, SeqRange(session, entry.cursor, head), state.earlier)
+            if not entry.digest and not checkpoint.begin and any(kind == SenderKind.IMPORT for _, kind, _ in arrivals):
+                return None  # No worker has paused it yet, and one of the next system will.
+            has_messages = head > entry.cursor and (not state.is_empty or _is_handled(session, checkpoint))
+            has_work = state.unsent or (not state.is_waiting and (state.is_claimed or has_messages))
+            has_changed = heads[names.commits(session)] != state.listed or any(
+                numbers[to] != n for to, n in state.unsent.items()
+            )
+            pause = BUSY if has_changed or (has_workers and has_work) else CROWDED if len(arrivals) > ARRIVALS_MAX else ""
+            pause = pause or (PARTIAL if self._is_partial and entry.has_children else "")
+            return entry._replace(head=head, arrivals=arrivals[:ARRIVALS_MAX], pause=pause)
+
+        return [entry for entry in await concurrently(complete, page) if entry is not None]
+
+
+def _is_handled(session: str, checkpoint: Checkpoint) -> bool:
+    return any(matches(session, pattern) for pattern in checkpoint.patterns)
+
+
+def _entry_of(group: str, session: str, number: int, commit: HandlerCommit) -> StateEntry:
+    if commit.parked is not None:
+        due_us = commit.parked.retry_us
+    elif commit.suspension is not None:
+        due_us = commit.suspension.due_us
+    else:
+        due_us = first_due_us(commit.timers) if commit.timers else 0
+    is_suspended, has_children = commit.suspension is not None, bool(commit.steps and commit.call_seqs)
+    return StateEntry(
+        group, session, number, commit.cursor, due_us=due_us, is_suspended=is_suspended, has_children=has_children
+    )
+
+
+async def _without_commits(
+    access: PartitionAccess, names: GroupSessionNames, checkpoint: Checkpoint, page: Sequence[SessionBounds]
+) -> dict[str, _ReadState]:
+    """Return where the group would begin each session. One that has got a commit since the first listing counts as changed."""
+    sessions, tables = [one.session for one in page], access.parts.tables
+    skipped = [0] * len(page)
+    if checkpoint.begin and page:
+        skipped = await tables.heads_at(tables.stores_of(access.log), sessions, checkpoint.begin)
+    newest = await access.newest([*map(names.commits, sessions)])
+    found = {}
+    for (session, first_seq, _), upto, (number, body) in zip(page, skipped, newest, strict=True):
+        version = number - bool(body)
+        found[session] = _ReadState(
+            StateEntry(names.group, session, version, max(upto, first_seq - 1)), version, {}, False, False, ()
+        )
+    return found
+
+
+async def _arrivals(access: PartitionAccess, waiting: SeqRange, earlier: Arrivals) -> list[tuple[int, int, int]]:
+    """Return how the waiting messages have arrived. Once there are many, consecutive ones of one kind share a time."""
+    found: list[tuple[int, int, int]] = []
+
+    def add(last_seq: int, kind: int, stored_at_us: int) -> None:
+        if found and found[-1][1] == kind and (len(found) > ARRIVALS_MAX // 2 or found[-1][2] == stored_at_us):
+            found.pop()
+        found.append((last_seq, kind, stored_at_us))
+
+    for last_seq, kind, stored_at_us in earlier:
+        add(last_seq, kind, stored_at_us)
+    unread = waiting._replace(after=max([waiting.after, *(last_seq for last_seq, _, _ in found)]))
+    async with aclosing(access.runs(unread)) as runs:
+        async for run in runs:
+            kind = SenderKind.CLIENT if EDITS[run.kind] == "replaced" else SenderKind.of(run.sender_id)
+            if kind is not SenderKind.IMPORT and not any(is_call(run.session, body) for body in run.bodies):
+                kind = SenderKind.CLIENT  # The other kinds matter only for calls.
+            add(run.first_seq + len(run.bodies) - 1, kind, run.stored_at_us)
+            if len(found) > ARRIVALS_MAX:
+                break
+    return found

@@ -1,0 +1,126 @@
+"""Converts Arrow values to Python, for `trilogue import` and `write_sessions`. Rules:
+
+1. A type is converted in the same way at any depth. Encodings, such as dictionaries and runs, leave no trace.
+2. Values are converted one at a time, because a small encoded array may stand for gigabytes.
+3. The result does not depend on pyarrow's version, or on whether pandas is installed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import timedelta
+from math import inf
+from typing import Any, Final
+from uuid import UUID
+
+import pyarrow as pa
+
+from trilogue.actors.protocol.limits import MIB
+from trilogue.data_tools.importing.json_text import Map, NanosecondTime, RepeatedKeys
+from trilogue.data_tools.importing.times import Rounded
+
+VALUE_BYTES_MAX: Final = 64 * MIB + MIB // 2  # An exported call with the largest arguments fits.
+OBJECT_BYTES: Final = 16
+"""What each value counts for, in addition to its text or bytes."""
+_EXACT_ENDS: Final = {pa.float16(): 2**11, pa.float32(): 2**24}
+_EXTENSION_NAME: Final = b"ARROW:extension:name"
+_LISTS: Final = (pa.ListType, pa.LargeListType, pa.FixedSizeListType, pa.ListViewType, pa.LargeListViewType)
+_Convert = Callable[[Any], Any]
+
+
+class ValueReader:
+    """Converts the scalars of one column."""
+
+    def __init__(self, field: pa.Field) -> None:
+        self._name = field.name
+        self._convert = self._of_field(field)
+        self._size_bytes = 0
+
+    def read(self, scalar: pa.Scalar) -> Any:
+        """Return the value. Raises `ValueError` if it is too large, or outside Python's range."""
+        self._size_bytes = 0
+        try:
+            return self._convert(scalar)
+        except OverflowError as error:
+            raise ValueError(f"the column {self._name!r} has a time that is out of range ({error})") from None
+
+    def _of_field(self, field: pa.Field) -> _Convert:
+        # If pyarrow does not know an extension type, it leaves the name in the field.
+        return self._of(field.type, (field.metadata or {}).get(_EXTENSION_NAME, b"").decode(errors="replace"))
+
+    def _of(self, kind: pa.DataType, extension: str = "") -> _Convert:
+        convert = self._of_valid(kind, extension)
+
+        def counting(scalar: Any) -> Any:
+            value = convert(scalar) if scalar is not None and scalar.is_valid else None
+            self._size_bytes += OBJECT_BYTES + (len(value) if isinstance(value, str | bytes) else 0)
+            if self._size_bytes > VALUE_BYTES_MAX:
+                raise ValueError(f"a value in the column {self._name!r} decodes to more than {VALUE_BYTES_MAX // MIB} MiB")
+            return value
+
+        return counting
+
+    def _of_valid(self, kind: pa.DataType, extension: str) -> _Convert:
+        if isinstance(kind, pa.ExtensionType) and kind.__arrow_ext_scalar_class__() is not pa.ExtensionScalar:
+            return _as_py  # Only its class can read such a type, as with Ray Data's column of Python objects.
+        if isinstance(kind, pa.BaseExtensionType):
+            stored = self._of_valid(kind.storage_type, kind.extension_name)
+            return lambda scalar: stored(scalar.value)
+        if isinstance(kind, pa.DictionaryType | pa.RunEndEncodedType):
+            decoded = self._of(kind.value_type)
+            return lambda scalar: decoded(scalar.value)
+        if isinstance(kind, pa.UnionType):
+            members = dict(zip(kind.type_codes, map(self._of_field, kind), strict=True))
+            return lambda scalar: members[scalar.type_code](scalar.value)
+        if isinstance(kind, pa.MapType):
+            key, item = self._of_field(kind.key_field), self._of_field(kind.item_field)
+            return lambda scalar: _map_of(scalar.values, key, item)
+        if isinstance(kind, _LISTS):
+            element = self._of_field(kind.value_field)
+            return lambda scalar: [*map(element, scalar.values)]
+        if isinstance(kind, pa.StructType):
+            fields = {field.name: self._of_field(field) for field in kind}
+            if len(fields) < kind.num_fields:
+                raise ValueError(f"a struct in the column {self._name!r} has several fields of one name: rename them")
+            return lambda scalar: {name: one(scalar[k]) for k, (name, one) in enumerate(fields.items())}
+        return _of_leaf(kind, extension)
+
+
+def _as_py(scalar: pa.Scalar) -> Any:
+    return scalar.as_py()
+
+
+def _map_of(entries: pa.StructArray, key: _Convert, item: _Convert) -> Any:
+    """Return a dict, or the list of pairs if a JSON object cannot hold them all."""
+    pairs = [*zip(map(key, entries.field(0)), map(item, entries.field(1)), strict=True)]
+    if any(isinstance(name, dict | list) for name, _ in pairs):
+        return pairs
+    return found if len(found := Map(pairs)) == len(pairs) else pairs
+
+
+def as_column(value: Any) -> Any:
+    """Mark a map that is a whole column of a file. Earlier releases stored only such a map as an object."""
+    if isinstance(value, list):
+        return value if any(isinstance(name, dict | list) for name, _ in value) else RepeatedKeys(value)
+    return value if value is None else dict(value)
+
+
+def _of_leaf(kind: pa.DataType, extension: str) -> _Convert:
+    if extension == "arrow.uuid" and kind == pa.binary(16):
+        return lambda scalar: UUID(bytes=scalar.as_py())
+    if extension == "arrow.bool8":
+        return lambda scalar: bool(scalar.as_py())
+    if pa.types.is_floating(kind) and (exact_end := _EXACT_ENDS.get(kind)):
+        return lambda scalar: number if not exact_end <= abs(number := float(scalar.as_py())) < inf else Rounded(number)
+    if getattr(kind, "unit", None) != "ns":
+        return _as_py
+    if pa.types.is_duration(kind):
+        return lambda scalar: timedelta(microseconds=scalar.value // 1000)
+    coarse = pa.timestamp("us", kind.tz) if pa.types.is_timestamp(kind) else pa.time64("us")
+    return lambda scalar: _time_of(scalar.value, coarse)
+
+
+def _time_of(value_ns: int, coarse: pa.DataType) -> Any:
+    value_us, rest_ns = divmod(value_ns, 1000)
+    value = pa.scalar(value_us, coarse).as_py()
+    return NanosecondTime(value, rest_ns) if rest_ns else value

@@ -1,0 +1,141 @@
+"""A write task of `write_sessions`: it sends rows (``block_rows``), each under its idempotency key. Rules:
+
+1. A session's rows are stored in the given order. The client orders only one sender's messages (G4), so a row waits for the
+   acks of the session's earlier rows from other senders.
+2. No row is given up while later ones are sent. An attempt therefore leaves a prefix of each session's rows, and a repeated or
+   concurrent attempt continues in the same order.
+3. A row whose key has another body is counted, and the rows after it are still sent.
+
+This module does not import Ray.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from itertools import groupby
+from operator import attrgetter
+from typing import Final
+
+from trilogue.actors.protocol.errors import ConflictingKey, Overloaded, PostsFailed, TrilogueError, Unavailable, UsageError
+from trilogue.actors.protocol.limits import MIB
+from trilogue.actors.protocol.messages import Ack
+from trilogue.client.client import Client
+from trilogue.data_tools.importing.block_rows import BlockRow, where
+from trilogue.data_tools.importing.requests import OUTAGE_S_MAX
+
+SLICE_ROWS: Final = 8_192
+SLICE_BYTES: Final = 32 * MIB
+"""The rows that are Python objects at one time are limited in number and in size."""
+POST_ROWS: Final = 1_024
+"""The rows of one `post_many`. Its result shows that the system makes progress."""
+
+
+@dataclass(slots=True)
+class Written:
+    """The number of rows with each outcome, and the description of one conflicting row."""
+
+    counts: Counter[str] = field(default_factory=lambda: Counter(stored=0, already_present=0, conflicting=0))
+    conflict: str = ""
+
+
+async def write_rows(client: Client, rows: Iterable[BlockRow]) -> Written:
+    """Send the rows through an open client. Raises `Unavailable`, and the errors of `post`."""
+    written = Written()
+    for portion in slices(rows):
+        sessions: defaultdict[str, list[BlockRow]] = defaultdict(list)
+        for row in portion:
+            sessions[row.session].append(row)
+        try:
+            await _Sending(client, written).send(sessions)
+        except TimeoutError:
+            raise Unavailable(
+                f"the system has stored no row for {OUTAGE_S_MAX:.0f} s: check `trilogue status`, then repeat the call"
+            ) from None
+    return written
+
+
+def slices(rows: Iterable[BlockRow]) -> Iterator[list[BlockRow]]:
+    """Yield the rows in portions of a bounded size."""
+    portion: list[BlockRow] = []
+    size_bytes = 0
+    for row in rows:
+        portion.append(row)
+        size_bytes += len(row.body)
+        if len(portion) == SLICE_ROWS or size_bytes >= SLICE_BYTES:
+            yield portion
+            portion, size_bytes = [], 0
+    if portion:
+        yield portion
+
+
+def _rounds(sessions: Mapping[str, list[BlockRow]]) -> list[dict[str, list[BlockRow]]]:
+    """Divide the rows into rounds, each by sender. A session's next round begins where its sender changes (rule 1)."""
+    rounds: defaultdict[int, defaultdict[str, list[BlockRow]]] = defaultdict(lambda: defaultdict(list))
+    for rows in sessions.values():
+        for number, (sender, of_sender) in enumerate(groupby(rows, attrgetter("sender"))):
+            rounds[number][sender] += of_sender
+    return [*rounds.values()]
+
+
+class _Sending:
+    """Sends the rows of several sessions, for as long as they make progress."""
+
+    def __init__(self, client: Client, written: Written) -> None:
+        self._client = client
+        self._written = written
+        self._outage = asyncio.timeout(OUTAGE_S_MAX)
+        self._posted: deque[tuple[list[BlockRow], asyncio.Future[Sequence[Ack]]]] = deque()
+
+    async def send(self, sessions: Mapping[str, list[BlockRow]]) -> None:
+        """Raise `TimeoutError` after an outage, or else the first error of a row."""
+        try:
+            async with self._outage:
+                for by_sender in _rounds(sessions):
+                    for rows in by_sender.values():
+                        for start in range(0, len(rows), POST_ROWS):
+                            await self._post(rows[start : start + POST_ROWS])
+                    while self._posted:
+                        await self._count_oldest()
+        finally:
+            for _, acks in self._posted:  # Otherwise asyncio logs the error of each call that was not awaited.
+                if not acks.cancel() and not acks.cancelled():
+                    acks.exception()
+
+    async def _post(self, rows: list[BlockRow]) -> None:
+        """Enqueue rows of one sender. A refused call is halved, until it fits the outbox or has only the bad row."""
+        messages = [(row.session, row.body) for row in rows]
+        keys, headers = [row.key for row in rows], [row.headers for row in rows]
+        while True:
+            try:
+                self._posted.append((rows, self._client.post_many(messages, sender=rows[0].sender, keys=keys, headers=headers)))
+                return
+            except Overloaded:
+                await (self._count_oldest() if self._posted else self._client.drain())
+            except UsageError as error:
+                if len(rows) == 1:
+                    text = str(error).removeprefix("messages[0]: ")
+                    raise type(error)(f"{where(rows[0].session, rows[0].key)}: {text}") from None
+                break
+        await self._post(rows[: len(rows) // 2])
+        await self._post(rows[len(rows) // 2 :])
+
+    async def _count_oldest(self) -> None:
+        rows, future = self._posted.popleft()
+        errors: Mapping[int, TrilogueError] = {}
+        acks: Sequence[Ack | None]
+        try:
+            acks = await future
+        except PostsFailed as failure:
+            acks, errors = failure.acks, failure.errors
+        for position, error in errors.items():
+            if not isinstance(error, ConflictingKey):
+                raise error
+            self._written.conflict = self._written.conflict or where(rows[position].session, rows[position].key)
+        self._written.counts.update(
+            "conflicting" if ack is None else "already_present" if ack.duplicate else "stored" for ack in acks
+        )
+        if not self._outage.expired():
+            self._outage.reschedule(asyncio.get_running_loop().time() + OUTAGE_S_MAX)

@@ -1,0 +1,312 @@
+"""Copies the rows of an export into the target of a move, with their stored times and keys (``sequencing.copies``). Rules:
+
+1. The target's last seqs say what it lacks. A data file is read only if it has such rows, or the body of a missing edit.
+2. Stored times never decrease within a log, so each partition gets its rows in the order of those times. A round before the
+   last leaves out the rows that were stored while it was exported, because other partitions may have older ones to come.
+3. The rows wait in a temporary SQLite file, so that memory stays bounded.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any, Final
+
+import pyarrow as pa
+import pyarrow.compute as pc
+import pyarrow.parquet as pq
+
+from trilogue.actors.protocol.errors import ImportConflict, InvalidImport, UsageError
+from trilogue.actors.protocol.format.headers import pack_headers
+from trilogue.actors.protocol.format.records import RUN
+from trilogue.actors.protocol.format.wire_messages import MessageType
+from trilogue.actors.protocol.ids import (
+    IMPORTED_ID,
+    MOVED_HANDLER_ID,
+    MOVED_ID,
+    check_sender_id,
+    check_writable,
+    has_epochs,
+    is_handler_id,
+    is_imported_id,
+    partition_of,
+    sender_id_of,
+    sender_of,
+)
+from trilogue.actors.protocol.layout import Layout
+from trilogue.actors.protocol.limits import MIB, TIME_END_US
+from trilogue.actors.protocol.provenance import form_of, imported_id_of
+from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
+from trilogue.actors.protocol.sequencing.copies import Copy
+from trilogue.actors.protocol.sequencing.placements import PlacedMessage
+from trilogue.actors.protocol.sequencing.restricted_calls import is_call
+from trilogue.actors.runtime.tasks import for_each
+from trilogue.client.calls.large_values import ref_of_body
+from trilogue.client.client import Client, parts_of
+from trilogue.client.reading.tables import with_headers_column
+from trilogue.data_tools.export.formats import DAMAGED, read_ranges
+from trilogue.data_tools.export.keys import read_keys
+from trilogue.data_tools.export.large_calls import split_exported
+from trilogue.data_tools.export.manifest import DataFile, ExportManifest, per_row, rows_of
+from trilogue.data_tools.export.target import ExportTarget
+from trilogue.data_tools.importing.descriptions import Descriptions
+from trilogue.data_tools.importing.requests import Requests, patiently
+
+REQUEST_BYTES: Final = MIB
+PARTITIONS_AT_ONCE: Final = 16
+LATE_US_MAX: Final = 10_000_000
+"""A message whose commit took long may miss its round. It gets the time of the message before it, up to this much later."""
+BEGIN_AGAIN: Final = "begin the move again, with an empty export directory and a new system"
+_TABLES: Final = """
+    PRAGMA journal_mode = OFF;
+    PRAGMA cache_size = -32768;
+    CREATE TABLE sessions (name TEXT PRIMARY KEY, done, has_calls DEFAULT 0) WITHOUT ROWID;
+    CREATE TABLE keys (session TEXT, seq, key TEXT, PRIMARY KEY (session, seq)) WITHOUT ROWID;
+    CREATE TABLE rows (
+        partition, stored_at_us, session TEXT, seq, sender_id TEXT, n, sent_at_us, body, headers, digest, is_new
+    );
+"""
+_COLUMNS: Final = ["session", "seq", "sender_id", "n", "sent_at", "stored_at", "body", "headers"]
+
+
+class Copier:
+    """Copies one round: await `read`, and then `store`. `is_wanted` is false for an excluded session.
+
+    The methods raise `Unavailable`, or `sqlite3.Error` if the temporary directory is full.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        target: ExportTarget,
+        manifest: ExportManifest,
+        descriptions: Descriptions,
+        is_wanted: Callable[[str], bool],
+    ) -> None:
+        self._client = client
+        self._parts = parts_of(client)
+        self._requests = Requests(client)
+        self._target = target
+        self._manifest = manifest
+        self._descriptions = descriptions
+        self._is_wanted = is_wanted
+        self._layout: Layout = self._parts.links.known_layout
+        self._database = sqlite3.connect("", check_same_thread=False)
+        self._database.executescript(_TABLES)
+        self.files_read = self.sessions = self.present = self.missing = self.stored = 0
+
+    def close(self) -> None:
+        """Remove the temporary file."""
+        self._database.close()
+
+    def done(self, session: str) -> int:
+        """Return the seq up to which the session had nothing to copy, or 0 if it has no rows."""
+        found = self._database.execute("SELECT done FROM sessions WHERE name = ?", (session,)).fetchone()
+        return int(found[0]) if found else 0
+
+    def body(self, session: str, seq: int) -> bytes | None:
+        """Return the body of an edited message, or None if it is erased or has no row."""
+        found = self._database.execute("SELECT body FROM rows WHERE session = ? AND seq = ?", (session, seq)).fetchone()
+        return bytes(found[0]) if found and found[0] is not None else None
+
+    def actors(self) -> Iterator[str]:
+        """Yield the sessions that get calls in this round which count as imported."""
+        return (name for (name,) in self._database.execute("SELECT name FROM sessions WHERE has_calls"))
+
+    async def read(self, before_us: int | None, on_step: Callable[[], object]) -> None:
+        """Find the missing rows that were stored before this time. Raises `InvalidImport` or `ImportConflict`."""
+        before_us = before_us or TIME_END_US
+        for file in self._manifest.files:
+            try:
+                await self._read_file(file, before_us, on_step)
+            except (*DAMAGED, KeyError, UsageError) as error:
+                text = f"{self._target.name}: {file.path} is missing or unreadable ({error})"
+                raise InvalidImport(f"{text}: {BEGIN_AGAIN}") from None
+            self.files_read += 1
+        self._database.execute("CREATE INDEX by_seq ON rows (session, seq)")
+        self._check_gaps()
+        for path in self._manifest.key_files:
+            await self._read_keys(path, before_us)
+        self._database.execute("CREATE INDEX by_time ON rows (partition, stored_at_us, session, seq) WHERE is_new")
+        await self._check_times()
+        [(self.sessions,)] = self._database.execute("SELECT count(*) FROM sessions")
+
+    async def _heads(self, sessions: list[str]) -> dict[str, int]:
+        return await patiently(partial(self._client.heads, sessions)) if sessions else {}
+
+    async def _read_file(self, file: DataFile, before_us: int, on_step: Callable[[], object]) -> None:
+        ranges = [one for one in rows_of(await asyncio.to_thread(read_ranges, self._target, file)) if self._is_wanted(one[0])]
+        done = await self._heads([*{check_writable(session) for session, _, _ in ranges}])
+        for session in done:
+            if (described := self._descriptions.of(session)) is not None:
+                done[session] = max(done[session], described.first_seq - 1)
+        self._database.executemany("INSERT OR IGNORE INTO sessions (name, done) VALUES (?, ?)", done.items())
+        self.present += sum(max(0, min(last, done[session]) + 1 - first) for session, first, last in ranges)
+        edited = {
+            (session, seq) for session, first, last in ranges for seq in self._descriptions.replaced(session, first, last)
+        }
+        after = {session: done[session] for session, _, last in ranges if last > done[session]}
+        for session, seq in edited:
+            after[session] = min(after.get(session, seq), seq - 1)
+        if not after:
+            return
+        with self._target.open_input(file.path) as stream:
+            parquet = pq.ParquetFile(stream)
+            if parquet.metadata.num_rows != file.rows:
+                raise pa.ArrowInvalid(f"it has {parquet.metadata.num_rows} rows, but the manifest lists {file.rows}")
+            for number in range(parquet.num_row_groups):
+                rows = with_headers_column(await asyncio.to_thread(parquet.read_row_group, number)).select(_COLUMNS)
+                is_named = pc.is_in(rows["session"].cast(pa.string()), pa.array([*after], pa.string()))
+                rows = rows.filter(pc.and_(is_named, pc.greater(rows["seq"], per_row(rows, after))))
+                await asyncio.to_thread(self._add, rows, done, edited, before_us)
+                on_step()
+
+    def _add(self, rows: pa.Table, done: dict[str, int], edited: set[tuple[str, int]], before_us: int) -> None:
+        for name in ("sent_at", "stored_at"):
+            times = rows[name].cast(pa.timestamp("us", "UTC")).cast(pa.int64())
+            rows = rows.set_column(_COLUMNS.index(name), name, times)
+        for name in ("session", "sender_id"):
+            rows = rows.set_column(_COLUMNS.index(name), name, rows[name].cast(pa.string()))
+        for sender_id in pc.unique(rows["sender_id"]).to_pylist():
+            check_sender_id(sender_id)
+        partitions = {one: partition_of(one, self._layout.partitions) for one in pc.unique(rows["session"]).to_pylist()}
+        actors = set()
+
+        def wanted() -> Iterator[tuple[Any, ...]]:
+            for session, seq, sender_id, n, sent_at_us, stored_at_us, body, headers in rows_of(rows):
+                is_new = seq > done[session] and stored_at_us < before_us
+                if is_new or (session, seq) in edited:
+                    self.missing += is_new
+                    is_imported = not self._manifest.export_id or is_imported_id(sender_id)
+                    if is_new and is_imported and body and is_call(session, split_exported(body)[0]):
+                        actors.add((session,))
+                    packed = pack_headers(dict(headers)) if headers else b""
+                    yield partitions[session], stored_at_us, session, seq, sender_id, n, sent_at_us, body, packed, is_new
+
+        self._database.executemany("INSERT INTO rows VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, NULL, ?)", wanted())
+        self._database.executemany("UPDATE sessions SET has_calls = 1 WHERE name = ?", actors)
+
+    def _check_gaps(self) -> None:
+        query = """
+            SELECT session, min(seq), max(seq), count(DISTINCT seq), done FROM rows JOIN sessions ON name = session
+            WHERE is_new GROUP BY session
+        """
+        for session, first_seq, last_seq, count, done in self._database.execute(query):
+            # The earliest exports with grants do not say where a session begins.
+            if count != last_seq + 1 - first_seq or (first_seq != done + 1 and self._manifest.export_id):
+                text = f"{self._target.name} lacks messages of session {session!r} before seq {last_seq}"
+                raise InvalidImport(f"{text}: export again, or import what it has with --messages-only. Nothing was stored")
+
+    async def _read_keys(self, path: str, before_us: int) -> None:
+        try:
+            keys = await asyncio.to_thread(read_keys, self._target, path)
+        except DAMAGED as error:
+            raise InvalidImport(f"{self._target.name}: {path} has the idempotency keys, but {error}: export again") from None
+        keys = [one for one in keys if one.stored_at_us < before_us and self._is_wanted(one.session)]
+        heads = await self._heads([*{one.session for one in keys}])
+        for session, key, seq, stored_at_us, digest in keys:
+            if seq <= heads[session]:
+                continue
+            self._database.execute("INSERT OR REPLACE INTO keys VALUES (?, ?, ?)", (session, seq, key))
+            described = self._descriptions.of(session)
+            if described is not None and described.properties.after < seq < described.first_seq:
+                row = partition_of(session, self._layout.partitions), stored_at_us, session, seq, digest
+                self._database.execute("INSERT INTO rows VALUES (?, ?, ?, ?, '', 0, 0, NULL, x'', ?, 1)", row)
+
+    async def _check_times(self) -> None:
+        query = "SELECT min(stored_at_us), session FROM rows WHERE is_new AND partition = ?"
+        for partition, log in enumerate(self._layout.logs):
+            [(first_us, session)] = self._database.execute(query, (partition,))
+            last_us, *_ = await patiently(partial(self._parts.tables.stores_of(log).ask, list, MessageType.STATES, []))
+            if first_us is not None and first_us < last_us - LATE_US_MAX:
+                raise ImportConflict(
+                    f"session {session!r} has messages that are older than those of an earlier round, so they would lose their "
+                    f"stored times. Select the same sessions in every round, or {BEGIN_AGAIN}. Nothing was stored"
+                )
+
+    async def store(self, on_step: Callable[[], object]) -> None:
+        """Store the rows that `read` has found."""
+        await for_each(iter(range(self._layout.partitions)), partial(self._store_partition, on_step), PARTITIONS_AT_ONCE)
+
+    async def _store_partition(self, on_step: Callable[[], object], partition: int) -> None:
+        query = """
+            SELECT stored_at_us, session, seq, sender_id, n, sent_at_us, body, headers, digest, key
+            FROM rows INDEXED BY by_time LEFT JOIN keys USING (session, seq)
+            WHERE is_new AND partition = ? ORDER BY stored_at_us, session, seq
+        """
+        links = self._parts.links
+        copies: list[Copy] = []
+        size_bytes = 0
+
+        async def send() -> None:
+            await patiently(partial(links.ask, self._layout.logs[partition], lambda _: None, MessageType.COPY, copies))
+            self.stored += sum(len(one.messages) for one in copies)
+            copies.clear()
+            on_step()
+
+        for row in self._database.execute(query, (partition,)):
+            copy = await self._copy_of(*row)
+            size_bytes += copy.messages[0].size_bytes if copy.messages else copy.size_bytes
+            if copies and _continues(copies[-1], copy) and len(copies[-1].messages) < links.limits.run_messages_max:
+                copies[-1].messages.extend(copy.messages)
+                copies[-1].keys.extend(copy.keys)
+            else:
+                copies.append(copy)
+            if size_bytes >= min(REQUEST_BYTES, links.limits.submit_bytes_max):
+                await send()
+                size_bytes = 0
+        if copies:
+            await send()
+
+    async def _copy_of(
+        self,
+        stored_at_us: int,
+        session: str,
+        seq: int,
+        sender_id: str,
+        n: int,
+        sent_at_us: int,
+        body: bytes | None,
+        headers: bytes,
+        digest: bytes | None,
+        key: str | None,
+    ) -> Copy:
+        """Convert a row, and store its large arguments if it has any."""
+        if digest is not None:
+            return Copy(session, seq, stored_at_us, [], [key], digest)
+        if body and "/" in session:
+            body, value = split_exported(body)
+            if value is not None and (ref := ref_of_body(body)) is not None:
+                await self._requests.write_arguments(session, value)
+                await self._requests.note_use(session, ref, seq)
+        is_whole = bool(self._manifest.export_id)
+        message = PlacedMessage(_placed_id(sender_id, body, headers, is_whole=is_whole), sent_at_us, body, headers)
+        copy = Copy(session, seq, stored_at_us, [message], [key])
+        return copy._replace(producer_id=sender_id, first_n=n) if is_whole and has_epochs(sender_id) else copy
+
+
+def _placed_id(sender_id: str, body: bytes | None, headers: bytes, *, is_whole: bool) -> str:
+    """Return an id that no live sender uses, and that readers and workers take for one of the same kind.
+
+    An export of an earlier release may lack the states. Workers must then see from the id that a call has run.
+    """
+    if sender_id.endswith(SHARED_ID):
+        return sender_id
+    if is_whole and not has_epochs(sender_id) and not is_imported_id(sender_id):
+        outbox_id = MOVED_HANDLER_ID if is_handler_id(sender_id) else MOVED_ID
+    else:
+        outbox_id = imported_id_of(form_of(RUN, sender_id), body, headers) if body else IMPORTED_ID
+    return sender_id_of(sender_of(sender_id), outbox_id)
+
+
+def _continues(earlier: Copy, later: Copy) -> bool:
+    count = len(earlier.messages)
+    return (
+        bool(count and later.messages)
+        and (earlier.session, earlier.stored_at_us, earlier.producer_id)
+        == (later.session, later.stored_at_us, later.producer_id)
+        and later.first_seq == earlier.first_seq + count
+        and (not later.producer_id or later.first_n == earlier.first_n + count)
+    )

@@ -1,0 +1,339 @@
+"""Places the states of an export (``export.states``) in the target of a move, which no worker has used yet. Rules:
+
+1. A placed commit records where it came from (``commits.moves``), by which a repeated import recognizes it.
+2. Each state first gets a *hold*: an empty commit that no operator can resume. Its number makes each attempt's writes distinct.
+3. The lists that point to sessions, such as alarms, are written with the holds.
+4. A state that may not continue correctly is placed as paused, and named. One that lacks handled messages stays held.
+5. A missing group is created, so that its workers find the alarms, whenever they start and whatever their `begin`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import aclosing
+from functools import partial
+from typing import Final, TypeVar
+
+from trilogue.actors.protocol.errors import InvalidImport, Unavailable
+from trilogue.actors.protocol.format.handler_sessions import values_of
+from trilogue.actors.protocol.ids import partition_of, sender_id_of
+from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER
+from trilogue.actors.runtime.clocks import wall_us
+from trilogue.client.client import Client, parts_of
+from trilogue.client.commits.commit_codec import commit_of, pack_commit
+from trilogue.client.commits.commits import AT_ONCE, REMOVED, SPAN_US, GroupSessionNames, HandlerCommit, ParkCause, Parked, pack
+from trilogue.client.commits.failures.kept import entries_in, log_time_us
+from trilogue.client.commits.failures.notes import Shelf, all_lists, unpack_listed
+from trilogue.client.commits.moves import Moved
+from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions, with_partition_for
+from trilogue.client.commits.value_review import review_for
+from trilogue.client.reading.bulk import SeqRange
+from trilogue.data_tools.export.formats import DAMAGED
+from trilogue.data_tools.export.grants import concurrently
+from trilogue.data_tools.export.manifest import ExportedGroup, ExportedStates, ExportManifest
+from trilogue.data_tools.export.state_files import (
+    PARTIAL,
+    PAUSES,
+    StateEntry,
+    StateRecord,
+    digest_of,
+    read_part,
+    read_stream,
+)
+from trilogue.data_tools.export.states import pages_of
+from trilogue.data_tools.export.target import ExportTarget
+from trilogue.data_tools.importing.findings import InputFindings
+from trilogue.data_tools.importing.requests import patiently
+from trilogue.data_tools.importing.state_writing import RecordWriter, append
+from trilogue.durable.bookkeeping.checkpoints import ALWAYS_LISTED, Checkpoint
+from trilogue.durable.bookkeeping.parked_list import commits_of, noted_as_parked
+
+T = TypeVar("T")
+PageWork = Callable[[PartitionAccess, GroupSessionNames, Sequence[StateEntry]], Awaitable[None]]
+
+_INCOMPLETE: Final = "the export lacks messages that it has handled"
+_NONE: Final = "the export has no states of actors and handlers, because an earlier release wrote it: export again to move them"
+
+
+class StateImport:
+    """Imports the states of one export. Await `read` and `check`, and after the messages `hold` and `place`.
+
+    `is_wanted` is false for an excluded session. All steps can raise `Unavailable`.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        target: ExportTarget,
+        manifest: ExportManifest,
+        findings: InputFindings,
+        is_wanted: Callable[[str], bool],
+        has_lost_messages: Callable[[str], bool],
+    ) -> None:
+        self._parts = parts_of(client)
+        self._target = target
+        self._manifest = manifest
+        self._states = manifest.states or ExportedStates()
+        self._findings = findings
+        self._is_wanted = is_wanted
+        self._has_lost_messages = has_lost_messages
+        self._entries = defaultdict[str, dict[str, StateEntry]](dict)  # By group and session.
+        self._changing = defaultdict[str, dict[str, StateEntry]](dict)
+        self._placed_before = defaultdict[str, list[StateEntry]](list)
+        self._holds: dict[tuple[str, str], int] = {}
+        self.left_out = 0
+        """How many of the export's states this import does not bring."""
+        self.paused: dict[str, str] = {}
+        """By session: why its state does not continue automatically."""
+
+    @property
+    def changed(self) -> int:
+        """The number of states that are placed."""
+        return sum(map(len, self._changing.values()))
+
+    def has(self, session: str) -> bool:
+        """Return whether the export has a state for this session, so that its finished calls will not run again."""
+        return any(session in entries for entries in self._entries.values())
+
+    async def read(self) -> None:
+        """Read the index, and check the other files. Raises `InvalidImport`."""
+        if self._manifest.states is None and self._manifest.survey and self._manifest.survey.left_behind.get("states"):
+            self._findings.warn(_NONE)
+        await asyncio.to_thread(self._read_index)
+
+    async def check(self) -> None:
+        """Find the states that are not placed yet."""
+        for group, entries in self._entries.items():
+            await self._for_pages(group, entries.values(), self._plan_page)
+            if self._states.groups.get(group, ExportedGroup()).was_running:
+                self._findings.warn(f"{group} had running workers during the export, so what they have done since is missing")
+
+    async def hold(self, on_step: Callable[[], object]) -> None:
+        """Apply rules 2, 3 and 5."""
+        for group in self._entries:
+            await self._in_all_partitions(group, partial(_create_group, self._states.groups.get(group, ExportedGroup())))
+            changing = self._changing[group].values()
+            await self._for_pages(group, changing, self._hold_page, on_step)
+            if any(entry.failures for entry in changing):
+                await self._in_all_partitions(group, partial(_list_failures, changing))
+
+    async def place(self, on_step: Callable[[], object]) -> None:
+        """Replace the holds by the states. Raises `InvalidImport` if the export has changed meanwhile."""
+        stream = read_stream(self._target, self._states.data if self.changed else (), StateRecord)
+        while (records := await asyncio.to_thread(self._reading, partial(next, stream, None))) is not None:
+            by_group = defaultdict[str, dict[str, StateRecord]](dict)
+            for record in records:
+                if record.session in self._changing[record.group]:
+                    by_group[record.group][record.session] = record
+            for group, found in by_group.items():
+                entries = [self._changing[group][session] for session in found]
+                await self._for_pages(group, entries, partial(self._place_page, found), on_step)
+        for group in self._entries:
+            without_commits = [entry for entry in self._changing[group].values() if not entry.digest]
+            await self._for_pages(group, without_commits, partial(self._place_page, {}), on_step)
+            await self._for_pages(group, self._placed_before[group], _wake)  # An interrupted import may not have woken them.
+            await self._in_all_partitions(group, _shorten_parked_list)
+
+    # ------------------------------------------------------------------ checking
+
+    def _reading(self, read: Callable[[], T]) -> T:
+        try:
+            return read()
+        except DAMAGED as error:
+            raise InvalidImport(f"{self._target.name}: the states are unreadable ({error}): export again") from None
+
+    def _read_index(self) -> None:
+        for path in self._states.data:
+            self._reading(partial(read_part, self._target, path))
+        pages = self._reading(lambda: [*read_stream(self._target, self._states.index, StateEntry)])
+        entries = [entry for page in pages for entry in page]
+        wanted = [entry for entry in entries if self._is_wanted(entry.session)]
+        self.left_out = len(entries) - len(wanted)
+        for entry in wanted:
+            pause = entry.pause or (PARTIAL if self.left_out and entry.has_children else "")
+            self._entries[entry.group][entry.session] = entry._replace(pause=pause)
+
+    async def _plan_page(self, access: PartitionAccess, names: GroupSessionNames, page: Sequence[StateEntry]) -> None:
+        """Apply rule 1."""
+        newest = await access.newest([names.commits(entry.session) for entry in page])
+        for entry, (_, body) in zip(page, newest, strict=True):
+            if _is_placed(entry, body):
+                self._placed_before[names.group].append(entry)
+            else:
+                self._changing[names.group][entry.session] = entry
+            if entry.pause:
+                self._pause(entry.session, _reason_for(entry))
+
+    def _pause(self, session: str, reason: str) -> None:
+        self.paused[session] = reason
+        self._findings.warn(f"each of these sessions is paused, as {reason}", session=session)
+
+    # ------------------------------------------------------------------ writing
+
+    async def _hold_page(self, access: PartitionAccess, names: GroupSessionNames, page: Sequence[StateEntry]) -> None:
+        pointers = defaultdict[str, list[bytes]](list)
+        for entry in page:
+            pointers[names.parked].append(entry.session.encode())
+            if entry.is_suspended:
+                pointers[names.suspended].append(entry.session.encode())
+            if entry.due_us:
+                pointers[names.alarms(entry.due_us // SPAN_US)].append(pack((entry.due_us, entry.session)))
+        await concurrently(lambda name: _note(access, name, pointers[name]), pointers)
+        newest = await access.newest([names.commits(entry.session) for entry in page])
+
+        async def hold(found: tuple[StateEntry, tuple[int, bytes | None]]) -> None:
+            entry, (number, _) = found
+            self._holds[names.group, entry.session] = await self._write_hold(access, names, entry, number)
+
+        await concurrently(hold, zip(page, newest, strict=True))
+
+    async def _write_hold(self, access: PartitionAccess, names: GroupSessionNames, entry: StateEntry, number: int) -> int:
+        """Write a hold after commit `number`, and return its own number."""
+        moved = Moved(self._manifest.cluster, number + 1, entry.version, b"", 0)
+        reason = "its state is being imported: if that was interrupted, repeat `trilogue import`"
+        hold = HandlerCommit(0, parked=Parked(reason, wall_us(), 0, is_paused=True, cause=ParkCause.MOVING), moved=moved)
+        if not await access.write_next(names.commits(entry.session), number + 1, pack_commit(hold)):
+            raise Unavailable(f"the state of session {entry.session!r} was changed concurrently")
+        return number + 1
+
+    async def _place_page(
+        self, records: dict[str, StateRecord], access: PartitionAccess, names: GroupSessionNames, page: Sequence[StateEntry]
+    ) -> None:
+        heads = await access.heads(entry.session for entry in page)
+
+        async def place(entry: StateEntry) -> None:
+            if heads[entry.session] < entry.cursor:
+                self._pause(entry.session, _INCOMPLETE)
+            else:
+                once = partial(self._place_once, entry, records.get(entry.session), min(entry.head, heads[entry.session]))
+                await patiently(partial(with_partition_for, self._parts, names.group, entry.session, once))
+
+        await concurrently(place, page)
+        await _wake(access, names, page)
+
+    async def _place_once(
+        self, entry: StateEntry, record: StateRecord | None, upto: int, access: PartitionAccess, names: GroupSessionNames
+    ) -> None:
+        """Place one state. A further attempt needs a new hold, because the numbers of the first one may be used."""
+        session, name = entry.session, names.commits(entry.session)
+        if (hold := self._holds.pop((names.group, session), None)) is None:
+            [(number, body)] = await access.newest([name])
+            if _is_placed(entry, body):
+                return
+            hold = await self._write_hold(access, names, entry, number)
+        writer = RecordWriter(access, names, session, hold + 1)
+        if hold > 1:
+            await writer.delete_earlier()
+        commit = HandlerCommit(entry.cursor) if record is None else await writer.write(record, commit_of(record.commit))
+        commit = commit._replace(alarm_us=entry.due_us, moved=await self._moved(access, names, entry, hold + 1, upto))
+        if entry.pause and not commit.needs_operator:
+            parked = commit.paused(wall_us()).parked
+            assert parked is not None
+            commit = commit._replace(parked=parked._replace(reason=f"an import has paused it, as {_reason_for(entry)}"))
+        if not await access.write_next(name, hold + 1, pack_commit(commit)):
+            raise Unavailable(f"the state of session {session!r} was changed concurrently")
+        # An earlier round may have stored the large arguments of calls that are gone since.
+        if (hold > 1 or self._has_lost_messages(session)) and (
+            review := await review_for(access, session, honours_leases=False)
+        ) is not None:
+            await review.free_all(values_of(session))
+
+    async def _moved(
+        self, access: PartitionAccess, names: GroupSessionNames, entry: StateEntry, number: int, upto: int
+    ) -> Moved:
+        arrivals = [(min(last_seq, upto), kind, stored_at_us) for last_seq, kind, stored_at_us in entry.arrivals]
+        may_be_resumed = entry.failures or entry.arrivals
+        until_us = await log_time_us(access, names) + Shelf.ERRORS.kept_us if may_be_resumed else 0
+        source, setbacks = self._manifest.cluster, self._manifest.setbacks
+        return Moved(source, number, entry.version, _digest_of(entry), upto, setbacks, arrivals, until_us)
+
+    # ------------------------------------------------------------------ partitions
+
+    async def _for_pages(
+        self, group: str, entries: Iterable[StateEntry], work: PageWork, on_step: Callable[[], object] = lambda: None
+    ) -> None:
+        """Call `work` for pages of entries that share a partition. After a failover or a division, it gets a page again."""
+        left = {entry.session: entry for entry in entries}
+
+        async def in_partitions(partitions: list[Partition]) -> None:
+            for partition, page in _by_partition([*left.values()], len(partitions)):
+                await patiently(partial(work, *partitions[partition], page))
+                for entry in page:
+                    del left[entry.session]
+                on_step()
+
+        if left:
+            await with_all_partitions(self._parts, group, in_partitions)
+
+    async def _in_all_partitions(
+        self, group: str, work: Callable[[PartitionAccess, GroupSessionNames], Awaitable[T]]
+    ) -> list[T]:
+        async def in_partitions(partitions: list[Partition]) -> list[T]:
+            return await concurrently(lambda one: patiently(partial(work, *one)), partitions)
+
+        return await with_all_partitions(self._parts, group, in_partitions)
+
+
+def _is_placed(entry: StateEntry, commit: bytes | None) -> bool:
+    return commit is not None and (moved := commit_of(commit).moved) is not None and moved.digest == _digest_of(entry)
+
+
+def _digest_of(entry: StateEntry) -> bytes:
+    return digest_of(pack(entry))
+
+
+def _reason_for(entry: StateEntry) -> str:
+    return PAUSES.get(entry.pause, "a later release has marked it")
+
+
+def _by_partition(entries: Iterable[StateEntry], partitions: int) -> Iterator[tuple[int, Sequence[StateEntry]]]:
+    found = defaultdict[int, list[StateEntry]](list)
+    for entry in entries:
+        found[partition_of(entry.session, partitions)].append(entry)
+    return ((partition, page) for partition, some in found.items() for page in pages_of(some))
+
+
+async def _note(access: PartitionAccess, name: str, bodies: Sequence[bytes]) -> None:
+    await append(access, name, sender_id_of(IMPORT_SENDER, secrets.token_hex(16)), 1, bodies)
+
+
+async def _wake(access: PartitionAccess, names: GroupSessionNames, page: Sequence[StateEntry]) -> None:
+    await _note(access, names.alarms(AT_ONCE // SPAN_US), [pack((AT_ONCE, entry.session)) for entry in page])
+
+
+async def _create_group(group: ExportedGroup, access: PartitionAccess, names: GroupSessionNames) -> None:
+    [(number, body)] = await access.newest([names.checkpoints])
+    if not number or body == REMOVED:
+        frame = await access.committed() if group.skips_older else 0
+        first = Checkpoint(
+            frame, await log_time_us(access, names) // SPAN_US, {}, group.patterns, frame, listed_since=ALWAYS_LISTED
+        )
+        await access.write_next(names.checkpoints, number + 1, pack(first))
+
+
+async def _list_failures(entries: Iterable[StateEntry], access: PartitionAccess, names: GroupSessionNames) -> None:
+    """Add the failures that the partition's lists lack, oldest first."""
+    async with aclosing(access.named(all_lists(names))) as lists:
+        spans = [SeqRange(name, first_seq - 1, last_seq) async for name, first_seq, last_seq in lists]
+    known = {one.failure for span in spans for one in await entries_in(access, span)}
+    failures = [
+        (unpack_listed(body), Shelf(shelf)) for one in entries if names.has(one.session) for shelf, body in one.failures
+    ]
+    missing = defaultdict[str, list[bytes]](list)
+    for failure, shelf in sorted(failures, key=lambda one: one[0].failed_us):
+        if failure not in known:
+            missing[failure.list_name(names, shelf)].append(pack(failure))
+    for name, bodies in missing.items():
+        await _note(access, name, bodies)
+
+
+async def _shorten_parked_list(access: PartitionAccess, names: GroupSessionNames) -> None:
+    """Drop the entries of the holds that have ended. A worker's review would write a wake-up for each of them."""
+    if noted := await noted_as_parked(access, names):
+        for page in pages_of([*noted]):
+            commits = await commits_of(access, names, page)
+            await _note(access, names.parked, [one.encode() for one, commit in commits.items() if commit.parked is not None])
+        await access.history.trim(names.parked, max(noted.values()) + 1)

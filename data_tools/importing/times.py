@@ -1,0 +1,183 @@
+"""Reads the send times of an input. A time that has several meanings is refused, unless an option decides it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from time import time_ns
+from typing import Final
+
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.limits import TIME_END_US
+from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND
+from trilogue.cluster.config.dates import UnclearTime, read_datetime, zone_named
+from trilogue.data_tools.importing.findings import Ambiguous, InputFindings, short
+from trilogue.data_tools.importing.json_text import NanosecondTime
+
+NUMBER: Final = re.compile(r"[0-9]{1,20}(\.[0-9]{1,18})?([eE]\+?[0-9]{1,2})?")
+TEXT_CHARACTERS_MAX: Final = 200
+PLAUSIBLE_FROM_US: Final = 631_152_000_000_000  # 1990
+PLAUSIBLE_AHEAD_US: Final = 366 * 86_400_000_000
+CLOCK_SKEW_US_MAX: Final = 60_000_000
+IN_FUTURE: Final = "times are in the future, so readers show the time of the import in their place"
+UNITS_US: Final = {"s": Decimal(10**6), "ms": Decimal(1000), "us": Decimal(1), "ns": Decimal("0.001")}
+"""The units of Unix times. A number is a plausible time in at most one of them."""
+CLOCK_CHANGES: Final = ("before", "after")
+_PROBE: Final = (2023, 11, 28, 21, 47, 53)
+_TOKEN: Final = re.compile(
+    r"(?P<z>[+-][0-9]{2}:?[0-9]{2}$)|[0-9]+|(?P<p>[AaPp][Mm]\b)|(?P<b>\b[A-Z][a-z]{2}\b)|(?P<Z>[A-Z]{3,4}$)"
+)
+# As Unix times, these numbers would be in 1976 or in the 27th century.
+_COMPACT: Final = re.compile(r"((?:19[7-9]|20[0-9])[0-9]{5})([0-9]{4}|[0-9]{6})(?:([0-9]{3}|[0-9]{6})|\.([0-9]+))?")
+_ROUNDED: Final = re.compile(r"[0-9](\.[0-9]{1,5})?E\+[0-9]+")
+
+
+class Microseconds(int):
+    """A time since 1970 whose unit is known, because it comes from a typed column."""
+
+    exact: object = None
+    """The column's own value, if that column is also kept (``kept``)."""
+    has_zone = True
+
+
+class Rounded(float):
+    """A 16-bit or 32-bit float that is too large to be an exact id or time."""
+
+
+class TimeReader:
+    """Reads the times of one input. The arguments are those of `import_messages`. Raises `UsageError` if one is invalid."""
+
+    def __init__(
+        self, time_format: str | None, time_zone: str | None, clock_change: str | None, findings: InputFindings
+    ) -> None:
+        if time_format is not None and time_format not in UNITS_US and not _keeps_all_fields(time_format):
+            fix = "write one such as '%d/%m/%Y %H:%M' or '%m/%d/%Y %I:%M %p' (%p needs %I), or a unit: s, ms, us or ns"
+            raise UsageError(f"{time_format!r} is not a strptime format that reads a whole time: {fix}")
+        if clock_change not in (None, *CLOCK_CHANGES):
+            raise UsageError(f"--clock-change is {clock_change!r}: write {' or '.join(CLOCK_CHANGES)}")
+        try:
+            self._zone = None if time_zone is None else zone_named(time_zone)
+        except ValueError:
+            fix = "write one such as Europe/Paris or +01:00"
+            raise UsageError(f"{time_zone!r} is not a time zone, or has several meanings: {fix}") from None
+        self._format = time_format
+        self._clock_change = clock_change
+        self._findings = findings
+        self._firsts: set[str] = set()
+        self._plausible_until_us = time_ns() // 1000 + PLAUSIBLE_AHEAD_US
+        self.at_clock_changes = 0
+        """The number of times so far that `clock_change` has decided."""
+
+    def time_us(self, field: str, value: object) -> int | Decimal:
+        """Return the value as microseconds since 1970. Raises `ValueError`, whose message names the field and the fix."""
+        fix = "write an ISO 8601 time such as 2024-01-31T09:30:00Z, or a Unix time, from 1970 on; or give its --time-format"
+        time_us: int | Decimal = -1
+        try:
+            time_us = self._read(value, is_us=field == "sent_at_us")
+        except Ambiguous as error:
+            shown = _naive(value).isoformat() if isinstance(value, Microseconds) else value
+            raise Ambiguous(f"{field} is {short(shown)}: {error}") from None
+        except UnclearTime as unclear:
+            fix = str(unclear)
+            if formats := [*map(repr, _formats_of(str(value).strip()))][:2]:
+                fix += f", so give its --time-format, such as {' or '.join(formats)}"
+        except (ValueError, OverflowError):
+            if self._format is not None:
+                fix = f"correct it, or the --time-format {self._format!r}"
+        if not 0 <= time_us < TIME_END_US:
+            raise ValueError(f"{field} is {short(value)}: {fix}, or ignore the column with --column {field}=")
+        if field != "order" and time_us > time_ns() // 1000 + CLOCK_SKEW_US_MAX:
+            self._findings.warn(IN_FUTURE, 1)
+        return time_us
+
+    def _read(self, value: object, *, is_us: bool) -> int | Decimal:
+        if isinstance(value, Microseconds):
+            return int(value) if value.has_zone else self._of(_naive(value))
+        if isinstance(value, Rounded):
+            raise UnclearTime("it is a float that has lost digits, so write the column as text or as integers")
+        if isinstance(value, NanosecondTime):
+            value = value.coarse
+        if isinstance(value, datetime):
+            return self._of(value) if value.tzinfo is None else (value - EPOCH) // MICROSECOND
+        if len(text := str(value).strip()) > TEXT_CHARACTERS_MAX:
+            raise ValueError
+        if is_us and NUMBER.fullmatch(text):
+            return Decimal(text)
+        if self._format is not None and self._format not in UNITS_US and not isinstance(value, date):
+            return self._of(_formatted(text, self._format))
+        if NUMBER.fullmatch(text):
+            return self._of_number(text)
+        return self._of(read_datetime(text, self._firsts))
+
+    def _of_number(self, text: str) -> int | Decimal:
+        if _ROUNDED.fullmatch(text):
+            raise UnclearTime("a spreadsheet has rounded it, so save the column as text")
+        number = Decimal(text)
+        if self._format is not None or not number:
+            return number * UNITS_US[self._format or "s"]
+        if compact := _COMPACT.fullmatch(text.removesuffix(".0")):
+            day, clock, fraction, decimals = compact.groups("")
+            time = None
+            with suppress(ValueError):
+                time = datetime.fromisoformat(f"{day}T{clock}.{fraction or decimals or 0}" if clock[4:] else f"{day}T{clock}")
+            if time is not None and (clock[4:] or not (fraction or decimals)):
+                return self._of(time)
+        for unit_us in UNITS_US.values():
+            if PLAUSIBLE_FROM_US <= number * unit_us < self._plausible_until_us:
+                return number * unit_us
+        fix = "give its unit, as in --time-format ms, or a format such as '%Y%m%d'"
+        raise UnclearTime(f"as a Unix time, it would be before 1990 or far in the future, so {fix}")
+
+    def _of(self, time: datetime) -> int:
+        if time.tzinfo is None:
+            if self._zone is None:
+                raise Ambiguous("it has no time zone, so name one, as in --time-zone UTC or --time-zone Europe/Paris")
+            time = time.replace(tzinfo=self._zone)
+        if time.utcoffset() != time.replace(fold=1).utcoffset():
+            if self._clock_change is None:
+                fix = "choose the offset with --clock-change before or --clock-change after"
+                raise Ambiguous(f"the clocks change then, so that time occurs twice or never: {fix}")
+            self.at_clock_changes += 1
+            time = time.replace(fold=CLOCK_CHANGES.index(self._clock_change))
+        return (time - EPOCH) // MICROSECOND
+
+
+def _naive(time_us: int) -> datetime:
+    return EPOCH.replace(tzinfo=None) + timedelta(microseconds=time_us)
+
+
+def _formatted(text: str, time_format: str) -> datetime:
+    """Like `strptime`, whose own `%Z` knows only the names of this machine's zone, and then drops the zone."""
+    if "%Z" not in time_format:
+        return datetime.strptime(text, time_format)
+    for name in re.findall(r"[A-Za-z][\w/+-]*", text) + re.findall("[A-Za-z]+", text):
+        try:
+            time = datetime.strptime(text, time_format.replace("%Z", name))
+        except ValueError:
+            continue
+        return time if time.tzinfo else time.replace(tzinfo=zone_named(name))
+    raise ValueError
+
+
+def _keeps_all_fields(time_format: str) -> bool:
+    """Return whether a time comes back from this format, up to some field. `strptime` silently drops what it cannot use."""
+    try:
+        found = _formatted(datetime(*_PROBE, tzinfo=UTC).strftime(time_format), time_format).timetuple()[:6]
+    except (ValueError, re.error):
+        return False
+    is_prefix = any(found == (*_PROBE[:kept], *(0, 1, 1, 0, 0, 0)[kept:]) for kept in range(1, 7))
+    return is_prefix and ("%p" not in time_format or "%I" in time_format)
+
+
+def _formats_of(text: str) -> Iterator[str]:
+    """Yield the formats that read a date which is followed by a time of day."""
+    for day in ("dmY", "mdY", "dmy", "mdy", "Ymd", "dy"):
+        fields = iter(day + ("I" if re.search(r"[AaPp][Mm]\b", text) else "H") + "MSf")
+        time_format = _TOKEN.sub(lambda token: f"%{token.lastgroup or next(fields, '')}", text)  # noqa: B023
+        with suppress(ValueError, re.error):
+            _formatted(text, time_format)
+            if _keeps_all_fields(time_format):
+                yield time_format

@@ -1,0 +1,210 @@
+"""The contents of a collection as encoded items, and the edits that change them. Nothing here needs the items' classes.
+
+A stored collection is immutable. So a failed call has nothing to undo, and a read-only call can use it beside later calls.
+An *edit* is one of these arrays:
+
+    [SPLICE, start, count, [item …]]     a list: the items replace `count` items from index `start`
+    [PUT, [[serial, key, value] …]]      a dict: sets entries. A new entry has a higher *serial* than all others
+    [REMOVE, [serial …]]                 a dict: removes entries
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, repeat
+from typing import Any, Final
+
+from trilogue.values.collections.backfill import BackfillProgress
+from trilogue.values.collections.paged import PAGE_ITEMS_MAX, Pages, Rope, TableEditor
+
+SPLICE: Final = 0
+PUT: Final = 1
+REMOVE: Final = 2
+# An item counts as this much more than its encoded size, so that a limit on bytes also bounds the memory for tiny items.
+ITEM_OVERHEAD_BYTES: Final = 16
+ENTRY_OVERHEAD_BYTES: Final = 64
+Edit = Sequence[Any]
+
+
+class StoredList:
+    """The encoded items of a `DurableList`. `backfill` is a cache for its views."""
+
+    __slots__ = ("backfill", "items", "size_bytes")
+
+    def __init__(self, items: Rope[bytes], size_bytes: int, backfill: BackfillProgress | None = None) -> None:
+        self.items = items
+        self.size_bytes = size_bytes
+        self.backfill = backfill
+
+    @property
+    def end(self) -> int:
+        """The position after the last item."""
+        return self.items.length
+
+    def before(self, stop: int) -> Iterator[tuple[int, bytes]]:
+        """Yield the items below this index, with their indices, the last first."""
+        return ((index, self.items.at(index)) for index in reversed(range(stop)))
+
+    def replacing(self, new: dict[int, bytes]) -> tuple[list[Edit], StoredList]:
+        """Return edits that replace the items at these indices, and their result. They also contain the items in between."""
+        start = min(new)
+        items = [new.get(index, one) for index, one in enumerate(self.items.between(start, max(new) + 1), start)]
+        edits: list[Edit] = [(SPLICE, start, len(items), items)]
+        return edits, self.edited(edits)
+
+    def edited(self, edits: Iterable[Edit]) -> StoredList:
+        """Return the list after these edits."""
+        items, size_bytes, backfill = self.items, self.size_bytes, self.backfill
+        for _, start, count, new in edits:
+            size_bytes += sum(map(len, new)) - sum(map(len, items.between(start, start + count)))
+            size_bytes += ITEM_OVERHEAD_BYTES * (len(new) - count)
+            items = items.spliced(start, start + count, new)
+            if backfill is not None and start < backfill.unchecked:
+                backfill = backfill._replace(unchecked=max(start, backfill.unchecked - count) + len(new))
+        return StoredList(items, size_bytes, backfill)
+
+    def as_edits(self) -> Iterator[Edit]:
+        """Yield the edits that turn an empty list into this one."""
+        start = 0
+        for page in self.items.pages:
+            yield SPLICE, start, 0, page
+            start += len(page)
+
+
+class StoredDict:
+    """The encoded entries of a `DurableDict`: a table of {serial: (key, value)} in the order of the serials.
+
+    `index` and `backfill` are caches for `DurableDict`, which only the entries' classes can fill.
+    """
+
+    __slots__ = ("backfill", "index", "length", "pages", "size_bytes")
+
+    def __init__(self, pages: Pages, length: int, size_bytes: int) -> None:
+        self.pages = pages
+        self.length = length
+        self.size_bytes = size_bytes
+        self.index: Any = None
+        self.backfill: BackfillProgress | None = None
+
+    @property
+    def end(self) -> int:
+        """The lowest serial that a new entry may have."""
+        return next(reversed(next(reversed(self.pages.values())))) + 1 if self.pages else 0
+
+    def before(self, stop: int) -> Iterator[tuple[int, bytes]]:
+        """Yield the values below this serial, with their serials, the last first."""
+        last = page_of_serial(stop)
+        for number, page in reversed(self.pages.items()):
+            if number <= last:
+                yield from ((serial, value) for serial, (_, value) in reversed(page.items()) if serial < stop)
+
+    def replacing(self, new: dict[int, bytes]) -> tuple[list[Edit], StoredDict]:
+        """Return edits that replace the values with these serials, and their result."""
+        entries = ((serial, self.pages[page_of_serial(serial)][serial]) for serial in sorted(new))
+        edits: list[Edit] = [(PUT, [(serial, key, new[serial]) for serial, (key, _) in entries])]
+        stored = self.edited(edits)
+        stored.index = self.index
+        return edits, stored
+
+    def edited(self, edits: Iterable[Edit]) -> StoredDict:
+        """Return the dict after these edits."""
+        builder = DictBuilder(self)
+        for edit in edits:
+            builder.apply(edit)
+        stored = builder.finish()
+        stored.backfill = self.backfill
+        return stored
+
+    def as_edits(self) -> Iterator[Edit]:
+        """Yield the edits that turn an empty dict into this one."""
+        for page in self.pages.values():
+            yield PUT, [(serial, *entry) for serial, entry in page.items()]
+
+
+Stored = StoredList | StoredDict
+EMPTY_LIST: Final = StoredList(Rope([]), 0)
+EMPTY_DICT: Final = StoredDict({}, 0, 0)
+
+
+def page_of_serial(serial: int) -> int:
+    """Return the page of a dict's entry."""
+    return serial // PAGE_ITEMS_MAX
+
+
+class ListBuilder:
+    """Applies a long series of edits to an empty list. It is faster than `StoredList.edited`, because it keeps no versions."""
+
+    def __init__(self) -> None:
+        self._items: deque[bytes] = deque()
+
+    def apply(self, edit: Edit) -> None:
+        """Apply the next edit."""
+        _, start, count, new = edit
+        items = self._items
+        if start == len(items):
+            items += new
+        elif count == len(new) == 1:
+            [items[start]] = new
+        else:
+            items.rotate(-start)
+            for _ in repeat(None, count):
+                items.popleft()
+            items.extendleft(reversed(new))
+            items.rotate(start)
+
+    def finish(self) -> StoredList:
+        """Return the result."""
+        items = self._items
+        return StoredList(Rope.of(items), sum(map(len, items)) + ITEM_OVERHEAD_BYTES * len(items))
+
+
+class DictBuilder:
+    """Applies a series of edits to a copy of a dict."""
+
+    def __init__(self, base: StoredDict = EMPTY_DICT) -> None:
+        self._table = TableEditor(base.pages, page_of_serial)
+        self._length = base.length
+        self._size_bytes = base.size_bytes
+
+    def apply(self, edit: Edit) -> None:
+        """Apply the next edit."""
+        kind, entries = edit
+        if kind == REMOVE:
+            self._count(-1, [*map(self._table.remove, entries)])
+            return
+        new = [(key, value) for _, key, value in entries]
+        former = [self._table.put(serial, entry) for (serial, _, _), entry in zip(entries, new, strict=True)]
+        self._count(-1, [*filter(None, former)])
+        self._count(1, new)
+
+    def _count(self, sign: int, entries: list[tuple[bytes, bytes]]) -> None:
+        self._length += sign * len(entries)
+        self._size_bytes += sign * (sum(map(len, chain.from_iterable(entries))) + ENTRY_OVERHEAD_BYTES * len(entries))
+
+    def finish(self) -> StoredDict:
+        """Return the result."""
+        return StoredDict(self._table.pages, self._length, self._size_bytes)
+
+
+def item_sizes(edit: Edit) -> Iterable[int]:
+    """Return the encoded size of each item, entry or serial in an edit, which are the edit's last element."""
+    kind, *_, items = edit
+    if kind == SPLICE:
+        return map(len, items)
+    return (len(key) + len(value) for _, key, value in items) if kind == PUT else repeat(0, len(items))
+
+
+def in_parts(edit: Edit, part_bytes: int) -> Iterator[Edit]:
+    """Yield edits of about `part_bytes` each that together have the effect of `edit`."""
+    kind, *place, items = edit
+    first = size_bytes = 0
+    for at, item_bytes in enumerate(item_sizes(edit)):
+        if size_bytes >= part_bytes:
+            yield kind, *place, items[first:at]
+            if kind == SPLICE:
+                start, _ = place
+                place = [start + at - first, 0]
+            first, size_bytes = at, 0
+        size_bytes += item_bytes + ITEM_OVERHEAD_BYTES
+    yield kind, *place, items[first:]

@@ -1,0 +1,273 @@
+"""Describes an exception for storage, and rebuilds it without running any user-defined constructor."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import cache, lru_cache
+from types import BuiltinFunctionType
+from typing import TYPE_CHECKING, Any, Final, cast
+
+from trilogue.values.class_changes.classes import attributes_of, class_named, name_of, set_attributes
+from trilogue.values.libraries.http_objects import (
+    add_empty_body,
+    describe_http,
+    rebuild_http,
+    without_connections,
+    without_credentials,
+)
+from trilogue.values.value_format import BadValue
+
+if TYPE_CHECKING:
+    from trilogue.values.codec import ValueCodec
+
+PART_BYTES_MAX: Final = 4_096
+"""The limit on an exception's stored `args`, and on each of its attributes."""
+PARTS_MAX: Final = 32
+"""The limit on the number of an exception's stored arguments, attributes and sub-exceptions."""
+OBJECTS_BYTES_MAX: Final = 8_192
+"""The limit on all HTTP objects and exceptions that an exception holds in its attributes."""
+SUBCLASSES_CACHED_MAX: Final = 1_024
+_SHORTENED_CHARACTERS_MAX: Final = 512
+_OBJECTS: Final = "__objects__"  # The stored field that has those objects.
+_EXCEPTION: Final = "exception"
+_RECORD: Final = "__record__"
+
+
+def lineage_of(error: BaseException) -> list[str]:
+    """Return the stored names of the exception's class and of its base classes, nearest first, without `Exception`."""
+    return [name_of(cls) for cls in type(error).__mro__ if issubclass(cls, Exception) and cls is not Exception]
+
+
+def text_of(error: object, characters_max: int, default: str = "") -> str:
+    """Return the exception's text in a form that can be stored, or `default` if its `__str__` fails."""
+    try:
+        text = str(error)
+    except Exception:
+        return default
+    return text[:characters_max].encode(errors="replace").decode()
+
+
+def loaded_classes(lineage: Iterable[str]) -> Iterator[type[Exception]]:
+    """Yield those exception classes of a lineage that this process has loaded."""
+    for name in lineage:
+        with contextlib.suppress(BadValue):
+            if not _is_mixture(name) and Exception in (cls := class_named(name, _is_exception)).__mro__:
+                yield cls
+
+
+def _is_exception(cls: type) -> bool:
+    return issubclass(cls, Exception)
+
+
+def stand_ins(lineage: Iterable[str]) -> list[type[Exception]]:
+    """Return the classes that can stand for an exception's own, best first. The best is a subclass of all its loaded bases."""
+    loaded = [*dict.fromkeys(loaded_classes(lineage))]
+    nearest = tuple(cls for cls in loaded if not any(other is not cls and issubclass(other, cls) for other in loaded))
+    if len(nearest) > 1:
+        with contextlib.suppress(Exception):  # `__init_subclass__` may raise anything.
+            return [_mixture(cast(Any, nearest)), *loaded]
+    return loaded
+
+
+@lru_cache(SUBCLASSES_CACHED_MAX)
+def _mixture(bases: tuple[Any, ...]) -> Any:
+    first, *others = bases
+    return type(f"{first.__name__}({', '.join(one.__name__ for one in others)})", bases, {"__module__": first.__module__})
+
+
+def _is_mixture(name: str) -> bool:
+    """Whether a class only joins its bases, like Ray's ``RayTaskError(ValueError)``. Such a name identifies no class."""
+    return name.endswith(")")
+
+
+def bare_instance(cls: type[Exception], args: tuple[Any, ...], text: str) -> Exception:
+    """Create an exception with these `args`. Raises `TypeError` if its native base classes refuse."""
+    error: Exception = BaseExceptionGroup.__new__(cls, *args) if issubclass(cls, BaseExceptionGroup) else _allocated(cls, text)
+    BaseException.__init__(error, *args)
+    if hasattr(cls, "__getattr__"):
+        vars(error)["__notes__"] = []  # Otherwise `add_note` and `traceback` would ask that method.
+        add_empty_body(error)
+    return error
+
+
+def _allocated(cls: Any, text: str) -> Any:
+    for base in cls.__mro__:
+        with contextlib.suppress(TypeError):
+            if base.__module__.startswith("pydantic_core") and hasattr(base, "from_exception_data"):
+                return cls.from_exception_data(text, [])
+            if isinstance(vars(base).get("__new__"), BuiltinFunctionType):
+                return base.__new__(cls)  # With arguments, OSError would choose a subclass and set its fields from them.
+    raise TypeError(f"a {cls.__name__} cannot be created")
+
+
+def rebuilt(
+    lineage: Sequence[str], text: str, args: bytes | None, fields: Mapping[str, bytes], members: Sequence[Exception] = ()
+) -> Exception:
+    """Rebuild an exception. If its class is not loaded or cannot be instantiated, use the nearest usable base class.
+
+    If the class's own methods need something that was not stored, use a subclass that has the stored text.
+    """
+    arguments = (text, members) if members else unpacked_args(args, text)
+    error = Exception(text)
+    for cls in (*stand_ins(lineage), Exception):
+        with contextlib.suppress(TypeError):
+            error = bare_instance(cls, arguments, text)
+            break
+    restore_fields(error, fields)
+    if _is_mixture(type(error).__name__) or not _is_intact(error, text):
+        with contextlib.suppress(Exception):  # `__init_subclass__` may raise anything.
+            error = bare_instance(_with_stored_text(cast(Any, type(error))), arguments, text)
+            vars(error)[_RECORD] = lineage, text, args, fields, members
+            restore_fields(error, fields)
+    return error
+
+
+def _is_intact(error: Exception, text: str) -> bool:
+    try:
+        repr(error), str(error), hasattr(error, _RECORD)
+        error.__traceback__ = None  # `contextlib` assigns it, which a frozen dataclass refuses.
+    except Exception:
+        return False
+    return isinstance(error, BaseExceptionGroup) or text_of(error, PART_BYTES_MAX) == text
+
+
+@lru_cache(SUBCLASSES_CACHED_MAX)
+def _with_stored_text(cls: Any) -> Any:
+    return printable_subclass((cls,), lambda self: vars(self)[_RECORD][1], lambda self: (rebuilt, vars(self)[_RECORD]))
+
+
+def printable_subclass(bases: tuple[Any, ...], text: Callable[[Any], str], reduce: Callable[[Any], Any]) -> Any:
+    """Return a class with the name of its last base. It bypasses the methods of that base that may need missing data."""
+    original = bases[-1]
+
+    def look_up(self: Any, name: str) -> Any:
+        try:
+            return original.__getattr__(self, name)
+        except Exception:
+            raise AttributeError(f"this {original.__name__} was stored without an attribute {name!r}") from None
+
+    members = {
+        "__module__": original.__module__,
+        "__str__": text,
+        "__repr__": lambda self: f"{original.__name__}({text(self)!r})",
+        "__reduce__": reduce,
+        "__bool__": lambda _: True,  # A `concurrent.futures.Future` ignores an exception that is false.
+        "__setattr__": BaseException.__setattr__,
+    }
+    return type(original.__name__, bases, members | ({"__getattr__": look_up} if hasattr(original, "__getattr__") else {}))
+
+
+def args_of(error: BaseException) -> tuple[Any, ...]:
+    """Return an exception's arguments, even if its class has given the name `args` to something else."""
+    return tuple(vars(BaseException)["args"].__get__(error))
+
+
+def packed_args(error: BaseException) -> bytes | None:
+    """Encode an exception's `args`. An argument that is unstorable or too large is replaced by the start of its text.
+
+    Returns None if that is not enough, and for an exception group, whose arguments are its sub-exceptions.
+    """
+    if isinstance(error, BaseExceptionGroup):
+        return None
+    args = tuple(map(without_credentials, args_of(error)))
+    return _packed(args) or _packed(tuple(one if _packed(one) else _shortened(one) for one in args[:PARTS_MAX]))
+
+
+def unpacked_args(packed: bytes | None, text: str) -> tuple[Any, ...]:
+    """Decode the result of `packed_args`. If there is none or it cannot be loaded, `text` is the only argument."""
+    with contextlib.suppress(BadValue):
+        if packed is not None:
+            return tuple(any_codec().load(packed))
+    return (text,)
+
+
+def fields_of(error: BaseException) -> dict[str, Any]:
+    """Return an exception's attributes, its slots, and the fields of its built-in base class, such as `errno`."""
+    fields = attributes_of(error)
+    if _is_mixture(type(error).__name__) and isinstance(cause := fields.get("cause"), Exception):
+        # Ray's error also shows the attributes of the task's own.
+        fields = {name: one for name, one in fields_of(cause).items() if getattr(error, name, None) is one} | fields
+    for base in type(error).__mro__:
+        if base.__module__ == "builtins":  # An unset field reads as None, but setting it to None changes the error's text.
+            fields = {name: one for name, one in fields.items() if one is not None or name not in vars(base)}
+    if isinstance(error, BlockingIOError) and hasattr(error, "characters_written"):
+        fields["characters_written"] = error.characters_written
+    if isinstance(error, UnicodeError) and "object" in fields and not _packed(fields["object"]):
+        fields["object"] = _shortened(fields["object"])  # Without it, the error has no text.
+    omitted = ["__notes__", _RECORD]
+    if isinstance(error, AttributeError):
+        omitted.append("obj")  # It may be the whole state.
+    if isinstance(error, BaseExceptionGroup):
+        omitted += ["message", "exceptions"]
+    return {name: without_connections(one) for name, one in fields.items() if name not in omitted}
+
+
+def packed_fields(fields: Mapping[str, Any]) -> dict[str, bytes]:
+    """Encode each field on its own. Those that are unstorable or too large are left out."""
+    packed = ((name, _packed(one)) for name, one in [*fields.items()][:PARTS_MAX])
+    return {name: one for name, one in packed if one is not None}
+
+
+def packed_objects(fields: Mapping[str, Any]) -> dict[str, bytes]:
+    """Return one more stored field, with the HTTP objects and the exceptions among these fields, if there are any."""
+    objects: dict[str, Any] = {}
+    for name, value in sorted(fields.items(), key=lambda field: isinstance(field[1], Exception)):
+        with contextlib.suppress(Exception):  # The object may be incomplete, or from an unknown version of its library.
+            one = _describe_held(value) if isinstance(value, Exception) else describe_http(value)
+            if one is not None and len(any_codec().dump({**objects, name: one})) <= OBJECTS_BYTES_MAX:
+                objects[name] = one
+    return {_OBJECTS: any_codec().dump(objects)} if objects else {}
+
+
+def _describe_held(error: Exception) -> list[Any]:
+    public = {name: one for name, one in fields_of(error).items() if not name.startswith("_")}
+    return [_EXCEPTION, lineage_of(error), text_of(error, PART_BYTES_MAX), packed_args(error), packed_fields(public)]
+
+
+def _restore_objects(error: BaseException, objects: Mapping[str, list[Any]]) -> None:
+    for name, (kind, *data) in objects.items():
+        with contextlib.suppress(Exception):  # Its library may be missing, or have another version.
+            set_attributes(error, {name: rebuilt(*data) if kind == _EXCEPTION else rebuild_http(kind, *data)})
+
+
+def restore_fields(error: BaseException, packed: Mapping[str, bytes]) -> None:
+    """Set the fields from `packed_fields` and `packed_objects`. Those that cannot be loaded in this process are left out."""
+    for name, one in packed.items():
+        with contextlib.suppress(BadValue, AttributeError, TypeError):
+            if name == "characters_written" and isinstance(error, BlockingIOError):
+                error.characters_written = any_codec().load(one)
+            elif name == _OBJECTS:
+                _restore_objects(error, any_codec().load(one))
+            else:
+                set_attributes(error, {name: any_codec().load(one)})
+
+
+def members_of(error: BaseException) -> Sequence[BaseException]:
+    """Return the sub-exceptions that are stored with a group. Of too many, the first of each class take precedence."""
+    members = error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+    firsts = {type(one): at for at, one in reversed([*enumerate(members)])}
+    kept = sorted(range(len(members)), key=lambda at: firsts[type(members[at])] != at)[:PARTS_MAX]
+    return [members[at] for at in sorted(kept)]
+
+
+@cache
+def any_codec() -> ValueCodec:
+    """Return the codec of an exception's arguments and attributes."""
+    from trilogue.values.codec import ValueCodec  # This module imports pydantic, which is slow to load.
+
+    return ValueCodec(Any, "error")
+
+
+def _packed(value: Any) -> bytes | None:
+    try:
+        packed = any_codec().dump(value)
+    except BadValue:
+        return None
+    return packed if len(packed) <= PART_BYTES_MAX else None
+
+
+def _shortened(value: object) -> str | bytes:
+    if isinstance(value, bytes):
+        return value[:_SHORTENED_CHARACTERS_MAX]
+    return text_of(value, _SHORTENED_CHARACTERS_MAX, type(value).__name__)

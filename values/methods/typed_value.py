@@ -1,0 +1,161 @@
+"""Encodes one argument or result of an actor's method, in the value codec or as JSON."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import math
+import re
+from collections import deque
+from functools import cached_property
+from typing import Any, Final
+
+import pydantic
+from msgpack import UnpackException, unpackb
+from pydantic_core import from_json, to_json
+
+from trilogue.values.codec import ValueCodec
+from trilogue.values.conversion import mismatch_of
+from trilogue.values.json.json_hints import json_hint
+from trilogue.values.json.json_values import (
+    JsonDecoder,
+    has_conversions,
+    has_foreign_types,
+    json_form,
+    with_exact_times,
+    with_foreign_types,
+)
+from trilogue.values.large.size_bounds import pack_bounded
+from trilogue.values.plain_data import has_migrations, migrated_plain
+from trilogue.values.type_hints.hints import Hint
+from trilogue.values.type_hints.models import hints_within
+from trilogue.values.value_format import BadValue, Memory, pack_small
+
+# An encoded map, array or type-annotated value starts with one of these bytes.
+_CONTAINER_BYTES = frozenset((*range(0x80, 0xA0), 0xC1, *range(0xDC, 0xE0)))
+_UNTYPED: Final = ValueCodec()
+_NOT_FINITE: Final = re.compile(rb"NaN|Infinity")
+
+
+class TypedValue:
+    """The codec for one type hint. Equal values have equal bytes in every process, apart from the order of a dict's items.
+
+    All errors are `BadValue`, and mention `name`.
+    """
+
+    def __init__(self, hint: Any, name: str) -> None:
+        self._codec = ValueCodec(hint, name)
+        self._name = name
+        self.hint = self._codec.hint
+        self._dumped_as_is = self._loaded_as_is = self.hint.exact
+
+    @cached_property
+    def json_adapter(self) -> pydantic.TypeAdapter[Any]:
+        """The pydantic adapter that defines the values' JSON and its schema."""
+        source = json_hint(self.hint.source)
+        return (self.hint if source is self.hint.source else Hint(source)).adapter
+
+    def dump(self, value: Any) -> bytes:
+        """Serialize a value in the binary format of `ValueCodec`."""
+        if type(value) in self._dumped_as_is:
+            try:
+                packed: bytes = pack_bounded(value) if type(value) in (str, bytes) else pack_small(value)
+                return packed
+            except (OverflowError, ValueError, TypeError):
+                pass  # The full codec handles huge integers and invalid text.
+        return self._dump(value)
+
+    def load(self, packed: bytes) -> Any:
+        """Decode what `dump` has encoded."""
+        if packed and packed[0] not in _CONTAINER_BYTES:
+            try:
+                if type(value := unpackb(packed)) in self._loaded_as_is:
+                    return value
+            except (ValueError, UnpackException):
+                pass  # The full codec reports the error.
+        return self._load(packed)
+
+    def dump_untyped(self, value: Any) -> bytes:
+        """Serialize a value with its types, for a reader that may have another hint."""
+        packed = self.dump(value)
+        try:
+            return _UNTYPED.dump(self.load(packed), Memory(sorts_sets=True, tags_all=self._has_serializers))
+        except BadValue:
+            return packed  # Only this hint can store the value, so only a reader with the same hint could load it.
+
+    def dump_json(self, value: Any) -> bytes:
+        """Encode a value as JSON, with pydantic's rules. Fields have their aliases, as in the value's JSON Schema."""
+        try:
+            return self.json_adapter.dump_json(with_exact_times(value), by_alias=True, warnings=False, fallback=json_form)
+        except (ValueError, TypeError, RecursionError) as error:
+            raise BadValue(f"the value cannot be represented in JSON: {error}").within(self._name) from None
+
+    def show_json(self, value: Any) -> bytes:
+        """Like `dump_json`, but a float that is not finite becomes "NaN", "Infinity" or "-Infinity", and not null."""
+        text = self.dump_json(value)
+        if value is None or b"null" not in text:
+            return text
+        plain = self.json_adapter.dump_python(with_exact_times(value), by_alias=True, warnings=False)
+        if not _NOT_FINITE.search(to_json(plain, inf_nan_mode="constants", bytes_mode="hex", serialize_unknown=True)):
+            return text
+        return json.dumps(_named_floats(json.loads(text), plain), ensure_ascii=False, separators=(",", ":")).encode()
+
+    def load_json(self, text: str) -> Any:
+        """Decode and validate JSON, with pydantic's rules."""
+        try:
+            if not (self._has_foreign_types or self._has_migrations):
+                return self.json_adapter.validate_json(text)
+            with self._codec.naming():
+                data = migrated_plain(given := from_json(text), self.hint, is_input=True)
+                by_name = None if data is given else True  # A migration returns names, and not aliases.
+                data = with_foreign_types(data, self.hint) if self._has_foreign_types else data
+            if not (self._has_foreign_types or by_name):
+                return self.json_adapter.validate_json(text)
+            return self.json_adapter.validate_python(data, strict=False, by_name=by_name)
+        except pydantic.ValidationError as error:
+            raise mismatch_of(error).within(self._name) from None
+
+    def restore_json(self, text: str) -> Any:
+        """Decode what `dump_json` has encoded. The validators run only if nothing else restores the value."""
+        if has_conversions(self.hint):
+            with contextlib.suppress(Exception):
+                value = JsonDecoder().decode(json.loads(text), None, self.hint)
+                if _unordered(json.loads(self.dump_json(value))) == _unordered(json.loads(text)):
+                    return value
+        return self.load_json(text)
+
+    def _dump(self, value: Any) -> bytes:
+        return self._codec.dump(value, Memory(sorts_sets=True))
+
+    def _load(self, packed: bytes) -> Any:
+        return self._codec.load(packed, Memory(may_import=True))
+
+    @cached_property
+    def _has_foreign_types(self) -> bool:
+        return has_foreign_types(self.hint)
+
+    @cached_property
+    def _has_migrations(self) -> bool:
+        return has_migrations(self.hint)
+
+    @cached_property
+    def _has_serializers(self) -> bool:
+        return any(one.is_custom for one in hints_within(self.hint, enters_records=True))
+
+
+def _named_floats(shown: Any, plain: Any) -> Any:
+    """Return the JSON data `shown`, with the names of the floats of `plain` that became null in it."""
+    if shown is None and isinstance(plain, float) and not math.isfinite(plain):
+        return json.dumps(plain)
+    if type(shown) is dict and isinstance(plain, dict) and len(shown) == len(plain):
+        return dict(zip(shown, map(_named_floats, shown.values(), plain.values()), strict=True))
+    if type(shown) is list and isinstance(plain, list | tuple | set | frozenset | deque) and len(shown) == len(plain):
+        return [*map(_named_floats, shown, plain)]
+    return shown
+
+
+def _unordered(data: Any) -> Any:
+    """Return parsed JSON with sorted arrays, because the order of a set's items differs between processes."""
+    if type(data) is list:
+        return sorted(map(_unordered, data), key=repr)
+    return {key: _unordered(one) for key, one in data.items()} if type(data) is dict else data

@@ -1,0 +1,292 @@
+"""Reduces a type hint to what the value codec needs: the classes that it allows, and the hints of their type arguments."""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import re
+import types
+import typing
+from collections import Counter, abc, deque
+from collections.abc import Callable, Iterable
+from enum import Enum
+from functools import cached_property, lru_cache
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar, get_args, get_origin
+
+import msgpack
+import pydantic
+from pydantic.fields import FieldInfo
+from pydantic_core import to_jsonable_python
+
+from trilogue.values.class_changes.classes import note_declared
+from trilogue.values.collections.references import DURABLE, DURABLE_CLASSES
+from trilogue.values.libraries.arrays import is_array, is_numpy
+from trilogue.values.libraries.pandas_scalars import is_pandas_scalar
+from trilogue.values.scalars import SCALARS
+from trilogue.values.tables.kinds import annotated_table, kind_of
+from trilogue.values.type_hints.annotations import (
+    TAGGED,
+    Variables,
+    annotations_of,
+    is_alias,
+    is_importable,
+    specialized,
+    variables_of,
+)
+from trilogue.values.value_format import PRIMITIVES, unpack_plain
+
+COLLECTIONS: Final = (dict, list, tuple, set, frozenset, deque)
+CLASSES_CACHED_MAX: Final = 4096
+VALIDATORS: Final = (pydantic.AfterValidator, pydantic.BeforeValidator, pydantic.WrapValidator)
+_INPUT_VALIDATORS: Final = (pydantic.BeforeValidator, pydantic.WrapValidator, pydantic.PlainValidator)
+WRAPPERS: Final = frozenset({"Required", "NotRequired", "ReadOnly", "Final"})
+ALIAS_DEPTH_MAX: Final = 6
+
+
+class Option(NamedTuple):
+    """One class that a hint allows.
+
+    `parts` are the class's type arguments. `is_fixed` is true for a tuple of fixed length, which has one type argument per
+    item.
+    """
+
+    cls: type
+    parts: tuple[Hint, ...] = ()
+    is_fixed: bool = False
+    source: Any = None
+
+    def part(self, index: int) -> Hint:
+        """Return the hint of a type argument, or `ANY` if there is none."""
+        return self.parts[index] if index < len(self.parts) else ANY
+
+
+class Hint:
+    """A parsed type hint.
+
+    If `options` is empty, any value fits. `is_custom` is true if the hint has a user-defined pydantic serializer.
+    `has_validators` is true if the hint has rules that the codec does not check, or that may change a value. `takes_input` is
+    true if one of them may accept other types than the declared ones. All three ignore the hints of type arguments.
+    """
+
+    def __init__(self, source: Any = Any, variables: Variables | None = None, depth: int = 0) -> None:
+        self.source = source
+        self.variables = variables or {}
+        self.options: list[Option] = []
+        self.checks: list[tuple[type, Callable[[Any], Any]]] = []
+        self.literals: list[Any] = []
+        self.is_custom = self.is_open = self.is_tagged = False
+        self.has_validators = self.takes_input = False
+        self._add(source, self.variables, depth)
+        self.has_validators |= self.is_custom
+        self.is_open |= not self.options
+        self.by_class = {one.cls: one for one in reversed(self.options)}
+        self.is_ambiguous = len(self.by_class) < len(self.options)
+        if self.is_ambiguous:  # A class occurs twice, as in list[int] | list[date]. The items then need type annotations.
+            repeated = (cls for cls, count in Counter(one.cls for one in self.options).items() if count > 1)
+            self.by_class |= {cls: Option(cls) for cls in repeated if cls in COLLECTIONS}
+        self.durable = {
+            plain: self.by_class[cls] for plain, cls in DURABLE.items() if cls in self.by_class and plain not in self.by_class
+        }
+        """`list` or `dict` -> the durable collection that the hint declares in its place."""
+        primitives = PRIMITIVES if self.is_open else PRIMITIVES & self.by_class.keys()
+        self.exact = frozenset() if self.checks or self.literals or self.is_custom else primitives
+        """Values of these types are stored as they are, without a check."""
+        self.is_any = self.is_open and not self.options and bool(self.exact)
+        self.implied = {data_type: self._implied(data_type) for data_type in (*PRIMITIVES, list, dict)}
+        """msgpack type -> the class to decode it as when no type annotation is stored. None if several classes fit the hint."""
+
+    @cached_property
+    def adapter(self) -> pydantic.TypeAdapter[Any]:
+        """The pydantic adapter for the hint, which runs the user's validators."""
+        try:
+            return pydantic.TypeAdapter(self.source)
+        except pydantic.PydanticSchemaGenerationError:
+            return lenient_adapter(self.source)
+
+    def option_for(self, cls: type) -> Option | None:
+        """Return the union member (`Option`) that accepts instances of `cls`, or None if there is none."""
+        found = self.by_class.get(cls) or next((one for one in self.by_class.values() if issubclass(cls, one.cls)), None)
+        if found is None and not self.is_open:  # A notebook may have defined the declared class again.
+            return next((one for one in self.options if _full_name(one.cls) == _full_name(cls) and is_importable(cls)), None)
+        return found or UNDECLARED
+
+    def serialize(self, value: Any, omits_unset: bool = False) -> Any:
+        """Return the data that pydantic's serializers produce."""
+        dumped = self.adapter.dump_python(value, by_alias=False, exclude_unset=omits_unset, round_trip=True, warnings="error")
+        return unpack_plain(msgpack.packb(dumped, default=_plain))
+
+    def validate(self, data: Any) -> Any:
+        """Convert the data with pydantic's lax validation."""
+        return self.adapter.validate_python(data, strict=False, by_alias=False, by_name=True)
+
+    def _implied(self, data_type: type) -> type | None:
+        if self.is_open or data_type in self.by_class or (data_type is bool and int in self.by_class):
+            return data_type
+        others = [cls for cls in self.by_class if cls not in PRIMITIVES and not is_always_tagged(cls)]
+        if data_type is int and float in self.by_class:
+            return float
+        if (
+            len(others) != 1
+            or others[0] in DURABLE_CLASSES
+            or data_type is type(None)
+            or (is_numpy(others[0]) and not _is_native(others[0]))
+        ):
+            return None
+        if inspect.isabstract(others[0]) and others[0].__module__ == abc.__name__:
+            return data_type if issubclass(data_type, others[0]) else None
+        return next((cls for cls in SCALARS if cls.__name__ == "PosixPath"), None) if _is_path(others[0]) else others[0]
+
+    def _add(self, source: Any, variables: Variables, depth: int) -> None:
+        origin, arguments = get_origin(source), get_args(source)
+        cls: Any = type(None) if source is None else origin or source
+        if isinstance(source, TypeVar):
+            self._add(variables.get(source, source.__bound__ or Any), {}, depth)
+        elif origin is Annotated:
+            self._add_annotated(arguments[0], arguments[1:], variables, depth)
+        elif origin in (typing.Union, types.UnionType) or getattr(origin, "_name", None) in WRAPPERS:
+            for one in arguments:
+                self._add(one, variables, depth)
+        elif origin is Literal:
+            self.literals += arguments
+            self.options += [Option(one, source=Literal) for one in dict.fromkeys(map(type, arguments))]
+        elif isinstance(source, typing.NewType):
+            self._add(source.__supertype__, variables, depth)
+        elif is_alias(cls) and depth < ALIAS_DEPTH_MAX:
+            self._add(cls.__value__, variables_of(specialized(source, variables)), depth + 1)
+        elif not isinstance(cls, type) or cls in (Any, object) or getattr(cls, "_is_protocol", False):
+            self.is_open = True
+        elif issubclass(cls, dict) and hasattr(cls, "__total__"):  # a TypedDict
+            self.options.append(Option(dict, source=specialized(source, variables)))
+        elif is_numpy(cls):  # The only part of an array is the type of its items.
+            items = get_args(arguments[1]) if is_array(cls) and len(arguments) == 2 else ()
+            self.options.append(Option(cls, tuple(Hint(one, variables, depth) for one in items), source=source))
+        elif is_always_tagged(cls):
+            self.options.append(Option(cls, source=cls))
+        elif (table := annotated_table(cls)) is not None:
+            self.options.append(Option(table, source=table))
+            if has_table_schema(source):
+                self.has_validators = self.takes_input = True
+        else:
+            parts = tuple(Hint(one, variables, depth) for one in arguments if one is not ...)
+            source = specialized(source, variables)
+            note_declared(cls)
+            self.options.append(Option(cls, parts, cls is tuple and bool(parts) and ... not in arguments, source))
+            has_schema = hasattr(cls, "__get_pydantic_core_schema__") and not is_record(cls) and not issubclass(cls, Enum)
+            if cls not in DURABLE_CLASSES and (has_schema or not (is_record(cls) or _is_native(cls))):
+                self.is_custom = self.is_open = True
+
+    def _add_annotated(self, base: Any, metadata: tuple[Any, ...], variables: Variables, depth: int) -> None:
+        first = len(self.options)
+        self._add(base, variables, depth)
+        metadata = metadata_in(metadata)
+        self.is_tagged |= TAGGED in metadata
+        classes = [one.cls for one in self.options[first:] if one.cls is not type(None)]
+        checked = [cls for cls in classes if cls in PRIMITIVES or cls in SCALARS or cls in COLLECTIONS]
+        if constraints := [one for one in metadata if _is_constraint(one)]:
+            for cls in checked:
+                constrained: Any = Annotated[cls, *constraints]
+                self.checks.append((cls, pydantic.TypeAdapter(constrained).validate_python))
+        takes_input = any(isinstance(one, _INPUT_VALIDATORS) for one in metadata)
+        if any(map(is_custom_metadata, metadata)) or (takes_input and any(map(is_array, classes))):
+            self.is_custom = self.is_open = True
+        self.takes_input |= takes_input
+        is_checked = bool(classes) and checked == classes
+        self.has_validators |= any(_is_rule(one) and not (is_checked and _only_refuses(one)) for one in metadata)
+
+
+def is_always_tagged(cls: type) -> bool:
+    """Whether the class is a table or a scalar of pandas. No hint implies those."""
+    return bool(kind_of(cls)) or is_pandas_scalar(cls)
+
+
+@lru_cache(CLASSES_CACHED_MAX)
+def has_table_schema(source: Any) -> bool:
+    """Whether a hint such as pandera's ``DataFrame[Schema]`` gives pydantic a validator for its tables."""
+    try:
+        pydantic.TypeAdapter(source)
+    except Exception:  # The library's hook may raise anything, for example for a column whose type it cannot describe.
+        return False
+    return bool(get_args(source))
+
+
+def _full_name(cls: type) -> tuple[str, str]:
+    return cls.__module__, cls.__qualname__
+
+
+def lenient_adapter(source: Any) -> pydantic.TypeAdapter[Any]:
+    """Return a pydantic adapter that accepts the instances of classes for which pydantic has no schema."""
+    new_type: Any = typing.NewType  # An adapter refuses a configuration if its type is a dataclass or a model.
+    return pydantic.TypeAdapter(new_type("Value", source), config={"arbitrary_types_allowed": True})
+
+
+def metadata_in(metadata: Iterable[Any]) -> tuple[Any, ...]:
+    """Return the metadata of an `Annotated` hint, with each ``Field(…)`` replaced by its constraints."""
+    return tuple(item for one in metadata for item in (one.metadata if isinstance(one, FieldInfo) else [one]))
+
+
+def is_custom_metadata(item: Any) -> bool:
+    """Whether this metadata may change how a value is serialized."""
+    is_known = _is_constraint(item) or isinstance(item, (*VALIDATORS, pydantic.Discriminator))
+    return not is_known and hasattr(item, "__get_pydantic_core_schema__")
+
+
+def has_own_schema(cls: type) -> bool:
+    """Whether pydantic can convert the instances of a class without a hint that adds a serializer."""
+    return is_record(cls) or hasattr(cls, "__get_pydantic_core_schema__") or cls is re.Pattern
+
+
+def _is_rule(item: Any) -> bool:
+    is_known = type(item).__module__.partition(".")[0] in ("pydantic", "annotated_types") or isinstance(item, VALIDATORS)
+    return is_known and not isinstance(item, pydantic.Discriminator)
+
+
+def _only_refuses(item: Any) -> bool:
+    return _is_constraint(item) and not any(getattr(item, one, None) for one in ("strip_whitespace", "to_lower", "to_upper"))
+
+
+def _is_path(cls: type) -> bool:
+    return cls.__name__ == "Path" and cls.__module__.startswith("pathlib")
+
+
+def _is_native(cls: type) -> bool:
+    return (
+        cls in SCALARS or _is_path(cls) or cls.__module__ == abc.__name__ or issubclass(cls, (*PRIMITIVES, *COLLECTIONS, Enum))
+    )
+
+
+def _is_constraint(item: Any) -> bool:
+    """Whether this is a declarative constraint, such as ``Field(ge=0)``, which runs no code of the user."""
+    cls = type(item)
+    if cls.__name__ == "_PydanticGeneralMetadata":
+        return not vars(item).keys() & {"union_mode", "fail_fast"}
+    return cls is pydantic.StringConstraints or (cls.__module__ == "annotated_types" and not hasattr(item, "func"))
+
+
+def _plain(value: Any) -> Any:
+    if hasattr(value, "get_secret_value"):  # pydantic would serialize a secret as asterisks.
+        return value.get_secret_value()
+    return [*value] if isinstance(value, set | frozenset | deque) else to_jsonable_python(value)
+
+
+def is_record(cls: type) -> bool:
+    """Whether the class is a dataclass or a pydantic model."""
+    return dataclasses.is_dataclass(cls) or issubclass(cls, pydantic.BaseModel)
+
+
+@lru_cache(CLASSES_CACHED_MAX)
+def members_of(source: Any) -> dict[str, Hint]:
+    """Return the type hints of the fields of a TypedDict or a NamedTuple. For any other type, the result is empty."""
+    cls = get_origin(source) or source
+    if not (hasattr(cls, "__total__") or hasattr(cls, "_fields")):
+        return {}
+    return {name: Hint(one, variables_of(source)) for name, one in annotations_of(cls).items()}
+
+
+@lru_cache(CLASSES_CACHED_MAX)
+def hint_of(cls: type) -> Hint:
+    """Return the hint that declares exactly this class."""
+    return Hint(cls)
+
+
+ANY: Final = Hint()
+UNDECLARED: Final = Option(object)

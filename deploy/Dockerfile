@@ -4,7 +4,9 @@ FROM rayproject/ray:2.61.0-py311
 COPY --chown=ray:users pyproject.toml README.md LICENSE /tmp/trilogue/
 COPY --chown=ray:users root /tmp/trilogue/root
 COPY --chown=ray:users actors /tmp/trilogue/actors
+COPY --chown=ray:users values /tmp/trilogue/values
 COPY --chown=ray:users client /tmp/trilogue/client
+COPY --chown=ray:users data_tools /tmp/trilogue/data_tools
 COPY --chown=ray:users cluster /tmp/trilogue/cluster
 COPY --chown=ray:users durable /tmp/trilogue/durable
 COPY --chown=ray:users gateway /tmp/trilogue/gateway

@@ -52,7 +52,7 @@ class Move:
                 await pack(f"refuse {stage}")
             except KeyError as error:
                 seen.append(error.args)
-            van.load(f"rug {stage}")
+            getattr(van.load, "send", van.load)(f"rug {stage}")  # The release has no `send`.
             seen.append(await van.load(f"clock {stage}", time.time()))
             seen += await asyncio.gather(van.load(f"bed {stage}"), van.load(f"desk {stage}"))
             await pack(f"sign {stage}")

@@ -19,8 +19,8 @@ class Account:
         return amount
 
     async def transfer(self, ctx: Context, to: str) -> bool:
-        ctx.actor(Account, to)[Account.deposit](1)
-        ctx.actor(Account, to)[Account.deposit]("1")  # type: ignore[arg-type]
+        ctx.actor(Account, to)[Account.deposit].send(1)
+        ctx.actor(Account, to)[Account.deposit].send("1")  # type: ignore[arg-type]
         return True
 
 async def main(client: Client, sync: SyncClient) -> None:

@@ -52,7 +52,7 @@ class Account:
 
     def give(self, ctx: Context, to: str, points: int) -> None:
         self.points -= points
-        ctx.actor(Account, to).earn(points)
+        ctx.actor(Account, to).earn.send(points)
 
     def write(self, first: int, count: int) -> int:
         self.diary.update({str(day): f"day {day} " * 40 for day in range(first, first + count)})

@@ -197,7 +197,7 @@ class Plan:
                 elif one.kind == "timed":
                     receipts.append((one.site, await asyncio.wait_for(ctx.actor(Wallet, one.wallet).charge(amount, note), 600)))
                 elif one.kind == "one-way":
-                    ctx.actor(Wallet, one.wallet).charge(amount, note)
+                    ctx.actor(Wallet, one.wallet).charge.send(amount, note)
                 else:
                     await wait(ctx, one.kind)
 

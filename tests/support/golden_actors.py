@@ -44,7 +44,7 @@ class Account:
         return amount
 
     def collect(self, ctx: Context, debtor: str, amount: Decimal) -> None:
-        ctx.actor(Account, debtor).withdraw.options(reply_to=self.deposit, on_error=self.declined)(amount)
+        ctx.actor(Account, debtor).withdraw.options(reply_to=self.deposit, on_error=self.declined).send(amount)
 
     def declined(self, error: str) -> None:
         self.errors.append(error)

@@ -48,12 +48,12 @@ def define_payments(app):
                 raise OSError("the first attempt fails")
             if amount < 0:
                 raise TerminalError("a negative amount")
-            ctx.actor(Ledger, "main").record(await ctx.once("charge", lambda: amount))
+            ctx.actor(Ledger, "main").record.send(await ctx.once("charge", lambda: amount))
             return f"{ctx.session} paid {amount}"
 
     @app.on("tip-*")
     def tip(event: Event, ctx: Context) -> None:
-        ctx.actor(Ledger, "main").record(Decimal(event.headers["amount"]))
+        ctx.actor(Ledger, "main").record.send(Decimal(event.headers["amount"]))
 
     @dataclass
     class Complaints:

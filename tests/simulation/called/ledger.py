@@ -29,7 +29,7 @@ class Ledger:
 
     def fail(self, ctx: Context, tag: str) -> str:
         """Change the state, call an actor and set a schedule. None of that may take effect."""
-        ctx.actor(Ledger, "a").add(f"{tag}!")
+        ctx.actor(Ledger, "a").add.send(f"{tag}!")
         ctx.actor(Ledger, ctx.id).add.schedule(after=1)(f"{tag}!")
         raise ValueError(self.add(tag))
 
@@ -58,7 +58,7 @@ class Ledger:
 
     def ask(self, ctx: Context, tag: str, to: str, method: str) -> str:
         """Call another actor, which reports its result to `replied` or its error to `failed`."""
-        getattr(ctx.actor(Ledger, to), method).options(reply_to=self.replied, on_error=self.failed)(f"{tag}>")
+        getattr(ctx.actor(Ledger, to), method).options(reply_to=self.replied, on_error=self.failed).send(f"{tag}>")
         return self.add(tag)
 
     def replied(self, tag: str) -> str:

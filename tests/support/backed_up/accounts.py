@@ -30,7 +30,7 @@ class Account:
     async def transfer(self, ctx: Context, to: str, amount: int) -> None:
         """Pay, and send the credit one way."""
         self.pay(to, amount)
-        ctx.actor(Account, to).receive(ctx.id, amount)
+        ctx.actor(Account, to).receive.send(ctx.id, amount)
 
     def statement(self) -> dict[str, Any]:
         return asdict(self)

@@ -31,7 +31,7 @@ class Account:
         return result
 
     async def transfer(self, ctx: Context, id: str, amount: int, to: str) -> tuple[int, int]:
-        ctx.actor(Account, to).deposit(f"{id}+", amount)
+        ctx.actor(Account, to).deposit.send(f"{id}+", amount)
         return self.withdraw(id, amount)
 
     async def wire(self, ctx: Context, id: str, amount: int, to: str) -> tuple[int, int]:

@@ -28,7 +28,7 @@ class Counter:
 
     def add(self, ctx: Context, number: int) -> tuple[int, int]:
         """A call that is lost, repeated or out of order changes this result, or a later one."""
-        ctx.actor(Counter, "all").note(number)
+        ctx.actor(Counter, "all").note.send(number)
         self.note(number)
         return self.count, self.total
 

@@ -40,7 +40,7 @@ class Tally:
     total: int = 0
 
     def add(self, ctx: Context, number: int) -> tuple[int, int]:
-        ctx.actor(Counter, "all").note(number)
+        ctx.actor(Counter, "all").note.send(number)
         self.count += 1
         self.total += number
         return self.count, self.total

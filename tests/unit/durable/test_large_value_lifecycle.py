@@ -49,10 +49,10 @@ class Box:
         return self.size
 
     def ask(self, ctx: Context) -> None:
-        ctx.actor(Box, "b").echo.options(reply_to=self.put)(DATA)
+        ctx.actor(Box, "b").echo.options(reply_to=self.put).send(DATA)
 
     def give(self, ctx: Context) -> None:
-        ctx.actor(Box, "b").put(DATA)
+        ctx.actor(Box, "b").put.send(DATA)
 
     def leave(self, ctx: Context) -> None:
         ctx.forget()

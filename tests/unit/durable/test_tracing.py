@@ -23,7 +23,7 @@ app = App("traced")
 async def order(event, ctx):
     await ctx.once("charge", int)
     ctx.send("receipts", b"paid", headers={"kind": "receipt"})
-    ctx.actor(Counter, "a").add()
+    ctx.actor(Counter, "a").add.send()
 
 
 @app.actor

@@ -59,7 +59,7 @@ class Account:
 
     async def transfer(self, ctx: Context, to: str, amount: Decimal) -> None:
         self.balance -= amount
-        ctx.actor(Account, to).deposit(amount)
+        ctx.actor(Account, to).deposit.send(amount)
         if self.balance < 0:
             raise TerminalError("not enough money")
 
@@ -97,7 +97,7 @@ class Account:
         return attempts.count(ctx.key)
 
     def collect(self, ctx: Context, source: str, amount: Decimal) -> None:
-        ctx.actor(Account, source).withdraw.options(reply_to=self.deposit, on_error=Account.note)(amount)
+        ctx.actor(Account, source).withdraw.options(reply_to=self.deposit, on_error=Account.note).send(amount)
 
     async def block(self, ctx: Context) -> None:
         await ctx.actor(Account, ctx.id).deposit(Decimal(1))

@@ -37,7 +37,7 @@ class Desk:
         return "rested"
 
     def delegate(self, ctx: Context, to: str) -> None:
-        ctx.actor(Desk, to).note.options(on_error=self.refused)("delegated")
+        ctx.actor(Desk, to).note.options(on_error=self.refused).send("delegated")
 
     async def ask(self, ctx: Context, to: str) -> None:
         await ctx.actor(Desk, to).note("asked")

@@ -39,10 +39,10 @@ class Account:
 
     def transfer(self, ctx: Context, to: str, amount: int) -> None:
         self.balance -= amount
-        ctx.actor(Account, to).deposit(amount)
+        ctx.actor(Account, to).deposit.send(amount)
 
     def forward(self, ctx: Context, via: str, to: str, amount: int) -> None:
-        ctx.actor(Account, via).transfer(to, amount)
+        ctx.actor(Account, via).transfer.send(to, amount)
 
     async def pay(self, ctx: Context, to: str) -> None:
         await ctx.actor(Account, to).deposit(1)

@@ -81,7 +81,7 @@ class Till:
 
     def pay(self, ctx: Context, to: str, amount: int) -> None:
         self.total -= amount
-        ctx.actor(Till, to).add(amount)
+        ctx.actor(Till, to).add.send(amount)
         ctx.send("receipts", f"{ctx.id} paid {to}".encode())
 
     def forget(self, ctx: Context) -> None:

@@ -28,7 +28,7 @@ class Account:
 
     def transfer(self, ctx: Context, to: str, amount: int) -> None:
         self.balance -= amount
-        ctx.actor(Account, to).deposit(amount)
+        ctx.actor(Account, to).deposit.send(amount)
 
     @read_only
     def statement(self) -> int:

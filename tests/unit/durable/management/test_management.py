@@ -444,7 +444,7 @@ def bank(fee: int) -> tuple[App, Any]:
             if amount > self.balance and not fee:
                 raise TerminalError("not enough money")
             self.balance -= amount
-            ctx.actor(Account, to).deposit(amount)
+            ctx.actor(Account, to).deposit.send(amount)
 
         def promise(self, ctx: Context, amount: int) -> None:
             ctx.actor(Account, ctx.id).deposit.schedule(after=1)(amount)

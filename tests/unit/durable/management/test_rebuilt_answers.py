@@ -75,7 +75,7 @@ class Shop:
                 self.sell()
 
             def give(self, ctx: Context) -> None:
-                ctx.actor(Fan, "ann").keep(self.sell())
+                ctx.actor(Fan, "ann").keep.send(self.sell())
 
         @app.actor
         @dataclass
@@ -83,7 +83,7 @@ class Shop:
             tickets: list[str] = field(default_factory=list)
 
             def buy(self, ctx: Context, concert: str = "1", is_valid: bool = True) -> None:
-                ctx.actor(Concert, concert).sell.options(reply_to=self.keep, on_error=self.keep)(is_valid)
+                ctx.actor(Concert, concert).sell.options(reply_to=self.keep, on_error=self.keep).send(is_valid)
 
             def keep(self, ticket: str) -> None:
                 self.tickets.append(ticket)

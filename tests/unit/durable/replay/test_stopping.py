@@ -97,7 +97,7 @@ class Trip:
         self.log.append("booked")
 
     async def delegate(self, ctx: Context) -> None:
-        ctx.actor(Trip, "a").book.options(on_error=Trip.add)("sleep")
+        ctx.actor(Trip, "a").book.options(on_error=Trip.add).send("sleep")
 
     def add(self, text: str) -> None:
         self.log.append(text)

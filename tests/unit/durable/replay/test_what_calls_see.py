@@ -159,7 +159,7 @@ class Desk:
 
     async def ask(self, ctx: Context, how: str) -> None:
         other = ctx.actor(Desk, "other")
-        other.note()
+        other.note.send()
         if how == "awaited":
             await other.note()
         await (ctx.sleep("wait", 60) if how == "sleep" else ctx.receive("answer"))

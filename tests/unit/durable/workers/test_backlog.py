@@ -56,7 +56,7 @@ def tallies(ran: list[str], **options: Any) -> tuple[App, Any]:
 
         def spread(self, ctx: Context, count: int) -> None:
             for k in range(count):
-                ctx.actor(Tally, f"{ctx.id}-{k}").nap()
+                ctx.actor(Tally, f"{ctx.id}-{k}").nap.send()
 
     return app, Tally
 

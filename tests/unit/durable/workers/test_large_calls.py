@@ -67,7 +67,7 @@ class Broken:
     def take(self, ctx: Context, data: bytes) -> None:
         if not repaired:
             raise OSError("broken")
-        ctx.actor(Sink, "a").take(data)
+        ctx.actor(Sink, "a").take.send(data)
 
 
 @app.actor
@@ -80,7 +80,7 @@ class Source:
 
     def tell(self, ctx: Context, method: str, sizes: list[int]) -> None:
         for size in sizes:
-            getattr(ctx.actor(Sink, "a"), method)(data_of(size))
+            getattr(ctx.actor(Sink, "a"), method).send(data_of(size))
 
     def tell_and_fail(self, ctx: Context) -> None:
         self.tell(ctx, "take", [LARGE])
@@ -91,14 +91,14 @@ class Source:
         return await self.ask(ctx, "echo", size)
 
     def order(self, ctx: Context, size: int) -> None:
-        ctx.actor(Sink, "maker").make.options(reply_to=ctx.actor(Sink, "a").take)(size)
+        ctx.actor(Sink, "maker").make.options(reply_to=ctx.actor(Sink, "a").take).send(size)
 
     def plan(self, ctx: Context) -> None:
         ctx.actor(Sink, "a").take.schedule(every=10)(data_of(LARGE))
         ctx.actor(self).pass_on.schedule(after=15)(data_of(2_500_000))
 
     def pass_on(self, ctx: Context, data: bytes) -> None:
-        ctx.actor(Sink, "a").take(data)
+        ctx.actor(Sink, "a").take.send(data)
 
     def keep(self, size: int) -> None:
         self.kept = data_of(size)
@@ -132,7 +132,7 @@ class Source:
 
 @app.on("inbox/*")
 async def forward(event, ctx):
-    ctx.actor(Broken, "a").take(await ctx.actor(Sink, "maker").echo(event.body))
+    ctx.actor(Broken, "a").take.send(await ctx.actor(Sink, "maker").echo(event.body))
 
 
 @pytest.fixture

@@ -39,7 +39,7 @@ class Job:
         return await asyncio.gather(*(ctx.actor(Child, k % 400).echo(k) for k in range(count)))
 
     async def mixed(self, ctx: Context) -> int:
-        ctx.actor(Child, "one").echo(1)
+        ctx.actor(Child, "one").echo.send(1)
         return await ctx.actor(Child, "one").echo(2)
 
     async def slow(self, ctx: Context) -> None:

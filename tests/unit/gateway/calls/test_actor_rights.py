@@ -68,7 +68,7 @@ class Wallet:
         return self.log
 
     def pay(self, ctx: Context, to: str) -> None:
-        ctx.actor(Wallet, to).credit()
+        ctx.actor(Wallet, to).credit.send()
 
     def plan(self, ctx: Context, to: str, name: str | None = None) -> None:
         ctx.actor(Wallet, to).note.schedule(after=5, name=name)("planned")

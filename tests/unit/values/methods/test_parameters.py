@@ -184,7 +184,7 @@ class Till:
         return 6
 
     def ask(self, ctx: Context) -> None:
-        ctx.actor(Till, "other").price.options(reply_to=self.pay)()
+        ctx.actor(Till, "other").price.options(reply_to=self.pay).send()
         ctx.actor(Till, ctx.id).pay.schedule(after=1)(7)
 
     @read_only

@@ -77,11 +77,11 @@ class Caller:
 
     async def in_order(self, ctx: Context) -> int:
         log = ctx.actor(Log, "log")
-        log.add("first")
+        log.add.send("first")
         seen = await log.count()
-        log.add("second")
+        log.add.send("second")
         await log.add("third")
-        log.add("last")
+        log.add.send("last")
         return seen
 
     async def reversed(self, ctx: Context) -> list[int]:
@@ -102,8 +102,8 @@ class Caller:
 
     @retried(QUICK)
     async def fails_afterwards(self, ctx: Context) -> None:
-        ctx.actor(Log, "log").add(f"before {uuid.uuid4()}")
-        ctx.actor(Log, "other").add("never")
+        ctx.actor(Log, "log").add.send(f"before {uuid.uuid4()}")
+        ctx.actor(Log, "other").add.send("never")
         await ctx.actor(Log, "log").add(f"awaited {uuid.uuid4()}")
         raise ValueError("afterwards")
 

@@ -47,7 +47,7 @@ class Job:
 
     def scatter(self, ctx: Context, count: int, size: int) -> None:
         for k in range(count):
-            ctx.actor(Shelf, 0).add(k, "x" * size)
+            ctx.actor(Shelf, 0).add.send(k, "x" * size)
 
 
 def numbers_on(system, shelf):

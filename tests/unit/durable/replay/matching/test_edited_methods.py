@@ -23,7 +23,7 @@ class Order:
             got.append(await ctx.actor(Wallet, wallet).charge.options(**options)(amount))
 
         def send(amount):
-            ctx.actor(Wallet, "a").charge(amount)
+            ctx.actor(Wallet, "a").charge.send(amount)
 
         async def step(name):
             await ctx.once(name, int)

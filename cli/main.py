@@ -25,9 +25,9 @@ from trilogue.actors.printable import printable_block, printable_text
 from trilogue.actors.protocol.errors import TrilogueError, UsageError
 from trilogue.cli.commands.output import FAILURE, SUCCESS, USAGE_ERROR
 from trilogue.cli.commands.overview import OWN_COMMANDS, SectionedGroup
-from trilogue.cluster.external_files.urls import without_secrets
 from trilogue.cluster.settings_warnings import SettingsWarning
 from trilogue.cluster.terminal import INTERRUPTED, Interrupted, prepare_streams, silence, stop_once, write_lines
+from trilogue.data_tools.external_files.urls import without_secrets
 
 PLUGINS: Final = "trilogue.commands"
 COMMAND_MODULES: Final = "lifecycle", "monitoring", "deployment", "sessions", "actor_calls", "data", "importing"

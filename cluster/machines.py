@@ -38,10 +38,6 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.private_files import create_file
 from trilogue.actors.text_files import read_text
 from trilogue.client.connection.ray_calls import call_ray
-from trilogue.cluster.backups import first_start
-from trilogue.cluster.backups.manifest import FOLDER
-from trilogue.cluster.backups.places import Directory
-from trilogue.cluster.backups.restoring import restore_in_place
 from trilogue.cluster.config.placement import RayNode, fitting, homes_for, machine_name, own_directory
 from trilogue.cluster.config.settings import Settings
 from trilogue.cluster.directory_owners import unless_taken, with_owners
@@ -60,6 +56,10 @@ from trilogue.cluster.files import (
 )
 from trilogue.cluster.ray_support.node_tasks import NodeTasks
 from trilogue.cluster.ray_support.ray_internals import private_name
+from trilogue.cluster.restoring import first_start
+from trilogue.cluster.restoring.manifest import FOLDER
+from trilogue.cluster.restoring.places import Directory
+from trilogue.cluster.restoring.unpacking import restore_in_place
 from trilogue.cluster.running.outside_stores import note_home
 
 RESTORE_WAIT_MS: Final = 24 * 3_600_000

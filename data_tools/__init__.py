@@ -1,1 +1,1 @@
-"""Bring messages into a system and take them out: imports, exports, moves and Ray datasets."""
+"""Bring data into a system and take it out: imports, exports, moves, backups and Ray datasets."""

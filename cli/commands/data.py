@@ -29,10 +29,10 @@ from trilogue.cli.commands.output import PROBLEMS_SHOWN, console, end_with, long
 from trilogue.client.paths import absolute_data_path
 from trilogue.cluster.config.keep_rules import NONE
 from trilogue.cluster.config.quantities import FOREVER, KEEP_S_MAX, parse_duration, time_text
-from trilogue.cluster.external_files.urls import shown_url
 from trilogue.cluster.files import read_record
 from trilogue.cluster.running.locate import data_unless_running, locate
 from trilogue.cluster.terminal import reporting_interruption, run, shell_command_line, size
+from trilogue.data_tools.external_files.urls import shown_url
 
 if TYPE_CHECKING:
     from trilogue.cluster.rescue.rescue import RescueFacts
@@ -136,7 +136,7 @@ def backup(
         ),
     ] = None,
 ) -> None:
-    from trilogue.cluster.backups.writing import open_place, write_backup
+    from trilogue.data_tools.backups.writing import open_place, write_backup
 
     keep_s = None if keep_for is None else _kept_seconds(keep_for)
     state = f"any earlier backup in {shown_url(to)} is intact: repeat the command"
@@ -195,8 +195,8 @@ def restore(
         option("PLACE", "Also repeat the erasures and revocations that this newer backup or data directory knows; repeatable."),
     ] = None,
 ) -> None:
-    from trilogue.cluster.backups.restore import restore_backup
-    from trilogue.cluster.backups.writing import open_place
+    from trilogue.data_tools.backups.restore import restore_backup
+    from trilogue.data_tools.backups.writing import open_place
 
     until = datetime.now(UTC) - at if isinstance(at, timedelta) else at
     with long_work("restoring", "the backup is intact: repeat the command") as bars:
@@ -206,7 +206,7 @@ def restore(
 
 
 def _print_restored(report: dict[str, Any]) -> None:
-    from trilogue.cluster.backups.restore import repetition_lines
+    from trilogue.data_tools.backups.restore import repetition_lines
 
     made = f" of {report['made_at']}" if report["made_at"] else ""
     print_lines(f"the backup{made} ({size(report['bytes'])}) is restored in {report['data']}")
@@ -235,8 +235,8 @@ def verify(
     from trilogue.cli.operations.verifying import verify_up_or_down
 
     if backup is not None:
-        from trilogue.cluster.backups.restore import verify_place
-        from trilogue.cluster.backups.writing import open_place
+        from trilogue.data_tools.backups.restore import verify_place
+        from trilogue.data_tools.backups.writing import open_place
 
         if (address, data, export) != (None, None, None):
             raise UsageError("--backup checks only a backup: leave out --address, --data and --export")

@@ -16,8 +16,8 @@ import typer
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.cluster.config.quantities import SECONDS, parse_duration, parse_size, parse_time
-from trilogue.cluster.external_files.destinations import resembles_url
 from trilogue.cluster.terminal import write_lines
+from trilogue.data_tools.external_files.destinations import resembles_url
 
 
 def named_path(text: str) -> Path:

@@ -5,13 +5,13 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from trilogue.cluster.backups.checking import verify_backup
-from trilogue.cluster.backups.places import Directory, is_backup
 from trilogue.cluster.files import read_record
+from trilogue.cluster.restoring.places import Directory, is_backup
 from trilogue.cluster.running.locate import data_unless_running, locate
 from trilogue.cluster.terminal import Bars, run
 from trilogue.cluster.verify.running_system import verify
 from trilogue.cluster.verify.stopped_system import verify_down
+from trilogue.data_tools.backups.checking import verify_backup
 
 
 def verify_up_or_down(address: str | None, data: Path | None, bars: Bars) -> dict[str, Any]:

@@ -13,7 +13,6 @@ from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.replication.store_queries import where
 from trilogue.actors.text_files import read_text
-from trilogue.cluster.backups.manifest import APPS
 from trilogue.cluster.config.settings import changed
 from trilogue.cluster.control.divider import Divider
 from trilogue.cluster.control.leadership import Leadership
@@ -21,6 +20,7 @@ from trilogue.cluster.control.reconfiguration import Reconfigurer
 from trilogue.cluster.control.state import SupervisorState
 from trilogue.cluster.files import SUPERVISOR, record_of
 from trilogue.cluster.metrics.gateway_reports import GatewayList
+from trilogue.cluster.restoring.manifest import APPS
 from trilogue.cluster.status_types import SupervisorStatus
 
 _MESSAGE_TYPES: Final = frozenset(one.value for one in MessageType)

@@ -14,7 +14,6 @@ from trilogue.actors.protocol.errors import InvalidSettings, LaunchError, Settin
 from trilogue.client.connection.discovery import run_file
 from trilogue.client.connection.programs import FOLDER_NAME, recorded_program
 from trilogue.cluster import files
-from trilogue.cluster.backups.first_start import copy_restored_store, remove_restored_store
 from trilogue.cluster.config.placement import own_directory
 from trilogue.cluster.config.ports import choose_ports, listening, outward_address
 from trilogue.cluster.config.settings import ANY_HOST, LOOPBACK, Settings, open_data, redis_credentials
@@ -23,6 +22,7 @@ from trilogue.cluster.in_process.actor_thread import ActorThread
 from trilogue.cluster.in_process.deployment import ThreadDeployment, hosts_of
 from trilogue.cluster.in_process.logs import embedded_logs
 from trilogue.cluster.machines import stores_in
+from trilogue.cluster.restoring.first_start import copy_restored_store, remove_restored_store
 from trilogue.cluster.running.outside_stores import note_home
 from trilogue.cluster.running.setbacks import noting_copy, witness
 from trilogue.cluster.status_types import SupervisorStatus

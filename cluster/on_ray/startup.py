@@ -36,9 +36,6 @@ from trilogue.actors.runtime.locks import DirectoryLock
 from trilogue.actors.runtime.platforms import check_platform
 from trilogue.actors.status import StoreStatus
 from trilogue.cluster import files
-from trilogue.cluster.backups import first_start
-from trilogue.cluster.backups.manifest import FOLDER
-from trilogue.cluster.backups.restoring import restore_in_place
 from trilogue.cluster.config.hosts import check_node_addresses
 from trilogue.cluster.config.lasting_nodes import marked
 from trilogue.cluster.config.partitions import partitions_for
@@ -64,6 +61,9 @@ from trilogue.cluster.machines import (
 )
 from trilogue.cluster.on_ray.head import AUTO, alive, boot_mark, end_head, keep_logs, members, name_of, wait_for_actors
 from trilogue.cluster.ray_support.node_tasks import wait_until_installed
+from trilogue.cluster.restoring import first_start
+from trilogue.cluster.restoring.manifest import FOLDER
+from trilogue.cluster.restoring.unpacking import restore_in_place
 from trilogue.cluster.running.locate import LocatedSystem, first_responding_address, stop_workers, wait_for
 from trilogue.cluster.running.outside_stores import former_directory, note_home, refuse_copy, retire
 from trilogue.cluster.running.setbacks import noting_copy, witness

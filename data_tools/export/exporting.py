@@ -61,8 +61,6 @@ from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.client.client import parts_of
 from trilogue.client.parts import ClientParts
 from trilogue.client.reading.bulk import SeqRange, each
-from trilogue.cluster.external_files.destinations import check_destination
-from trilogue.cluster.external_files.file_trees import UNFINISHED
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import read_record
 from trilogue.cluster.running.locate import LocatedSystem, client_of
@@ -95,6 +93,8 @@ from trilogue.data_tools.export.selection import ExportSelection, Selector
 from trilogue.data_tools.export.states import StateExport
 from trilogue.data_tools.export.survey import Surveyed, begin_round, take_survey
 from trilogue.data_tools.export.target import MARKER, ExportTarget
+from trilogue.data_tools.external_files.destinations import check_destination
+from trilogue.data_tools.external_files.file_trees import UNFINISHED
 
 TAKEOVER_WAIT_S: Final = 2.0
 """If the destination has no locks, an export waits this long so that the previous export can finish writing the manifest."""

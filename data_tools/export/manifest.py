@@ -37,7 +37,7 @@ from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.ids import HIDDEN, POSITIONS, partition_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.retention_policy import RetentionPolicy
-from trilogue.cluster.external_files.file_trees import UNFINISHED
+from trilogue.data_tools.external_files.file_trees import UNFINISHED
 
 FORMAT: Final = 3
 GRANTS_FORMAT: Final = 4

@@ -20,9 +20,9 @@ from pyarrow import fs
 from trilogue.actors.protocol.errors import DirectoryInUse
 from trilogue.actors.runtime.locks import lock_directory
 from trilogue.actors.runtime.private_files import create_folder, make_private
-from trilogue.cluster.external_files.file_trees import FileTree
 from trilogue.data_tools.export.columns import FILE_SCHEMA
 from trilogue.data_tools.export.manifest import is_ours, is_read
+from trilogue.data_tools.external_files.file_trees import FileTree
 
 NOTE: Final = b"trilogue"
 """The Parquet metadata key that holds the manifest or the seq ranges. The value is base64, since some readers require text."""

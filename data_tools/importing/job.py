@@ -20,11 +20,11 @@ from trilogue.actors.protocol.format.headers import unpack_headers
 from trilogue.actors.protocol.ids import POSITIONS
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.client.client import Client, parts_of
-from trilogue.cluster.external_files.urls import shown_url, without_secrets
 from trilogue.cluster.terminal import run
 from trilogue.data_tools.export.closing import move_states
 from trilogue.data_tools.export.manifest import ExportManifest
 from trilogue.data_tools.export.target import ExportTarget
+from trilogue.data_tools.external_files.urls import shown_url, without_secrets
 from trilogue.data_tools.importing.columns import ORDER, Columns
 from trilogue.data_tools.importing.descriptions import Descriptions
 from trilogue.data_tools.importing.dialects import PANDAS

@@ -18,11 +18,11 @@ import pyarrow as pa
 from pyarrow import fs
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.cluster.external_files.object_stores import file_system_at
-from trilogue.cluster.external_files.urls import has_unescaped_secret
 from trilogue.data_tools.export.formats import read_manifest, read_ranges
 from trilogue.data_tools.export.manifest import ExportManifest, deletions_in, is_read
 from trilogue.data_tools.export.target import ExportTarget
+from trilogue.data_tools.external_files.object_stores import file_system_at
+from trilogue.data_tools.external_files.urls import has_unescaped_secret
 from trilogue.data_tools.importing.arrow_records import PARQUET, arrow_records, typed_format
 from trilogue.data_tools.importing.columns import Columns
 from trilogue.data_tools.importing.csv_records import csv_records

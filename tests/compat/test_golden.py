@@ -63,10 +63,10 @@ from trilogue.client import (
     UnexpectedSeq,
 )
 from trilogue.cluster import DeadLetter, launch
-from trilogue.cluster.backups.restore import restore_backup
-from trilogue.cluster.backups.writing import open_place, write_backup
 from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import run
+from trilogue.data_tools.backups.restore import restore_backup
+from trilogue.data_tools.backups.writing import open_place, write_backup
 from unread import numbers_of
 
 pytestmark = [

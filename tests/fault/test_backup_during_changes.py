@@ -11,10 +11,10 @@ from local_system.system import COMMAND_TIMEOUT_S, LocalSystem
 from local_system.waiting import eventually
 from trilogue.client import SyncClient
 from trilogue.cluster import launch
-from trilogue.cluster.backups.restore import verify_place
-from trilogue.cluster.backups.writing import open_place, write_backup
 from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import run
+from trilogue.data_tools.backups.restore import verify_place
+from trilogue.data_tools.backups.writing import open_place, write_backup
 
 pytestmark = pytest.mark.long
 

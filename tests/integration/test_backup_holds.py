@@ -13,10 +13,10 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.replication.cuts import HoldEnd
 from trilogue.cli import main as cli
 from trilogue.cluster import launch
-from trilogue.cluster.backups import cut as backup_cut
-from trilogue.cluster.backups.cut import read_cut
-from trilogue.cluster.backups.last_backup import note_backup
 from trilogue.cluster.running.locate import LocatedSystem, locate
+from trilogue.data_tools.backups import cut as backup_cut
+from trilogue.data_tools.backups.cut import read_cut
+from trilogue.data_tools.backups.last_backup import note_backup
 
 
 def is_confirmed(system: BareSystem, writer: str) -> bool:

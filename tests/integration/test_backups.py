@@ -14,10 +14,11 @@ from backed_up.in_process import NO_BARS, bodies_of, contents, fill, flip, resto
 from local_system.waiting import eventually
 from s3_server import PREFIX
 from trilogue.client import Corrupt, DirectoryUnusable, HistoryTrimmed, InvalidSettings, SettingsDiffer
-from trilogue.cluster.backups import first_start, restoring, writing
-from trilogue.cluster.backups.places import Directory
+from trilogue.cluster.restoring import first_start, unpacking
+from trilogue.cluster.restoring.places import Directory
 from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import run
+from trilogue.data_tools.backups import writing
 
 pytestmark = pytest.mark.starts_first
 
@@ -317,7 +318,7 @@ def test_an_interrupted_restore_does_not_start_and_can_be_repeated(trilogue, bac
         sent = fill(client, "room", 3)
         back_up()
     with monkeypatch.context() as patch:
-        patch.setattr(restoring, "write_whole", die)
+        patch.setattr(unpacking, "write_whole", die)
         with pytest.raises(Killed):
             trilogue("restore", "backup", "--data", "new")
     with pytest.raises(DirectoryUnusable, match="interrupted"), started("new"):

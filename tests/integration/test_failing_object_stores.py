@@ -17,7 +17,7 @@ from failing_s3 import CUT, LOST_RESPONSE, FailingProxy, seaweedfs, url_of
 from local_system.ports import unused_port
 from local_system.waiting import eventually
 from trilogue.cli import main as cli
-from trilogue.cluster.external_files import object_stores
+from trilogue.data_tools.external_files import object_stores
 
 trilogue, back_up = in_process.trilogue, in_process.back_up
 

@@ -13,13 +13,13 @@ from backed_up.in_process import NO_BARS, bodies_of, contents, fill, flip, histo
 from local_system.waiting import eventually
 from trilogue.cli import main as cli
 from trilogue.client import DirectoryUnusable
-from trilogue.cluster.backups import copying, history, writing
-from trilogue.cluster.backups.cut import read_cut
-from trilogue.cluster.backups.places import Directory
-from trilogue.cluster.backups.writing import write_backup
 from trilogue.cluster.files import RayRun, RunFile, read_run_file, writable_user_run_file
+from trilogue.cluster.restoring.places import Directory
 from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import run
+from trilogue.data_tools.backups import copying, history, writing
+from trilogue.data_tools.backups.cut import read_cut
+from trilogue.data_tools.backups.writing import write_backup
 
 trilogue, back_up = in_process.trilogue, in_process.back_up
 MIB = 1 << 20

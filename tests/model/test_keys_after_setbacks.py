@@ -23,11 +23,11 @@ import pytest
 
 from trilogue import App, Context, RetryPolicy, SyncClient, TrilogueError, launch, retried
 from trilogue.cluster import import_messages
-from trilogue.cluster.backups.places import Directory
-from trilogue.cluster.backups.restore import restore_backup
-from trilogue.cluster.backups.writing import write_backup
+from trilogue.cluster.restoring.places import Directory
 from trilogue.cluster.running.locate import locate
 from trilogue.cluster.terminal import run
+from trilogue.data_tools.backups.restore import restore_backup
+from trilogue.data_tools.backups.writing import write_backup
 from trilogue.data_tools.export.exporting import ExportSelection, export
 
 ANCHOR = datetime(2020, 1, 1, tzinfo=UTC)

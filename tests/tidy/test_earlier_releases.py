@@ -12,7 +12,12 @@ pytestmark = pytest.mark.quick
 ROOT = Path(__file__).resolve().parents[2]
 FOLDERS = ("root", "actors", "values", "client", "durable", "cluster", "data_tools", "gateway", "cli", "testing")
 MENTION = re.compile(r"\b(earlier|older|old|former|previous)[\s#]+releases?\b|(?<![\w.])0\.[1-8]\.0\b(?!\.\d)", re.IGNORECASE)
-DECODERS = ("actors/migrations/", "client/commits/old_commits.py", "durable/replay/old_journals.py")
+DECODERS = (
+    "data_tools/backups/old_backups.py",
+    "actors/migrations/",
+    "client/commits/old_commits.py",
+    "durable/replay/old_journals.py",
+)
 
 REMAINING = {
     "actors/protocol/format/grants.py",
@@ -26,10 +31,6 @@ REMAINING = {
     "actors/runtime/private_files.py",
     "cli/operations/project_records.py",
     "cli/operations/remembered_apps.py",
-    "cluster/backups/destination.py",
-    "cluster/backups/history.py",
-    "cluster/backups/places.py",
-    "cluster/backups/restore.py",
     "cluster/control/balance_schedule.py",
     "cluster/directory_owners.py",
     "data_tools/export/history_checks.py",

@@ -24,7 +24,6 @@ from trilogue.cli import main as cli
 from trilogue.cli.commands import data
 from trilogue.client import Rights
 from trilogue.cluster import App, Context, import_messages
-from trilogue.cluster.external_files.urls import shown_url
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.data_tools.export import exporting
 from trilogue.data_tools.export.comparison import compare
@@ -32,6 +31,7 @@ from trilogue.data_tools.export.exporting import ExportSelection, export
 from trilogue.data_tools.export.formats import read_manifest, read_ranges
 from trilogue.data_tools.export.manifest import deletions_in
 from trilogue.data_tools.export.target import ExportTarget
+from trilogue.data_tools.external_files.urls import shown_url
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock

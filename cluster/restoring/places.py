@@ -13,7 +13,8 @@ from typing import Final, Protocol
 
 from trilogue.actors.protocol.errors import Corrupt, DirectoryInUse, DirectoryUnusable
 from trilogue.actors.runtime.locks import holder_of, lock_directory
-from trilogue.cluster.backups.manifest import (
+from trilogue.cluster.files import make_directory, write_whole
+from trilogue.cluster.restoring.manifest import (
     FOLDER,
     RECORD,
     BackupManifest,
@@ -21,7 +22,6 @@ from trilogue.cluster.backups.manifest import (
     decode_manifest,
     run_of,
 )
-from trilogue.cluster.files import make_directory, write_whole
 
 BLOCK_BYTES: Final = 4 << 20
 _NO_LOCKS: Final = errno.ENOLCK, errno.ENOTSUP, errno.EINVAL, errno.ENOSYS, errno.EROFS
@@ -127,7 +127,7 @@ def read_file(place: BackupPlace, path: str) -> bytes | None:
 
 
 def is_backup(place: BackupPlace, files: dict[str, int]) -> bool:
-    """Return whether the place has a backup with a manifest, or any part of one. Earlier releases wrote no manifests."""
+    """Return whether the place has a backup with a manifest, or any part of one."""
     return any(map(run_of, files)) or (RECORD in files and backed_up_cluster(read_file(place, RECORD)) is not None)
 
 

@@ -30,9 +30,9 @@ from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.runtime import system_calls
 from trilogue.actors.runtime.private_files import create_folder, private
 from trilogue.actors.runtime.system_calls import sync_path
-from trilogue.cluster.external_files.destinations import local_path
-from trilogue.cluster.external_files.object_stores import ObjectStoreRequests, file_system_at
-from trilogue.cluster.external_files.urls import has_unescaped_secret, shown_url, without_secrets
+from trilogue.data_tools.external_files.destinations import local_path
+from trilogue.data_tools.external_files.object_stores import ObjectStoreRequests, file_system_at
+from trilogue.data_tools.external_files.urls import has_unescaped_secret, shown_url, without_secrets
 
 UNFINISHED: Final = "_writing-"
 """The name prefix of a file that is still being written."""

@@ -16,10 +16,10 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.replication.cuts import HOLD_MS_MAX, HoldEnd, overrun_logs, unconfirmed_logs
 from trilogue.actors.protocol.replication.partition_record import decode_record, encode_record, record_key
 from trilogue.actors.replication.register_client import RegisterClient
-from trilogue.cluster.backups import cut as backup_cut
-from trilogue.cluster.backups.cut import Cut, read_cut
 from trilogue.cluster.files import ClusterRecord
 from trilogue.cluster.running.locate import ask, connection_to
+from trilogue.data_tools.backups import cut as backup_cut
+from trilogue.data_tools.backups.cut import Cut, read_cut
 
 LAYOUT = Layout(PARTITIONS)
 ROOMS = [next(name for n in count() if LAYOUT.log_of(name := f"room-{n}") == log) for log in LAYOUT.logs]

@@ -19,27 +19,37 @@ from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import partition_number
-from trilogue.cluster.backups import history
-from trilogue.cluster.backups.copying import SPARED_SHARE, LogCopier
-from trilogue.cluster.backups.cut import Cut, read_cut
-from trilogue.cluster.backups.destination import Destination
-from trilogue.cluster.backups.last_backup import note_backup
-from trilogue.cluster.backups.log_source import LogDivided
-from trilogue.cluster.backups.manifest import APPS, RECORD, TOKEN, BackupManifest, KeptState, LogCopy, Piece, time_of
-from trilogue.cluster.backups.places import BackupPlace, Directory, read_file
-from trilogue.cluster.backups.succession import HOLD_S, Succession, home_of, succession_of
-from trilogue.cluster.external_files.destinations import check_destination, local_path
 from trilogue.cluster.file_owners import refuse_root
 from trilogue.cluster.files import MEMORY_DEFAULT, ClusterRecord, record_text
+from trilogue.cluster.restoring.manifest import (
+    APPS,
+    FOREVER_S,
+    RECORD,
+    TOKEN,
+    BackupManifest,
+    KeptState,
+    LogCopy,
+    Piece,
+    time_of,
+)
+from trilogue.cluster.restoring.places import BackupPlace, Directory, read_file
 from trilogue.cluster.running.locate import LocatedSystem, connection_to
 from trilogue.cluster.terminal import Bars, duration, size
+from trilogue.data_tools.backups import history
+from trilogue.data_tools.backups.copying import SPARED_SHARE, LogCopier
+from trilogue.data_tools.backups.cut import Cut, read_cut
+from trilogue.data_tools.backups.destination import Destination
+from trilogue.data_tools.backups.last_backup import note_backup
+from trilogue.data_tools.backups.log_source import LogDivided
+from trilogue.data_tools.backups.succession import HOLD_S, Succession, home_of, succession_of
+from trilogue.data_tools.external_files.destinations import check_destination, local_path
 
 
 def open_place(where: str) -> BackupPlace:
     """Return the place that a directory's name or a URL names. Raises `UsageError`."""
     if (path := local_path(where)) is not None:
         return Directory(path)
-    from trilogue.cluster.backups.remote_place import place_at
+    from trilogue.data_tools.backups.remote_place import place_at
 
     return place_at(where)
 
@@ -64,7 +74,7 @@ async def write_backup(system: LocatedSystem, place: BackupPlace, bars: Bars, ke
             if left == owed:
                 break
             owed = left
-    keeps_all = manifest.keep_s == history.FOREVER_S
+    keeps_all = manifest.keep_s == FOREVER_S
     if owed:  # In a place that keeps every state, the rewriting would remove nothing.
         (run.warnings if keeps_all else run.problems).append(_shortage(manifest, place))
     ends = history.period_ends(manifest.earlier, manifest.keep_s, manifest.made_ms)
@@ -181,7 +191,7 @@ def _earlier_states(
     shared = {piece.path for log in logs for piece in log.pieces}
     held_until_ms = now_ms + 1000 * HOLD_S if succession.holds_previous else 0
     states = history.as_earlier(destination.previous_path, destination.previous, shared, held_until_ms)
-    return history.kept_states(states, history.FOREVER_S if cut.doubt else keep_s, now_ms, destination.files)
+    return history.kept_states(states, FOREVER_S if cut.doubt else keep_s, now_ms, destination.files)
 
 
 def _record_of(cut: Cut) -> ClusterRecord:

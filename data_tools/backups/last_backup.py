@@ -11,10 +11,10 @@ from typing import Final
 
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.cluster.backups.cut import Cut
 from trilogue.cluster.running.changes import request_supervisor
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.running.status import leading
+from trilogue.data_tools.backups.cut import Cut
 
 NOTE_WAIT_S: Final = 30.0
 _NOT_NOTED: Final = "the backup is complete, but `trilogue status` will not show it"

@@ -3,8 +3,8 @@
 from itertools import pairwise
 from random import Random
 
-from trilogue.cluster.backups import history
-from trilogue.cluster.backups.manifest import KeptState, manifest_path, piece_path
+from trilogue.cluster.restoring.manifest import KeptState, manifest_path, piece_path
+from trilogue.data_tools.backups import history
 
 
 def test_a_place_has_exactly_the_files_of_the_states_that_have_not_expired():

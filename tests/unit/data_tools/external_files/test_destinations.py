@@ -6,9 +6,9 @@ import pytest
 
 from trilogue.actors.protocol.errors import DirectoryUnusable, UsageError
 from trilogue.cli import main as cli
-from trilogue.cluster.backups.writing import open_place
-from trilogue.cluster.external_files import destinations
+from trilogue.data_tools.backups.writing import open_place
 from trilogue.data_tools.export.target import ExportTarget
+from trilogue.data_tools.external_files import destinations
 
 MISTYPED = "s3:/b", "s3//b", "s3:b", "s3:12/b", "S3:\\\\b", "s3;//b", " s3://b", "gs:/b", "s4:/b", "me@host:b", "/mnt/s3://b"
 

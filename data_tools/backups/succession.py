@@ -17,9 +17,9 @@ import socket
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import DirectoryInUse, TrilogueError
-from trilogue.cluster.backups.cut import Cut
-from trilogue.cluster.backups.manifest import BackupManifest
+from trilogue.cluster.restoring.manifest import BackupManifest
 from trilogue.cluster.running.locate import LocatedSystem, connection_to
+from trilogue.data_tools.backups.cut import Cut
 
 HOLD_S: Final = 7 * 86_400
 PROBE_WAIT_S: Final = 5.0

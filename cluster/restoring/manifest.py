@@ -23,11 +23,14 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import Corrupt, NewerFormat
 from trilogue.actors.release import RELEASE
+from trilogue.cluster.config.quantities import KEEP_S_MAX
 from trilogue.cluster.files import BACKUP_FORMAT, ClusterRecord, record_of, record_text, store_name
 
 FORMAT: Final = 2
 FOLDER: Final = store_name(1)
 RECORD, TOKEN, APPS = "cluster.json", "token", "apps.json"
+FOREVER_S: Final = KEEP_S_MAX
+"""The period of a place that keeps every state."""
 _CONTENT: Final = r"-([0-9]+)-([0-9]+)-[0-9a-f]{32}\.frames"
 _OF_A_RUN: Final = re.compile(
     rf"{FOLDER}/(manifest|journal|claim)-([0-9]{{10}}-[0-9a-f]{{8}})(\.json|-[0-9]+\.frames|{_CONTENT}|)"

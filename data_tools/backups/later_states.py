@@ -15,13 +15,13 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from trilogue.actors.protocol.errors import Corrupt, DataError, ProtocolError, Unavailable, UsageError
-from trilogue.cluster.backups.later_removals import LaterRemovals
-from trilogue.cluster.backups.manifest import BackupManifest, manifests_in, time_of
-from trilogue.cluster.backups.pieces import read_piece
-from trilogue.cluster.backups.places import BackupPlace, Directory, is_backup, read_manifest
 from trilogue.cluster.files import ClusterRecord, read_record, store_names
+from trilogue.cluster.restoring.manifest import BackupManifest, manifests_in, time_of
+from trilogue.cluster.restoring.pieces import read_piece
+from trilogue.cluster.restoring.places import BackupPlace, Directory, is_backup, read_manifest
 from trilogue.cluster.terminal import Bars
 from trilogue.cluster.verify.stopped_system import ScannedStore, chain_of, copies_of, scan_store
+from trilogue.data_tools.backups.later_removals import LaterRemovals
 
 _UNREADABLE = DataError, Unavailable, ProtocolError, OSError
 

@@ -20,13 +20,13 @@ from typing import Final
 from trilogue.actors.protocol.errors import DirectoryInUse, Unavailable, WrongCluster
 from trilogue.actors.protocol.format.compacted_frame import is_compacted
 from trilogue.actors.protocol.layout import partition_number
-from trilogue.cluster.backups.cut import Cut, read_cut
-from trilogue.cluster.backups.destination import Destination
-from trilogue.cluster.backups.log_source import LogDivided, LogSource
-from trilogue.cluster.backups.manifest import BackupManifest, ChainEnd, LogCopy, Piece
-from trilogue.cluster.backups.planning import PIECE_BYTES_MAX, merges, piece_bytes, touched
+from trilogue.cluster.restoring.manifest import BackupManifest, ChainEnd, LogCopy, Piece
 from trilogue.cluster.running.locate import LocatedSystem
 from trilogue.cluster.terminal import Bars
+from trilogue.data_tools.backups.cut import Cut, read_cut
+from trilogue.data_tools.backups.destination import Destination
+from trilogue.data_tools.backups.log_source import LogDivided, LogSource
+from trilogue.data_tools.backups.planning import PIECE_BYTES_MAX, merges, piece_bytes, touched
 
 ROUNDS_MAX: Final = 32
 SPARED_SHARE: Final = 4

@@ -18,11 +18,11 @@ from trilogue.actors.protocol.format.inherited_frames import marker_in
 from trilogue.actors.protocol.format.records import Inherited
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import partition_number
-from trilogue.cluster.backups.cut import CUT_WAIT_S, Cut
-from trilogue.cluster.backups.manifest import ChainEnd, LogCopy
-from trilogue.cluster.backups.pieces import follow
+from trilogue.cluster.restoring.manifest import ChainEnd, LogCopy
+from trilogue.cluster.restoring.pieces import follow
 from trilogue.cluster.running.locate import LocatedSystem, ask, connection_to
 from trilogue.cluster.running.status import StatusPoller, layout_in
+from trilogue.data_tools.backups.cut import CUT_WAIT_S, Cut
 
 ERASE_WAIT_S: Final = 60.0
 FULL_ERASE_WAIT_S: Final = 5.0

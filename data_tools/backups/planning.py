@@ -12,7 +12,7 @@ from bisect import bisect_left
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
-from trilogue.cluster.backups.manifest import Piece
+from trilogue.cluster.restoring.manifest import Piece
 
 PIECE_BYTES_MIN: Final = 1 << 20
 PIECE_BYTES_MAX: Final = 8 << 20

@@ -16,13 +16,10 @@ import math
 from collections.abc import Collection, Sequence
 from typing import Final
 
-from trilogue.cluster.backups.manifest import BackupManifest, KeptState, run_of
-from trilogue.cluster.config.quantities import KEEP_S_MAX
+from trilogue.cluster.restoring.manifest import FOREVER_S, BackupManifest, KeptState, run_of
 
 STATES_MAX: Final = 2_500
 """Every manifest lists the earlier states. This bound allows a run every five minutes for a week."""
-FOREVER_S: Final = KEEP_S_MAX
-"""The period of a place that keeps every state. Earlier releases understand it too."""
 
 
 def period_s(asked_s: int | None, previous: BackupManifest | None) -> int:

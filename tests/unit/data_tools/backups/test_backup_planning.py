@@ -2,8 +2,8 @@
 
 import pytest
 
-from trilogue.cluster.backups.manifest import ChainEnd, Piece
-from trilogue.cluster.backups.planning import merges, touched
+from trilogue.cluster.restoring.manifest import ChainEnd, Piece
+from trilogue.data_tools.backups.planning import merges, touched
 
 
 def piece(size, last=0):

@@ -9,10 +9,10 @@ from pathlib import Path
 import pyarrow as pa
 
 from trilogue.actors.protocol.errors import DirectoryUnusable
-from trilogue.cluster.backups.manifest import FOLDER
-from trilogue.cluster.backups.places import BLOCK_BYTES, BackupPlace, Directory, is_content
-from trilogue.cluster.external_files.file_trees import FileTree
-from trilogue.cluster.external_files.urls import without_secrets
+from trilogue.cluster.restoring.manifest import FOLDER
+from trilogue.cluster.restoring.places import BLOCK_BYTES, BackupPlace, Directory, is_content
+from trilogue.data_tools.external_files.file_trees import FileTree
+from trilogue.data_tools.external_files.urls import without_secrets
 
 _ATOMIC_WRITES = "s3", "gcs", "abfs"
 """The file systems on which a file appears only once it is whole."""

@@ -9,8 +9,8 @@ from trilogue.actors.protocol.errors import Corrupt, ProtocolError
 from trilogue.actors.protocol.format.compacted_frame import encode_at_location, is_compacted
 from trilogue.actors.protocol.format.frames import ANY_FRAME_BYTES, decode_header
 from trilogue.actors.protocol.format.spans import ChainFollower
-from trilogue.cluster.backups.manifest import BackupManifest, ChainEnd, Piece, checksum
-from trilogue.cluster.backups.places import BackupPlace, read_file
+from trilogue.cluster.restoring.manifest import BackupManifest, ChainEnd, Piece, checksum
+from trilogue.cluster.restoring.places import BackupPlace, read_file
 
 
 def follow(end: ChainEnd, frame: bytes, stop: ChainEnd | None) -> tuple[ChainEnd, bytes]:

@@ -23,8 +23,8 @@ from typing import Any, Final, TypeVar
 
 from pyarrow import fs
 
-from trilogue.cluster.external_files.urls import shown_url, without_secrets
 from trilogue.cluster.terminal import INTERRUPTED, duration, is_stopping, one_line, write_lines
+from trilogue.data_tools.external_files.urls import shown_url, without_secrets
 
 OUTAGE_S: Final = 900.0
 FIRST_RESPONSE_S: Final = 8.0

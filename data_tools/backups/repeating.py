@@ -35,8 +35,8 @@ from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RELAYED, RESERVED
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.sequencing.mutations import APPEND, REPLACE, Mutation, decide
-from trilogue.cluster.backups.later_removals import RUNS, LaterRemovals, StoredGrants, among, properties_of, seqs_of
-from trilogue.cluster.backups.manifest import ChainEnd, LogCopy
+from trilogue.cluster.restoring.manifest import ChainEnd, LogCopy
+from trilogue.data_tools.backups.later_removals import RUNS, LaterRemovals, StoredGrants, among, properties_of, seqs_of
 
 SENDER: Final = "restore"
 _OF_A_SESSION: Final = frozenset({*RUNS, EDIT, REVISED, CLEARED, TRIM, FOLD})

@@ -1,4 +1,4 @@
-"""Prepares the first start of restored data, which is one store in the data directory (``restoring``). Rules:
+"""Prepares the first start of restored data, which is one store in the data directory (``unpacking``). Rules:
 
 1. No other location that the settings name may have a store of this system. It would be a former store, whose frames were
    compacted on the strength of later ones that the restored logs will not have.
@@ -31,11 +31,11 @@ from trilogue.actors.protocol.retention_policy import RetentionRule
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.private_files import copy_file
 from trilogue.actors.runtime.system_calls import sync_path
-from trilogue.cluster.backups.manifest import FOLDER, time_of
 from trilogue.cluster.config.keep_rules import options_text
 from trilogue.cluster.config.placement import own_directory
 from trilogue.cluster.config.quantities import FOREVER, time_text
 from trilogue.cluster.files import ClusterRecord, store_names
+from trilogue.cluster.restoring.manifest import FOLDER, time_of
 
 REGISTER: Final = "register.db"
 FORMER_STORE_ADVICE: Final = "a restored system must never meet its former stores, so move them away, or name others"

@@ -16,8 +16,8 @@ from typing import Final
 from trilogue.actors.protocol.errors import DirectoryUnusable, UsageError
 from trilogue.cluster.config.placement import own_directory
 from trilogue.cluster.directory_owners import owners_in
-from trilogue.cluster.external_files.urls import shown_url
 from trilogue.cluster.files import ClusterRecord, store_names
+from trilogue.data_tools.external_files.urls import shown_url
 
 FSTAB: Final = Path("/etc/fstab")
 MOUNTS: Final = Path("/proc/self/mounts")

@@ -15,7 +15,7 @@ import shutil
 import uuid
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
 
 from trilogue.actors.journal.identity import open_identity
 from trilogue.actors.journal.journal import Journal
@@ -37,12 +37,20 @@ from trilogue.actors.protocol.replication.partition_record import (
 )
 from trilogue.actors.runtime.system_calls import sync_path
 from trilogue.actors.store.acceptor import Acceptor
-from trilogue.cluster.backups.history import FOREVER_S
-from trilogue.cluster.backups.manifest import APPS, FOLDER, RECORD, TOKEN, BackupManifest, newest_manifest
-from trilogue.cluster.backups.pieces import bad_copies, bad_pieces, read_piece
-from trilogue.cluster.backups.places import BackupPlace, Directory, is_backup, read_manifest
-from trilogue.cluster.backups.repeating import Repetition
 from trilogue.cluster.files import ClusterRecord, make_directory, store_name, write_whole
+from trilogue.cluster.restoring.manifest import (
+    APPS,
+    FOLDER,
+    FOREVER_S,
+    RECORD,
+    TOKEN,
+    BackupManifest,
+    ChainEnd,
+    LogCopy,
+    newest_manifest,
+)
+from trilogue.cluster.restoring.pieces import bad_copies, bad_pieces, read_piece
+from trilogue.cluster.restoring.places import BackupPlace, Directory, is_backup, read_manifest
 from trilogue.cluster.terminal import run, shell_command_line
 
 BUILDING, BUILT = ".restoring", ".restored"
@@ -50,6 +58,14 @@ OF_A_REFUSED_START: Final = frozenset({BUILDING, "logs"})
 PROBLEMS_NAMED_MAX: Final = 10
 OnBytes = Callable[[int, int], None]
 """Called with the number of bytes that are done, and the total."""
+
+
+class Amendments(Protocol):
+    """Changes the logs while they are unpacked. Each log's frames pass `without_erased` in order, before `last_frames`."""
+
+    def without_erased(self, frame: bytes) -> bytes: ...
+
+    def last_frames(self, log: LogCopy) -> Iterator[tuple[ChainEnd, bytes]]: ...
 
 
 def restore_in_place(data: Path, check: Callable[[ClusterRecord], object] = lambda _: None) -> None:
@@ -72,7 +88,7 @@ def restore_in_place(data: Path, check: Callable[[ClusterRecord], object] = lamb
             raise not_whole(place, [f"{path} {problem}" for path, problem in problems])
         check(manifest.record)
         with building(data) as directory:
-            unpack(place, manifest, directory, lambda *_: None, Repetition())
+            unpack(place, manifest, directory, lambda *_: None, None)
     elif BUILDING in files:
         command = shell_command_line("restore", "FROM", "--data", data)
         raise DirectoryUnusable(f"the restore into {data} was interrupted: repeat `{command}`")
@@ -136,7 +152,7 @@ def finish_move(data: Path) -> None:
         raise DirectoryUnusable(f"cannot finish the restore into {data}: {error}") from None
 
 
-def unpack(place: BackupPlace, manifest: BackupManifest, data: Path, on_bytes: OnBytes, repetition: Repetition) -> None:
+def unpack(place: BackupPlace, manifest: BackupManifest, data: Path, on_bytes: OnBytes, amendments: Amendments | None) -> None:
     """Write the backup's data into the empty directory `data`. Raises `Corrupt` if a piece is damaged."""
     record, directory = manifest.record, data / FOLDER
     make_directory(directory)
@@ -153,11 +169,11 @@ def unpack(place: BackupPlace, manifest: BackupManifest, data: Path, on_bytes: O
                 except Corrupt as error:
                     problems.append(str(error))
                 if not problems:
-                    journal.copy([*map(repetition.without_erased, frames)])
+                    journal.copy([*(map(amendments.without_erased, frames) if amendments else frames)])
                 done += piece.size
                 on_bytes(done, total)
             epochs[log.log] = max(log.writer_epoch, log.end.epoch)
-            for end, frame in () if problems else repetition.last_frames(log):
+            for end, frame in () if problems or not amendments else amendments.last_frames(log):
                 journal.copy([frame])
                 epochs[log.log] = end.epoch
     if problems:

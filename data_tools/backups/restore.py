@@ -9,23 +9,20 @@ from pathlib import Path
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import Corrupt, DataError, DirectoryInUse, DirectoryUnusable, UsageError, counted
-from trilogue.actors.runtime import system_calls
-from trilogue.actors.runtime.private_files import private
-from trilogue.actors.runtime.system_calls import sync_path
-from trilogue.cluster.backups.checking import verify_backup
-from trilogue.cluster.backups.first_start import retention_danger
-from trilogue.cluster.backups.later_removals import LaterRemovals
-from trilogue.cluster.backups.later_states import LaterStates
-from trilogue.cluster.backups.manifest import APPS, FOLDER, RECORD, TOKEN, BackupManifest, manifests_in, time_of
-from trilogue.cluster.backups.pieces import bad_copies, bad_pieces
-from trilogue.cluster.backups.places import BackupPlace, Directory, is_backup, read_file, read_manifest
-from trilogue.cluster.backups.repeating import Repetition
-from trilogue.cluster.backups.restoring import OF_A_REFUSED_START, building, finish_move, not_whole, unpack
 from trilogue.cluster.config.settings import FILE
 from trilogue.cluster.file_owners import other_owner, refuse_root, user_word
-from trilogue.cluster.files import make_directory, read_record, store_name
-from trilogue.cluster.terminal import Bars, shell_command_line, shell_word
-from trilogue.cluster.verify.stopped_system import verify_down
+from trilogue.cluster.files import read_record, store_name
+from trilogue.cluster.restoring.first_start import retention_danger
+from trilogue.cluster.restoring.manifest import APPS, FOLDER, RECORD, BackupManifest, manifests_in, time_of
+from trilogue.cluster.restoring.pieces import bad_copies, bad_pieces
+from trilogue.cluster.restoring.places import BackupPlace, Directory, is_backup, read_file, read_manifest
+from trilogue.cluster.restoring.unpacking import OF_A_REFUSED_START, building, finish_move, not_whole, unpack
+from trilogue.cluster.terminal import Bars, shell_word
+from trilogue.data_tools.backups import old_backups
+from trilogue.data_tools.backups.checking import verify_backup
+from trilogue.data_tools.backups.later_removals import LaterRemovals
+from trilogue.data_tools.backups.later_states import LaterStates
+from trilogue.data_tools.backups.repeating import Repetition
 
 ITEMS_NAMED_MAX: Final = 20
 MAY_RUN_TWICE: Final = (
@@ -43,18 +40,15 @@ def restore_backup(
     If `data` has just that state, from an attempt that was killed at its end, this succeeds too. Raises `DataError`.
     """
     files = place.files()
-    has_manifest = _has_manifest(place, files)
     if isinstance(place, Directory) and data.resolve().is_relative_to(place.path.resolve()):
         raise UsageError(f"{data} is in the backup itself: name another directory with --data")
-    if at is not None and not has_manifest:
-        raise UsageError(f"the backup in {place.name} is from an earlier release, and records no time: leave out --at")
-    if later and not has_manifest:
-        raise UsageError(f"the backup in {place.name} is from an earlier release, and records no time: leave out --later")
+    if not (has_manifest := is_backup(place, files)):
+        old_backups.check_restore(place, files, "--at" if at is not None else "--later" if later else "")
     warnings = [_check_user(place, data)]
     if at is not None and at > datetime.now(UTC):
         warnings.append(f"--at {at.isoformat()} is in the future, so it selects the newest state: check its time zone")
     path, manifest = _chosen_state(place, files, at, warnings) if has_manifest else ("", None)
-    size = manifest.size if manifest is not None else sum(files[one] for one in _files_of_earlier(files))
+    size = manifest.size if manifest is not None else old_backups.size_of(files)
     target = Directory(data)
     states: list[LaterRemovals] = []
     with target.lock():
@@ -72,7 +66,7 @@ def restore_backup(
         if states or not is_restored:  # They may know more than at the earlier attempt.
             with building(data) as directory:
                 if manifest is None:
-                    _copy_earlier(place, files, directory, bars)
+                    old_backups.copy(place, files, directory, bars)
                 else:
                     _unpack(place, path, manifest, directory, bars, repetition)
     if (record := read_record(data)) is not None:
@@ -216,53 +210,5 @@ def _stores_warning(manifest: BackupManifest, data: Path) -> str:
 
 def verify_place(place: BackupPlace, bars: Bars) -> dict[str, Any]:
     """Return the report of `trilogue verify --backup`. Raises `DataError`."""
-    if _has_manifest(place, place.files()):
-        return verify_backup(place, bars)
-    if not isinstance(place, Directory):
-        raise DirectoryUnusable(f"the backup in {place.name} is from an earlier release: `trilogue restore` checks it")
-    return verify_down(place.path, bars)
-
-
-def _has_manifest(place: BackupPlace, files: dict[str, int]) -> bool:
-    """Return False for the backup of an earlier release. Raises `DirectoryUnusable` if there is no backup at all."""
-    if is_backup(place, files):
-        return True
-    if RECORD not in files:
-        raise DirectoryUnusable(f"there is no backup in {place.name}" + (f": {RECORD} is missing" if files else ""))
-    return False
-
-
-def _files_of_earlier(files: dict[str, int]) -> list[str]:
-    return [path for path in files if path in (TOKEN, APPS) or path.startswith(f"{FOLDER}/")]
-
-
-def _copy_earlier(place: BackupPlace, files: dict[str, int], data: Path, bars: Bars) -> None:
-    """Copy and check the backup of a release that wrote no manifest, which is a plain data directory."""
-    _copy_file(place, RECORD, data)
-    record = read_record(data)
-    if record is None or record.places is not None:
-        up = shell_command_line("up", "--data", place.name)
-        raise DirectoryUnusable(f"{place.name} is a system's data directory, not a backup: `{up}` starts it")
-    if missing := [path for path in (TOKEN, f"{FOLDER}/store.json", f"{FOLDER}/register.db") if path not in files]:
-        raise Corrupt(f"the backup in {place.name} is not whole: {missing[0]} is missing")
-    make_directory(data / FOLDER)
-    paths = _files_of_earlier(files)
-    done, total = 0, sum(files[path] for path in paths)
-    for path in paths:
-        _copy_file(place, path, data)
-        done += files[path]
-        bars.advance("restoring", done, total)
-    sync_path(data / FOLDER)
-    sync_path(data)
-    if not record.unmigrated:  # Otherwise the migration checks the frames.
-        report = verify_down(data, bars)
-        problems = [f"{one['where']}: {one['text']}" for one in report["problems"] if one["kind"] != "lost"]
-        if problems or not report["stores"] or not any(path.endswith(".trl") for path in paths):
-            raise Corrupt(f"the backup in {place.name} is not whole: {problems[0] if problems else 'its journal is missing'}")
-
-
-def _copy_file(place: BackupPlace, path: str, data: Path) -> None:
-    with open(data / path, "xb", opener=private) as file:
-        file.writelines(place.blocks(path))
-        file.flush()
-        system_calls.sync_file(file.fileno())
+    files = place.files()
+    return verify_backup(place, bars) if is_backup(place, files) else old_backups.verify(place, files, bars)

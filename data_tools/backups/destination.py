@@ -21,13 +21,23 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from trilogue.actors.protocol.errors import Corrupt, DirectoryInUse, DirectoryUnusable, TrilogueError, WrongCluster
-from trilogue.cluster.backups import manifest as names
-from trilogue.cluster.backups.history import files_of
-from trilogue.cluster.backups.manifest import APPS, RECORD, TOKEN, BackupManifest, ChainEnd, KeptState, Piece, checksum, run_of
-from trilogue.cluster.backups.places import BackupPlace, is_backup, read_file, read_manifest
-from trilogue.cluster.backups.restoring import BUILT, OF_A_REFUSED_START
 from trilogue.cluster.files import PRIVATE_FILES, ClusterRecord, record_text
+from trilogue.cluster.restoring import manifest as names
+from trilogue.cluster.restoring.manifest import (
+    APPS,
+    RECORD,
+    TOKEN,
+    BackupManifest,
+    ChainEnd,
+    KeptState,
+    Piece,
+    checksum,
+    run_of,
+)
+from trilogue.cluster.restoring.places import BackupPlace, is_backup, read_file, read_manifest
+from trilogue.cluster.restoring.unpacking import BUILT, OF_A_REFUSED_START
 from trilogue.cluster.terminal import size
+from trilogue.data_tools.backups.history import files_of
 
 IGNORE_FILES: Final = ".gitignore", ".rayignore"
 SMALL_FILES_BYTES: Final = 256 << 10
@@ -65,7 +75,7 @@ class Destination:
         name = self.place.name
         present = [path for path in self.files if not _is_temporary(path)]
         if present and (BUILT in present or not is_backup(self.place, self.files)):
-            what = "a system's data, or a backup of an earlier release" if RECORD in present else min(present)
+            what = "a system's data, or a backup without a manifest" if RECORD in present else min(present)
             raise DirectoryInUse(f"{name} is not empty: it holds {what}, and a backup needs a place of its own")
         if foreign := [path for path in present if not (run_of(path) or path in _OWN or path in OF_A_REFUSED_START)]:
             raise DirectoryInUse(f"{name} holds {min(foreign)}, which is no part of a backup: move it, or use another place")

@@ -29,6 +29,25 @@ class CannotContinue(UsageError):
     asks_choice = False  # Whether an operator's `Choice` can continue it too.
 
 
+class Difference(CannotContinue):
+    """A replay does not repeat its journal.
+
+    `reason` is equal for all calls that differ in the same way. `recorded` and `present` show the first difference.
+    """
+
+    asks_choice = True
+
+    def __init__(self, reason: str, recorded: str, present: str) -> None:
+        super().__init__(reason, recorded, present)
+        self.reason = reason
+        self.recorded = recorded
+        self.present = present
+
+    def __str__(self) -> str:
+        text = f"the replay differs from the journal: {self.reason}. Recorded: {self.recorded}. Now: {self.present}"
+        return f"{text}. What may differ between attempts belongs inside a step. {ASKS_CHOICE}"
+
+
 @dataclass(frozen=True, slots=True)
 class RetryPolicy:
     """How often a failing event is attempted, and what happens afterwards. The default retries for about an hour, then parks.

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from trilogue.durable.handlers.actor_classes import caller_may_signal, internal, read_only, retried
     from trilogue.durable.handlers.context import Context
     from trilogue.durable.handlers.event import Event
+    from trilogue.durable.management.deploy_check import CheckReport, ParkingReason
     from trilogue.durable.management.rebuilding import RebuildReport
     from trilogue.durable.management.unfinished_calls import UnfinishedCall
     from trilogue.durable.retries import DeadLetter, RetryPolicy
@@ -41,6 +42,8 @@ __all__ = [
     "read_only",
     "retried",
     "RebuildReport",
+    "CheckReport",
+    "ParkingReason",
     "import_messages",
     "ImportReport",
     "caller_may_signal",
@@ -61,6 +64,8 @@ _HOMES = {
     "internal": "durable.handlers.actor_classes",
     "read_only": "durable.handlers.actor_classes",
     "retried": "durable.handlers.actor_classes",
+    "CheckReport": "durable.management.deploy_check",
+    "ParkingReason": "durable.management.deploy_check",
     "RebuildReport": "durable.management.rebuilding",
     "UnfinishedCall": "durable.management.unfinished_calls",
     "TerminalError": "actors.protocol.errors",

@@ -29,7 +29,8 @@ from trilogue.cluster.steps.ray_steps import own_ray_work
 from trilogue.durable.handlers.actor_classes import add_actor_class
 from trilogue.durable.handlers.group import Function, Group
 from trilogue.durable.handlers.limit import Limit, limit_settings
-from trilogue.durable.management import listing, operator_commands, rebuilding
+from trilogue.durable.management import deploy_check, listing, operator_commands, rebuilding
+from trilogue.durable.management.deploy_check import CheckReport
 from trilogue.durable.management.failures.failed_calls import selected_calls
 from trilogue.durable.management.failures.resuming import Included, resume_all
 from trilogue.durable.management.rebuilding import RebuildReport
@@ -346,6 +347,26 @@ class App:
         included, choice = Included(include_closed, include_refusals), choice_of(anyway=anyway, afresh=afresh)
         classes = classes_of(self.group, None)
         return _call_with(client, partial(resume_all, classes=classes, calls=calls, included=included, choice=choice))
+
+    @overload
+    def check(self, client: Client, *, anyway: Sequence[str] = ()) -> Coroutine[Any, Any, CheckReport]: ...
+
+    @overload
+    def check(self, client: SyncClient, *, anyway: Sequence[str] = ()) -> CheckReport: ...
+
+    def check(self, client: Client | SyncClient, *, anyway: Sequence[str] = ()) -> Any:
+        """Report which unfinished calls would park if this program's code were deployed. With a `Client`, await it.
+
+        Each call that has begun is replayed in this process, with the app's resources, up to its first new work. No step runs,
+        and nothing is stored, sent or emitted. Workers may keep running. Raises `Unavailable` or `Forbidden`, and `LaunchError`
+        if a resource cannot be set up.
+
+        Args:
+            client: An open client with an unrestricted token.
+            anyway: The ids of reasons to accept. Their calls get the choice `anyway`, even if they are not parked yet. The
+                report then has the reasons that remain.
+        """
+        return _call_with(client, partial(deploy_check.check, group=self.group, anyway=anyway))
 
     # As for `state`: the result is `Any` to a type checker, because pyarrow has no type hints.
     @overload

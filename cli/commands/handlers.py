@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 from collections.abc import Sequence
@@ -11,6 +12,7 @@ import typer
 
 from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.actors.runtime.process import rare_collections
+from trilogue.cli.commands.check_text import check_in_words
 from trilogue.cli.commands.declaring import Commands
 from trilogue.cli.commands.failures import discarding
 from trilogue.cli.commands.failures.failed_calls import (
@@ -307,6 +309,30 @@ def remove(group: GroupName, address: Address = None, data: Data = None, json: J
         _warn_if_remembered(group, address, data)
     summary = f"{group} is removed, with the states of {counted(sessions, 'session')}"
     end_with({"group": group, "sessions": sessions, "warnings": [warning]}, json, summary)
+
+
+@app.command(
+    help="Before a deploy, try the App's code on all unfinished calls, and group those that would park by their reason. "
+    "No step runs, and nothing is stored or sent. Exit code 1: a call would park."
+)
+def check(
+    target: Target,
+    anyway: Annotated[
+        list[str] | None, option("REASON", "Let all calls with this reason go on. Repeat it for several.", "--anyway")
+    ] = None,
+    address: Address = None,
+    data: Data = None,
+    json: Json = False,
+) -> None:
+    system = locate(address, data)
+    sys.path.insert(0, os.getcwd())
+    with contextlib.redirect_stdout(sys.stderr):  # What the user's code prints must not get into the report.
+        group = handler_groups.load_group(target)
+        with reporting_interruption("trying the calls", "the command is safe to repeat"):
+            report = run(handler_groups.check(system, group, anyway or ()))
+    reasons = [one._asdict() for one in report.reasons]
+    lines = check_in_words(group.name, report, (*named_by(address, data), target))
+    end_with({"group": group.name, **report._asdict(), "reasons": reasons}, json, lines, not reasons)
 
 
 @app.command(

@@ -24,7 +24,7 @@ from trilogue.cluster.running.locate import LocatedSystem, client_of, stop_worke
 from trilogue.cluster.running.status import gather
 from trilogue.cluster.terminal import run, write_lines
 from trilogue.durable.handlers.group import Group
-from trilogue.durable.management import group_status, listing, operator_commands, rebuilding
+from trilogue.durable.management import deploy_check, group_status, listing, operator_commands, rebuilding
 from trilogue.durable.management.failures.failure_counts import status_with_failures
 from trilogue.durable.management.rebuilding import RebuildReport
 from trilogue.durable.workers.rules.imports import IMPORTED
@@ -140,6 +140,12 @@ async def remove(system: LocatedSystem, group: str) -> int:
     async with client_of(system) as client:
         await groups_named(client, group)
         return await operator_commands.remove(client, group)
+
+
+async def check(system: LocatedSystem, group: Group, anyway: Sequence[str]) -> deploy_check.CheckReport:
+    """Try the group's code on its unfinished calls, and accept the reasons `anyway`. A group that has never run has none."""
+    async with client_of(system) as client:
+        return await deploy_check.check(client, group, anyway)
 
 
 async def rebuild(system: LocatedSystem, group: Group, targets: Sequence[str]) -> RebuildReport:

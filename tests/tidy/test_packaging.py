@@ -141,6 +141,8 @@ def test_cluster_exports_exactly_the_public_names() -> None:
         "TerminalError",
         "DeadLetter",
         "RebuildReport",
+        "CheckReport",
+        "ParkingReason",
         "UnfinishedCall",
         "import_messages",
         "ImportReport",

@@ -2,17 +2,30 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.calls.choices import Choice
 from trilogue.client.commits import record_io
-from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerCommit
+from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerCommit, Parked
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.commits.record_logs import MISSING_JOURNAL, with_journal
 from trilogue.client.commits.signals import stop_of
 from trilogue.durable.replay.continued_journals import afresh, going_on, may_start_afresh, stored_form
 from trilogue.durable.replay.inline_form import journal_of
 from trilogue.durable.workers.awaiting.abandoned_children import abandon_children
+
+
+def accepting(commit: HandlerCommit, logged: Sequence[bytes], parked: Parked) -> HandlerCommit:
+    """Return the commit whose call goes on despite `parked`, even if it is not parked yet. `logged` is its journal's log."""
+    journal = journal_of(commit.steps, logged)
+    if commit.parked is not None and commit.parked.needs_choice:
+        commit = commit.retried()
+    if logged:
+        return commit._replace(logs=(commit.logs or NO_LOGS)._replace(new_entries=[one.packed() for one in going_on(journal)]))
+    steps, _ = stored_form([*journal.entries, *going_on(journal)])
+    return commit._replace(steps=steps)
 
 
 async def with_choice(
@@ -28,12 +41,9 @@ async def with_choice(
         raise UsageError(f"{session!r} is running an attempt at its call: choose once that has ended")
     if (logged := await record_io.journal_of(access, names, session, commit)) is None:
         raise Unavailable(MISSING_JOURNAL)
-    journal, retried = journal_of(commit.steps, logged), commit.retried()
-    if choice is Choice.ANYWAY and logged:
-        return retried._replace(logs=(commit.logs or NO_LOGS)._replace(new_entries=[one.packed() for one in going_on(journal)]))
     if choice is Choice.ANYWAY:
-        steps, _ = stored_form([*journal.entries, *going_on(journal)])
-        return retried._replace(steps=steps)
+        return accepting(commit.retried(), logged, parked)
+    journal, retried = journal_of(commit.steps, logged), commit.retried()
     if not may_start_afresh(journal) or (not parked.timer and stop_of(commit.cursor + 1) in commit.signals):
         raise UsageError(f"the call of {session!r} was stopped, so it cannot start afresh: let it go on anyway, or skip it")
     await abandon_children(access.parts, journal, commit.call_seqs)

@@ -1,0 +1,296 @@
+"""Tries new code on all unfinished calls of a group (``trials``), and groups those that would park. No worker is needed. Rules:
+
+1. A check only reads. It sees each call as it was at one moment, so a call that moves on meanwhile may differ later.
+2. Accepting a reason adds the operator's choice to the journal of each call that has it, whether or not that is parked yet.
+   The call is then tried again, because the difference may have hidden another.
+3. A new commit restarts the attempt that a worker is running. So a call takes no choice while it is running a step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Collection, Iterable
+from contextlib import aclosing
+from hashlib import blake2b
+from typing import Final, NamedTuple
+
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.format.handler_sessions import class_of
+from trilogue.actors.protocol.format.records import ERASED, Run
+from trilogue.actors.protocol.globs import literal_parts, matches
+from trilogue.actors.protocol.provenance import original_times_us
+from trilogue.actors.runtime.clocks import wall_us
+from trilogue.actors.runtime.tasks import for_each
+from trilogue.client.calls.call_messages import unpack_call
+from trilogue.client.client import Client, parts_of
+from trilogue.client.commits.amending import CommitConflict, NumberedCommit, amend_commit
+from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerCommit, ParkCause, Parked
+from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions, workers_of
+from trilogue.client.commits.record_io import journal_of, load_log
+from trilogue.client.commits.record_logs import unread_log
+from trilogue.client.commits.state_io import read_state
+from trilogue.client.reading.bulk import SeqRange
+from trilogue.durable.bookkeeping.checkpoints import checkpoint_of
+from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of, noted_as_parked
+from trilogue.durable.bookkeeping.suspended_list import possibly_suspended
+from trilogue.durable.handlers.group import Group
+from trilogue.durable.handlers.resources import Resources, opened, test_replacements
+from trilogue.durable.handlers.running_call import UnreadablePart
+from trilogue.durable.management.failures.chosen_calls import accepting
+from trilogue.durable.management.failures.failure_counts import classes_of_group
+from trilogue.durable.management.group_status import unfinished
+from trilogue.durable.management.trials import StoredWork, Trial
+from trilogue.durable.workers.awaiting.sleeping_calls import open_requests
+from trilogue.durable.workers.rules.effects import HandledSession, PendingRun
+from trilogue.durable.workers.rules.imports import as_arrived
+from trilogue.durable.workers.rules.log_keeper import parked_without_log
+from trilogue.durable.workers.rules.long_calls import kept_message
+
+TRIALS_AT_ONCE_MAX: Final = 16  # For each partition.
+READS_OF_ONE_CALL_MAX: Final = 16
+"""How often a call is read again because a worker has committed, or tried again after a choice."""
+REASON_ID_BYTES: Final = 4
+
+
+class ParkingReason(NamedTuple):
+    """Why some calls would park, as `App.check` reports it.
+
+    Attributes:
+        id: Names the reason for `anyway`. It depends only on `text`.
+        text: What the calls have in common.
+        needs_choice: Whether `anyway` can accept the reason. Otherwise only other code continues the calls.
+        calls: {session: the reason in full, with that call's values}, sorted by session.
+    """
+
+    id: str
+    text: str
+    needs_choice: bool
+    calls: dict[str, str]
+
+
+class CheckReport(NamedTuple):
+    """The result of `App.check`.
+
+    Attributes:
+        tried: The number of unfinished calls.
+        accepted: The number of calls for which `anyway` has accepted a reason.
+        reasons: Why calls would park, the most frequent first. It is empty if none would.
+    """
+
+    tried: int
+    accepted: int
+    reasons: list[ParkingReason]
+
+
+class _Finding(NamedTuple):
+    text: str
+    detail: str
+    parked: Parked | None = None
+
+    @property
+    def id(self) -> str:
+        return blake2b(self.text.encode(errors="replace"), digest_size=REASON_ID_BYTES).hexdigest()
+
+    @property
+    def needs_choice(self) -> bool:
+        return self.parked is not None and self.parked.needs_choice
+
+
+class _Outdated(Exception):
+    """A worker has replaced the commit, and has trimmed a part of it."""
+
+
+async def check(client: Client, group: Group, anyway: Iterable[str] = ()) -> CheckReport:
+    """Implement `App.check`."""
+    wanted = [anyway] if isinstance(anyway, str) else anyway
+    if not isinstance(wanted, list | tuple | set | frozenset) or not all(isinstance(one, str) for one in wanted):
+        raise UsageError(f"anyway={anyway!r:.100}: pass the ids of the reasons to accept, which a check without it reports")
+    parts_of(client).links.routes.trust.need_all_rights("check calls")
+    group.prepare()
+    classes, accepted = await classes_of_group(client, group.name), set[str]()
+
+    async def check_all(partitions: list[Partition]) -> list[_PartitionCheck]:
+        checks = [_PartitionCheck(*one, group, resources, frozenset(wanted), accepted) for one in partitions]
+        await for_each(checks, lambda one: one.run(classes), len(checks))
+        return checks
+
+    async with opened(group.resources, test_replacements[-1] if test_replacements else {}) as resources:
+        checks = await with_all_partitions(parts_of(client), group.name, check_all)
+    reasons: dict[str, ParkingReason] = {}
+    for session, found in sorted(item for one in checks for item in one.findings.items()):
+        if found.text not in reasons:
+            reasons[found.text] = ParkingReason(found.id, found.text, found.needs_choice, {})
+        reasons[found.text].calls[session] = found.detail
+    ordered = sorted(reasons.values(), key=lambda one: (-len(one.calls), one.text))
+    return CheckReport(sum(one.tried for one in checks), len(accepted), ordered)
+
+
+class _PartitionCheck:
+    """Checks one partition, a page of sessions at a time. It adds the sessions that take a choice to `accepted`."""
+
+    def __init__(
+        self,
+        access: PartitionAccess,
+        names: GroupSessionNames,
+        group: Group,
+        resources: Resources,
+        anyway: Collection[str],
+        accepted: set[str],
+    ) -> None:
+        self.tried = 0
+        self.findings: dict[str, _Finding] = {}
+        self._access = access
+        self._names = names
+        self._group = group
+        self._resources = resources
+        self._anyway = anyway
+        self._accepted = accepted
+
+    async def run(self, deployed_classes: Iterable[str]) -> None:
+        async with aclosing(self._pages(deployed_classes)) as pages:
+            async for page in pages:
+                commits = await commits_of(self._access, self._names, page)
+                messages = await self._next_messages(commits)
+                work = [(session, one, messages.get(session)) for session, one in commits.items()]
+                await for_each(work, lambda one: self._check(*one), TRIALS_AT_ONCE_MAX)
+
+    async def _pages(self, deployed_classes: Iterable[str]) -> AsyncGenerator[list[str], None]:
+        """Yield each session that may have an unfinished event once, also if the new code has no handler for it."""
+        access, names, handlers = self._access, self._names, self._group.handlers
+        [(_, body)] = await access.newest([names.checkpoints])
+        actors = {*(f"{name}/*" for name in deployed_classes), *(one.pattern for one in handlers if one.runner is not None)}
+        plain = sorted({*checkpoint_of(body, 0).patterns, *self._group.patterns} - actors)
+        if not body or not (actors or plain):
+            return
+        busy, _ = await unfinished(access, names, patterns=[*actors, *plain])
+        prefixes = [pattern[:-1] for pattern in actors]
+        listed = sorted({*busy, *await noted_as_parked(access, names), *await possibly_suspended(access, names, prefixes)})
+        for at in range(0, len(listed), PAGE_SESSIONS):
+            yield listed[at : at + PAGE_SESSIONS]
+        known, page = {*listed}, list[str]()
+        for pattern in plain:  # No list has the sessions in which a plain handler sleeps.
+            async with aclosing(access.named(literal_parts(pattern)[0][:-1], reserved=False)) as sessions:
+                async for bounds in sessions:
+                    first = next((one for one in plain if matches(bounds.session, one)), None)
+                    if first == pattern and bounds.session not in known:
+                        page.append(bounds.session)
+                    if len(page) == PAGE_SESSIONS:
+                        yield page
+                        page = []
+        yield page
+
+    async def _next_messages(self, commits: dict[str, HandlerCommit]) -> dict[str, Run]:
+        cursors = {session: one.cursor for session, one in commits.items() if _has_begun(one) and not one.unfinished_timer}
+        heads = await self._access.heads(cursors)
+        spans = (SeqRange(session, cursor, cursor + 1) for session, cursor in cursors.items() if cursor < heads[session])
+        return {run.session: run async for run in self._access.runs(*spans)}
+
+    async def _check(self, session: str, commit: HandlerCommit, message: Run | None) -> None:
+        found = None
+        for _ in range(READS_OF_ONE_CALL_MAX):
+            if not _has_begun(commit):
+                self.tried += session in self._accepted
+                return
+            try:
+                found = await self._try(session, commit, message)
+                if found is None or found.id not in self._anyway or not found.needs_choice:
+                    break
+                if not await self._accept(session, commit, found):
+                    found = found._replace(detail=f"{found.detail}\nIt is running a step: accept the reason again later.")
+                    break
+                self._accepted.add(session)
+            except (_Outdated, CommitConflict):
+                found = _Finding("a worker keeps changing the call, so it could not be tried", "Repeat the check.")
+            _, commit = await self._access.newest_commit(self._names, session)
+            message = (await self._next_messages({session: commit})).get(session)
+        self.tried += 1
+        if found is not None:
+            self.findings[session] = found
+
+    async def _try(self, session: str, commit: HandlerCommit, message: Run | None) -> _Finding | None:
+        access, names = self._access, self._names
+        if (handler := self._group.handler_of(session)) is None:
+            text = f"the app has no class or pattern for {class_of(session)}/…"
+            return _Finding(text, f"No worker of this code would continue {session!r}.")
+        while unread_log(commit) is not None:
+            if (loaded := await load_log(access, names, session, commit)) is None:
+                raise _Outdated
+            if loaded is commit:
+                lost = parked_without_log(commit, 0).parked
+                return lost and _Finding(lost.reason, lost.reason)
+            commit = loaded
+        if (stored := await read_state(access, names, session, commit.state)) is None:
+            raise _Outdated
+        handled = HandledSession(session, *names.commits_and_sender(session), handler, commit=commit)
+        if timer := commit.unfinished_timer:
+            body = commit.timer_body(timer)
+        elif (run := _pending(commit, message)) is not None:
+            handled.waiting, body = [run], run.bodies[0]
+        else:
+            return None  # Its message is gone, so no code can change what becomes of it.
+        call = None if handler.runner is None else unpack_call(body)
+        label = f"the handler of {handler.pattern!r}" if call is None else f"{class_of(session)}.{call.method:.100}"
+        work = StoredWork(handled, commit, stored.state, (commit.logs or NO_LOGS).entries)
+        trial = Trial(access, work, self._resources)
+        try:
+            parked = await trial.run()
+        except TimeoutError as error:
+            return _Finding(f"{label}: {error}", "Does the method wait for something outside of its steps?")
+        return parked and _Finding(f"{label}: {_common_part(parked, trial.unreadable)}", parked.reason, parked)
+
+    async def _accept(self, session: str, tried: HandlerCommit, found: _Finding) -> bool:
+        """Apply rule 2 to the commit that was tried. Return False if rule 3 forbids that."""
+        access, names = self._access, self._names
+
+        async def change(newest: NumberedCommit) -> HandlerCommit | None:
+            commit = newest.commit
+            if _position_of(commit) != _position_of(tried):
+                raise _Outdated
+            assert found.parked is not None
+            if (logged := await journal_of(access, names, session, commit)) is None:
+                raise _Outdated
+            if commit.claim is not None and commit.claim.worker in await workers_of(access, names):
+                requests = open_requests(commit, logged, wall_us())
+                if requests.is_working or not (requests.calls or requests.waits):
+                    return None
+            return accepting(commit, logged, found.parked)
+
+        return (await amend_commit(access, names, session, change)).has_changed
+
+
+def _has_begun(commit: HandlerCommit) -> bool:
+    """Return whether the commit's next event has a journal, is running, or has failed."""
+    return bool(commit.steps or commit.claim) or (commit.parked is not None and commit.parked.attempts > 0)
+
+
+def _position_of(commit: HandlerCommit) -> tuple[object, ...]:
+    return commit.cursor, commit.steps, (commit.logs or NO_LOGS).journal
+
+
+def _pending(commit: HandlerCommit, message: Run | None) -> PendingRun | None:
+    """Return the unfinished event's message, or the journal's copy of it."""
+    seq = commit.cursor + 1
+    if message is not None:
+        times = original_times_us(message.sender_id, message.sent_at_us, message.stored_at_us, message.headers)
+        run = PendingRun(seq, message.sender_id, message.stored_at_us, message.bodies, 0, message.headers, times)
+        if message.kind == ERASED:
+            return None
+    elif (kept := kept_message(commit)) is not None:
+        headers = [kept.headers] if kept.headers else ()
+        times = original_times_us(kept.sender_id, [kept.sent_at_us or 0], kept.stored_at_us, headers)
+        run = PendingRun(seq, kept.sender_id, kept.stored_at_us, [kept.body], 0, headers, times)
+    else:
+        return None
+    return run if commit.moved is None else as_arrived([run], commit.moved.arrivals)[0]
+
+
+def _common_part(parked: Parked, unreadable: UnreadablePart | None) -> str:
+    """Return what the calls with one cause share. An error's message may have the values of one call."""
+    if unreadable is UnreadablePart.STATE:
+        return "its state cannot be loaded"
+    if unreadable is not None:
+        return "the method is gone, or its stored arguments do not fit it"
+    if parked.cause == ParkCause.CHOICE:
+        return "its replay differs from its journal"
+    if parked.cause == ParkCause.CODE:
+        return "this code cannot continue its journal"
+    return f"its replay raises {parked.error_type}"

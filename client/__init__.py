@@ -12,6 +12,7 @@ re-exported here; ``trilogue.actors.protocol.errors`` shows their hierarchy.
 from trilogue.actors.net.tokens import Prefix, new_token
 from trilogue.actors.protocol.errors import (
     CallFailed,
+    CallStalled,
     CallTimeout,
     ClientClosed,
     ConflictingKey,
@@ -112,6 +113,7 @@ __all__ = [
     "DurableList",
     "DurableDict",
     "CallFailed",
+    "CallStalled",
     "CallTimeout",
     "NoResult",
     "InvalidArguments",

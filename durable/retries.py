@@ -12,6 +12,7 @@ from trilogue.actors.printable import text_or_base64
 from trilogue.actors.protocol.errors import InvalidArguments, InvalidRange, TerminalError, UsageError
 from trilogue.actors.protocol.ids import check_writable
 from trilogue.actors.protocol.plain_numbers import make_fields_plain
+from trilogue.client.calls.outcomes import is_unsent
 
 SECONDS_MAX: Final = 365 * 86_400
 MISTAKE_ATTEMPTS_MAX: Final = 3
@@ -116,6 +117,11 @@ def attempts_allowed_by(error: BaseException) -> int | None:
 def is_expected(error: BaseException) -> bool:
     """Return whether an error is an answer for the caller, rather than a fault that the worker should log."""
     return isinstance(error, TerminalError | InvalidArguments)
+
+
+def is_refusal(error: BaseException) -> bool:
+    """Return whether a method ends its call on purpose with this error. A call that it could not even make is its mistake."""
+    return attempts_allowed_by(error) == 1 or (isinstance(error, InvalidArguments) and not is_unsent(error))
 
 
 @dataclass(frozen=True, slots=True)

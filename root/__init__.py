@@ -34,6 +34,7 @@ __all__ = [
     "TrilogueError",
     "TerminalError",
     "CallFailed",
+    "CallStalled",
     "CallTimeout",
     "ConflictingRetry",
     "HistoryTrimmed",
@@ -47,6 +48,7 @@ if TYPE_CHECKING:
     from trilogue.client import (
         Ack,
         CallFailed,
+        CallStalled,
         CallTimeout,
         Client,
         ConflictingRetry,

@@ -100,6 +100,7 @@ class TestSystem:
         self._groups: dict[str, Group] = {}  # Also those of stopped apps.
         self._client: SyncClient | None = None
         self._async_clients: list[Client] = []
+        self._parked_at_start: set[str] = set()  # A worker's start may already have tried these again.
         self._allows_failures = False
         self._is_closed = False
         self._has_raised = False
@@ -159,6 +160,7 @@ class TestSystem:
                     f"{name_of(set_up)} is not a resource of these apps: use the function with @app.resource as the key"
                 )
         self._resources |= resources or {}
+        self._parked_at_start = {one.session for one in self.failures}
         for app in apps:
             if not _checked(app).group.handlers:
                 raise UsageError(f"{app.group.name} has no handler: add one with @app.actor or @app.on")
@@ -296,7 +298,8 @@ class TestSystem:
             afresh: Drop the parked call's journal, and run it from its first line under a new `Context.key`.
         """
         __tracebackhide__ = True
-        if not self._operate(session, "retry", choice_of(anyway=anyway, afresh=afresh)):
+        may_be_done, self._parked_at_start = session in self._parked_at_start, self._parked_at_start - {session}
+        if not self._operate(session, "retry", choice_of(anyway=anyway, afresh=afresh)) and not may_be_done:
             advice = "`failures` lists the parked sessions after `settle`, and `app.resume` resumes a call that has failed"
             raise UsageError(f"session {session!r} has nothing to retry: {advice}")
 

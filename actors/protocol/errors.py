@@ -36,6 +36,7 @@ therefore passes positional arguments to ``super().__init__``.
     ├── Overloaded                a limit was reached: wait (`drain`), then retry
     ├── Unavailable               a temporary failure; after `send`, the message may have been stored
     │   └── CallTimeout           a call to a durable actor has not returned in time, and may still run
+    │       └── CallStalled       … because it is retried or parked after an error
     ├── ProofOfLoss               the system lost acked data, or was restored from a backup under a running client
     ├── HistoryTrimmed            the requested messages no longer exist; `first_available` is the next readable seq
     ├── SessionClosed             the session was closed and accepts no more messages
@@ -268,6 +269,19 @@ class CallTimeout(Unavailable, TimeoutError):
     def __init__(self, text: str, seq: int | None = None) -> None:
         super().__init__(text)
         self.seq = seq
+
+
+class CallStalled(CallTimeout):
+    """A call has done work, and has then raised an error. It is not over: it is retried, and then parked until it can go on.
+
+    A new call would repeat that work. Ask for the result of `seq` later, or repeat the call with its idempotency key.
+    `type_name` and `message` describe the error, which may be that of a child. They are empty for a restricted caller.
+    """
+
+    def __init__(self, text: str, seq: int | None = None, type_name: str = "", message: str = "") -> None:
+        super().__init__(text, seq)
+        self.type_name = type_name
+        self.message = message
 
 
 class ProofOfLoss(TrilogueError):

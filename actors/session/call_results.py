@@ -20,6 +20,7 @@ from trilogue.actors.protocol.format.handler_sessions import (
     COMMITS,
     RESULTS,
     Results,
+    Stall,
     archive_identity_in,
     archived_results,
     identity_of,
@@ -28,7 +29,7 @@ from trilogue.actors.protocol.format.handler_sessions import (
     results_in_commit,
 )
 from trilogue.actors.protocol.format.records import Run, run_of, unpack_runs
-from trilogue.actors.protocol.format.wire_messages import RETURNED, HistoryRange, MessageType
+from trilogue.actors.protocol.format.wire_messages import RETURNED, STALLED_SINCE, HistoryRange, MessageType
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
 from trilogue.actors.protocol.sequencing.restricted_calls import is_awaited_call
@@ -59,6 +60,8 @@ class CallResults:
             acks = [(session, *rest) for session, *rest in acks if may_read(session)]
         if lookups := self.waiters.acked(connection, acks):
             self._look_up(connection, lookups)
+        if self.waiters.stalls:
+            self._send_stalls()
 
     def written(self, write: PendingWrite, acks: Sequence[Sequence[Any]]) -> None:
         """Like `acked`, for the awaited calls in a WRITE. Its one-way calls have no result for which its writer waits."""
@@ -85,6 +88,15 @@ class CallResults:
             _send(connection, results)
         for connection in {lookup.source for lookup in lookups}:
             self._look_up(connection, [lookup for lookup in lookups if lookup.source is connection])
+        if self.waiters.stalls:
+            self._send_stalls()
+
+    def _send_stalls(self) -> None:
+        notices, self.waiters.stalls = self.waiters.stalls, []
+        for connection, session, seq, stall in notices:
+            if connection.version >= STALLED_SINCE:
+                shown = stall if stall is None or connection.rights is None else Stall("", "", "")
+                connection.send([MessageType.STALLED, session, seq, shown])
 
     def await_calls(self, connection: Connection, message: list[Any]) -> None:
         """Serve AWAIT."""
@@ -102,6 +114,7 @@ class CallResults:
             _ask_to_repeat(connection)
         if lookups:
             self._look_up(connection, lookups)
+        self._send_stalls()
 
     def _is_here(self, group: str, session: str) -> bool:
         try:
@@ -141,15 +154,17 @@ class CallResults:
             return lookups
         others, found = list[ResultLookup](), list[tuple[str, int, bytes | None]]()
         for lookup, name in zip(lookups, names, strict=True):
-            cursor, results, forgets, cancelled = results_in_commit(commits.get(name, b""))
+            cursor, results, forgets, cancelled, stall = results_in_commit(commits.get(name, b""))
             ended = sorted(seq for seq in lookup.seqs if seq <= cursor)
             is_known = (name in commits or not heads[name]) and max(lookup.seqs) <= heads[lookup.session]
             if is_known and not forgets and not cancelled and all(seq in results for seq in ended):
                 self.waiters.found(lookup, ended)
+                self.waiters.found_stall(lookup, cursor + 1, stall)
                 found += ((lookup.session, seq, results[seq]) for seq in ended)
             else:
                 others.append(lookup)
         _send(connection, found)
+        self._send_stalls()
         return others
 
     async def _bodies(self, seqs: dict[str, int]) -> dict[str, bytes]:
@@ -174,7 +189,9 @@ class CallResults:
                 await self._partition.log.confirm_epoch()
                 await self._partition.load([session], lambda heads: self._answer_absent(lookup, heads[0]))
             commit = await self._newest_commit(commits)
-            cursor, newest, forgets, cancelled = results_in_commit(commit)
+            cursor, newest, forgets, cancelled, stall = results_in_commit(commit)
+            self.waiters.found_stall(lookup, cursor + 1, stall)
+            self._send_stalls()
             if cancelled := [*{*seqs}.intersection(cancelled)]:
                 self.waiters.found(lookup, cancelled)
                 _send(connection, [(session, seq, CANCELLED_OUTCOME) for seq in cancelled])

@@ -11,6 +11,7 @@
    occupy the event loop until they time out again, and leave it no time to send the calls and read their results.
 7. Large arguments and results travel in pieces (``large_calls``, and ``transfers`` for read-only calls).
 8. A worker writes its calls itself, and declares their classes as in rule 2 (``early_results``).
+9. A wait of `call` or `outcome` ends with `CallStalled` once its call has had a stall for `PATIENCE_S`. Other waits go on.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from typing import Any, Final, Protocol, cast
 from trilogue.actors.net.pending_requests import SCAN_GAP_S_EACH
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.protocol.errors import CallTimeout, ConflictingKey, Forbidden, NoResult, TrilogueError, Unavailable
+from trilogue.actors.protocol.format.handler_sessions import Stall
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, body_in
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.layout import Layout
@@ -45,6 +47,7 @@ from trilogue.client.calls.originals import CallIdentity, OriginalCall, Original
 from trilogue.client.calls.outcomes import LARGE
 from trilogue.client.calls.pending_schedules import PendingSchedule
 from trilogue.client.calls.repeats import original_body
+from trilogue.client.calls.stalls import PATIENCE_S, StallWatchers, stalled_error
 from trilogue.client.calls.transfers import NOTICE, NOTICE_BYTES, Transfers
 from trilogue.client.connection.links import Links, PartitionLink
 from trilogue.client.connection.queries import History
@@ -106,11 +109,13 @@ class _Wait:
         "future",
         "group",
         "is_listed",
+        "is_patient",
         "original",
         "queue",
         "round",
         "seq",
         "session",
+        "stall",
         "timeout_s",
         "wants_outcome",
     )
@@ -124,6 +129,8 @@ class _Wait:
         self.future: asyncio.Future[Any] = caller.loop.create_future()
         self.began_s = caller.loop.time()
         self.seq = 0
+        self.is_patient = False  # True if a stall does not end it.
+        self.stall: tuple[float, Stall] | None = None  # With the time at which that ends it.
         self.is_listed = False  # True once a reminder has listed the call (rule 3).
         self.queue: SenderQueue | None = None  # Set if this client has sent the call.
         self.original: OriginalCall | None = None  # Set if the call has a key.
@@ -158,6 +165,7 @@ class Caller:
         self.loop = asyncio.get_running_loop()
         self.acts_for_members = False  # If true, all calls count as restricted, although this client's token is not.
         self.originals = Originals(self._join_acked)
+        self.stall_watchers = StallWatchers()
         self.large = LargeCalls(links, outbox, values, tasks)
         self._transfers = Transfers(links.limits, tasks)
         self._bytes_max = links.limits.body_bytes_max
@@ -221,7 +229,7 @@ class Caller:
 
         `method` only names the span.
         """
-        work = self.untraced_outcome(group, session, seq, timeout_s, resolves=True)
+        work = self.untraced_outcome(group, session, seq, timeout_s, is_for_user=True)
         if (spans := tracer.spans) is not None:
             work = spans.until(spans.begin_result(session, method, seq), work)
         try:
@@ -239,15 +247,19 @@ class Caller:
         return None
 
     async def untraced_outcome(
-        self, group: str, session: str, seq: int, timeout_s: float | None, *, resolves: bool = False
+        self, group: str, session: str, seq: int, timeout_s: float | None, *, is_for_user: bool = False
     ) -> bytes:
-        """Like `outcome`, for a caller that has its own span. Unless it `resolves`, a large outcome stays a reference."""
+        """Like `outcome`, for a caller that has its own span.
+
+        Unless it `is_for_user`, a large outcome stays a reference, and a stall does not end the wait.
+        """
         self._check_readable(session)
         link = self._links.link((await self._links.layout()).log_of(session))
         self._links.notify(self)
         self.expect(wait := _Wait(self, group, session, timeout_s, True), seq)
+        wait.is_patient = not is_for_user
         self._request(link, wait)
-        outcome: bytes = await self._wait(wait, resolves)
+        outcome: bytes = await self._wait(wait, is_for_user)
         return outcome
 
     def listen(self, group: str, session: str) -> Listening | None:
@@ -270,6 +282,7 @@ class Caller:
     def announced_outcome(self, group: str, session: str, seq: int, timeout_s: float | None) -> Awaitable[bytes]:
         """Wait for an outcome that `early_outcome` has just found to be on its way. Also raises `NoResult`."""
         self.expect(wait := _Wait(self, group, session, timeout_s, True), seq)
+        wait.is_patient = True
         return self._wait(wait, resolves=False)
 
     async def check_method(self, session: str, seq: int, method: str, timeout_s: float | None) -> None:
@@ -393,6 +406,17 @@ class Caller:
                     wait.future.set_exception(NoResult(f"call {seq} to {session!r} has no result: {why}"))
                 if wait.queue is not None and (flow := wait.queue.flow) is not None:
                     flow.pacer.got_result(wait.round, has_waiting=bool(flow.waiting))
+
+    def stalled(self, session: str, seq: int, stall: list[str] | None) -> None:
+        """Apply rule 9, and tell the watchers."""
+        found, due_s = None if stall is None else Stall(*stall), self.loop.time() + PATIENCE_S
+        for wait in self._expected.get((session, seq), ()):
+            if not wait.is_patient:
+                wait.stall = None if found is None else (due_s if wait.stall is None else wait.stall[0], found)
+                if due_s < self._sweep_at_s:
+                    self._sweep_at_s = due_s
+                    self._timer.at(due_s)
+        self.stall_watchers.tell((session, seq), found)
 
     # ------------------------------------------------------------------ internals
 
@@ -554,6 +578,8 @@ class Caller:
             if wait in (others := self._expected.get((wait.session, wait.seq), [])):
                 others.remove(wait)
                 if wait.original is not None:
+                    if wait.stall is not None:  # A repeat must ask again, to learn of the stall.
+                        wait.original.requested_s = -math.inf
                     self.originals.keep(wait.original)
                 if not others:
                     del self._expected[wait.session, wait.seq]
@@ -575,6 +601,8 @@ class Caller:
         keyed_timeouts = 0
         for wait in self._waits:
             due_s = wait.began_s + wait.timeout_s
+            if wait.stall is not None:
+                due_s = min(due_s, wait.stall[0])
             if wait.original is not None and due_s < self._postponed_until_s:
                 due_s = self._postponed_until_s
             if due_s > now_s:
@@ -594,6 +622,8 @@ class Caller:
         self._postponed_until_s = now_s + min(BURST_PAUSE_FACTOR * (now_s - burst_began_s), BURST_PAUSE_S_MAX)
 
     def _timeout(self, wait: _Wait) -> CallTimeout:
+        if wait.stall is not None:
+            return stalled_error(wait.session, wait.seq, wait.stall[1])
         if wait.seq:
             text = f"call {wait.seq} to {wait.session!r} has not returned within {wait.timeout_s:g} s, and may still run"
             return CallTimeout(f"{text}: {ADVICE}", wait.seq)

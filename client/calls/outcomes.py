@@ -116,6 +116,11 @@ def unsent_call(text: str) -> InvalidArguments:
     return error
 
 
+def is_unsent(error: BaseException) -> bool:
+    """Return whether `unsent_call` has made this error."""
+    return _IS_UNSENT in vars(error)
+
+
 def failure_behind(error: BaseException) -> Failure | None:
     """Return the failure from which `error_of_failure` has built this error, or None for any other error."""
     failure = getattr(error, "_failure", None) if isinstance(error, CallFailed) else None
@@ -127,7 +132,7 @@ def describe_error(error: BaseException, depth: int = 0, members_bytes_max: int 
     if (inner := failure_behind(error)) is not None:
         type_name, classes = inner.type_name, _without(inner.classes, (*_ABOUT_OWN_CALL, UsageError))
     else:
-        hidden = (*_ABOUT_OWN_CALL, InvalidArguments) if _IS_UNSENT in vars(error) else _ABOUT_OWN_CALL
+        hidden = (*_ABOUT_OWN_CALL, InvalidArguments) if is_unsent(error) else _ABOUT_OWN_CALL
         type_name, classes = type(error).__name__, _without(lineage_of(error), hidden)
     message = text_of(error, MESSAGE_CHARACTERS_MAX)
     is_plain = [one if type(one) is str else None for one in args_of(error)] == [message]

@@ -49,7 +49,7 @@ def pack_commit(commit: HandlerCommit) -> bytes:
     if commit.logs is not None or commit.signals or commit.suspension is not None:
         commit = _folded(commit)
     items: tuple[Any, ...] = commit[:count]
-    if commit.claim is not None and not commit.claim.failing:
+    if commit.claim is not None and not commit.claim.failing and commit.claim.stall is None:
         items = (*items[:_CLAIM], commit.claim[:_COMMON_CLAIM_FIELDS], *items[_CLAIM + 1 :])
     body: bytes = pack(items)
     return body

@@ -43,6 +43,7 @@ from trilogue.actors.protocol.format.handler_sessions import (
     TAKEOVERS,
     WORKERS,
     Results,
+    Stall,
     alarms_prefix,
     name_in_partition,
     plain_name,
@@ -127,11 +128,17 @@ class Parked(NamedTuple):
     cause: int = ParkCause.OTHER
     error_type: str = ""  # Empty unless an exception has ended the last attempt.
     error_message: str = ""
+    is_stalled: bool = False  # True if the call has done work, and its error is an accident. Those who wait for it are told.
 
     @property
     def awaits_code(self) -> bool:
         """Whether other code may continue the session, so that each worker that starts tries it again."""
         return self.cause in (ParkCause.CODE, ParkCause.CHOICE)
+
+    @property
+    def may_be_fixed(self) -> bool:
+        """Whether each worker that starts gives the call one more attempt, because it may have a fix for its error."""
+        return self.is_stalled and self.cause == ParkCause.OTHER and not self.retry_us
 
     @property
     def needs_choice(self) -> bool:
@@ -155,6 +162,7 @@ class Claim(NamedTuple):
     is_seized: bool = False  # True if this claim replaced an expired claim.
     progress_us: int = 0  # When the call last made progress, or 0 if that is unknown.
     failing: Sequence[Any] = ()  # The call's `FailingSteps`. It is stored only if there are any.
+    stall: Stall | None = None  # That of a call which this one awaits.
 
 
 class RecordLogs(NamedTuple):
@@ -329,8 +337,8 @@ class HandlerCommit(NamedTuple):
         """Serialize the commit without what `only_amends` allows, and without what a worker changes between commits."""
         logs = self.logs or NO_LOGS
         rest = self._replace(cancelled={}, alarm_us=0, call_seqs=(), timers={} if logs.timers else self.timers, logs=None)
-        claim = self.claim and self.claim._replace(progress_us=0, failing=())
-        parked = self.parked and self.parked._replace(cause=0, error_type="", error_message="")  # An amendment may drop them.
+        claim = self.claim and self.claim._replace(progress_us=0, failing=(), stall=None)
+        parked = self.parked and self.parked[: Parked._fields.index("cause")]  # An amendment may drop the later fields.
         return pack(rest._replace(signals=(), claim=claim, parked=parked)), logs.journal, logs.timers
 
     def passing_cancelled(self, outcome: bytes, number: int) -> HandlerCommit:

@@ -129,6 +129,9 @@ class ResultListener(Protocol):
     def returned(self, results: list[Any]) -> None:
         """Handle the items of a RETURNED message."""
 
+    def stalled(self, session: str, seq: int, stall: list[str] | None) -> None:
+        """Handle a STALLED message."""
+
     def divided(self) -> None:
         """Handle the end of all links in a division."""
 
@@ -552,6 +555,9 @@ class PartitionLink:
             case MessageType.CONTESTED if self.on_contested is not None:
                 _, questions = message
                 self.on_contested(connection, questions)
+            case MessageType.STALLED if self.callers is not None:
+                _, session, seq, stall = message
+                self.callers.stalled(session, seq, stall)
             case MessageType.AWAIT_AGAIN:
                 self.has_dropped_waits = True
             case MessageType.LIGHT_USER:

@@ -117,12 +117,15 @@ def _trim_point(noted: Mapping[str, int], parked: Collection[str]) -> int:
 
 
 async def retry_parked(access: PartitionAccess, names: GroupSessionNames) -> None:
-    """Resume the sessions that wait for other code, as `trilogue handlers retry` does."""
+    """Resume the sessions that wait for other code, as `trilogue handlers retry` does. Try the stalled calls once more."""
     noted = [*await noted_as_parked(access, names)]
     for session, parked in (await _parked_among(access, names, noted)).items():
         if parked.awaits_code and parked.retry_us != SIGNALLED:  # A stop has made that attempt due already.
             with suppress(CommitConflict):
                 await amend_commit(access, names, session, partial(_retried, parked))
+        elif parked.may_be_fixed:
+            with suppress(CommitConflict):
+                await amend_commit(access, names, session, partial(_due_now, parked))
 
 
 async def _retried(parked: Parked, newest: NumberedCommit) -> HandlerCommit | None:

@@ -3,14 +3,15 @@
 1. The result of an awaited call is part of the commit that contains its effects.
 2. An awaited call that raises is not retried, unless its method has a retry policy. The error of the last attempt becomes the
    call's result, and the actor continues. A one-way call with `on_error` is treated the same way, but its error is sent to the
-   `on_error` method.
+   `on_error` method. But if the error leaves the call half done (``half_done``), and the method has no policy, the call is
+   *stalled*: rule 3 applies to it, whoever has made it.
 3. Any other call that raises is a failed event. Its method's retry policy applies, or the class's if the method has none.
 4. A message that is not a call gets an error as its result, so it cannot block the actor.
 5. A one-way call may name *receivers*: actor methods that get its result or its error. Only calls from handlers may do so.
    Otherwise a client could use a receiver to write to a session for which its token has no rights.
-6. A *restricted* caller (``restricted_calls``) cannot call an internal method, and cannot park the actor. Its one-way
-   and scheduled calls fail like awaited ones. The error of a one-way call is stored as its result. A scheduled call has no seq,
-   so its error is stored as a `DeadLetter` in the actor's own session.
+6. A *restricted* caller (``restricted_calls``) cannot call an internal method, and only a stall of its call parks the
+   actor. Its one-way and scheduled calls fail like awaited ones. The error of a one-way call is stored as its result. A
+   scheduled call has no seq, so its error is stored as a `DeadLetter` in the actor's own session.
 7. A scheduled call has the sender and the restrictions of the party that has set the schedule.
 8. A continuation has the key, the time, the sender, the restrictions and the receivers of its origin (``continuations``).
 """
@@ -322,10 +323,16 @@ class ActorRunner:
         is_awaited_by_client = call is None or (call.kind == CALL and not is_handler_id(event.sender_id))
         return not is_awaited_by_client and not party_of(event).is_restricted
 
-    def retry_of(self, event: StoredEvent) -> RetryPolicy:
+    def has_own_policy(self, event: StoredEvent) -> bool:
+        """Return whether the event calls a method that has a retry policy."""
+        return (call := unpack_call(event.body)) is not None and call.method in self._policies
+
+    def retry_of(self, event: StoredEvent, *, is_stalled: bool = False) -> RetryPolicy:
         """Return the event's retry policy (rules 2 to 4, and 6)."""
         if (call := unpack_call(event.body)) is None:
             return ONE_ATTEMPT
+        if is_stalled:
+            return self._retry
         is_answered = call.kind == CALL or _receivers_of(event, call).on_error is not None
         restricted = party_of(event).is_restricted
         policy = self._policies.get(call.method) or (ONE_ATTEMPT if is_answered or restricted else self._retry)

@@ -38,6 +38,7 @@ from trilogue.durable.replay.asyncio_internals import fail_join
 from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
 from trilogue.durable.replay.caught import OpenFailure, OpenFailures
 from trilogue.durable.replay.frames import release_frames
+from trilogue.durable.replay.half_done import Compensations
 from trilogue.durable.replay.inputs import Input, are_same
 from trilogue.durable.replay.journal import (
     FAILURES,
@@ -126,6 +127,7 @@ class Attempt:
     findings: MatchFindings | None = None  # Set once a request looks for its record by its arguments.
     matchers: CallMatchers | None = None
     obstacle: CannotContinue | None = None  # rule 10
+    compensations: Compensations | None = None  # Set once the handler has gone on after an error.
     _last_caught: tuple[BaseException, JournalEntry] | None = None  # rule 7
     _new_work = ""  # What a warning names, once the attempt repeats a later request.
     _saving: asyncio.TimerHandle | None = None
@@ -363,7 +365,7 @@ class Attempt:
             self.ending.handler_ended()
         if (root := self.branches.root).last_error is not None:
             release_frames(root.last_error)
-        root.last_error = root.expired = self._mistake = None
+        root.last_error = root.expired = self._mistake = self.compensations = None
         if self.is_straight:
             return
         self._last_caught = self.before_work = self.obstacle = self.findings = self.matchers = None
@@ -394,6 +396,8 @@ class Attempt:
             self._record_earlier_events(branch, name, inputs)
         request = BranchRequest(branch, branches.now_s(), inputs, is_nested, branch.is_inside, self.machine.phase is _STOPPING)
         request.handles_error = branches.handles_error(branch)
+        if name is not None:
+            self.work_requested(branch)
         branch.is_inside = True
         self._open_requests += 1
         if self.is_straight:
@@ -452,6 +456,16 @@ class Attempt:
                 self._warn_of_new_work()
         self.order.drop(self.journal.requested.get(subject))
 
+    def work_requested(self, running: Branch) -> None:
+        """Note that the running branch makes a step or a call, which may compensate for an error."""
+        if (handled := self.branches.handled_error(running)) is not None or self.compensations is not None:
+            self._own_compensations().work_requested(handled)
+
+    def _own_compensations(self) -> Compensations:
+        if self.compensations is None:
+            self.compensations = Compensations()
+        return self.compensations
+
     async def replay_failure(self, request: BranchRequest, label: str) -> None:
         """Raise the next recorded failure of the request's subject, if there is one (rules 1 and 4)."""
         assert request.subject is not None
@@ -476,6 +490,7 @@ class Attempt:
 
     def recurs(self, error: BaseException, label: str, recorded: JournalEntry, revocation: JournalEntry | None) -> None:
         """Note that a branch gets the error of a recorded failure. The entry `revocation` would let its request run again."""
+        self._own_compensations().caught(error)
         error.add_note(f"In an earlier attempt, {label} failed, and the handler continued with other work.")
         if revocation is not None:
             error.add_note("To run it again, let the call go on anyway, or start it afresh: see `trilogue handlers retry`.")
@@ -614,6 +629,8 @@ class Attempt:
             self.recorder.add(failure.entry)
             if failure.follows_stop and failure.error is not None and failure.entry.kind == Kind.FAILED:
                 self._last_caught = failure.error, failure.entry
+            if failure.error is not None:
+                self._own_compensations().caught(failure.error)
             failure.error = failure.traceback = failure.task = None
             if failure.entry.kind in FAILURES:
                 self._replayed[failure.subject] = self._replayed.get(failure.subject, 0) + 1

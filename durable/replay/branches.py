@@ -53,7 +53,7 @@ class Branch:
     is_held: bool = False  # True while its request waits for other branches.
     is_joining: bool = False  # True while it waits for other branches to compensate.
     is_overtaken: bool = False  # True if the replay has gone on without its next request. Its children may then be further on.
-    handles_error: bool = False  # True if its parent was handling an error when it created it.
+    handled_error: BaseException | None = None  # What its parent was handling when it created it.
     inherited_draws: int = 0  # Its parent's `draws` at that time.
     passed: Passed = AT_START
     running: dict[Branch, None] = field(default_factory=dict)  # Its running children, and the orphans of its ended ones.
@@ -201,7 +201,11 @@ class Branches:
 
     def handles_error(self, running: Branch) -> bool:
         """Return whether the running branch is handling an error, as in an `except` block, or was created in one."""
-        return running.handles_error or ((error := sys.exception()) is not None and error is not self._outer_error)
+        return self.handled_error(running) is not None
+
+    def handled_error(self, running: Branch) -> BaseException | None:
+        """Return the error that the running branch is handling, as in an `except` block, or in whose handling it began."""
+        return running.handled_error if (error := sys.exception()) is None or error is self._outer_error else error
 
     def note_send(self, send: object) -> None:
         """Note where the running branch makes a send."""
@@ -223,7 +227,7 @@ class Branches:
         id = parent.id[: ID_ANCESTORS_MAX * ID_PART_BYTES] + _digest(parent.id, name, parent.children[name])
         branch = self.by_task[task] = self._by_id[id] = Branch(id, task, parent, self.ticks, parent.resumed_s)
         branch.passed = parent.passed
-        branch.handles_error = self.handles_error(parent)
+        branch.handled_error = self.handled_error(parent)
         branch.inherited_draws = parent.draws
         parent.spawned += 1
         parent.running[branch] = None
@@ -258,3 +262,4 @@ class Branches:
         if branch.last_error is not None:
             release_frames(branch.last_error)
             branch.last_error = None
+        branch.handled_error = None

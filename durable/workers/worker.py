@@ -943,7 +943,7 @@ class _PartitionWorker:
             what = f"timer {failure.timer!r}" if failure.timer else f"message {failure.seq}"
             cause = f" with {result.cause.type_name[:NAME_CHARACTERS_MAX]}" if result.cause else ""
             brief = or_briefly(f"{handled.sender} has failed at {what}{cause}")
-            if result.error is None and not result.is_stopped:
+            if (result.error is None or result.is_half_done) and not result.is_stopped:
                 text = "%s has failed at %s (see `trilogue handlers status`): %s"
                 logger.warning(text, handled.sender, what, failure.reason, extra=brief)
             elif result.error is not None and not is_expected(result.error):

@@ -25,6 +25,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from urllib.parse import quote, unquote_to_bytes
 
 from trilogue.actors.protocol.errors import (
+    CallStalled,
     CallTimeout,
     ClientClosed,
     ConflictingKey,
@@ -249,14 +250,19 @@ class ActorRoutes:
         timeout_s = self._limits.http_answer_ms / 1000
         with traces.continuing(admitted.request):
             ack = await self._caller.store(group, target.session, body, key, timeout_s, admitted.rights.name)
-        return json_response({"seq": ack.seq}, 202) if is_one_way else _accepted(_results_path(admitted, target), ack.seq)
+        return json_response({"seq": ack.seq}, 202) if is_one_way else _stored(_results_path(admitted, target), ack.seq)
 
     async def _result(
         self, admitted: AdmittedRequest, group: str, session: str, waiting: Awaitable[bytes], seq: int = 0
     ) -> HttpResponse:
         with traces.continuing(admitted.request):
-            async with admitted.connection.cancelling(), admitted.access.cancelling(_MAY_RUN):
-                outcome = await waiting
+            try:
+                async with admitted.connection.cancelling(), admitted.access.cancelling(_MAY_RUN):
+                    outcome = await waiting
+            except CallStalled as stalled:
+                if not await self._may_read_commits(admitted, group, session):
+                    stalled.type_name = stalled.message = ""
+                raise
         if (failure := failure_in(outcome)) is None:
             is_slow = outcome[:1] == VALUE and len(outcome) > self._limits.commit_bytes_max
             body = (
@@ -268,15 +274,17 @@ class ActorRoutes:
         error: dict[str, object] = {"type": failure.type_name, "message": failure.message}
         if seq and (later := await self._caller.resumed_as(group, session, seq)) is not None:
             error["resumed_as"] = later
-        partitions = (await parts_of(self._client).links.layout()).partitions
-        if may_read_commits(admitted.rights, group, session, partitions):
+        if await self._may_read_commits(admitted, group, session):
             error["traceback"] = failure.traceback
         return problem(500 if _EXPECTED_ERRORS.isdisjoint(failure.classes) else 422, str(failure), error=error)
 
+    async def _may_read_commits(self, admitted: AdmittedRequest, group: str, session: str) -> bool:
+        return may_read_commits(admitted.rights, group, session, (await parts_of(self._client).links.layout()).partitions)
+
     async def _responded(
-        self, responding: Awaitable[HttpResponse], late: Callable[[int | None], HttpResponse] | None = None
+        self, responding: Awaitable[HttpResponse], late: Callable[[CallTimeout], HttpResponse] | None = None
     ) -> HttpResponse:
-        """Await a call, and convert its errors to HTTP responses. On a timeout, `late` builds the response from the seq."""
+        """Await a call, and convert its errors to HTTP responses. On a timeout, `late` builds the response."""
         try:
             return await responding
         except ConflictingKey:
@@ -293,26 +301,36 @@ class ActorRoutes:
             if not is_stored and (full_disk := full_disk_in(str(error))):
                 return problem(503, f"{full_disk}. {_MAY_RUN}", RETRY_SOON)
             if isinstance(error, CallTimeout) and late is not None:
-                return late(error.seq)
+                return late(error)
             logger.warning("a call has failed: %s", error)  # Only log the error: it may contain internal addresses.
             return problem(503, _UNKNOWN, RETRY_SOON)
 
 
-def _accepted(results: str, seq: int | None) -> HttpResponse:
-    if seq is None:
-        return problem(503, _UNKNOWN, RETRY_SOON)
-    status, headers, body = json_response({"seq": seq, "location": f"{results}{seq}"}, 202)
+def _accepted(results: str, timeout: CallTimeout) -> HttpResponse:
+    return problem(503, _UNKNOWN, RETRY_SOON) if timeout.seq is None else _stored(results, timeout.seq, **_stall_of(timeout))
+
+
+def _stall_of(timeout: CallTimeout) -> dict[str, Any]:
+    return {"stalled": {"type": timeout.type_name, "message": timeout.message}} if isinstance(timeout, CallStalled) else {}
+
+
+def _stored(results: str, seq: int, **members: object) -> HttpResponse:
+    status, headers, body = json_response({"seq": seq, "location": f"{results}{seq}", **members}, 202)
     return HttpResponse(status, [*headers, (b"location", f"{results}{seq}".encode())], body)
 
 
-def _timed_out(results: str | None, seq: int | None) -> HttpResponse:
+def _timed_out(results: str | None, timeout: CallTimeout) -> HttpResponse:
     """Return the response to a timed-out call. `results` is the path of the actor's results, or None for a read-only call."""
     if results is None:
         return problem(504, "the read-only call has not returned in time: repeat it, and check that its app is running")
-    if seq is None:
+    if (seq := timeout.seq) is None:
         return problem(503, _UNKNOWN, RETRY_SOON)
-    detail = f"the call is stored and may still run, but has not returned in time: GET {results}{seq} for its result"
-    return problem(504, detail, (b"location", f"{results}{seq}".encode()), seq=seq, location=f"{results}{seq}")
+    location, stall = f"{results}{seq}", _stall_of(timeout)
+    what = "is stored and may still run, but has not returned in time"
+    if stall:
+        what = "is not over, but is retried or parked after an error"
+    detail = f"the call {what}: GET {location} for its result"
+    return problem(504, detail, (b"location", location.encode()), seq=seq, location=location, **stall)
 
 
 # ---------------------------------------------------------------------- requests

@@ -16,6 +16,7 @@ Pure. A *source* is a client's connection. Rules:
 6. The results in a commit that forgets its actor are *held* until the worker has deleted the actor's messages, or has written
    the next commit. A caller that has such a result therefore finds the actor's idempotency keys free.
 7. A wait ends as soon as a commit lists its call as cancelled on request, even if the actor is parked at an earlier call.
+8. A waiter is told when its call gets or loses a `Stall`, and goes on waiting. A source that asks again is told again.
 """
 
 from __future__ import annotations
@@ -25,7 +26,14 @@ from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError
-from trilogue.actors.protocol.format.handler_sessions import CANCELLED_OUTCOME, COMMITS, Results, plain_name, results_in_commit
+from trilogue.actors.protocol.format.handler_sessions import (
+    CANCELLED_OUTCOME,
+    COMMITS,
+    Results,
+    Stall,
+    plain_name,
+    results_in_commit,
+)
 from trilogue.actors.protocol.format.records import BODIES, SESSION
 from trilogue.actors.protocol.ids import SESSION_BYTES_MAX
 
@@ -47,6 +55,15 @@ class ResultLookup(NamedTuple):
     seqs: list[int]
 
 
+class StallNotice(NamedTuple):
+    """Instructs the SessionActor to tell a source of a call's stall, or with None, of its end."""
+
+    source: Any
+    session: str
+    seq: int
+    stall: Stall | None
+
+
 class _Held(NamedTuple):
     """The cursor and the results of a commit that forgets its actor (rule 6). `name` is a key of `ResultWaiters.actors`."""
 
@@ -56,7 +73,7 @@ class _Held(NamedTuple):
 
 
 class _AwaitedActor:
-    __slots__ = ("group", "is_sorted", "late", "session", "waiters")
+    __slots__ = ("group", "is_sorted", "late", "session", "stall", "waiters")
 
     def __init__(self, group: str, session: str) -> None:
         self.group = group
@@ -64,12 +81,14 @@ class _AwaitedActor:
         self.waiters: dict[int, list[Hashable]] = {}  # The sources that wait, by seq.
         self.late: set[int] | None = None  # The seqs that have a late waiter.
         self.is_sorted = True
+        self.stall: tuple[int, Stall] | None = None  # With the seq of its call.
 
 
 class ResultWaiters:
     """The waiting callers of one partition."""
 
     def __init__(self, can_receive: Callable[[Any], bool]) -> None:
+        self.stalls: list[StallNotice] = []  # What the SessionActor must still send.
         self._can_receive = can_receive
         self.listeners: dict[Hashable, dict[str, str]] = {}  # {source: {actor class: group}}
         self.actors: dict[str, _AwaitedActor] = {}  # The keys are built by `_commits_of`.
@@ -117,6 +136,8 @@ class ResultWaiters:
                     actor.is_sorted = False
                     actor.late.add(seq)
                     new.append(seq)
+                elif actor.stall is not None and actor.stall[0] == seq:
+                    self.stalls.append(StallNotice(source, session, *actor.stall))
         return [ResultLookup(source, group, session, new)] if new else []
 
     def is_full(self, source: Hashable) -> bool:
@@ -131,7 +152,7 @@ class ResultWaiters:
             name = run[SESSION].rpartition("~")[0]
             if (actor := self.actors.get(name)) is not None:
                 for body in run[BODIES]:
-                    cursor, results, forgets, cancelled = results_in_commit(body)
+                    cursor, results, forgets, cancelled, stall = results_in_commit(body)
                     if forgets:
                         self._held[actor.session] = _Held(name, cursor, results)
                     else:
@@ -139,9 +160,23 @@ class ResultWaiters:
                     if cancelled:
                         outcomes = {seq: CANCELLED_OUTCOME for seq in cancelled if seq in actor.waiters}
                         self._end_waits(actor, [*outcomes], outcomes, returned, lookups)
+                    if stall is not None or actor.stall is not None:
+                        self._note_stall(actor, cursor + 1, stall)
                 if not actor.waiters:
                     self._drop(name)
         return returned, lookups
+
+    def _note_stall(self, actor: _AwaitedActor, seq: int, stall: Stall | None) -> None:
+        former, actor.stall = actor.stall, None if stall is None else (seq, stall)
+        if actor.stall != former:
+            self.stalls += (StallNotice(source, actor.session, seq, stall) for source in actor.waiters.get(seq, ()))
+
+    def found_stall(self, lookup: ResultLookup, seq: int, stall: Stall | None) -> None:
+        """Apply rule 8 to what a lookup has found in the newest commit."""
+        actor = self.actors.get(_commits_of(lookup.group, lookup.session))
+        if stall is not None and actor is not None and lookup.source in actor.waiters.get(seq, ()):
+            actor.stall = actor.stall or (seq, stall)
+            self.stalls.append(StallNotice(lookup.source, lookup.session, seq, stall))
 
     def hold(self, lookup: ResultLookup, cursor: int, results: Results) -> None:
         """End a lookup that has found a commit to hold (rule 6). Its source keeps waiting."""

@@ -14,7 +14,7 @@ from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from functools import lru_cache
 from hashlib import blake2b
-from typing import Final
+from typing import Any, Final, NamedTuple
 
 import msgpack
 
@@ -39,6 +39,12 @@ MOVE_STATE: Final = f"{RESERVED}move"
 PLAIN_NAME_BYTES_MAX: Final = 160
 CURSOR_FIELD: Final = 0
 TIMERS_FIELD: Final = 2
+PARKED_FIELD: Final = 9
+CLAIM_FIELD: Final = 10
+PARKED_TIMER_FIELD: Final = 3
+PARKED_ERROR_FIELD: Final = 9
+"""The index in a commit's `Parked` of the error's type. Its message and `is_stalled` follow."""
+CLAIM_STALL_FIELD: Final = 7
 RESULTS_FIELD: Final = 11
 """The index of the results in a commit's array of fields. Index 0 holds the cursor, which is the last handled seq."""
 ARCHIVE_FIELD: Final = 12
@@ -55,6 +61,14 @@ CANCELLED_OUTCOME, STOPPED_OUTCOME = (
 
 Results = Mapping[int, bytes]
 """{seq of a call: its outcome}, in ascending order."""
+
+
+class Stall(NamedTuple):
+    """The error after which a call that has done work is retried or parked."""
+
+    session: str  # That of the awaited call which has the error, or "" if the call itself has it.
+    type_name: str
+    message: str
 
 
 class LogKind(StrEnum):
@@ -145,12 +159,14 @@ def _name_in_same_slot(session: str) -> str:
     return session if plain_name(session) is session else name_in_partition("$", partition_of(session, SLOTS), SLOTS)
 
 
-def results_in_commit(body: bytes) -> tuple[int, Results, bool, Sequence[int]]:
-    """Return a commit's cursor, its results, whether it forgets its session, and the waiting calls with `CANCELLED_OUTCOME`.
+def results_in_commit(body: bytes) -> tuple[int, Results, bool, Sequence[int], Stall | None]:
+    """Return a commit's cursor, its results, whether it forgets its session, the waiting calls with `CANCELLED_OUTCOME`, and
+    the stall of the next call.
 
     The cursor is 0 if the body is no commit.
     """
     cancelled: Sequence[int] = ()
+    stall = None
     try:
         fields = msgpack.unpackb(body, strict_map_key=False, use_list=False)
         cursor = fields[CURSOR_FIELD]
@@ -158,9 +174,21 @@ def results_in_commit(body: bytes) -> tuple[int, Results, bool, Sequence[int]]:
         forgets = len(fields) > FORGOTTEN_FIELD and fields[FORGOTTEN_FIELD] is True
         if len(fields) > CANCELLED_FIELD and fields[CANCELLED_FIELD]:
             cancelled = [seq for seq, why in dict(fields[CANCELLED_FIELD]).items() if why == REQUESTED and seq > cursor]
+        if len(fields) > CLAIM_FIELD and (fields[PARKED_FIELD] or fields[CLAIM_FIELD]):
+            stall = _stall_in(fields[PARKED_FIELD] or (), fields[CLAIM_FIELD] or ())
     except (ValueError, TypeError, LookupError, msgpack.UnpackException):
-        return 0, {}, False, ()
-    return (cursor, results, forgets, cancelled) if type(cursor) is int and type(results) is dict else (0, {}, False, ())
+        return 0, {}, False, (), None
+    is_commit = type(cursor) is int and type(results) is dict
+    return (cursor, results, forgets, cancelled, stall) if is_commit else (0, {}, False, (), None)
+
+
+def _stall_in(parked: Sequence[Any], claim: Sequence[Any]) -> Stall | None:
+    match parked[PARKED_ERROR_FIELD:], claim[CLAIM_STALL_FIELD:]:
+        case _, [[str(session), str(type_name), str(message), *_], *_]:
+            return Stall(session, type_name, message)
+        case [str(type_name), str(message), True, *_], _ if not parked[PARKED_TIMER_FIELD]:
+            return Stall("", type_name, message)
+    return None
 
 
 def archive_identity_in(body: bytes) -> int:

@@ -181,6 +181,8 @@ class MessageType(IntEnum):
     LIMITS = 196
     # []: the SessionActor has dropped some of this client's waits, so the client must repeat AWAIT
     AWAIT_AGAIN = 190
+    # [session, seq, `Stall` or None]: a call that the client waits for has got a stall, or has lost it. The wait goes on
+    STALLED = 189
     # [id, group, session, number] -> [`Begun` …]: a client wants to cancel an event after the session's commit `number`, and
     # asks what the workers have begun (``contests``)
     CONTEST = 191
@@ -444,6 +446,8 @@ RETURNED: Final = int(MessageType.RETURNED)
 
 SENT_BY_SINCE: Final = 16
 """The first wire version whose stores serve SENT_BY."""
+STALLED_SINCE: Final = 16
+"""The first wire version whose clients take STALLED."""
 
 RELEASE_BASE: Final = (1, 1)
 """The `first` and `prev_crc` of a JOIN by which a store gives up all its frames of a log.

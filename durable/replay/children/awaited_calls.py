@@ -84,6 +84,7 @@ class AwaitedCalls:
         attempt = self._attempt
         self._unstarted.started(call)
         with attempt.request() as request:
+            attempt.work_requested(request.branch)
             self.issuer.reserve_name(call)
             self.stops.request_began(request, call)
             try:
@@ -108,6 +109,7 @@ class AwaitedCalls:
         """Send the call, unless an earlier attempt has, and return it once it is stored (rule 4)."""
         attempt = self._attempt
         with attempt.request() as request:
+            attempt.work_requested(request.branch)
             self.issuer.reserve_name(call)
             self.stops.request_began(request, call)
             try:

@@ -9,6 +9,7 @@ from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.early_results import Listening
 from trilogue.client.calls.large_values import ValueRef
+from trilogue.client.calls.stalls import StallWatchers
 from trilogue.durable.replay.call_values import CallValues, Send
 from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.unstarted_calls import UnstartedCalls
@@ -18,6 +19,10 @@ T = TypeVar("T")
 
 class CalledActors(Protocol):
     """A worker's requests about the actors that its handlers call."""
+
+    @property
+    def stall_watchers(self) -> StallWatchers:
+        """Those who are told of the stalls of awaited calls."""
 
     def listen_for(self, call: OutgoingCall) -> Listening | None:
         """Ask for the result of a call that is about to leave (``early_results``)."""

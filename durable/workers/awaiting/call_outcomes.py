@@ -34,6 +34,7 @@ from trilogue.client.calls.cancellations import SKIPPED_OUTCOME, Cancellation, c
 from trilogue.client.calls.continuations import continuable, is_lost
 from trilogue.client.calls.early_results import Listening
 from trilogue.client.calls.outcomes import is_error
+from trilogue.client.calls.stalls import StallWatchers
 from trilogue.client.commits.amending import CommitConflict
 from trilogue.client.commits.cancelling import Verdict, await_room, call_off, cancel_calls
 from trilogue.client.commits.commit_codec import commit_of
@@ -305,6 +306,11 @@ class CallOutcomes:
                 return await with_partition_for(self._parts, group, session, cancel)
         except Unavailable:
             return {}
+
+    @property
+    def stall_watchers(self) -> StallWatchers:
+        """See `CalledActors`."""
+        return self._parts.caller.stall_watchers
 
     def listen_for(self, call: OutgoingCall) -> Listening | None:
         """See `CalledActors`."""

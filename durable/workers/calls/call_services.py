@@ -41,6 +41,7 @@ from trilogue.durable.workers.calls.commit_draft import CommitDraft
 from trilogue.durable.workers.calls.event_requests import EventRequests
 from trilogue.durable.workers.calls.event_writers import EventWriters
 from trilogue.durable.workers.calls.worker_services import Host
+from trilogue.durable.workers.failures.child_stalls import ChildStalls
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming
 from trilogue.durable.workers.rules.imports import repeating_text
 from trilogue.durable.workers.values.value_transfers import ValueRead
@@ -57,6 +58,7 @@ class CallServices(CommitDraft):
         "_holds",
         "_recorder",
         "_requests",
+        "_stalls",
         "_writers",
         "called",
         "chain",
@@ -85,6 +87,7 @@ class CallServices(CommitDraft):
         self._holds = holds
         self._emitter: Emitter | None = None
         self._requests: EventRequests | None = None
+        self._stalls: ChildStalls | None = None
         self._recorder: Recorder | None = None  # Set if the first event's journal was needed before its attempt.
         self.origin: Continuation | None = None
         self.own_sender = effect.handled.sender
@@ -270,6 +273,10 @@ class CallServices(CommitDraft):
     def outcome_of(self, call: OutgoingCall, seq: int, listening: Listening | None) -> Awaitable[bytes]:
         """See `AwaitingHost`."""
         work = self.host.outcome_of(self.handled, call, seq, listening)
+        if self.runner is not None and self.event.seq:
+            if self._stalls is None:
+                self._stalls = ChildStalls(self, self.own_requests().attempt, self.called.stall_watchers)
+            work = self._stalls.watching(call.session, seq, work)
         spans = tracer.spans
         return work if spans is None else spans.until(spans.begin_result(call.session, call.method, seq), work)
 
@@ -357,6 +364,7 @@ class CallServices(CommitDraft):
                 result.failing = requests.failing.report()
             if requests.awaited is not None:
                 result.awaited_positions, requests.awaited_positions = {*requests.awaited_positions}, []
+                result.stall = self._stalls and self._stalls.report()
                 result.seqs_logged = requests.awaited.turns.seqs_logged
                 result.acted_on = requests.awaited.take_acted_on(has_returned=False) or ()
                 self._recount_sends()

@@ -51,10 +51,11 @@ from trilogue.durable.handlers.tracebacks import traceback_of
 from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.compensation import STOP_MESSAGE
 from trilogue.durable.replay.frames import release_frames
+from trilogue.durable.replay.half_done import has_done_work
 from trilogue.durable.replay.journal import Kind
 from trilogue.durable.replay.matching.review import Occasion
 from trilogue.durable.replay.unstarted_calls import UnstartedCalls
-from trilogue.durable.retries import AWAITS_CODE, CannotContinue, attempts_allowed_by, is_expected
+from trilogue.durable.retries import AWAITS_CODE, CannotContinue, attempts_allowed_by, is_expected, is_refusal
 from trilogue.durable.states import StateCodec, constant_new_state, dump_new_state
 from trilogue.durable.workers.awaiting.left_children import LeftChildren
 from trilogue.durable.workers.awaiting.stop_holds import StopHolds, chain_of
@@ -216,7 +217,7 @@ class HandlerCall(CallServices):
         """Drop what refers back to this call, whose handler has ended, so that it needs no garbage collection."""
         if self._requests is not None:
             self._requests.release()
-        self._requests = self._recorder = self._emitter = self.unstarted = None
+        self._requests = self._recorder = self._stalls = self._emitter = self.unstarted = None
 
     def _prepare_event(self, context: Context, codec: StateCodec) -> None:
         """Prepare an event that may make requests, so that all its attempts start from the same state (``call_start``)."""
@@ -307,8 +308,21 @@ class HandlerCall(CallServices):
         if self._requests is not None and (overflow := self._requests.attempt.overflow):
             error, attempts_max = MessageTooLarge(overflow).with_traceback(error.__traceback__), 1
         cause = CallError(*_described(error), is_expected(error) or self.is_refused)
+        is_half_done = self._is_accident(error) and self._keeps_work()
         failed = self.end(traceback_of(error), attempts_max, error=error, cause=self._cause_of(error))
-        return replace(failed, error=error if self.is_answered else None, cause=cause)
+        return replace(failed, error=error if self.is_answered else None, cause=cause, is_half_done=is_half_done)
+
+    def _is_accident(self, error: BaseException) -> bool:
+        """Return whether the method has neither refused its call with this error, nor compensated for it."""
+        compensations = None if self._requests is None else self._requests.attempt.compensations
+        return not (is_refusal(error) or (compensations is not None and compensations.covers(error)))
+
+    def _keeps_work(self) -> bool:
+        """Return whether the event is a call that has done work. If so, copy its message, which retention may remove."""
+        if self.runner is None or self._requests is None or not has_done_work(self._requests.attempt.journal):
+            return False
+        self._requests.copy_message()
+        return True
 
     def _cause_of(self, error: BaseException) -> ParkCause:
         if self.unreadable is UnreadablePart.CALL and has_unexpected_field(error):
@@ -341,8 +355,9 @@ class HandlerCall(CallServices):
             self.warn(f"uncompensated {self.session}", f"{text}, so it did not compensate: undo its steps and calls by hand")
             return self._stopped()
         cause = ParkCause.CHOICE if isinstance(obstacle, CannotContinue) and obstacle.asks_choice else ParkCause.CODE
+        is_half_done = self._requests is not None and has_done_work(self._requests.attempt.journal)
         failed = self.end(f"{traceback_of(obstacle)}. {AWAITS_CODE}", 1, voids_calls=False, error=obstacle, cause=cause)
-        return replace(failed, must_park=True)
+        return replace(failed, must_park=True, is_half_done=is_half_done)
 
     def _drop_withdrawn(self, unstarted: UnstartedCalls) -> None:
         if withdrawn := unstarted.finish(is_committed=True):

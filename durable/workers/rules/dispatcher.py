@@ -959,10 +959,14 @@ class Dispatcher:
     def _commit_progress(self, handled: HandledSession, last: HandlerCommit, result: CallResult, state: bytes) -> None:
         """Write the commit of a call that continues, with a claim (rule 17)."""
         deaths = deaths_of(handled, last) if result.is_claim else result.deaths
-        progress_us = self.now_us if has_progressed(last, result) else last.claim.progress_us if last.claim else 0
+        is_further = has_progressed(last, result)
+        progress_us = self.now_us if is_further else last.claim.progress_us if last.claim else 0
         is_seized = handled.claims.expired == handled.number
-        claim = _new(Claim, (self._worker, self._token, handled.called_us, deaths, is_seized, progress_us, result.failing))
+        fields = self._worker, self._token, handled.called_us, deaths, is_seized, progress_us, result.failing, result.stall
+        claim = _new(Claim, fields)
         parked = last.parked if result.cursor == last.cursor else None
+        if parked is not None and is_further:  # The retry has got past the error, so its callers may wait again.
+            parked = parked._replace(is_stalled=False)
         commit = commit_after(last, result, state, handled.number + 1, parked, claim)
         if result.is_claim and result.awaited_positions:
             # The call needs the seqs of its sends. The rest of its result is taken once they are stored, and resumes it.

@@ -8,7 +8,7 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 
 from trilogue.actors.protocol.delivery.contests import Begun
-from trilogue.actors.protocol.format.handler_sessions import LogKind, Results
+from trilogue.actors.protocol.format.handler_sessions import LogKind, Results, Stall
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.invariants import violated
@@ -84,6 +84,7 @@ class CallResult:
     error: BaseException | None = None  # The exception behind `failure`. It is set only if a caller waits for the outcome.
     cause: CallError | None = None  # Describes that exception, even if no caller waits.
     is_outdated: bool = False  # True if the event has not begun, because only other code can read its call.
+    is_half_done: bool = False  # True if the call has done work, and its error is an accident (``half_done``).
     must_park: bool = False  # True if its last attempt parks the session, although it has a caller or a dead letter.
     bars: Bars | None = None  # Set if the event must start again, and avoid these choices of records.
     awaited_positions: Collection[int] = ()  # The positions in `sends` of calls that the unfinished event awaits.
@@ -96,6 +97,7 @@ class CallResult:
     is_undoing: bool = False  # True if it has failed because a request has failed after its stop.
     deaths: int = 0  # What the claim counts, unless `is_claim`.
     failing: Sequence[Any] = ()  # The claim's `failing`.
+    stall: Stall | None = None  # The claim's `stall`.
     values: Sequence[ValueWrite] = ()  # The large values to which `sends` and `results` refer, until they are written.
     logs_state: bool = False  # True if the sends leave the commit no room for the state.
     acted_on: Sequence[FailedChild] = ()  # The failures on which the call has acted, until they are closed.

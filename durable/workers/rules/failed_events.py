@@ -24,6 +24,8 @@ from trilogue.client.commits.commits import (
     pack,
 )
 from trilogue.client.commits.failures.notes import CallError, EndedCall, ended_call, error_of
+from trilogue.durable.replay.half_done import has_done_work
+from trilogue.durable.replay.inline_form import journal_of
 from trilogue.durable.retries import DEFAULT_RETRY, DeadLetter
 from trilogue.durable.workers.rules.effects import (
     CallHandlerEffect,
@@ -65,6 +67,8 @@ class Failures:
         assert failure is not None
         if result.is_stopped:
             return self.after_stop(handled, commit, result.sends)
+        if result.is_half_done:
+            failure = _stalling(handled, commit, failure, must_park=result.must_park)
         policy = policy_of(handled, commit, failure)
         if result.is_outdated and policy.attempts is not None:  # A deploy needs more time than the policy may allow.
             policy = replace(DEFAULT_RETRY, dead_letter=policy.dead_letter)
@@ -82,7 +86,8 @@ class Failures:
                 return NextCommit(commit._replace(parked=failure), result.sends)
             return self._give_up(handled, commit, failure, result.sends, now_us, result)
         delay_s = policy.delay_s(handled.tries, crc32(f"{handled.name}{now_us}".encode()) / 2**32)
-        if before is not None or handled.tries >= self._limits.call_tries_max or delay_s > MEMORY_DELAY_S_MAX:
+        is_brief = handled.tries < self._limits.call_tries_max and delay_s <= MEMORY_DELAY_S_MAX
+        if before is not None or not is_brief or failure.is_stalled:
             failure = failure._replace(retry_us=now_us + round(1e6 * delay_s))
             return NextCommit(commit._replace(parked=failure), result.sends)
         handled.delay_ms = round(1000 * delay_s)
@@ -104,6 +109,8 @@ class Failures:
         timer = effect.timer
         reason = f"{effect.deaths} workers have died while they handled this event: it may exhaust memory, or crash a library"
         failure = Parked(reason, now_us, commit.cursor + (not timer), timer, attempts=effect.deaths)
+        if commit.steps and has_done_work(journal_of(commit.steps, effect.journal)):
+            failure = _stalling(handled, commit, failure.with_error(CallFailed.__name__, reason), must_park=False)
         return self._give_up(handled, commit._replace(claim=None), failure, (), now_us)
 
     def _give_up(
@@ -121,7 +128,7 @@ class Failures:
         handled.tries = 0
         runner, has_target = handled.handler.runner, target not in (None, handled.session)
         answer = None
-        if runner is not None:
+        if runner is not None and (has_target or not failure.is_stalled):
             error = None if result is None else result.error
             answer = runner.answer_failure(handled.session, failed_event(handled, commit, failure), failure, error)
         if answer is None and not has_target:
@@ -185,6 +192,14 @@ class Failures:
         reason = f"session {target!r} refuses the handler's messages: is it closed, or was a backup restored?"
         parked = Parked(reason, now_us, commit.cursor, refused=refused)
         return NextCommit(commit._replace(parked=parked, next_n={}, claim=None))
+
+
+def _stalling(handled: HandledSession, commit: HandlerCommit, failure: Parked, *, must_park: bool) -> Parked:
+    """Mark the failure of a half-done call as a stall, unless its method's own policy decides when it ends."""
+    runner = handled.handler.runner
+    if runner is None or (runner.has_own_policy(failed_event(handled, commit, failure)) and not must_park):
+        return failure
+    return failure._replace(is_stalled=True)
 
 
 def passed_with(handled: HandledSession, commit: HandlerCommit, outcome: bytes | None) -> HandlerCommit:

@@ -69,7 +69,7 @@ def policy_of(handled: HandledSession, commit: HandlerCommit, failure: Parked) -
     """Return the retry policy of the failed event."""
     policy = handled.handler.retry
     if (runner := handled.handler.runner) is not None:
-        policy = runner.retry_of(failed_event(handled, commit, failure))
+        policy = runner.retry_of(failed_event(handled, commit, failure), is_stalled=failure.is_stalled)
     return policy
 
 

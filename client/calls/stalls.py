@@ -1,0 +1,45 @@
+"""What a client does when it learns that a call has a `Stall`. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from trilogue.actors.protocol.errors import CallStalled
+from trilogue.actors.protocol.format.handler_sessions import Stall
+
+PATIENCE_S: Final = 3.5
+"""A client waits this long for a stalled call. That covers the default policy's first two retries."""
+
+Watcher = Callable[[tuple[str, int], Stall | None], None]
+
+
+def stalled_error(session: str, seq: int, stall: Stall) -> CallStalled:
+    """Return the error that ends a client's wait."""
+    where = "it" if stall.session in ("", session) else f"a call to {stall.session!r}, which it awaits,"
+    error = ": ".join(filter(None, (stall.type_name, " ".join(stall.message.split())))) or "an error"
+    text = f"call {seq} to {session!r} is not over: {where} has done work, and is retried or parked after {error}"
+    advice = "Do not make a new call, but ask for this one's result later. See `trilogue handlers status`"
+    return CallStalled(f"{text}. {advice}", seq, stall.type_name, stall.message)
+
+
+class StallWatchers:
+    """Those who want to know when a call gets or loses its stall. A call is its session and its seq."""
+
+    def __init__(self) -> None:
+        self._by_call: dict[tuple[str, int], list[Watcher]] = {}
+
+    def add(self, call: tuple[str, int], watcher: Watcher) -> None:
+        """Begin to tell the watcher."""
+        self._by_call.setdefault(call, []).append(watcher)
+
+    def remove(self, call: tuple[str, int], watcher: Watcher) -> None:
+        """Undo one `add`."""
+        if len(watchers := self._by_call.pop(call)) > 1:
+            watchers.remove(watcher)
+            self._by_call[call] = watchers
+
+    def tell(self, call: tuple[str, int], stall: Stall | None) -> None:
+        """Pass on a call's stall, or None if it has ended."""
+        for watcher in self._by_call.get(call, ()):
+            watcher(call, stall)

@@ -1,0 +1,329 @@
+"""A call that has done work does not fail by accident, and those who wait for it learn of its error."""
+
+import asyncio
+import copy
+from dataclasses import dataclass
+
+import pytest
+
+from trilogue import App, CallFailed, CallStalled, Context, RetryPolicy, TerminalError, retried
+from trilogue.client.calls import caller
+from trilogue.durable.retries import DeadLetter
+from trilogue.testing import TestSystem
+
+pytestmark = pytest.mark.real_clock
+
+app = App("shop")
+done = []
+outages = set()
+
+
+def do(what):
+    if what in outages:
+        raise ConnectionError(f"{what} is down")
+    done.append(what)
+    return what
+
+
+@app.actor
+@dataclass
+class Order:
+    receipt: str = ""
+    heard: str = ""
+
+    async def pay(self, ctx: Context) -> str:
+        if not self.receipt:
+            self.receipt = await ctx.once("charge", do, "charge")
+            await ctx.once("mail", do, "mail")
+        return self.receipt
+
+    async def pay_and_pack(self, ctx: Context) -> str:
+        await self.pay(ctx)
+        await ctx.once("pack", do, "pack")
+        return await ctx.receive("shipped", str)
+
+    async def pay_with_bug(self, ctx: Context) -> str:
+        try:
+            await ctx.once("charge", do, "charge")
+            if "bug" in outages:
+                raise KeyError("bug")
+        except asyncio.CancelledError:
+            await ctx.once("refund", do, "refund")
+            raise
+        return "paid"
+
+    @retried(RetryPolicy(attempts=2, first_delay_s=0.01))
+    async def pay_twice_at_most(self, ctx: Context) -> str:
+        return await self.pay(ctx)
+
+    async def end(self, ctx: Context, how: str) -> None:
+        await ctx.once("charge", do, "charge")
+        await ENDINGS[how](ctx)
+
+    def act(self, what: str) -> str:
+        if what == "refused":
+            raise TerminalError("no")
+        return do(what)
+
+    def hear(self, error: str) -> None:
+        self.heard = error
+
+    def last_heard(self) -> str:
+        return self.heard
+
+    def delegate(self, ctx: Context) -> None:
+        ctx.actor(Order, "child").pay.options(on_error=self.hear).send()
+
+    async def through(self, ctx: Context, levels: int) -> str:
+        try:
+            child = ctx.actor(Order, f"level {levels}")
+            return await (child.through(levels - 1) if levels else child.pay())
+        except Exception:
+            await ctx.once("undo", do, "undo")
+            raise
+
+    async def after_child(self, ctx: Context, starts: bool) -> str:
+        charge = ctx.actor(Order, "child").act
+        await (charge.start("charge") if starts else charge("charge"))
+        return await ctx.actor(Order, "mailer").act("mail")
+
+
+@app.actor(retry=RetryPolicy(attempts=2, first_delay_s=0.01, dead_letter="letters"))
+@dataclass
+class Gift:
+    async def pay(self, ctx: Context) -> None:
+        await ctx.once("charge", do, "charge")
+        await ctx.once("mail", do, "mail")
+
+
+async def terminal(ctx):
+    raise TerminalError("no")
+
+
+async def refused_by_child(ctx):
+    await ctx.actor(Order, "child").act("refused")
+
+
+async def compensated(ctx):
+    try:
+        await ctx.once("mail", do, "mail")
+    except ConnectionError:
+        await ctx.once("refund", do, "refund")
+        raise
+
+
+async def compensated_in_tasks(ctx):
+    try:
+        raise ValueError("the method's own")
+    except ValueError:
+        await asyncio.gather(*(ctx.actor(Order, name).act("refund") for name in "ab"))
+        raise
+
+
+async def compensated_after_gather(ctx):
+    [error] = await asyncio.gather(ctx.once("mail", do, "mail"), return_exceptions=True)
+    await ctx.once("refund", do, "refund")
+    raise RuntimeError("no mail") from error
+
+
+async def compensated_group(ctx):
+    try:
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(ctx.once("mail", do, "mail"))
+    except* ConnectionError:
+        await ctx.once("refund", do, "refund")
+        raise
+
+
+async def failed_compensation(ctx):
+    try:
+        raise ValueError("the method's own")
+    except ValueError:
+        await ctx.once("mail", do, "mail")
+        raise
+
+
+async def bug_after_fallback(ctx):
+    try:
+        await ctx.once("mail", do, "mail")
+    except ConnectionError:
+        await ctx.once("text", do, "text")
+    raise KeyError("bug")
+
+
+async def only_waited(ctx):
+    try:
+        await ctx.once("mail", do, "mail")
+    except ConnectionError:
+        await ctx.sleep("pause", 0)
+        raise
+
+
+async def wrong_arguments(ctx):
+    await ctx.actor(Order, "child").act(5)
+
+
+ENDS = [terminal, refused_by_child, compensated, compensated_in_tasks, compensated_after_gather, compensated_group]
+PARKS = [failed_compensation, bug_after_fallback, only_waited, wrong_arguments]
+ENDINGS = {one.__name__: one for one in ENDS + PARKS}
+
+
+@pytest.fixture
+def system(monkeypatch):
+    monkeypatch.setattr(caller, "PATIENCE_S", 0.05)
+    done.clear()
+    outages.clear()
+    outages.add("mail")
+    with TestSystem(app) as system:
+        system.allow_failures()
+        yield system
+
+
+def parked(system):
+    return [one.session for one in system.failures if one.is_parked]
+
+
+def test_an_outage_after_a_charge_passes_and_the_next_call_finds_the_receipt(system):
+    order = system.client.actor(Order, "1")
+    first, second = order.pay.start(), order.pay.start()
+    system.advance(minutes=5)
+    assert not first.done()
+    outages.clear()
+    system.advance(minutes=5)
+    assert (first.result(), second.result(), done) == ("charge", "charge", ["charge", "mail"])
+
+
+def test_an_error_before_any_work_ends_the_call_at_once(system):
+    outages.add("charge")
+    with pytest.raises(ConnectionError):
+        system.client.actor(Order, "1").pay()
+    with pytest.raises(ConnectionError):
+        system.client.actor(Order, "2").through(0)
+    assert not system.failures
+
+
+def test_a_waiting_client_gets_the_result_if_the_first_retry_succeeds(system, monkeypatch):
+    monkeypatch.undo()
+    handle = system.client.actor(Order, "1").pay.start()
+    system.settle()
+    outages.clear()
+    assert handle.result() == "charge"
+
+
+def test_each_way_of_waiting_learns_that_the_call_is_not_over(system):
+    pay = system.client.actor(Order, "1").pay.options(key="k", timeout_s=None)
+
+    async def from_another_client():
+        async with system.async_client("other") as client:
+            await client.actor(Order, "1").pay.result(1)
+
+    for wait in pay, pay, lambda: pay.result(1), lambda: pay.handle(1).result(), lambda: asyncio.run(from_another_client()):
+        with pytest.raises(CallStalled, match="is not over") as raised:
+            wait()
+        error = copy.copy(raised.value)
+        assert (error.seq, error.type_name, error.message) == (1, "ConnectionError", "mail is down")
+        assert not isinstance(error, CallFailed | ConnectionError)
+    outages.clear()
+    system.advance(minutes=5)
+    assert (pay(), done) == ("charge", ["charge", "mail"])
+
+
+def test_a_call_that_has_got_past_its_error_is_not_stalled(system):
+    method = system.client.actor(Order, "1").pay_and_pack
+    handle = method.start()
+    system.settle()
+    outages.clear()
+    system.advance(minutes=1)
+    with pytest.raises(TimeoutError) as raised:
+        method.options(timeout_s=0.3).result(handle.seq)
+    assert not isinstance(raised.value, CallStalled)
+
+
+def test_parents_go_on_waiting_and_their_client_learns_of_the_error(system):
+    through = system.client.actor(Order, "top").through
+    with pytest.raises(CallStalled, match=r"'Order/level 0'.*ConnectionError: mail is down"):
+        through(2)
+    system.advance(hours=3)
+    assert parked(system) == ["Order/level 0"]
+    outages.clear()
+    system.retry("Order/level 0")
+    system.settle()
+    assert (through.result(1), done) == ("charge", ["charge", "mail"])
+
+
+@pytest.mark.parametrize("starts", [False, True])
+def test_a_child_counts_as_work(system, starts):
+    handle = system.client.actor(Order, "1").after_child.start(starts)
+    system.advance(seconds=30)
+    outages.clear()
+    system.advance(minutes=5)
+    assert (handle.result(), done) == ("mail", ["charge", "mail"])
+
+
+@pytest.mark.parametrize("how", [one.__name__ for one in ENDS])
+def test_an_error_on_purpose_ends_the_call(system, how):
+    with pytest.raises(CallFailed):
+        system.client.actor(Order, "1").end(how)
+    assert not system.failures
+
+
+def test_a_compensation_that_a_crash_interrupts_still_ends_the_call(system):
+    system.crash("after_step", name="refund")
+    with pytest.raises(ConnectionError):
+        system.client.actor(Order, "1").end("compensated")
+    assert not system.failures
+
+
+@pytest.mark.parametrize("how", [one.__name__ for one in PARKS])
+def test_any_other_error_parks_the_call(system, how):
+    handle = system.client.actor(Order, "1").end.start(how)
+    system.advance(hours=2)
+    assert (handle.done(), parked(system), done.count("charge")) == (False, ["Order/1"], 1)
+
+
+def test_the_methods_own_policy_ends_the_call(system):
+    with pytest.raises(ConnectionError):
+        system.client.actor(Order, "1").pay_twice_at_most()
+
+
+def test_the_dead_letter_of_the_class_ends_the_call_and_answers_its_caller(system):
+    handle = system.client.actor(Gift, "1").pay.start()
+    system.advance(seconds=1)
+    with pytest.raises(ConnectionError):
+        handle.result()
+    assert [DeadLetter.from_bytes(one.body).attempts for one in system.client.history("letters")] == [2]
+
+
+def test_an_on_error_method_does_not_hear_of_a_stall(system):
+    order = system.client.actor(Order, "1")
+    order.delegate()
+    system.advance(hours=2)
+    assert (order.last_heard(), parked(system)) == ("", ["Order/child"])
+
+
+@pytest.mark.parametrize("form", ["start", "send"])
+def test_a_deploy_tries_a_parked_call_once_more_however_old_it_is(system, form):
+    outages.add("bug")
+    getattr(system.client.actor(Order, "1").pay_with_bug, form)()
+    system.advance(days=60)
+    system.start(app)
+    system.settle()
+    assert parked(system) == ["Order/1"]
+    outages.clear()
+    system.start(app)
+    system.settle()
+    assert (system.failures, done) == ([], ["charge"])
+
+
+@pytest.mark.parametrize("hours", [0, 2])
+@pytest.mark.parametrize("method", ["pay", "pay_with_bug"])
+def test_a_stop_ends_a_stalled_call(system, method, hours):
+    outages.add("bug")
+    handle = getattr(system.client.actor(Order, "1"), method).start()
+    system.advance(hours=hours)
+    assert handle.cancel(running=True)
+    system.settle()
+    with pytest.raises(CallFailed, match="stopped"):
+        handle.result()
+    assert not system.failures
+    assert done == ["charge", "refund"][: 1 + (method != "pay")]

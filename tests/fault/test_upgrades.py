@@ -96,9 +96,9 @@ def until_installed_code_runs(machines: Machines) -> set[str]:
     return set().union(*wanted.values())
 
 
-def upgrade_drained(machines: Machines, machine: int) -> None:
+def replace_drained(machines: Machines, machine: int, install=next_version.install_today) -> None:
     machines.trilogue(machine, "drain", machines.addresses[machine])
-    next_version.install_today(machines.code(machine))
+    install(machines.code(machine))
     machines.trilogue(machine, "drain", "--undo", machines.addresses[machine])
 
 
@@ -126,7 +126,7 @@ def test_a_cluster_of_an_earlier_release_is_upgraded_machine_by_machine_under_lo
         sender = Sender(machines, 2)
         caller = Sender(machines, 2, "steady_caller")
         running = [until_installed_code_runs(machines)]
-        for machine, upgrade in ((3, upgrade_drained), (1, upgrade_in_place), (2, upgrade_drained)):
+        for machine, upgrade in ((3, replace_drained), (1, upgrade_in_place), (2, replace_drained)):
             upgrade(machines, machine)
             running.append(until_installed_code_runs(machines))
             print(f"machine {machine}, {upgrade.__name__}: the longest wait for an ack was {sender.until_acked():.2f} s")
@@ -178,8 +178,11 @@ def until_workers_and_gateway_run_installed_code(machines: Machines) -> set[str]
 @pytest.mark.case(*releases.UPGRADABLE, marks=pytest.mark.fixed)
 @pytest.mark.guarantee("G1", "G2", "G3", "G5")
 @pytest.mark.parametrize("release", releases.UPGRADABLE)
-def test_a_system_with_ray_workers_and_a_gateway_is_upgraded_machine_by_machine(release: str, tmp_path: Path) -> None:
-    """Each upgraded machine deploys the apps again. One app is a module, and the other is shipped from a main program."""
+def test_a_system_with_ray_workers_and_a_gateway_is_upgraded_and_rolled_back(release: str, tmp_path: Path) -> None:
+    """Each upgraded machine deploys the apps again, and so does the last one that is rolled back.
+
+    One app is a module, and the other is shipped from a main program.
+    """
     released = releases.install(release, tmp_path)
     compileall.compile_dir(released, quiet=1)  # Otherwise each of the processes that start together compiles it.
     with Machines(3) as machines:
@@ -193,19 +196,41 @@ def test_a_system_with_ray_workers_and_a_gateway_is_upgraded_machine_by_machine(
         visitor, old = Sender(machines, 1, "steady_visitor"), {loaded_code.installed(released)}
         assert until_workers_and_gateway_run_installed_code(machines) == old
 
-        for machine, is_drained in ((3, True), (1, False), (2, False)):
-            if is_drained:
-                upgrade_drained(machines, machine)
+        def install_release(directory: Path) -> None:
+            releases.uninstall(directory)
+            shutil.copytree(released, directory, dirs_exist_ok=True)
+
+        def replace(machine: int, install: Callable[[Path], None], ray_classes: str) -> None:
+            if machine == 3:
+                replace_drained(machines, machine, install)
             else:
-                next_version.install_today(machines.code(machine))
-            kill(machines, machine, pids_of(machines, machine, NOT_DRAINED if is_drained else f"{NOT_DRAINED}|{DRAINED}"))
-            machines.up(machine, *app, *(("--http", str(GATEWAY_PORT)) if machine == 1 else ()))
+                install(machines.code(machine))
+            kill(machines, machine, pids_of(machines, machine, ray_classes if machine == 3 else f"{ray_classes}|{DRAINED}"))
+
+        def deploy(machine: int, *options: str) -> set[str]:
+            machines.up(machine, *app, *options)
             deployed = machines.run(machine, "-m", "local_system.steady_visitor", "deploy")
             assert deployed.returncode == 0, deployed.stderr
-            of_workers = until_workers_and_gateway_run_installed_code(machines)
-            print(f"machine {machine} upgraded: the longest wait for a result was {visitor.until_acked():.2f} s")
-            of_system = until_installed_code_runs(machines)
+            return until_workers_and_gateway_run_installed_code(machines)
+
+        def advance(machine: int) -> set[str]:
+            print(f"machine {machine} changed: the longest wait for a result was {visitor.until_acked():.2f} s")
+            visitor.ask("plans")
+            return until_installed_code_runs(machines)
+
+        gateway = "--http", str(GATEWAY_PORT)
+        visitor.ask("plans")
+        for machine in (3, 1, 2):
+            replace(machine, next_version.install_today, NOT_DRAINED)
+            of_workers = deploy(machine, *(gateway if machine == 1 else ()))
+            of_system = advance(machine)
         assert of_workers == of_system == {loaded_code.installed(machines.code(1))} != old
+
+        for machine in (3, 2):
+            replace(machine, install_release, "Gateway")
+            advance(machine)
+        replace(1, install_release, "Gateway")
+        assert deploy(1, *gateway) == advance(1) == old
 
         report = visitor.check()
         print(f"{report['calls']} calls were checked")

@@ -56,6 +56,25 @@ class Refund:
         return [ticket, await ctx.receive("approval", str)]
 
 
+@app.actor
+@dataclass
+class Plan:
+    async def run(self, ctx: Context) -> list[list[str]]:
+        """Each pass emits what it returns, so a lost or repeated step, child or draw shows as a difference."""
+        passes: list[list[str]] = []
+        while True:
+            ticket = await ctx.once(f"ticket {len(passes)}", new_ticket, ctx.key, {"passes": passes})
+            await ctx.actor(Counter, f"plan-{ctx.id}").note(len(passes))
+            passes.append([ticket, str(ctx.uuid()), ctx.key])
+            ctx.emit(passes[-1])
+            if not await ctx.receive(f"continue {len(passes)}", bool):
+                return passes
+
+
+def new_ticket(key: str, details: object) -> str:
+    return uuid.uuid4().hex
+
+
 def as_owner():
     """Released code may lack `owner_token`."""
     key = hmac.digest(Path(sys.argv[1], "token").read_bytes().split()[0], b"trilogue gateway key", "sha256").hex()
@@ -63,7 +82,10 @@ def as_owner():
 
 
 class SteadyVisits(SteadyCalls):
-    """Begins with two long calls, which stay suspended until the check. Each call over HTTP also sends a message."""
+    """Begins with two long calls, which stay suspended until the check. Each call over HTTP also sends a message.
+
+    The command "plans" takes each `Plan` through one more pass, and begins another one.
+    """
 
     name = "steady-visitor"
     fast_pause_s = PAUSE_S
@@ -73,6 +95,19 @@ class SteadyVisits(SteadyCalls):
         self._http = httpx.AsyncClient(base_url=f"{GATEWAY}/v1/", headers=as_owner(), timeout=RESPONSE_TIMEOUT_S)
         self._turns = {session: asyncio.Lock() for session in OVER_HTTP}
         self._refunds = {}
+        self._plans = []
+
+    async def respond(self, command):
+        if command != "plans":
+            return await super().respond(command)
+        for handle, _, passes in self._plans:
+            await handle.signal(f"continue {len(passes)}", True)
+        handle = await self.client.actor(Plan, str(len(self._plans))).run.start()
+        self._plans.append((handle, aiter(handle.events()), []))
+        async with asyncio.timeout(2 * RESPONSE_TIMEOUT_S):
+            for _, events, passes in self._plans:
+                passes.append((await anext(events)).value)
+        return {}
 
     async def send(self):
         for name in REFUNDS:
@@ -125,6 +160,12 @@ class SteadyVisits(SteadyCalls):
         for name, (handle, ticket) in self._refunds.items():
             if (result := await handle.result()) != [ticket, name]:
                 report["wrong"].append(f"the long call with the ticket {ticket} has returned {result}")
+        for number, (handle, _, passes) in enumerate(self._plans):
+            await handle.signal(f"continue {len(passes)}", False)
+            result = await handle.result()
+            count, _ = await self.client.actor(Counter, f"plan-{number}").add(0)
+            if (result, count) != (passes, len(passes) + 1):
+                report["wrong"].append(f"a plan has emitted {passes}, but has returned {result} after {count - 1} children")
         return report
 
 

@@ -1,22 +1,29 @@
-"""Decides whether two uses of a step's name mean the same work: the same function with equal arguments.
-
-A loop may rebind a captured variable, or change an argument in place. So the inputs' ``fingerprints`` are taken when a step is
-requested. The comparison ignores changes that a step makes to its own inputs, such as appending to a log.
-After many steps, only the length and the ends of a long container are read, so that a growing argument costs linear time.
-
-Nothing can change the inputs of *bare* work (`is_bare`), so they are read only if its name is used again.
-"""
+"""What a journal keeps of the inputs of a step, and how a replay compares them. ``step_inputs`` has the rules."""
 
 from __future__ import annotations
 
 import sys
+from collections.abc import Callable
 from functools import cached_property, partial
-from types import CodeType
-from typing import Any, Final, NamedTuple
+from types import CodeType, FunctionType
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
+from zlib_ng.zlib_ng import crc32
+
+from trilogue.durable.replay.old_journals import differs_from_checksum
 from trilogue.values.comparing.argument_digests import ITEMS_MAX, ArgumentDigest
 from trilogue.values.comparing.fingerprints import KEPT_BYTES_MAX, Fingerprint, Fingerprints, is_bare, parts_of
+from trilogue.values.comparing.surroundings import Surroundings
 from trilogue.values.value_format import PRIMITIVES
+
+if TYPE_CHECKING:
+    from trilogue.values.comparing.step_inputs import InputReader, InputsReading
+
+NO_CHECKSUM: Final = 0
+_BARE_ARGUMENTS_MAX: Final = 4
+_BARE_INTEGER_MAX: Final = 1 << 64
+_new = tuple.__new__  # Much faster than a `NamedTuple`'s constructor, but it needs all fields.
+
 
 WHOLE_READINGS_STEPS_MAX: Final = 100
 LATER_ITEMS_MAX: Final = 128
@@ -34,7 +41,7 @@ Input = _Observed | str | bytes | float | CodeType | partial[Any] | None
 """A step's argument or captured variable. A small constant stands for itself, and bare work for all its inputs."""
 
 
-class Inputs:
+class _ByFingerprints:
     """The inputs of the steps of one attempt."""
 
     def __init__(self) -> None:
@@ -86,3 +93,78 @@ def are_same(first: list[Input], second: list[Input]) -> bool:
 
 def _as_observed(one: Input) -> _Observed:
     return one if isinstance(one, _Observed) else _Observed(Fingerprints().of(one, is_whole=False), object())
+
+
+class StoredInputs(NamedTuple):
+    """The last fields of a step's `RequestOrigin` and `StepBasis`. A stored record may lack any of them."""
+
+    arguments: int | None = None  # The checksum that ``old_journals`` describes, if the step has only numbers.
+    digest: bytes | None = None
+    preview: str = ""
+
+
+class RunningInputs(NamedTuple):
+    """The inputs of a step that may change them."""
+
+    reading: InputsReading
+    preview: str
+
+    def after_run(self) -> StoredInputs:
+        """Return what to store once the step has returned."""
+        return StoredInputs(NO_CHECKSUM, self.reading.after_run(), self.preview)
+
+
+class Inputs(_ByFingerprints):
+    """The inputs of the steps of one attempt. `is_alone` says whether the attempt has no other task."""
+
+    def __init__(self, surroundings: Callable[[], Surroundings] = Surroundings, is_alone: Callable[[], bool] = bool) -> None:
+        super().__init__()
+        self._find_surroundings = surroundings
+        self._is_alone = is_alone
+
+    @cached_property
+    def _surroundings(self) -> Surroundings:
+        return self._find_surroundings()
+
+    @cached_property
+    def _reader(self) -> InputReader:
+        from trilogue.values.comparing.step_inputs import InputReader  # It imports pydantic, which is slow to load.
+
+        return InputReader(self._surroundings)
+
+    def read(self, work: partial[Any]) -> tuple[StoredInputs, RunningInputs | None]:
+        """Return what to store before a step runs, and what to ask after its run unless that stays the same."""
+        function, arguments = work.func, work.args
+        if type(function) is FunctionType and not (work.keywords or arguments[_BARE_ARGUMENTS_MAX:] or function.__closure__):
+            for one in arguments:  # This shortcut stores the digest that a reading would find.
+                if type(one) is not int or not -_BARE_INTEGER_MAX < one < _BARE_INTEGER_MAX:
+                    break
+            else:
+                if not (function.__defaults__ or function.__kwdefaults__):
+                    crc = crc32((text := f"{[*arguments]}").encode())
+                    return _new(StoredInputs, (crc, crc.to_bytes(4), text[1:-1])), None
+        reading = self._reader.read(work, is_alone=self._is_alone())
+        stored = StoredInputs(NO_CHECKSUM, reading.before_run(), reading.preview)
+        return stored, RunningInputs(reading, stored.preview) if reading.has_parts else None
+
+    def difference(self, work: partial[Any], stored: StoredInputs) -> InputsDifference | None:
+        """Return how a step's inputs differ from the recorded ones, or None if they are equal as far as those tell."""
+        if stored.digest is None and not (
+            stored.arguments and differs_from_checksum(work, stored.arguments, self._surroundings)
+        ):
+            return None
+        reading = self._reader.read(work, is_alone=self._is_alone())
+        if stored.digest is None:
+            return InputsDifference("other inputs, of which its record has only a checksum", reading.preview)
+        if (label := reading.differing(stored.digest)) is None:
+            return None
+        if (present := reading.preview) == stored.preview:
+            present += f"{'; ' if present else ''}{label or 'an argument'} differs where this does not show it"
+        return InputsDifference(stored.preview, present)
+
+
+class InputsDifference(NamedTuple):
+    """The recorded and the present inputs of a step, for people."""
+
+    recorded: str
+    present: str

@@ -139,6 +139,7 @@ class CallRecord(NamedTuple):
     name: str = ""
     preview: str = ""  # The beginning of the arguments, for error messages.
     after: Subject | None = None  # The landmark that precedes a one-way send, or "" if none does.
+    canonical: bytes | None = None  # A digest of the arguments' contents, or b"" if equal arguments have equal `digest`s.
 
 
 @dataclass(slots=True, eq=False)

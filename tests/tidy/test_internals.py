@@ -53,6 +53,9 @@ ALLOWED = {
     "durable/states.py": {CODE},
     # Comparing and shipping functions
     "values/comparing/fingerprints.py": {CODE, BYTECODE, GC},
+    "durable/replay/inputs.py": {CODE},
+    "values/comparing/step_inputs.py": {CODE},
+    "values/comparing/surroundings.py": {CODE},
     "values/type_hints/models.py": {CODE, BYTECODE},
     "cluster/reloading/local_workers.py": {CODE},
     "cluster/reloading/notebooks.py": {FRAMES, CODE, PRIVATE},

@@ -5,15 +5,18 @@ from __future__ import annotations
 from hashlib import blake2b
 from typing import Final
 
+from msgpack import unpackb
+
 from trilogue.client.calls.call_messages import Arguments
-from trilogue.client.calls.large_values import LARGE_ARGUMENTS
 from trilogue.client.commits.commits import pack
 from trilogue.durable.replay.journal import CallRecord
 from trilogue.values.class_changes.names import without_names
-from trilogue.values.value_format import MARKED_STARTS, split
 
-PREVIEW_CHARACTERS_MAX: Final = 80
-DECODED_ARGUMENT_BYTES_MAX: Final = 4_096
+PREVIEW_CHARACTERS_MAX: Final = 100
+_NUMBER_BYTES_MAX: Final = 9
+_NUMBER_STARTS: Final = frozenset(  # The first bytes of msgpack's integers, floats, booleans and nil.
+    bytes([first]) for first in (*range(0x80), 0xC0, 0xC2, 0xC3, *range(0xCA, 0xD4), *range(0xE0, 0x100))
+)
 
 
 def digest_of(data: bytes) -> bytes:
@@ -23,16 +26,29 @@ def digest_of(data: bytes) -> bytes:
 
 def call_record(session: str, method: str, arguments: Arguments, branch: bytes, name: str = "") -> CallRecord:
     """Describe a call that a branch makes."""
-    for value in arguments.values():  # Stored digests are those without names.
-        if value[:1] in MARKED_STARTS:
+    canonical, text = b"", ""
+    for parameter, value in arguments.items():
+        if len(value) > _NUMBER_BYTES_MAX or value[:1] not in _NUMBER_STARTS:
+            from trilogue.values.comparing.call_arguments import describe  # It imports pydantic, which is slow to load.
+
+            canonical, text = describe(arguments)
             arguments = {key: without_names(one) if isinstance(one, bytes) else one for key, one in arguments.items()}
             break
-    if LARGE_ARGUMENTS in arguments:
-        text = f"<large arguments, {digest_of(pack(arguments)).hex()}>"
-    else:
-        text = ", ".join(f"{parameter}={_shown(value)}" for parameter, value in arguments.items())
-    shape = digest_of(text.encode())
-    return CallRecord(session, method, digest_of(pack(arguments)), branch, shape, name, text[:PREVIEW_CHARACTERS_MAX])
+        text += f"{', ' if text else ''}{parameter}={unpackb(value)}"
+    digest = digest_of(pack(arguments))
+    return CallRecord(session, method, digest, branch, digest, name, text[:PREVIEW_CHARACTERS_MAX], None, canonical)
+
+
+def message_record(session: str, body: bytes, branch: bytes) -> CallRecord:
+    """Describe a message that is no call."""
+    return CallRecord(session, "", digest := digest_of(body), branch, digest, "", f"{len(body):,} bytes", None, b"")
+
+
+def same_arguments(recorded: CallRecord, present: CallRecord) -> bool | None:
+    """Return whether a call has the arguments of a record, or None if the record cannot tell."""
+    if recorded.digest == present.digest or (recorded.canonical and recorded.canonical == present.canonical):
+        return True
+    return None if recorded.canonical is None and present.canonical else False
 
 
 def parts_of(call: CallRecord) -> set[bytes | str]:
@@ -40,13 +56,6 @@ def parts_of(call: CallRecord) -> set[bytes | str]:
     shown = call.preview.split(", ")[: -1 if len(call.preview) == PREVIEW_CHARACTERS_MAX else None]
     parts: list[bytes | str] = [call.digest, call.shape, *shown]
     return {part for part in parts if part}
-
-
-def _shown(value: bytes | str) -> str:
-    if isinstance(value, str) or len(value) > DECODED_ARGUMENT_BYTES_MAX:
-        return f"<{len(value):,} bytes, {digest_of(pack(value)).hex()}>"
-    data, _ = split(value)
-    return repr(data)
 
 
 def label_of(call: CallRecord) -> str:

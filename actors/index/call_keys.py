@@ -1,10 +1,8 @@
-"""Keeps the idempotency keys of long calls valid. A store derives this from the actors' commits, so nothing is logged. Rules:
+"""Starts the lifetime of a call's idempotency key when the call ends. A store reads that time from the actor's commits. Rules:
 
-1. A call has ended once the cursor of its actor's commit has reached its seq.
-2. A call is *long* if it is unfinished after half of a key's lifetime. Its key's lifetime then starts when the call ends. So a
-   key neither expires during its call nor just after it, and the keys of other calls expire like those of messages.
-3. If the commit that ended a call has been trimmed, the time of that end is unknown, and the call does not count as long.
-4. Index merges, compaction and folding keep an old key until its call has been over for a key's lifetime. They also keep it if
+1. A call has ended once the cursor of its actor's commit has reached its seq. That also holds for a deleted call.
+2. If the commit that ended a call is gone, the newest commit bounds the time of that end (``late_calls``).
+3. Index merges, compaction and folding keep an old key until its call has been over for a key's lifetime. They also keep it if
    the commits cannot be read.
 """
 
@@ -22,6 +20,7 @@ from trilogue.actors.protocol.format.handler_sessions import (
     COMMITS,
     archive_identity_in,
     class_names_in,
+    class_of,
     has_timers,
     is_call_body,
     may_be_actor,
@@ -29,6 +28,8 @@ from trilogue.actors.protocol.format.handler_sessions import (
     results_in_commit,
 )
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey
+from trilogue.actors.protocol.format.late_calls import late_calls_in
+from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES
 
 CACHED_SESSIONS_MAX: Final = 4_096
@@ -83,21 +84,22 @@ class CallKeys:
         """Return whether this instance was made for the index in its present state."""
         return index is self._index and index.upto == self._upto
 
-    def renew(self, session: str, asked: Iterable[str], found: dict[str, list[Any]], now_us: int, lifetime_us: int) -> None:
+    def renew(self, session: str, asked: Iterable[str], found: dict[str, list[Any]], now_us: int, limits: Limits) -> None:
         """In `found`, the keys of a STATES response, replace the time of each requested key with the start of its lifetime."""
-        long_us = lifetime_us // 2
         known = {key: KnownKey(*found[key]) for key in asked if key in found}
-        old = {key: one for key, one in known.items() if one.stored_at_us + long_us < now_us}
-        if not old or not self._is_actor(session):
+        old = {key: one for key, one in known.items() if one.stored_at_us + 500 * limits.key_honoured_ms < now_us}
+        if not old or not self.is_actor(session):
             return
         commits = self._commits(session)
         for key, one in old.items():
-            ended_us = _ended_us(commits, one.seq) if commits and one.seq <= commits.newest.cursor else now_us
-            if ended_us > one.stored_at_us + long_us:
-                found[key] = [one.seq, ended_us, one.digest]
+            ended_us = _ended_us(commits, one, limits) if commits and one.seq <= commits.newest.cursor else now_us
+            found[key] = [one.seq, max(ended_us, one.stored_at_us), one.digest]
 
     def released_upto(self, session: str, over_us: int) -> int:
-        """Return the seq up to which the session's keys may be dropped, if they were stored before `over_us` (rule 4)."""
+        """Return the seq up to which the session's keys may be dropped, if they were stored before `over_us` (rule 3).
+
+        `over_us` must lie `Limits.key_kept_us` in the past.
+        """
         if (session, over_us) not in self._released:
             if len(self._released) >= CACHED_SESSIONS_MAX:
                 self._released.clear()
@@ -106,24 +108,31 @@ class CallKeys:
 
     def _find_released(self, session: str, over_us: int) -> int:
         try:
-            if not self._is_actor(session):
+            if not self.is_actor(session):
                 return SEQ_END
-            commits = self._commits(session)
-            cursor = _cursor_at(commits, over_us) if commits else 0
+            if not (commits := self._commits(session)):
+                return 0
+            late = (first - 1 for first, _, ended_us in late_calls_in(commits.newest.body) if ended_us > over_us)
+            return min([_cursor_at(commits, over_us), *late])
         except (Corrupt, Unavailable):
-            cursor = 0
-        return max(cursor, self._index.deleted_upto(session))
+            return 0
 
-    def _is_actor(self, session: str) -> bool:
+    def is_actor(self, session: str) -> bool:
+        """Return whether the session is, or will be, an actor's."""
         if not may_be_actor(session):
             return False
-        if session.partition("/")[0] in self._classes:
+        if class_of(session) in self._classes:
             return True
         # A call may wait for the first deploy of its class.
         return is_call_body(_AvailableMessages(self._index, self._read, session).newest.body)
 
     def _commits(self, session: str) -> _AvailableMessages | None:
-        """Return the actor's commits. Handlers of other groups may read its session too, but they store no results."""
+        """Return the actor's commits. Handlers of other groups may read its session too."""
+        if (group := self._groups.get(class_of(session))) is not None:
+            return self._internal(f"{COMMITS}{group}/{plain_name(session)}")
+        if class_of(session) not in self._classes:
+            return None
+        # The list does not name the class's group. Only an actor stores results.
         found = [one for prefix in self._group_prefixes if (one := self._internal(prefix + plain_name(session)))]
         if with_results := [one for one in found if archive_identity_in(one.newest.body)]:
             return max(with_results, key=lambda one: one.newest.stored_at_us)
@@ -142,6 +151,11 @@ class CallKeys:
         return class_names_in(lists.newest.body) if lists else frozenset()
 
     @cached_property
+    def _groups(self) -> dict[str, str]:
+        """The group of each class."""
+        return {name: group for group, slash, name in (one.partition("/") for one in self._classes) if slash}
+
+    @cached_property
     def _group_prefixes(self) -> list[str]:
         """The common start of the names of each group's commits."""
         prefixes: list[str] = []
@@ -154,10 +168,13 @@ class CallKeys:
         return prefixes
 
 
-def _ended_us(commits: _AvailableMessages, seq: int) -> int:
-    """Return when a finished call has ended, or 0 if that is unknown (rule 3)."""
-    at = bisect_left(commits, seq, hi=len(commits) - 1, key=lambda commit: commit.cursor)
-    return commits[at].stored_at_us if at or seq > _trimmed_cursor(commits) else 0
+def _ended_us(commits: _AvailableMessages, call: KnownKey, limits: Limits) -> int:
+    """Return when a finished call has ended, or a little later (rule 2)."""
+    at = bisect_left(commits, call.seq, hi=len(commits) - 1, key=lambda commit: commit.cursor)
+    if at or call.seq > _trimmed_cursor(commits):
+        return commits[at].stored_at_us
+    late = (ended_us for first, last, ended_us in late_calls_in(commits.newest.body) if first <= call.seq <= last)
+    return min(commits[0].stored_at_us, max([call.stored_at_us, *late]) + limits.late_call_us)
 
 
 def _cursor_at(commits: _AvailableMessages, time_us: int) -> int:

@@ -55,7 +55,7 @@ class DiskIndexWriter:
         self._disk_index = disk_index
         self._merge_at_once = limits.index_merge_segments_max
         self._filters_max = limits.index_filters_max
-        self._key_honoured_us = limits.key_honoured_ms * 1000
+        self._key_kept_us = limits.key_kept_us
         self._database = disk_index.database
         self._bundles = disk_index.bundles
         there = disk_index.bundles.segments.union(*(segments_in(self._database, table) for table in _TABLES))
@@ -108,7 +108,7 @@ class DiskIndexWriter:
 
     def _merge(self, old: list[Segment]) -> Job:
         new = self._merged = old[-1]._replace(id=self._new_id(), level=old[0].level + 1)
-        keys_over_us = expiry_cutoff_us(new.jumps, new.last_stored_at_us, wall_us(), self._key_honoured_us)
+        keys_over_us = expiry_cutoff_us(new.jumps, new.last_stored_at_us, wall_us(), self._key_kept_us)
         ids = [segment.id for segment in old]
         # The bundles come first, because a purge may move a session from a bundle into the tables at any step.
         after = "" if self._bundles.segments.intersection(ids) else None
@@ -126,7 +126,7 @@ class DiskIndexWriter:
         self._register(new, old)
 
     def _copy_call_keys(self, old: list[int], new: Segment, after: str, last: str, over_us: int) -> Job:
-        """Copy the old keys that long calls still need (``call_keys``), for the sessions after `after` and up to `last`."""
+        """Copy the old keys that calls still need (``call_keys``), for the sessions after `after` and up to `last`."""
         if self._keys_released_upto is None:
             return
         old_keys = f"FROM keys WHERE segment IN ({_list(old)}) AND stored_at_us <= {over_us}"

@@ -367,6 +367,16 @@ class Limits(FixedLimits):
         return partial(type(self), **vars(self)), ()
 
     @property
+    def late_call_us(self) -> int:
+        """A call that ends this long after it was stored is listed among its actor's ``late_calls``: 10 minutes by default."""
+        return 1000 * self.key_honoured_ms // 144
+
+    @property
+    def key_kept_us(self) -> int:
+        """How long the stores keep every idempotency key. That covers the lifetime of the key of a call that is not late."""
+        return 1000 * self.key_honoured_ms + self.late_call_us
+
+    @property
     def answer_s(self) -> float:
         """How many seconds a client keeps retrying a query before it raises `Unavailable`."""
         return 3 * self.request_timeout_ms / 1000

@@ -65,7 +65,7 @@ class Folding:
         futile_s = 0.0
         while True:
             began_s = self._clock()
-            keys_from_us = time.ago(self._partition.limits.key_honoured_ms * 1000)
+            keys_from_us = time.ago(self._partition.limits.key_kept_us)
             folds, start = await log.ask(MessageType.FOLDS, log.partition, log.committed, self._start or "", keys_from_us)
             took_s = self._clock() - began_s
             if not folds:

@@ -97,7 +97,7 @@ class Compactor:
         self._held = held
         self._places = held.places
         self._indexes = indexes
-        self._key_honoured_us = limits.key_honoured_ms * 1000
+        self._key_kept_us = limits.key_kept_us
         self._sizes: dict[int, int] = {}  # Caches the sizes of closed segments.
         self._compacted = compacted
         self._found_bad = found_bad
@@ -412,7 +412,7 @@ class Compactor:
                 gone[partition] = index.gone()
             is_gone = gone[partition]
             recent = index.recent
-            keys_from_us = expiry_cutoff_us(recent.jumps, recent.last_stored_at_us, wall_us(), self._key_honoured_us)
+            keys_from_us = expiry_cutoff_us(recent.jumps, recent.last_stored_at_us, wall_us(), self._key_kept_us)
             erased = index.erased_or_deleted if erases else index.erased
             frame = folded(index).removed_from(frame_index, frame) if is_held else frame
             return compact_frame(

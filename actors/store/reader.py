@@ -504,18 +504,24 @@ class StoreReader:
         """Build the STATES response."""
         limits = self._limits
         now_us = max(now_us, index.recent.last_stored_at_us)
-        renew = partial(CallKeys(index, read).renew, now_us=now_us, lifetime_us=limits.key_honoured_ms * 1000)
+        renew = partial(CallKeys(index, read).renew, now_us=now_us, limits=limits)
         return index.states(_within_time_slice(asked), limits.senders_answered_max, limits.history_bytes_max, renew)
 
     def _keys(self, after: tuple[str, str], count: int, now_us: int, index: PartitionIndex, read: ReadRecord) -> list[Any]:
         """Build the KEYS response."""
         over_us = ago(index.recent.jumps, now_us, self._limits.key_honoured_ms * 1000)
+        kept_us = ago(index.recent.jumps, now_us, self._limits.key_kept_us)
         calls, page = CallKeys(index, read), index.keys_after(after, count)
         valid = []
         for session, keys in groupby(page, itemgetter(0)):
             deleted_upto, first_seq = index.deleted_upto(session), index.first_available(session)
+            released_upto = calls.released_upto(session, kept_us) if calls.is_actor(session) else None
             for _, key, (seq, stored_at_us, digest, *_) in keys:
-                if seq > deleted_upto and (stored_at_us > over_us or seq > calls.released_upto(session, over_us)):
+                if released_upto is None:
+                    is_valid = seq > deleted_upto and stored_at_us > over_us
+                else:
+                    is_valid = seq > released_upto or stored_at_us > kept_us
+                if is_valid:
                     valid.append([session, key, seq, stored_at_us, digest if seq < first_seq else b""])
         return [valid, page[-1][:2] if len(page) == count else None]
 

@@ -10,6 +10,8 @@ from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.format.handler_sessions import may_be_actor
+from trilogue.actors.protocol.format.late_calls import with_late_calls
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.commits.commit_codec import commit_of, pack_commit
 from trilogue.client.commits.commits import AT_ONCE, SIGNALLED, GroupSessionNames, HandlerCommit
@@ -72,6 +74,9 @@ async def amend_commit(
         if signals and commit.signals:  # An earlier attempt may have failed after its write.
             await access.wake(names, session, SIGNALLED)
         return Amendment(number, commit, has_changed=False)
+    # A commit that was deleted has an unknown cursor.
+    ended = range(commit.cursor + 1, changed.cursor + 1) if may_be_actor(session) and (body or not number) else range(0)
+    changed = changed._replace(late=with_late_calls(changed.late or commit.late, ended, wall_us(), access.limits))
     if has_signalled := signals and changed.signals is not commit.signals:
         await access.wake(names, session, wall_us() + BACKSTOP_US)
     if changed.logs is not None and (

@@ -1,6 +1,6 @@
 """The stored form of a `HandlerCommit`. No other module knows it, apart from ``old_commits``. Pure.
 
-A commit is the msgpack array of its fields up to `taken`, and then `failure_note` and `moved` if needed. It differs from the
+A commit is the msgpack array of its fields up to `taken`, and then those up to `past_runs` if needed. It differs from the
 form in memory in three ways:
 
 1. The manifests of record logs are among the steps and in place of the timers, under `LOG_KEY`. The field `logs` has only what
@@ -25,6 +25,7 @@ from trilogue.client.commits.timers import UnreadTimers, first_due_us
 LOG_KEY: Final[Any] = 0
 WAITS_KEY: Final[Any] = ""
 _STORED_FIELDS: Final = HandlerCommit._fields.index("signals")
+_MOVED: Final = HandlerCommit._fields.index("moved")
 COMMON_FIELDS: Final = HandlerCommit._fields.index("headers")
 RARE_DEFAULTS: Final = HandlerCommit(0)[COMMON_FIELDS:]
 _PARKED: Final = HandlerCommit._fields.index("parked")
@@ -35,13 +36,14 @@ _COMMON_CLAIM_FIELDS: Final = Claim._fields.index("failing")
 _NESTED: Final[list[tuple[int, Any]]] = [
     (_PARKED, Parked),
     (_CLAIM, Claim),
-    (HandlerCommit._fields.index("moved"), Moved),
+    (_MOVED, Moved),
 ]
 
 
 def pack_commit(commit: HandlerCommit) -> bytes:
     """Serialize a commit. Its record logs must be up to date (`LogsWrite`)."""
-    count = _STORED_FIELDS if commit.moved is not None else _STORED_FIELDS - 1 - (commit.failure_note is None)
+    has_last_fields = commit.moved is not None or commit.late or commit.past_runs
+    count = _STORED_FIELDS if has_last_fields else _MOVED - (commit.failure_note is None)
     if commit.sends or commit.parked is not None:
         commit = _with_grant_numbers(commit, +1)
     elif commit[COMMON_FIELDS:] == RARE_DEFAULTS:  # Missing fields get their defaults.

@@ -49,6 +49,7 @@ from trilogue.actors.protocol.format.handler_sessions import (
     plain_name,
 )
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, joined, split
+from trilogue.actors.protocol.format.late_calls import LateCalls
 from trilogue.actors.protocol.format.stored_kinds import StoredKind
 from trilogue.actors.protocol.ids import RESERVED, partition_of, sender_id_of
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
@@ -182,7 +183,7 @@ NO_LOGS: Final = RecordLogs()
 class HandlerCommit(NamedTuple):
     """The complete state of a session after its messages up to `cursor` were handled. Treat the fields as immutable.
 
-    ``commit_codec`` stores the fields in this order. Add a new field after `moved`, with a default, and set it by name.
+    ``commit_codec`` stores the fields in this order. Add a new field after `past_runs`, with a default, and set it by name.
     """
 
     cursor: int
@@ -215,6 +216,8 @@ class HandlerCommit(NamedTuple):
     taken: Taken = {}  # noqa: RUF012  # The tokens of the latest signals that calls have got.
     failure_note: bytes | None = None  # A packed `FailureNote` that may not be published yet (``failures.notes``).
     moved: Moved | None = None
+    late: LateCalls = ()
+    past_runs: Mapping[int, Sequence[int]] = {}  # The `PastRuns` of the actor's named schedules.
     signals: Sequence[CallSignal] = ()
     suspension: Suspension | None = None  # Set if the unfinished event only waits.
 
@@ -336,7 +339,8 @@ class HandlerCommit(NamedTuple):
     def _lasting_fields(self) -> tuple[bytes, ...]:
         """Serialize the commit without what `only_amends` allows, and without what a worker changes between commits."""
         logs = self.logs or NO_LOGS
-        rest = self._replace(cancelled={}, alarm_us=0, call_seqs=(), timers={} if logs.timers else self.timers, logs=None)
+        timers = {} if logs.timers else self.timers
+        rest = self._replace(cancelled={}, alarm_us=0, call_seqs=(), timers=timers, logs=None, late=(), past_runs={})
         claim = self.claim and self.claim._replace(progress_us=0, failing=(), stall=None)
         parked = self.parked and self.parked[: Parked._fields.index("cause")]  # An amendment may drop the later fields.
         return pack(rest._replace(signals=(), claim=claim, parked=parked)), logs.journal, logs.timers

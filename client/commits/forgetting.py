@@ -31,7 +31,7 @@ from trilogue.actors.protocol.format.stored_kinds import COMMIT_KIND, Eraser, ki
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, POSITIONS, check_session, check_writable, sender_id_of
 from trilogue.actors.protocol.sequencing.mutations import ANY, MutationOutcome
 from trilogue.actors.runtime.clocks import wall_us
-from trilogue.client.commits.amending import NumberedCommit, amend_commit
+from trilogue.client.commits.amending import Amendment, NumberedCommit, amend_commit
 from trilogue.client.commits.chunked_log import CHUNKS_AT_ONCE_MAX, states_of
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, ParkCause, Parked, Send
 from trilogue.client.commits.failures.notes import kept_sessions
@@ -119,12 +119,12 @@ class _Forgetting:
             growing = [states_of(one, session, kind) for kind in LogKind] if group in holds else []
             for name in _beside_commits(one, session):
                 await self._delete_chunks(name, may_grow=name in growing)
-            await self._delete(one.commits(session), holds.get(group, ANY))
+            await self._delete(one.commits(session), holds[group].number if group in holds else ANY)
             heads = await access.heads(kept_sessions(one, session))  # These follow the commits, which a slow worker checks.
             for kept in filter(heads.get, heads):
                 await self._delete(kept)
-        for group, number in holds.items():
-            await amend_commit(access, names[group], session, partial(_end_hold, group, number, upto))
+        for group, hold in holds.items():
+            await amend_commit(access, names[group], session, partial(_end_hold, group, hold, upto))
         await self._delete_values()
         if await access.groups() != groups:
             raise Unavailable("a group of handlers was started or removed concurrently")
@@ -142,8 +142,8 @@ class _Forgetting:
             await grants.change(member, dict.fromkeys(table.levels))
         return table.upto
 
-    async def _hold(self, names: GroupSessionNames) -> int:
-        """Write the group's hold (rules 1 and 2), and return its number."""
+    async def _hold(self, names: GroupSessionNames) -> Amendment:
+        """Write the group's hold (rules 1 and 2), and return it."""
         access = self.access
         session = self._session
 
@@ -159,7 +159,7 @@ class _Forgetting:
         hold = await amend_commit(access, names, session, change)  # Its wake-up cancels a running call.
         # List the session as parked, so that the group's status shows the hold if forgetting is interrupted.
         await access.note(names.parked, session.encode())
-        return hold.number
+        return hold
 
     async def _delete_chunks(self, states: str, *, may_grow: bool) -> None:
         access = self.access
@@ -183,8 +183,8 @@ class _Forgetting:
         return result.properties.after
 
 
-async def _end_hold(group: str, hold: int, upto: int, newest: NumberedCommit) -> HandlerCommit:
-    """Return the commit that follows the commit number `hold` (rules 4 and 5)."""
-    if newest.number != hold:
+async def _end_hold(group: str, hold: Amendment, upto: int, newest: NumberedCommit) -> HandlerCommit:
+    """Return the commit that follows the hold (rules 4 and 5)."""
+    if newest.number != hold.number:
         raise Unavailable(f"{group} changed the session concurrently")
-    return HandlerCommit(upto)
+    return HandlerCommit(upto, late=hold.commit.late)

@@ -5,8 +5,9 @@
 2. A group's class descriptions come from its most recently started worker. Nothing is written if they are unchanged.
 3. A new version of the catalogue is stored with a conditional write. So concurrent workers cannot overwrite each other's
    entries, or reserve the same name. Older versions are trimmed.
-4. Each partition gets a copy of the class names, by which its SessionActor recognizes actors. Whoever has written a copy checks
-   it against the catalogue again, so an outdated copy does not stay.
+4. Each partition gets a copy of the class names, by which its SessionActor recognizes actors. The copy also has each as
+   `GROUP/CLASS`, by which a store finds an actor's commits. Whoever has written a copy checks it against the catalogue again,
+   so an outdated copy does not stay.
 """
 
 from __future__ import annotations
@@ -119,7 +120,8 @@ async def _copy_class_names(client: Client, layout: Layout) -> None:
         return is_outdated
 
     while True:
-        names = sorted((await read_catalogue(client)).entries)
+        entries = (await read_catalogue(client)).entries
+        names = sorted([*entries, *(f"{owner_of(entry)}/{name}" for name, entry in entries.items())])
         if not any(await asyncio.gather(*(was_outdated(partition, names) for partition in range(count)))):
             return
 

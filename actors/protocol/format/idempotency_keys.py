@@ -9,8 +9,8 @@
    silently, and storing it would break the key's guarantee. Both are compared by a 128-bit digest. The headers of a call, or
    of an original that is erased or trimmed, may not be compared.
 4. A duplicate does not extend a key's lifetime.
-5. Deleting a message with its session frees its key. Trimming or erasing it does not.
-6. The lifetime of a long call's key starts when the call ends. A store reports that start in place of `stored_at_us`
+5. Deleting a message with its session frees its key, unless it is a call. Trimming or erasing it does not.
+6. The lifetime of a call's key starts when the call ends. A store reports that start in place of `stored_at_us`
    (``index.call_keys``), so a call's key counts as expired only after a lookup.
 """
 

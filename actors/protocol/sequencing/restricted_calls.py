@@ -31,7 +31,7 @@ _CALL_START: Final = re.compile(
     rb"(?:[\x95-\x9f]|\xdc..|\xdd....)(?:|[\xcc\xd0]|[\xcd\xd1]\0|[\xce\xd2]\0{3}|[\xcf\xd3]\0{7})[\x01-\x04][\xa0-\xbf\xd9-\xdb]",
     re.DOTALL,
 )
-_AWAITED_START: Final = b"\x95\x01"
+_AWAITED_STARTS: Final = b"\x96\x01", b"\x95\x01"
 
 
 def is_call(session: str, body: bytes) -> bool:
@@ -41,7 +41,7 @@ def is_call(session: str, body: bytes) -> bool:
 
 def is_awaited_call(body: bytes) -> bool:
     """Return whether this is a call with a result, as a worker encodes it."""
-    return body.startswith(_AWAITED_START)
+    return body.startswith(_AWAITED_STARTS)
 
 
 def only_calls_text(session: str) -> str:
@@ -95,20 +95,14 @@ def own_keys(run: list[Any]) -> list[str | None]:
     return owned if any(owned) else []
 
 
-def keys_to_use(
-    run: list[Any],
-    owned: Sequence[str | None],
-    known: Mapping[str, KnownKey],
-    over_us: int,
-    deleted_upto: int,
-) -> list[str | None]:
+def keys_to_use(run: list[Any], owned: Sequence[str | None], known: Mapping[str, KnownKey], over_us: int) -> list[str | None]:
     """Choose between each key of a submitted run and its form in `owned` (rule 5).
 
-    `known`, `over_us` and `deleted_upto` are as for `is_honoured`.
+    `known` and `over_us` are as for `is_honoured`.
     """
 
     def is_used(key: str) -> bool:
-        return is_honoured(known.get(key), over_us, deleted_upto)
+        return is_honoured(known.get(key), over_us)
 
     keys = [*run[SUBMITTED_KEYS]]
     for at, own in enumerate(owned):

@@ -345,8 +345,9 @@ class Sequencer:
             if state is None:
                 return [*states.ask(), *([RefusedEffect(source, refusals)] if refusals else [])]
         effects: list[Effect] = []
-        if owned:
-            keys = keys_to_use(run, owned, state.keys or {}, over_us, state.properties.after)
+        freed_upto = state.properties.after
+        if any(owned):  # A call's key outlasts the deletion of its message.
+            keys, freed_upto = keys_to_use(run, owned, state.keys or {}, over_us), 0
         last_n = state.last_n[sender_id]
         if (known := min(len(bodies), last_n - first_n + 1)) > 0:
             is_foreign = write_id is not None and not (state.keys or {}).get(write_id, NO_MESSAGE).seq
@@ -361,7 +362,7 @@ class Sequencer:
         end = 0
         while at < len(bodies) and first_n + at == expected:
             known_keys = state.keys or {}
-            end = new_upto(keys, at, known_keys, over_us, state.properties.after)
+            end = new_upto(keys, at, known_keys, over_us, freed_upto)
             if end > at:
                 before = len(self._waiting)
                 new = [session, sender_id, expected, sent_at_us[at:end], contents[at:end]]

@@ -346,7 +346,7 @@ class SessionStates:
         known = state.keys or {}
 
         def is_doubtful(one: KnownKey) -> bool:
-            return one.seq > state.properties.after and one.stored_at_us <= over_us and one.record <= committed_records
+            return one.seq > 0 and one.stored_at_us <= over_us and one.record <= committed_records
 
         for key in keys:
             if key is not None and key in known and is_doubtful(known[key]):

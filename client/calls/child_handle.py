@@ -11,7 +11,7 @@ from trilogue.actors.protocol.ids import check_key
 from trilogue.client.calls.call_messages import OutgoingCall, check_name
 from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.calls.methods import pack_signal
-from trilogue.client.calls.unfinished import Expression, Unawaited
+from trilogue.client.calls.unfinished import NO_AWAIT, Expressions, OpenExpression
 
 R = TypeVar("R", default=Any)
 T = TypeVar("T")
@@ -47,23 +47,23 @@ class HandleOwner(Protocol):
     def _handle_requests(self, verb: str) -> HandleRequests:
         """Return the current event's requests. Raises `UsageError` where the verb cannot be used."""
 
-    def _begin_expression(self, expression: Expression) -> Expression:
-        """Warn about `expression` unless it is finished when the event ends, and return it."""
+    def _expressions(self) -> Expressions:
+        """Return the current event's expressions."""
 
 
 def when_awaited(
-    owner: HandleOwner, label: str, verb: str, request: Callable[[HandleRequests], Awaitable[T]]
+    owner: HandleOwner, label: str, verb: str, request: Callable[[HandleRequests], Awaitable[T]], *, name: str = "requested"
 ) -> Coroutine[Any, Any, T]:
-    """Return a coroutine that makes the request. The worker warns if the handler returns without having awaited it."""
+    """Return a coroutine that makes the request, and that the handler must await. Its `name` identifies its task."""
     owner._handle_requests(verb)
-    expression = owner._begin_expression(Unawaited(label, verb))
 
-    async def requested() -> T:
-        expression.is_finished = True
+    async def requested(expression: OpenExpression) -> T:
+        expression.begin()
         return await request(owner._handle_requests(verb))
 
-    requested.__qualname__ = f"{label}.{verb}"
-    return requested()
+    requested.__name__, requested.__qualname__ = name, f"{label}.{verb}"
+    expression = OpenExpression(owner._expressions(), NO_AWAIT, f"{verb}(…) of {label}")
+    return expression.awaits(requested(expression))
 
 
 class ChildHandle(Generic[R]):
@@ -81,18 +81,20 @@ class ChildHandle(Generic[R]):
         self.seq = stored.seq
         """The seq of the call's message in the actor's session."""
 
-    async def result(self) -> R:
+    def result(self) -> Coroutine[Any, Any, R]:
         """Wait for the result. Each wait gets the same result, and cancelling one leaves the call as it is.
 
         For a call that this handler has started, this has the timeout and the errors of an awaited call. For any other call,
         it waits without a limit, and raises `NoResult` if that call is one-way or its result has expired.
         """
-        value: R = await self._owner._handle_requests("result").result(self._stored, self._method.value_of)
-        return value
+        stored, value_of = self._stored, self._method.value_of
+        return when_awaited(
+            self._owner, self._label, "result", lambda requests: requests.result(stored, value_of), name="result"
+        )
 
-    async def done(self) -> bool:
+    def done(self) -> Coroutine[Any, Any, bool]:
         """Return whether the call has ended or is cancelled, without waiting for it."""
-        return await self._owner._handle_requests("done").done(self._stored)
+        return when_awaited(self._owner, self._label, "done", lambda requests: requests.done(self._stored), name="done")
 
     def cancel(self, *, running: bool = False) -> Coroutine[Any, Any, bool]:
         """Cancel the call unless it has begun, or stop it if it is `running`, like `CallHandle.cancel`."""

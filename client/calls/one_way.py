@@ -15,7 +15,7 @@ from trilogue.client.calls.child_handle import ChildHandle, HandleOwner, HandleR
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
 from trilogue.client.calls.methods import DEFAULT_TIMEOUT_S, check_timeout, seq_or_none
 from trilogue.client.calls.schedules import Duration, check_schedule_name, new_schedule
-from trilogue.client.calls.unfinished import Expression, Scheduler
+from trilogue.client.calls.unfinished import NO_ARGUMENTS, UNAWAITED_CALL, OpenExpression, Scheduler
 from trilogue.values.large.size_bounds import arguments_too_large
 
 P = ParamSpec("P")
@@ -33,30 +33,17 @@ class OneWaySender(HandleOwner, Protocol):
     def _await_call(self, call: OutgoingCall, value_of: Callable[[bytes], Any]) -> Awaitable[Any]:
         """Send a call of the current event at once, and return `value_of` its outcome."""
 
-    def _note_call(self, call: ActorCall[Any]) -> None:
-        """Note a new call that may be awaited."""
-
-    def _withdraw_call(self, call: ActorCall[Any]) -> None:
-        """Keep a call that was cancelled before its start from leaving one-way."""
-
-    def _release_call(self, call: ActorCall[Any]) -> None:
-        """Note that a call that has not started is being finalized."""
-
     def _own_actor(self) -> tuple[ActorInterface, str] | None:
         """Return the class and the session of the running actor, or None for a plain handler."""
 
-    def _warn(self, key: str, text: str) -> None:
-        """Report a probable mistake, once for each key."""
-
 
 class ActorCall(Coroutine[Any, Any, R]):
-    """A call from a handler. Await it to get its result. As a statement, it is one-way.
+    """A call from a handler. It leaves when it is awaited, and the event fails with `UsageError` if nothing awaits it.
 
-    A call that is kept but never awaited gets a warning. It is one-way too, unless a cancellation drops it.
-    It is a coroutine, so that `asyncio.create_task` and task groups accept it.
+    It is a coroutine, so that `asyncio.create_task` and task groups accept it. Closing it gives it up.
     """
 
-    __slots__ = ("__weakref__", "_call", "_method", "_no_result", "_running", "_sender")
+    __slots__ = ("_call", "_expression", "_method", "_no_result", "_running", "_sender")
 
     def __init__(self, sender: OneWaySender, method: MethodInterface, call: OutgoingCall, no_result: str = "") -> None:
         """`no_result` is the reason why the call cannot be awaited, if there is one."""
@@ -65,6 +52,11 @@ class ActorCall(Coroutine[Any, Any, R]):
         self._call = call
         self._no_result = no_result
         self._running: Coroutine[Any, Any, R] | None = None
+        self._expression: OpenExpression | None = None
+        if not no_result:  # Its send already has its place among the event's, so that calls to one actor keep their order.
+            expressions = sender._expressions()
+            expressions.calls[id(call.send)] = call.send
+            self._expression = OpenExpression(expressions, UNAWAITED_CALL, method.label)
 
     def _coroutine(self) -> Coroutine[Any, Any, R]:
         if self._running is None:
@@ -72,8 +64,10 @@ class ActorCall(Coroutine[Any, Any, R]):
         return self._running
 
     async def _result(self) -> R:
-        if self._no_result:
+        expression, self._expression = self._expression, None
+        if expression is None:
             raise UsageError(f"this call of {self._method.label} {self._no_result}: remove the `await`")
+        expression.begin()
         value: R = await self._sender._await_call(self._call, self._method.value_of)
         return value
 
@@ -86,31 +80,30 @@ class ActorCall(Coroutine[Any, Any, R]):
 
     def throw(self, *error: Any) -> Any:
         """Raise an exception in the coroutine."""
-        if self._running is None:
-            self._sender._withdraw_call(self)
+        self._give_up()
         return self._coroutine().throw(*error)
 
     def close(self) -> None:
         """Close the coroutine."""
-        if self._running is None:
-            self._sender._withdraw_call(self)
-        else:
-            self._running.close()
+        self._give_up()
+        self._coroutine().close()
 
-    def __del__(self) -> None:
-        if self._running is None:
-            self._sender._release_call(self)
+    def _give_up(self) -> None:
+        if self._expression is not None:
+            self._expression.finish()
 
     @property
     def mistake(self) -> str:
         """What is wrong if the call is used as a value."""
-        return f"a call of {self._method.label} is one-way, and has no value: `await` it in an async method to get its result"
+        if self._no_result:
+            return f"a one-way call of {self._method.label} has no value: `await` a call in an async method to get its result"
+        return f"a call of {self._method.label} has no value until it is awaited: `await` it in an async method"
 
     def _refuse(self, *_: object) -> NoReturn:
         raise _OneWayValue(self.mistake)
 
     __bool__ = __len__ = __contains__ = __getitem__ = __int__ = __float__ = __index__ = __neg__ = _refuse
-    __lt__ = __le__ = __gt__ = __ge__ = _refuse
+    __lt__ = __le__ = __gt__ = __ge__ = __str__ = _refuse
     __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = __truediv__ = __rtruediv__ = _refuse
 
     def __eq__(self, other: object) -> bool:
@@ -121,16 +114,12 @@ class ActorCall(Coroutine[Any, Any, R]):
     def __hash__(self) -> int:
         return id(self)
 
-    def __str__(self) -> str:
-        self._sender._warn(f"value {self._method.label}", self.mistake)
-        return repr(self)
-
     def __repr__(self) -> str:
-        return "<a one-way call, which has no result>"
+        return f"<a call of {self._method.label}>"
 
 
 class _OneWayValue(UsageError, TypeError):
-    """A one-way call is used as a value. Python raises `TypeError` for most operations that an object lacks."""
+    """A call is used as a value. Python raises `TypeError` for most operations that an object lacks."""
 
 
 class OneWayMethod(Generic[P, R]):
@@ -140,7 +129,7 @@ class OneWayMethod(Generic[P, R]):
     _timeout_s: float | None = DEFAULT_TIMEOUT_S
     _has_default_timeout = True
     _name = ""
-    _expression: Expression | None = None  # Set on the result of `options`.
+    _expression: OpenExpression | None = None  # Set on the result of `options`.
 
     def __init__(self, sender: OneWaySender, group: str, session: str, method: MethodInterface) -> None:
         self._sender = sender
@@ -152,13 +141,15 @@ class OneWayMethod(Generic[P, R]):
         """Call the method exactly once. Raises `InvalidArguments`, or `MessageTooLarge` if the arguments exceed 64 MiB.
 
         Await the call to get the method's result. It then leaves at once, and its effect survives a later failure of the
-        caller, as a step's does (G12). A call that stands as a statement without `await` is the same as `send`.
+        caller, as a step's does (G12). A call that is never awaited does not leave, and its event fails with `UsageError`.
 
         Awaiting raises `CallFailed` if the method raised, and `UsageError` if the actor already waits for this caller. It
         raises `CallTimeout` if the call has not begun within its timeout; the call then never runs.
         """
-        no_result = "" if self._replies is None else "sends its outcome to reply_to and on_error"
-        return self._send(SEND, self._method.encode(args, kwargs, self._too_large), self._replies, no_result)
+        self._use()
+        if self._replies is not None:
+            raise UsageError(f"a call of {self._method.label} with reply_to or on_error is one-way: make it with `.send(…)`")
+        return self._send(SEND, self._encode(args, kwargs), None, "")
 
     def send(self, /, *args: P.args, **kwargs: P.kwargs) -> None:
         """Make a one-way call, which leaves with the current event's commit. It needs no `await`, and has no result.
@@ -166,7 +157,7 @@ class OneWayMethod(Generic[P, R]):
         It is stored exactly once if the event commits, and not at all otherwise. Raises like a call.
         """
         # The returned object explains the mistake if it is awaited, as a client's `send` would be.
-        return self._send(SEND, self._method.encode(args, kwargs, self._too_large), self._replies, _SENT)  # type: ignore[return-value]
+        return self._send(SEND, self._encode(args, kwargs), self._replies, _SENT)  # type: ignore[return-value]
 
     def start(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, ChildHandle[R]]:
         """Store the call at once, and return its handle without waiting for it to run: ``handle = await method.start(…)``.
@@ -178,14 +169,14 @@ class OneWayMethod(Generic[P, R]):
         self._use()
         if self._replies is not None:
             raise UsageError("a started call cannot have reply_to or on_error: use its handle's result, or `send`")
-        arguments = self._method.encode(args, kwargs, self._too_large)
+        arguments = self._encode(args, kwargs)
 
         async def started(requests: HandleRequests) -> ChildHandle[R]:
             return ChildHandle(self._sender, self._method, await requests.start(self._outgoing(SEND, arguments, None)))
 
         return when_awaited(self._sender, self._method.label, "start", started)
 
-    async def handle(self, seq: int = _UNCHANGED) -> ChildHandle[R]:
+    def handle(self, seq: int = _UNCHANGED) -> Coroutine[Any, Any, ChildHandle[R]]:
         """Return a handle for the stored call with this seq, or by default for this method's oldest unfinished call.
 
         A replay gets the same call. Raises `NoResult` if that call was to another method, or if none is unfinished, and
@@ -193,9 +184,11 @@ class OneWayMethod(Generic[P, R]):
         """
         self._use()
         call = OutgoingCall(self._group, self._session, self._method.name, {}, None, None, is_foreign=True)
-        return ChildHandle(
-            self._sender, self._method, await self._sender._handle_requests("handle").find(call, seq_or_none(seq))
-        )
+
+        async def found(requests: HandleRequests) -> ChildHandle[R]:
+            return ChildHandle(self._sender, self._method, await requests.find(call, seq_or_none(seq)))
+
+        return when_awaited(self._sender, self._method.label, "handle", found, name="handle")
 
     def options(
         self,
@@ -230,7 +223,7 @@ class OneWayMethod(Generic[P, R]):
             changed._has_default_timeout = False
         if name is not None:
             changed._name = check_name("call", name)
-        changed._expression = self._sender._begin_expression(Expression(self._method.label, "options"))
+        changed._expression = OpenExpression(self._sender._expressions(), NO_ARGUMENTS, f"{self._method.label}.options")
         return changed
 
     def schedule(
@@ -247,17 +240,15 @@ class OneWayMethod(Generic[P, R]):
 
         If an actor schedules a call to itself, the schedule is committed atomically with the current event.
         """
+        self._use()
         if self._replies is not None:
             raise UsageError("a scheduled call cannot have reply_to or on_error: schedule a method that makes the call")
-        self._use()
         schedule = new_schedule(after, at, every, cron, timezone, name)
 
         def send(*args: Any, **kwargs: Any) -> Any:
-            return self._send(
-                SCHEDULE, self._method.encode(args, kwargs, self._too_large), schedule, "is scheduled, so it has no result"
-            )
+            return self._send(SCHEDULE, self._encode(args, kwargs), schedule, "is scheduled, so it has no result")
 
-        return Scheduler(self._sender._begin_expression(Expression(self._method.label, "schedule")), send)
+        return Scheduler(OpenExpression(self._sender._expressions(), NO_ARGUMENTS, f"{self._method.label}.schedule"), send)
 
     def unschedule(self, name: str | None = None) -> None:
         """Cancel this method's schedule of that name, or by default all its schedules."""
@@ -270,7 +261,14 @@ class OneWayMethod(Generic[P, R]):
 
     def _use(self) -> None:
         if self._expression is not None:
-            self._expression.is_finished = True
+            self._expression.finish()
+
+    def _encode(self, args: Any, kwargs: Any) -> Arguments:
+        try:
+            return self._method.encode(args, kwargs, self._too_large)
+        except Exception:
+            self._sender._expressions().excuse()  # Such as the earlier arguments of a `gather`.
+            raise
 
     def _outgoing(self, kind: int, arguments: Arguments, detail: Any) -> OutgoingCall:
         self._use()
@@ -284,11 +282,7 @@ class OneWayMethod(Generic[P, R]):
         return arguments_too_large(self._session, self._method.name, size_bytes)
 
     def _send(self, kind: int, arguments: Arguments, detail: Any, no_result: str) -> ActorCall[R]:
-        call = self._outgoing(kind, arguments, detail)
-        made: ActorCall[R] = ActorCall(self._sender, self._method, call, no_result)
-        if not no_result:
-            self._sender._note_call(made)
-        return made
+        return ActorCall(self._sender, self._method, self._outgoing(kind, arguments, detail), no_result)
 
     def _target(self, receiver: Callable[..., Any] | None) -> ReplyTarget | None:
         if receiver is None:

@@ -1,11 +1,17 @@
-"""Reports `schedule(…)` and `options(…)` expressions that lack their second pair of parentheses, and so do nothing."""
+"""Finds the expressions that do nothing because their second half is missing: an `await`, or the arguments after `schedule(…)`.
+
+In a handler, such an expression is a mistake once it is discarded, or when the handler returns. But a failure or a cancellation
+*excuses* the expressions that are open at that moment, because it may be what keeps the handler from finishing them.
+"""
 
 from __future__ import annotations
 
 import logging
+import sys
 import warnings
 from collections.abc import Callable, Generator
-from typing import Any, Generic, NoReturn, ParamSpec, TypeVar
+from typing import Any, Final, Generic, NoReturn, ParamSpec, Protocol, TypeVar
+from weakref import ref
 
 from trilogue.actors.protocol.errors import UsageError
 
@@ -13,9 +19,26 @@ logger = logging.getLogger(__name__)
 P = ParamSpec("P")
 R = TypeVar("R")
 
+# What is wrong with an unfinished expression. `str.format` inserts its label.
+NO_ARGUMENTS: Final = "{0}(…) does nothing by itself: add the method's arguments, as in {0}(…)(…), or () if it has none"
+NO_AWAIT: Final = "{} was never awaited, so it did nothing: put `await` before it"
+UNAWAITED_STEP: Final = NO_AWAIT.format("the step {!r}")
+UNAWAITED_CALL: Final = "a call of {} was never awaited, so it did not leave: await it, or make it one-way with `.send(…)`"
 
-class Expression:
+
+class Expression(Protocol):
     """The first half of an expression such as ``ref.remind.schedule(after=60)(text)``."""
+
+    @property
+    def mistake(self) -> str:
+        """What is wrong if the expression stays unfinished."""
+
+    def finish(self) -> None:
+        """Note that the second half has come."""
+
+
+class ClientExpression:
+    """An expression in a caller's program. Like a coroutine that was never awaited, it warns when it is discarded."""
 
     __slots__ = ("_label", "_word", "is_finished")
 
@@ -26,31 +49,92 @@ class Expression:
 
     @property
     def mistake(self) -> str:
-        """What is wrong if the expression stays unfinished."""
-        written = f"{self._label}.{self._word}(…)"
-        return f"{written} does nothing by itself: add the method's arguments, as in {written}(…), or () if it has none"
+        """See `Expression`."""
+        return NO_ARGUMENTS.format(f"{self._label}.{self._word}")
 
-
-class Unawaited(Expression):
-    """A handler's use of a verb such as `start`, until that is awaited."""
-
-    __slots__ = ()
-
-    @property
-    def mistake(self) -> str:
-        """What is wrong if nothing awaits it."""
-        return f"{self._word}(…) of {self._label} was never awaited, so it did nothing: put `await` before it"
-
-
-class ClientExpression(Expression):
-    """An expression in a caller's program. Like a coroutine that was never awaited, it warns when it is discarded."""
-
-    __slots__ = ()
+    def finish(self) -> None:
+        """See `Expression`."""
+        self.is_finished = True
 
     def __del__(self) -> None:
         if not self.is_finished:
             logger.warning("%s", self.mistake)
             warnings.warn(self.mistake, RuntimeWarning, stacklevel=2)
+
+
+class _Entry(ref["OpenExpression"]):
+    """Describes an open expression, also once that is gone."""
+
+    __slots__ = ("coroutine", "label", "text")
+    coroutine: ref[Any] | None
+    label: str
+    text: str
+
+
+class Expressions:
+    """The expressions of one attempt at an event."""
+
+    __slots__ = ("calls", "discarded", "open")
+
+    def __init__(self) -> None:
+        self.open: dict[_Entry, bool] = {}
+        self.discarded: list[tuple[str, BaseException | None]] = []  # Each mistake, and the error that was being handled.
+        self.calls: dict[int, object] = {}  # The sends of the calls that nothing has awaited, by `id`. They must not leave.
+
+    def discard(self, entry: _Entry) -> None:
+        """Note that an expression is gone, which can happen in any thread. If its coroutine still exists, that was closed."""
+        if self.open.pop(entry, False) and (entry.coroutine is None or entry.coroutine() is None):
+            self.discarded.append((entry.text.format(entry.label), sys.exception()))
+
+    def excuse(self) -> None:
+        """Note a failure or a cancellation."""
+        self.open.clear()
+
+    def release(self) -> None:
+        """Drop the errors and the cycles, because the handler has ended."""
+        self.open, self.discarded = {}, []
+
+    def check(self) -> None:
+        """Raise `UsageError` if an expression is discarded or open."""
+        if self.discarded:
+            raise UsageError(self.discarded[0][0])
+        for entry in [*self.open]:
+            raise UsageError(entry.text.format(entry.label))
+
+
+class OpenExpression:
+    """An expression of a handler. Only the object that the handler has got may refer to it. `text` describes the mistake."""
+
+    __slots__ = ("__weakref__", "_expressions", "entry")
+
+    def __init__(self, expressions: Expressions, text: str, label: str) -> None:
+        self._expressions = expressions
+        self.entry = entry = _Entry(self, expressions.discard)
+        entry.text, entry.label, entry.coroutine = text, label, None
+        expressions.open[entry] = True
+
+    @property
+    def mistake(self) -> str:
+        """See `Expression`."""
+        return self.entry.text.format(self.entry.label)
+
+    def finish(self) -> None:
+        """See `Expression`."""
+        self._expressions.open.pop(self.entry, None)
+
+    def begin(self) -> None:
+        """Finish an operation that is about to run, for good. Raises `UsageError` if an earlier expression was discarded."""
+        expressions = self._expressions
+        if self.entry in expressions.open:
+            del expressions.open[self.entry]
+        del self.entry  # Its callback is no longer needed.
+        if expressions.discarded:
+            expressions.check()
+
+    def awaits(self, operation: R) -> R:
+        """Return the coroutine that has this expression as an argument, and will `begin` it. Closing that is no mistake."""
+        self.entry.coroutine = ref(operation)
+        return operation
 
 
 class Scheduler(Generic[P, R]):
@@ -62,7 +146,7 @@ class Scheduler(Generic[P, R]):
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         """Schedule the call."""
-        self._expression.is_finished = True
+        self._expression.finish()
         return self._schedule(*args, **kwargs)
 
     def wrapped(self, wrap: Callable[[Callable[[], R]], Any]) -> Scheduler[P, Any]:
@@ -70,7 +154,7 @@ class Scheduler(Generic[P, R]):
         return Scheduler(self._expression, lambda *args, **kwargs: wrap(lambda: self._schedule(*args, **kwargs)))
 
     def __await__(self) -> Generator[Any, None, NoReturn]:
-        self._expression.is_finished = True
+        self._expression.finish()
         raise UnfinishedExpression(self._expression.mistake)
 
 

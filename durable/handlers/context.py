@@ -23,13 +23,21 @@ from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.runtime.clocks import EPOCH
 from trilogue.client.calls import tracer
-from trilogue.client.calls.call_messages import SEND, ActorId, Arguments, CallMessage, OutgoingCall, check_name, pack_call
+from trilogue.client.calls.call_messages import (
+    SCHEDULE,
+    SEND,
+    ActorId,
+    Arguments,
+    CallMessage,
+    OutgoingCall,
+    check_name,
+    pack_call,
+)
 from trilogue.client.calls.child_handle import HandleRequests
 from trilogue.client.calls.interface import ActorInterface
-from trilogue.client.calls.one_way import ActorCall
 from trilogue.client.calls.references import OneWayRef
 from trilogue.client.calls.schedules import Duration, microseconds_in, unix_time_us
-from trilogue.client.calls.unfinished import Expression
+from trilogue.client.calls.unfinished import Expressions
 from trilogue.client.connection.queries import LIMIT_MAX, check_count
 from trilogue.client.outbox.outbox import as_bytes, with_headers
 from trilogue.durable.handlers.emitting import as_event
@@ -169,6 +177,8 @@ class Context:
         call = self._call
         send = session, content
         call.sends.append(send)
+        if (error := sys.exception()) is not None:
+            call.note_undoing(error, f"what is sent one-way to {session!r}", send)
         if call.scope is not None and (branches := call.scope.branches) is not None:
             branches.note_send(send)
         call.sends_bytes += len(session.encode()) + len(content) + SEND_OVERHEAD_BYTES
@@ -236,6 +246,7 @@ class Context:
             raise InvalidRange(f"a timer delay of {total_s} s is invalid: pass a number of at most 100 years")
         due_us = self._call.now_us() + math.ceil(1e6 * max(0, total_s))
         self._call.timers.set(check_name("timer", name), due_us, as_bytes(body))
+        self._note_timer(f"the timer {name!r}")
 
     def cancel(self, name: str) -> bool:
         """Cancel the timer with this name, and return whether it existed."""
@@ -330,6 +341,8 @@ class Context:
         self._check_committable("actor")
         if kind != SEND and session == self.session and (runner := self._call.runner) is not None:
             runner.schedule_own(self._call, CallMessage(kind, method, arguments, False, detail))
+            if kind == SCHEDULE:
+                self._note_timer(f"the schedule of {method}")
             return None, arguments
         if sum(map(len, arguments.values())) > self._call.limits.commit_bytes_max:
             arguments = self._call.large_values().detached(session, method, arguments)
@@ -340,20 +353,9 @@ class Context:
         self._check_committable("actor")
         return self._call.awaited_calls().result(call, value_of)
 
-    def _note_call(self, call: ActorCall[Any]) -> None:
-        """See `OneWaySender`."""
-        scope = self._call.scope
-        self._call.unstarted_calls().made(call, None if scope is None else scope.owning_branch())
-
-    def _withdraw_call(self, call: ActorCall[Any]) -> None:
-        """See `OneWaySender`."""
-        if (unstarted := self._call.unstarted) is not None:
-            unstarted.withdraw(call)
-
-    def _release_call(self, call: ActorCall[Any]) -> None:
-        """See `OneWaySender`."""
-        if (unstarted := self._call.unstarted) is not None:
-            unstarted.released(call)
+    def _note_timer(self, what: str) -> None:
+        if (error := sys.exception()) is not None:
+            self._call.note_undoing(error, what, None)
 
     def _handle_requests(self, verb: str) -> HandleRequests:
         """See `HandleOwner`."""
@@ -362,14 +364,9 @@ class Context:
             raise UsageError(f"{verb}(…) has to be awaited: write the method as `async def`, or use `send` for a one-way call")
         return self._call.handles(self.key)
 
-    def _begin_expression(self, expression: Expression) -> Expression:
-        """See `OneWaySender`."""
-        self._call.expressions.append(expression)
-        return expression
-
-    def _warn(self, key: str, text: str) -> None:
-        """See `OneWaySender`."""
-        self._call.warn(key, text)
+    def _expressions(self) -> Expressions:
+        """See `HandleOwner`."""
+        return self._call.expressions()
 
     def _series(self, what: str, name: str) -> Random:
         """Return a generator of the running branch. UUIDs have their own, so that drawing a number does not change them."""

@@ -15,7 +15,7 @@ from trilogue.client.calls.child_handle import HandleRequests
 from trilogue.client.calls.continuations import Continuation
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
 from trilogue.client.calls.parties import Party, StoredEvent
-from trilogue.client.calls.unfinished import Expression
+from trilogue.client.calls.unfinished import Expressions
 from trilogue.client.commits.commits import Parked
 from trilogue.durable.handlers.call_start import CallStart
 from trilogue.durable.handlers.emitting import Emitter
@@ -27,7 +27,6 @@ from trilogue.durable.replay.call_values import CallValues
 from trilogue.durable.replay.children.awaited_calls import AwaitedCalls
 from trilogue.durable.replay.loop_hooks import Scope
 from trilogue.durable.replay.once import Steps
-from trilogue.durable.replay.unstarted_calls import UnstartedCalls
 from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.retries import RetryPolicy
 from trilogue.values.collections.references import State
@@ -94,8 +93,6 @@ class RunningCall(Protocol):
     stored_steps: Mapping[str, bytes]  # Not empty if an earlier attempt at the current event has made a request.
     start: CallStart  # What the current event has seen at its start, as far as that is serialized.
     scope: Scope | None  # None unless the call runs in a task, or has needed its branch.
-    unstarted: UnstartedCalls | None  # None unless the current event has needed `unstarted_calls`.
-    expressions: list[Expression]  # The `schedule(…)` and `options(…)` expressions of the current event.
     # What the next commit will contain. These include the current event's changes.
     timers: TimerTable
     forgets: bool
@@ -128,17 +125,17 @@ class RunningCall(Protocol):
     def resources(self) -> Resources:
         """The worker's resources."""
 
-    def warn(self, key: str, text: str) -> None:
-        """Report a probable mistake, once for each key."""
-
     def awaited_calls(self) -> AwaitedCalls:
         """Return the current event's awaited calls."""
 
     def handles(self, key: str) -> HandleRequests:
         """Return what serves the handles of the current event, which has this key."""
 
-    def unstarted_calls(self) -> UnstartedCalls:
-        """Return the current event's calls that are not awaited yet."""
+    def expressions(self) -> Expressions:
+        """Return the current event's expressions."""
+
+    def note_undoing(self, error: BaseException, what: str, send: object | None) -> None:
+        """Note a send or a timer that the handler makes while it handles this error."""
 
     def large_values(self) -> CallValues:
         """Return the call's large values."""

@@ -40,7 +40,7 @@ from trilogue.durable.handlers.running_call import UnreadablePart
 from trilogue.durable.replay import loop_hooks
 from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.workers.calls.handler_call import HandlerCall
-from trilogue.durable.workers.calls.handler_tasks import Children
+from trilogue.durable.workers.calls.handler_tasks import note_task
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
 from trilogue.durable.workers.rules.failed_events import Failures
 from trilogue.durable.workers.values.value_transfers import ValueRead, first_read_of
@@ -159,12 +159,11 @@ class Trial:
             await call.load_arguments(read)
         if self._effect.commit.call_seqs:
             await call.review_children()
-        children = Children(self, call.handled)
 
         def follow(task: asyncio.Task[Any], module: str) -> bool:
             if not module.startswith("trilogue.actors."):  # A client's tasks outlive calls.
                 self._tasks.add(task)
-            return children.add(task, module)
+            return note_task(call.handled, task, module)
 
         limit_host.set(self)
         call.scope = loop_hooks.Scope(asyncio.current_task(), follow).enter()

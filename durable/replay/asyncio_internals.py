@@ -11,7 +11,7 @@ import contextlib
 import gc
 import inspect
 import sys
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from enum import Enum, auto
 from functools import cache, partial, wraps
 from types import AsyncGeneratorType, FrameType, FunctionType, MethodType
@@ -216,16 +216,6 @@ def is_unseen(task: asyncio.Task[Any]) -> bool:
     return bool(getattr(task, "_log_traceback", False))
 
 
-def values_in(holder: object) -> list[Any]:
-    """Return what a cell or a coroutine refers to. This works even if the coroutine has not started."""
-    return gc.get_referents(holder)
-
-
-def variables_of(frame: FrameType) -> Mapping[str, Any]:
-    """Return the frame's local variables."""
-    return frame.f_locals
-
-
 def frames_of(task: asyncio.Task[Any] | None) -> list[FrameType]:
     """Return the frames of a suspended task, outermost first."""
     return [one.cr_frame for one in _coroutines_of(task)]
@@ -260,7 +250,6 @@ def _is_in_asyncio(frame: FrameType) -> bool:
 # ---------------------------------------------------------------------- new tasks and timers
 
 _Notify = Callable[[asyncio.Task[Any]], None]
-_WAIT_FOR: Final = asyncio.wait_for.__code__
 SLEEP_MODULE: Final = "asyncio.futures"
 TIMER_MODULES: Final = {SLEEP_MODULE, "asyncio.tasks", "asyncio.timeouts", "anyio._backends._asyncio", "async_timeout"}
 """The modules of the callbacks that end sleeps and timeouts."""
@@ -303,19 +292,14 @@ def _cancel(weak: ref[asyncio.Task[Any]], notify: _Notify | None, /, *args: Any,
     return type(task).cancel(task, *args, **kwargs)
 
 
-def task_creator() -> tuple[str, FrameType | None, bool]:
-    """In a task factory, return the module that is creating the task, and the frame of `as_completed` if it uses that.
-
-    The last item says whether the task is a *stand-in*: one that `wait_for` runs, which only Python 3.11 does.
-    """
-    frame, as_completed, is_stand_in = sys._getframe(2), None, False
+def task_creator() -> tuple[str, FrameType | None]:
+    """In a task factory, return the module that is creating the task, and the frame of `as_completed` if it uses that."""
+    frame, as_completed = sys._getframe(2), None
     while frame.f_back is not None and frame.f_globals.get("__package__") == "asyncio":
         if frame.f_code is asyncio.as_completed.__code__:
             as_completed = frame
-        elif frame.f_code is _WAIT_FOR:
-            is_stand_in = frame.f_locals["timeout"] > 0  # Without time, all versions create a task only to cancel it.
         frame = frame.f_back
-    return str(frame.f_globals.get("__name__", "")), as_completed, is_stand_in
+    return str(frame.f_globals.get("__name__", "")), as_completed
 
 
 def given_to(as_completed: FrameType) -> object:

@@ -338,11 +338,15 @@ class Attempt:
             if not branch.is_inside:
                 fail_join(branch, MessageTooLarge(self.overflow))
 
+    def raise_mistake(self) -> None:
+        """Raise the attempt's mistake, if it has one."""
+        if self._mistake is not None:
+            raise self._mistake
+
     def finish(self) -> None:
         """End the attempt, whose handler has returned. Raises its mistake."""
         self.close()
-        if self._mistake is not None:
-            raise self._mistake
+        self.raise_mistake()
         if self.has_past and self.machine.phase is not CallPhase.STOPPING:
             self.premises.check(None)
 
@@ -420,6 +424,7 @@ class Attempt:
         branches, branch = self.branches, request.branch
         if error is not None:
             self.build_parts()
+            branches.excuse(with_tasks=not isinstance(error, asyncio.CancelledError))
             branch.last_error = None if self.is_closed else error
             is_cancelled = isinstance(error, asyncio.CancelledError) and branch.task is not None and branch.task.cancelling()
             if is_cancelled and not self.is_closed:

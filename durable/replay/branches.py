@@ -15,6 +15,7 @@ from hashlib import blake2b
 from random import Random
 from typing import Any, Final, Protocol
 
+from trilogue.client.calls.unfinished import Expressions
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.journal import ID_PART_BYTES, Subject
 from trilogue.durable.replay.matching.landmarks import AT_START, Passed, SendOrigin
@@ -48,7 +49,6 @@ class Branch:
     resumed_s: float = 0  # When it got its last outcome, or its parent did.
     is_own: bool = False  # True if the handler's own code has created it, and not a library.
     is_followed: bool = False  # True if its real parent and all its timers are known.
-    is_stand_in: bool = False  # True if Python 3.11's `wait_for` has created it. Later versions use the parent's task instead.
     is_inside: bool = False  # True during a request, whose tasks and timers are not the handler's.
     is_held: bool = False  # True while its request waits for other branches.
     is_joining: bool = False  # True while it waits for other branches to compensate.
@@ -183,6 +183,8 @@ class Branches:
         self.listener: Listener | None = None
         self.senders: dict[int, SendOrigin] = {}  # By the send's `id`.
         self.ticks = 0
+        self.expressions = Expressions()
+        self.excused_ticks = 0  # The branches that were born by then may outlive the handler.
         self.clock = 0  # Orders the sends and the requests (``landmarks``).
         self.loop = None if task is None else task.get_loop()
         self.now_s: Callable[[], float] = float if self.loop is None else self.loop.time  # Without a loop, the time is 0.
@@ -198,6 +200,12 @@ class Branches:
         if self.root.task is None or (task := current_task()) is None or task is self.root.task:
             return self.root
         return self.by_task.get(task) or self.spawn(self.root, task, "")
+
+    def excuse(self, *, with_tasks: bool) -> None:
+        """Note a failure or a cancellation, which may keep the handler from awaiting its open expressions, or its tasks."""
+        self.expressions.excuse()
+        if with_tasks:
+            self.excused_ticks = self.ticks
 
     def handles_error(self, running: Branch) -> bool:
         """Return whether the running branch is handling an error, as in an `except` block, or was created in one."""

@@ -11,13 +11,16 @@ from collections.abc import Callable, Iterator
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from types import FrameType
-from typing import Any, Final
+from typing import Any, Final, cast
 from weakref import WeakSet
 
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.client.handler_writes import running_handler
 from trilogue.durable.replay.asyncio_internals import (
     SLEEP_MODULE,
     TIMER_MODULES,
     given_to,
+    has_returned,
     intercept_cancel,
     intercept_task_factory,
     intercept_timers,
@@ -28,10 +31,9 @@ from trilogue.durable.replay.asyncio_internals import (
 )
 from trilogue.durable.replay.branches import SLEEPS_IN_A_ROW_MAX, Branch, Branches, BranchTimer, current_task
 from trilogue.durable.replay.step_runs import current_run
-from trilogue.durable.replay.unstarted_calls import UnstartedCalls
 
 _NOTHING: Final[Iterator[Any]] = iter(())
-_scope: Final = ContextVar["Scope | None"]("scope", default=None)
+_scope: Final = cast("ContextVar[Scope | None]", running_handler)
 
 
 class Scope:
@@ -41,13 +43,12 @@ class Scope:
         "_began_s",
         "_ordered",
         "_ordering",
-        "_outer_error",
         "_seen",
         "_task",
         "branches",
         "context",
         "on_task",
-        "unstarted",
+        "outer_error",
     )
 
     def __init__(
@@ -55,11 +56,10 @@ class Scope:
     ) -> None:
         """`task` runs the handler. `on_task` gets each new task and its creator's module, and returns `Branch.is_own`."""
         self.branches: Branches | None = None
-        self.unstarted: UnstartedCalls | None = None
         self.context: Any = None  # The handler's `Context`.
         self.on_task = on_task
         self._task = task
-        self._outer_error = sys.exception()
+        self.outer_error = sys.exception()  # What the program was handling when it started the event loop.
         self._began_s = 0.0 if task is None else task.get_loop().time()
         self._ordering: FrameType | None = None  # The frame of the `as_completed` that is creating tasks.
         self._ordered: Iterator[Any] = _NOTHING
@@ -77,38 +77,43 @@ class Scope:
 
     def leave(self) -> None:
         """Stop following branches."""
-        self._task = self._ordering = self.context = self.branches = self.unstarted = None
+        self._task = self._ordering = self.context = self.branches = None
 
     def own_branches(self) -> Branches:
         """Return the current event's branches."""
         if self.branches is None:
-            self.branches = Branches(self._task, self._began_s, self._outer_error)
+            self.branches = Branches(self._task, self._began_s, self.outer_error)
+            if self._task is not None:
+                intercept_cancel(self._task, self.cancelling)
         return self.branches
-
-    def new_unstarted(self, warn: Callable[[str, str], None]) -> UnstartedCalls:
-        """Begin to follow the current event's calls that are not awaited yet."""
-        self.unstarted = UnstartedCalls(self._task, warn)
-        if self._task is not None:
-            intercept_cancel(self._task, self.cancelling)
-        return self.unstarted
-
-    def owning_branch(self, task: asyncio.Task[Any] | None = None) -> Branch | None:
-        """Return the branch for which this task runs, or by default the running one. None is the handler's own task."""
-        branch = None if self.branches is None else self.branches.by_task.get(task or current_task())
-        while branch is not None and branch.is_stand_in:
-            branch = branch.parent
-        return None if branch is None or branch.parent is None else branch
 
     def cancelling(self, task: asyncio.Task[Any]) -> None:
         """Note that a task of the handler is about to be cancelled."""
-        if self.unstarted is not None and (task is self._task or (self.branches and task in self.branches.by_task)):
-            self.unstarted.task_cancelled(self.owning_branch(task))
+        if self.branches is not None and task in self.branches.by_task:
+            self.branches.excuse(with_tasks=task is self._task)
 
     def time_out(self, expire: Callable[[], object]) -> None:
         """Let a timeout of a branch expire."""
-        if self.unstarted is not None:
-            self.unstarted.withdraw_held()
+        if self.branches is not None:
+            self.branches.excuse(with_tasks=True)
         expire()
+
+    def branch_ended(self, task: asyncio.Task[Any]) -> None:
+        """Note that a task of the handler has ended."""
+        if self.branches is not None and not task.cancelled() and not has_returned(task):
+            self.branches.excuse(with_tasks=True)
+        release_error(task)
+
+    @property
+    def is_handling(self) -> bool:
+        """Whether the handler is running. The tasks that it has created may live longer."""
+        return self.context is not None
+
+    def check_write(self, what: str) -> None:
+        """See `RunningHandler`."""
+        if self.is_handling and current_run.get() is None:
+            advice = "use ctx.actor or ctx.send, or use the client within `ctx.once`"
+            raise UsageError(f"a client's {what} outside of a step would be repeated by each attempt: {advice}")
 
     def running_branch(self) -> Branch | None:
         """Return the branch whose own code is running, if any."""
@@ -190,7 +195,7 @@ class _TaskFactory:
     def __call__(self, loop: asyncio.AbstractEventLoop, work: Any, /, **options: Any) -> Any:
         if (scope := _scope.get()) is None and self._is_eager is False:
             return self._create(loop, work, options)
-        module, as_completed, is_stand_in = task_creator()
+        module, as_completed = task_creator()
         create = self._create_lazily if module.startswith("trilogue.") else self._create
         if scope is None:
             return create(loop, work, options)
@@ -203,11 +208,8 @@ class _TaskFactory:
             scope.note_task(task)
         if parent is not None:
             branch = scope.own_branches().spawn(parent, task, getattr(work, "__name__", ""))
-            task.add_done_callback(release_error)
+            task.add_done_callback(scope.branch_ended)
             intercept_cancel(task, scope.cancelling)
-            if scope.unstarted is not None and not is_stand_in:
-                scope.unstarted.task_created(task, work)
-            branch.is_stand_in = is_stand_in
             branch.is_own = is_own
             branch.is_followed = (context := options.get("context")) is None or context.get(_scope) is scope
         return task

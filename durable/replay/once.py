@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 import msgpack
 
 from trilogue.actors.protocol.errors import MessageTooLarge
+from trilogue.client.calls.unfinished import UNAWAITED_STEP, OpenExpression
 from trilogue.client.commits.commits import unpack
 from trilogue.durable.replay.asyncio_internals import intercept_cancel
 from trilogue.durable.replay.attempt import Attempt, Superseded
@@ -108,7 +109,8 @@ class Steps:
             text = f"step {name!r} needs a function, but got a value of type {type(function).__name__}"
             raise TypeError(f"{text}: write ctx.once({name!r}, work, argument), and not ctx.once({name!r}, work(argument))")
         work = partial(function, *arguments, **options)
-        return self._run(name, work, retry, self._inputs.observe(work))
+        expression = OpenExpression(self.attempt.branches.expressions, UNAWAITED_STEP, name)
+        return expression.awaits(self._run(expression, name, work, retry, self._inputs.observe(work)))
 
     def has_begun(self, name: str) -> bool:
         """Return whether this or an earlier attempt has begun the step."""
@@ -119,7 +121,10 @@ class Steps:
         """The names of the steps that the attempt has requested."""
         return self._uses
 
-    async def _run(self, name: str, work: partial[Any], retry: RetryPolicy | None, inputs: list[Input]) -> Any:
+    async def _run(
+        self, expression: OpenExpression, name: str, work: partial[Any], retry: RetryPolicy | None, inputs: list[Input]
+    ) -> Any:
+        expression.begin()
         attempt, use, request = self.attempt, self._use_of(name, inputs), None
         if use.is_running:
             await self._await_turn(use)

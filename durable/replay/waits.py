@@ -7,6 +7,8 @@
 4. A signal whose value does not fit the wait's type is refused, and the wait continues. A received value stays as it is.
 5. The attempt can be suspended once each branch is *idle*: it is in a wait, or waits for other branches, and nothing has woken
    or cancelled it, or is on its way to do so. The branches then raise `Superseded`.
+6. It is a mistake to wait while a one-way send is held, because that leaves only when the event ends. But if the journal shows
+   that the event has already waited like that, it goes on, since its past could not be replayed otherwise.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
+from trilogue.client.calls.unfinished import NO_AWAIT, OpenExpression
 from trilogue.durable.call_machine import OpenWait
 from trilogue.durable.replay.asyncio_internals import Waiting, fail_join, is_blocked, waiting_of
 from trilogue.durable.replay.attempt import Attempt, Superseded
@@ -47,25 +50,41 @@ class Woken(NamedTuple):
 class WaitRunner:
     """Runs and replays waits. `wait` waits until a future is done, or until a time unless that is 0. It may end early.
 
-    `wait` finishes that future before it waits for anything else, such as the call's permit.
+    `wait` finishes that future before it waits for anything else, such as the call's permit. `held` returns the
+    target of a one-way send that has not left, or None.
     """
 
-    def __init__(self, attempt: Attempt, wait: Callable[[asyncio.Future[None], int], Awaitable[None]]) -> None:
+    def __init__(
+        self, attempt: Attempt, wait: Callable[[asyncio.Future[None], int], Awaitable[None]], held: Callable[[], str | None]
+    ) -> None:
         self.woken_us = 0  # When the last wait ended.
         self._attempt = attempt
         self._machine = attempt.machine
         self._wait = wait
+        self._held = held
+        self._may_hold = False  # rule 6
         self._matcher = WaitMatcher(attempt.journal)
         self._pending: dict[Branch, asyncio.Future[None]] = {}
         self._woken: dict[OpenWait, asyncio.Future[None]] = {}
         attempt.order.has_waits = attempt.branches.loop is not None
 
-    async def wait(self, name: str, delay_us: int | None, codec: Parameter | None = None, *, until_us: int = 0) -> Any:
+    def wait(self, name: str, delay_us: int | None, codec: Parameter | None = None, *, until_us: int = 0) -> Awaitable[Any]:
         """Sleep, or with a `codec` return the next signal's value. Return None once the delay and `until_us` have passed."""
-        attempt, wait = self._attempt, OpenWait(name, is_sleep=codec is None)
         label = f"the sleep {name!r}" if codec is None else f"the wait for signal {name!r}"
+        expression = OpenExpression(self._attempt.branches.expressions, NO_AWAIT, label)
+        waiting = self._run(expression, name, delay_us, codec, until_us)
+        waiting.__name__ = "wait"  # type: ignore[attr-defined]  # The id of its task's branch derives from this.
+        return expression.awaits(waiting)
+
+    async def _run(
+        self, expression: OpenExpression, name: str, delay_us: int | None, codec: Parameter | None, until_us: int
+    ) -> Any:
+        attempt, wait, label = self._attempt, OpenWait(name, is_sleep=codec is None), expression.entry.label
+        expression.begin()
         with attempt.request() as request:
             subject = await self._identify(request, wait)
+            if is_recorded := attempt.journal.get(Kind.WAITING, subject) is not None:
+                self._may_hold = self._may_hold or self._held() is not None
             await attempt.replay_failure(request, label)
             if (entry := attempt.journal.get(Kind.WOKEN, subject)) is not None:
                 await attempt.deliver(request, entry)
@@ -75,6 +94,7 @@ class WaitRunner:
                 await attempt.defer(request)
                 self._begin(request, subject, wait, delay_us, until_us)
                 woken, value = await self._outcome(request, wait, codec)
+            self._may_hold = self._may_hold or (is_recorded and self._held() is not None)
             self.woken_us = max(self.woken_us, woken.at_us)
             return value
 
@@ -106,6 +126,8 @@ class WaitRunner:
                 attempt.review(Occasion.WAIT)
             if attempt.has_past:
                 attempt.premises.check(request)
+            if (mistake := self._held_send()) is not None:
+                raise mistake
             try:
                 attempt.journal.check_room(len(subject), requests=1)
             except MessageTooLarge as error:
@@ -182,6 +204,22 @@ class WaitRunner:
         """Wake the waits that new signals, or the end of their rivals, have made ready."""
         for wait in self._machine.waits_to_wake():
             _wake(self._woken.get(wait))
+
+    def _held_send(self) -> UsageError | None:
+        """Apply rule 6."""
+        if self._may_hold or (target := self._held()) is None:
+            return None
+        text = f"{self._attempt.host.session!r} waits, but what it has sent to {target!r} would leave only when it ends"
+        advice = "use `await ….start(…)` for a call, use a client in a step for a message or a grant, or send it after the wait"
+        return self._attempt.mistake(f"{text}: {advice}")
+
+    def refuse_held_send(self) -> bool:
+        """Fail the open waits if another branch has made a send since they began (rule 6). Return whether they fail."""
+        if self._held_send() is None:
+            return False
+        for woken in self._woken.values():
+            _wake(woken)
+        return True
 
     # ------------------------------------------------------------------ suspension
 

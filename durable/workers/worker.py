@@ -81,7 +81,7 @@ from trilogue.durable.workers.calls.call_table import SWEEP_S, SuspensionPolicy
 from trilogue.durable.workers.calls.call_tasks import RunningCalls
 from trilogue.durable.workers.calls.event_writers import EventWriters
 from trilogue.durable.workers.calls.handler_call import HandlerCall, may_wait
-from trilogue.durable.workers.calls.handler_tasks import Children
+from trilogue.durable.workers.calls.handler_tasks import PlainScope
 from trilogue.durable.workers.calls.isolation import Isolation
 from trilogue.durable.workers.calls.read_only_calls import ReadOnlyServer
 from trilogue.durable.workers.calls.simple_calls import run_if_simple
@@ -406,8 +406,8 @@ class _PartitionWorker:
         self._context.run(limit_host.set, self)
         read_only_context = self._context.copy()
         self._plain_context = self._context.copy()  # That of non-async handlers, whose tasks are watched.
-        self._plain_context.run(loop_hooks.Scope(None, self._plain_call_spawned).enter)
-        self._plain_handled: HandledSession | None = None  # The session whose non-async handler is running.
+        self._plain_scope = PlainScope()
+        self._plain_context.run(self._plain_scope.enter)
         self._effects: deque[Effect] = deque()
         self._later_calls: deque[CallHandlerEffect] = deque()  # Of sessions that are not prompt.
         self._finished: list[tuple[HandledSession, CallResult]] = []  # The inline calls of this turn.
@@ -913,7 +913,7 @@ class _PartitionWorker:
 
     def _call_at_once(self, effect: CallHandlerEffect) -> None:
         """Run a non-async handler inline, because creating a task would cost as much as all other work for the commit."""
-        handled = self._plain_handled = effect.handled
+        handled = self._plain_scope.handled = effect.handled
         began_s, variables = self._loop.time(), self._plain_context.copy()
         self._worker.inline_session = handled.session
         if (result := variables.run(run_if_simple, effect, self)) is not None:
@@ -925,18 +925,11 @@ class _PartitionWorker:
                 result = end.value
             else:
                 violated("the call of a non-async handler was suspended")
-        self._plain_handled = self._worker.inline_session = None
+        self._plain_scope.handled = self._worker.inline_session = None
         self._finished.append((handled, result))
         if (took_s := self._loop.time() - began_s) > self.limits.feed_tick_ms / 1000:
             text = f"the handler of session {effect.handled.session!r} has blocked its worker for {took_s:.1f} s"
             self.warn("slow", f"{text}: unless the machine is overloaded, make the handler async, and do slow work in ctx.once")
-
-    def _plain_call_spawned(self, task: asyncio.Task[Any], module: str) -> bool:
-        if self._plain_handled is not None:
-            children = Children(self, self._plain_handled)
-            children.add(task, module)
-            children.check_soon()
-        return False
 
     def _report(self, dispatcher: Dispatcher, handled: HandledSession, result: CallResult | None) -> None:
         if result is not None and (failure := result.failure) is not None and handled.commit is not None:

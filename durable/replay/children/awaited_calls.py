@@ -51,7 +51,6 @@ class AwaitedCalls:
         self._journal = attempt.journal
         self._host = host
         self.chain = chain
-        self._unstarted = host.unstarted_calls()
         self._failed: dict[int, bytes] = {}  # The failures that have reached this attempt, by their calls.
         self._unclosed: dict[OpenFailure, FailedChild] = {}
         self._doubt_lost()
@@ -82,7 +81,7 @@ class AwaitedCalls:
     async def result(self, call: OutgoingCall, value_of: Callable[[bytes], Any]) -> Any:
         """Send the call, unless an earlier attempt has. Return `value_of` its outcome, which raises a failure."""
         attempt = self._attempt
-        self._unstarted.started(call)
+        attempt.branches.expressions.calls.pop(id(call.send), None)
         with attempt.request() as request:
             attempt.work_requested(request.branch)
             self.issuer.reserve_name(call)
@@ -102,7 +101,6 @@ class AwaitedCalls:
     def _request_failed(self, call: OutgoingCall, request: BranchRequest, error: BaseException) -> None:
         self.issuer.free_name(call)
         if isinstance(error, asyncio.CancelledError):
-            self._unstarted.withdraw_held()
             self.stops.give_up(request)
 
     async def start(self, call: OutgoingCall) -> StoredCall:
@@ -145,9 +143,7 @@ class AwaitedCalls:
                 attempt.commit_soon()
             return self._value(call, request, index, await self._outcome(call, request, index), value_of)
         except BaseException as error:
-            if isinstance(error, asyncio.CancelledError):
-                self._unstarted.withdraw_held()
-            else:
+            if not isinstance(error, asyncio.CancelledError):
                 self.issuer.free_name(call)
             raise
 

@@ -12,7 +12,6 @@ from trilogue.client.calls.large_values import ValueRef
 from trilogue.client.calls.stalls import StallWatchers
 from trilogue.durable.replay.call_values import CallValues, Send
 from trilogue.durable.replay.once import Steps
-from trilogue.durable.replay.unstarted_calls import UnstartedCalls
 
 T = TypeVar("T")
 
@@ -69,6 +68,3 @@ class AwaitingHost(Protocol):
 
     def hold_awaited(self) -> None:
         """Tell all workers that this call has a stop, until it has passed that on."""
-
-    def unstarted_calls(self) -> UnstartedCalls:
-        """Return the current event's calls that are not awaited yet."""

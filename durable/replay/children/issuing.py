@@ -43,7 +43,7 @@ class CallIssuer:
         self._host = host
         self._turns = turns
         self._stops = stops
-        self._unstarted = host.unstarted_calls()
+        self._unawaited = attempt.branches.expressions.calls
         self._matchers = attempt.matchers
         self._void = None if attempt.matchers is None else VoidCalls(attempt)
         self._groups: dict[str, str] = {}  # By the called actors.
@@ -103,8 +103,7 @@ class CallIssuer:
                 if LARGE_ARGUMENTS in call.arguments:
                     self._host.large_values().discard(call.arguments)
         if not isinstance(request.subject, int):
-            advice = "await the calls to one actor in the order in which they were made, or with asyncio.gather"
-            raise wait.error or UsageError(f"the call of {call.method} to {call.session!r} has left one-way: {advice}")
+            raise wait.error or UsageError(f"the call of {call.method} to {call.session!r} belongs to an event that has ended")
         return request.subject
 
     async def _match(self, wait: PendingCall, matchers: CallMatchers) -> int | None:
@@ -158,8 +157,7 @@ class CallIssuer:
         for position, send in enumerate(sends):
             session, _ = send
             stays = position > last.get(session, -1) or id(send) in self._waits
-            (staying if stays or (id(send) not in waits and self._unstarted.is_withdrawn(send)) else due).append(send)
-        self._unstarted.leave_early(due)
+            (staying if stays or id(send) in self._unawaited else due).append(send)
         if self._matchers is not None:
             due = self._unsent(due, waits, self._matchers)
         if self._void:
@@ -182,17 +180,18 @@ class CallIssuer:
     # ------------------------------------------------------------------ the one-way sends that remain
 
     def _one_way_sends(self) -> list[Send]:
-        return [send for send in self._host.sends if id(send) not in self._dropped and id(send) not in self._waits]
+        calls = self._dropped, self._waits, self._unawaited
+        return [send for send in self._host.sends if not any(id(send) in some for some in calls)]
 
     def held_back(self) -> list[Send]:
         """Return the one-way sends that will leave only when the event ends."""
         sends = self._one_way_sends()
         left = Counter[str]() if self._matchers is None else self._matchers.untaken_sends
         held = [one.send for one in self._turns.leaving if one.wait is None]
-        for session, content in filterfalse(self._unstarted.is_withdrawn, sends):
-            left[session] -= 1
-            if left[session] < 0:
-                held.append((session, content))
+        for send in sends:
+            left[send[0]] -= 1
+            if left[send[0]] < 0:
+                held.append(send)
         return held
 
     def _continuing(self, send: Send) -> Send:

@@ -18,7 +18,7 @@ from trilogue.client.calls.continuations import Continuation
 from trilogue.client.calls.early_results import Listening
 from trilogue.client.calls.large_values import ValueRef
 from trilogue.client.calls.parties import stamp_of_timer
-from trilogue.client.calls.unfinished import Expression
+from trilogue.client.calls.unfinished import Expressions
 from trilogue.client.direct.value_store import ValueStore
 from trilogue.durable.call_machine import RUNNING, CallPhase
 from trilogue.durable.handlers.call_start import NO_START, CallStart
@@ -33,13 +33,13 @@ from trilogue.durable.replay.loop_hooks import Scope
 from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.recorder import Recorder
 from trilogue.durable.replay.step_runs import RetryListener, StepRun
-from trilogue.durable.replay.unstarted_calls import UnstartedCalls
 from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.states import constant_new_state
 from trilogue.durable.workers.awaiting.stop_holds import StopHolds
 from trilogue.durable.workers.calls.commit_draft import CommitDraft
 from trilogue.durable.workers.calls.event_requests import EventRequests
 from trilogue.durable.workers.calls.event_writers import EventWriters
+from trilogue.durable.workers.calls.lost_work import Undoing
 from trilogue.durable.workers.calls.worker_services import Host
 from trilogue.durable.workers.failures.child_stalls import ChildStalls
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming
@@ -62,7 +62,6 @@ class CallServices(CommitDraft):
         "_writers",
         "called",
         "chain",
-        "expressions",
         "is_answered",
         "is_async",
         "is_refused",
@@ -76,8 +75,8 @@ class CallServices(CommitDraft):
         "start",
         "step_work",
         "stored_steps",
+        "undoings",
         "unreadable",
-        "unstarted",
         "warn",
     )
 
@@ -96,7 +95,7 @@ class CallServices(CommitDraft):
         self.unreadable: UnreadablePart | None = None
         self.is_refused = False
         self.chain: Sequence[str] = ()
-        self.expressions: list[Expression] = []
+        self.undoings: list[Undoing] = []
         self.machine = effect.machine
         self.message: CallMessage | None = None
         self.now_us = host.now_us
@@ -107,7 +106,6 @@ class CallServices(CommitDraft):
         self.start = NO_START
         self.stored_steps = effect.commit.steps  # Those of the first event, until it has finished.
         self.scope: Scope | None = None
-        self.unstarted: UnstartedCalls | None = None
 
     @property
     def is_over(self) -> bool:
@@ -259,11 +257,14 @@ class CallServices(CommitDraft):
         requests.handles = requests.handles or HandleSteps(requests.attempt, self, self.awaited_calls(), key)
         return requests.handles
 
-    def unstarted_calls(self) -> UnstartedCalls:
+    def expressions(self) -> Expressions:
         """See `RunningCall`."""
-        if self.unstarted is None:
-            self.unstarted = UnstartedCalls(None, self.warn) if self.scope is None else self.scope.new_unstarted(self.warn)
-        return self.unstarted
+        scope = self.scope or self._own_scope()
+        return (scope.branches or scope.own_branches()).expressions
+
+    def note_undoing(self, error: BaseException, what: str, send: object | None) -> None:
+        """See `RunningCall`."""
+        self.undoings.append(Undoing(error, what, send))
 
     def send_early(self, sends: Sequence[tuple[str, Content]], awaited_positions: Sequence[int]) -> None:
         """See `AwaitingHost`."""

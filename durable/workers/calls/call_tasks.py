@@ -19,7 +19,7 @@ from trilogue.durable.workers.calls.call_table import SWEEP_S, CallHost, CallTab
 from trilogue.durable.workers.calls.call_waits import CallWaits
 from trilogue.durable.workers.calls.hand_overs import HAND_OVER_S, HandOvers
 from trilogue.durable.workers.calls.handler_call import HandlerCall
-from trilogue.durable.workers.calls.handler_tasks import CALL_TASK, Children
+from trilogue.durable.workers.calls.handler_tasks import CALL_TASK, note_task
 from trilogue.durable.workers.calls.isolation import Isolation
 from trilogue.durable.workers.calls.lending import Lending
 from trilogue.durable.workers.calls.limit_waits import LimitWaits
@@ -170,8 +170,7 @@ class RunningCalls:
             if handler.retry.timeout_s is not None:
                 one.timeout = AttemptTimeout(handler.retry.timeout_s, partial(self._time_out, one))
                 one.timeout.apply()
-            children = Children(self._host, call.handled)
-            call.scope = Scope(one.task, children.add).enter()
+            call.scope = Scope(one.task, partial(note_task, call.handled)).enter()
             running_session.set(call.session)
             if call.handled.head > call.cursor + 1:
                 self._loop.call_soon(self._note_yielding, call)
@@ -183,22 +182,16 @@ class RunningCalls:
                     raise
         finally:
             self._slots.release(one.places.slot)
-        self._conclude(one, children)
+        self._conclude(one)
 
     def _note_yielding(self, call: HandlerCall) -> None:
         """Tell the dispatcher whether the call is still running, one iteration of the event loop after it began."""
         self._dispatcher.call_yielded(call.handled, not call.is_over)
 
-    def _conclude(self, one: SupervisedCall, children: Children) -> None:
+    def _conclude(self, one: SupervisedCall) -> None:
         """Report the outcome. Its error's traceback refers to the call and to the frame of `_run`, so neither may keep it."""
         outcome, one.call.outcome = one.call.outcome, None
-        if (
-            self._table.finish(one, outcome)
-            and outcome
-            and outcome.bars is None
-            and (outcome.failure is None or outcome.is_stopped)
-        ):
-            children.check_soon()
+        self._table.finish(one, outcome)
 
     def _time_out(self, one: SupervisedCall) -> None:
         timeout_s = one.call.handled.handler.retry.timeout_s

@@ -17,6 +17,7 @@ from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.handlers.call_start import NO_START, CallStart
 from trilogue.durable.handlers.event import Event, EventWithHeaders
 from trilogue.durable.replay.attempt import Attempt, AttemptHost
+from trilogue.durable.replay.call_values import Send
 from trilogue.durable.replay.children.awaited_calls import AwaitedCalls
 from trilogue.durable.replay.children.handles import HandleSteps
 from trilogue.durable.replay.children.host import AwaitingHost
@@ -41,6 +42,9 @@ class RequestsHost(AttemptHost, AwaitingHost, FailuresHost, Protocol):
 
     async def keep(self, deaths: int = 0) -> None:
         """See `FailuresHost`."""
+
+    def awaited_calls(self) -> AwaitedCalls:
+        """Return the awaited calls."""
 
     def whole_start(self) -> CallStart:
         """Return `start` with the defaults that are constant."""
@@ -85,9 +89,20 @@ class EventRequests:
         """Return the sleeps and signals."""
         if self.waits is None:
             self._record_start()
-            self.waits = WaitRunner(self.attempt, self._host.wait)
+            self.waits = WaitRunner(self.attempt, self._host.wait, self._held_target)
             self.copy_message()
         return self.waits
+
+    def held_sends(self) -> list[Send]:
+        """Return the one-way sends that will leave only when the event ends."""
+        if self.awaited is None and self.attempt.journal.left:  # Only the issuer knows which have left in earlier attempts.
+            self._host.awaited_calls()
+        if self.awaited is not None:
+            return self.awaited.issuer.held_back()
+        return [send for send in self._host.sends if id(send) not in self.attempt.branches.expressions.calls]
+
+    def _held_target(self) -> str | None:
+        return next((session for session, _ in self.held_sends()), None) if self._host.sends else None
 
     def own_failing(self) -> StepFailures:
         """Return the steps that are retried under their own policies."""
@@ -110,7 +125,7 @@ class EventRequests:
             self._stop.release()
         if self.failing is not None:
             self.failing.release()
-        self.awaited = self.handles = self.failing = None
+        self.awaited = self.handles = self.failing = self.waits = None
 
     @property
     def bars_for_restart(self) -> Bars | None:
@@ -181,22 +196,16 @@ class EventRequests:
             self.waits.wake()
 
     def _stop_delivered(self, stop: Stop) -> None:
-        self._host.unstarted_calls().withdraw_held()
         if self.awaited is not None:
             self.awaited.stops.stop_delivered(stop)
 
     def suspend(self, brief_us: int) -> bool:
         """Suspend the machine if the event only waits, and is not due within `brief_us`."""
-        machine, host, now_us = self.attempt.machine, self._host, self._host.now_us()
+        machine, now_us = self.attempt.machine, self._host.now_us()
         if self.waits is None or machine.is_over:
             return False
-        if host.sends and not self.attempt.order.recorded and machine.waits_beyond(now_us + brief_us):
-            for session, _ in (host.sends if self.awaited is None else self.awaited.issuer.held_back())[:1]:
-                text = f"a call to {host.session!r} waits, but what it has sent to {session!r} leaves only when the call ends"
-                advice = "await the call to that actor, or send the message in a step, or else send it after the wait"
-                host.warn("held send", f"{text}: {advice}")
         is_idle = self.waits.only_waits and (self._stop is None or not self._stop.has_children)
-        return is_idle and machine.suspend(now_us, brief_us)
+        return is_idle and not self.waits.refuse_held_send() and machine.suspend(now_us, brief_us)
 
     @property
     def may_reach_stop(self) -> bool:

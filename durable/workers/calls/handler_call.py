@@ -19,6 +19,7 @@ A *call* runs a handler on one timer, or on the pending messages in order. It do
    finds it parked gives it one more attempt to compensate, and ends it in any case.
 9. An event that has not begun waits for other code too, if this code cannot read it or its state. But a client that waits, or
    that is restricted, gets the error instead, because it must not be able to park the session.
+10. An event fails with `UsageError` if its end would lose work that its handler has asked for (``lost_work``).
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from __future__ import annotations
 import asyncio
 import decimal
 import inspect
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import replace
@@ -54,7 +56,6 @@ from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.half_done import has_done_work
 from trilogue.durable.replay.journal import Kind
 from trilogue.durable.replay.matching.review import Occasion
-from trilogue.durable.replay.unstarted_calls import UnstartedCalls
 from trilogue.durable.retries import AWAITS_CODE, CannotContinue, attempts_allowed_by, is_expected, is_refusal
 from trilogue.durable.states import StateCodec, constant_new_state, dump_new_state
 from trilogue.durable.workers.awaiting.left_children import LeftChildren
@@ -62,6 +63,7 @@ from trilogue.durable.workers.awaiting.stop_holds import StopHolds, chain_of
 from trilogue.durable.workers.calls.call_services import CallServices
 from trilogue.durable.workers.calls.call_variables import have_changed, isolate
 from trilogue.durable.workers.calls.event_writers import EventWriters, may_have_stale_events
+from trilogue.durable.workers.calls.lost_work import check_tasks, lost_undoing
 from trilogue.durable.workers.calls.worker_services import Host
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
 from trilogue.durable.workers.values.value_transfers import ValueRead
@@ -118,6 +120,7 @@ class HandlerCall(CallServices):
         spans, span = tracer.spans, None
         may_discard = self.runner is not None and may_have_stale_events(self._effect)
         arithmetic = decimal.getcontext()
+        outer_error = sys.exception() if self.scope is None else self.scope.outer_error
         last_seq = runs[-1].first_seq + len(runs[-1].bodies) - 1 if (runs := self._effect.runs) else 0  # 0 is a timer's.
         end_us = now_us() + 1000 * self.limits.call_ms if last_seq > self.cursor + 1 else 0
         try:
@@ -143,12 +146,9 @@ class HandlerCall(CallServices):
                     raise UsageError("the handler returned an awaitable: write it as `async def`")
                 if machine.phase is not RUNNING:
                     await self._returned_with_stop()
-                if self.unstarted is not None:
-                    self._drop_withdrawn(self.unstarted)
                 has_recorded = self._requests is not None
-                if has_recorded or self.expressions:
+                if self.undoings or (self.scope is not None and self.scope.branches is not None):
                     self._check_event()
-                self.unstarted = None
                 try:
                     state, following = codec.save(context.state, is_last=event.seq == last_seq)
                 except FarTooLarge as large:
@@ -172,7 +172,7 @@ class HandlerCall(CallServices):
         except BaseException as error:  # Also catches `sys.exit`, `GeneratorExit`, and awaiting a cancelled task.
             if span is not None:
                 span.__exit__(type(error), error, error.__traceback__)
-            self.outcome = await self._raised(error)
+            self.outcome = await self._raised(error, outer_error)
             release_frames(error)
             self._release()
         else:
@@ -217,12 +217,16 @@ class HandlerCall(CallServices):
         """Drop what refers back to this call, whose handler has ended, so that it needs no garbage collection."""
         if self._requests is not None:
             self._requests.release()
-        self._requests = self._recorder = self._stalls = self._emitter = self.unstarted = None
+        self._requests = self._recorder = self._stalls = self._emitter = None
+        if self.undoings:
+            self.undoings.clear()
+        if self.scope is not None and (branches := self.scope.branches) is not None:
+            branches.expressions.release()
 
     def _prepare_event(self, context: Context, codec: StateCodec) -> None:
         """Prepare an event that may make requests, so that all its attempts start from the same state (``call_start``)."""
         if (scope := self.scope) is not None:
-            scope.branches = scope.unstarted = None
+            scope.branches = None
             scope.context = context
         self.machine.event_began(self.event.seq)
         self.start = NO_START
@@ -252,8 +256,8 @@ class HandlerCall(CallServices):
         if self.machine.phase is CallPhase.STOPPING:
             await self.own_requests().finish_stop(has_sends=bool(self.sends))
 
-    async def _raised(self, error: BaseException) -> CallResult:
-        """Return the result of a call whose current event has raised this error."""
+    async def _raised(self, error: BaseException, outer_error: BaseException | None) -> CallResult:
+        """Return the result of a call whose current event has raised this error. `outer_error` is older than the event."""
         requests, is_undoing = self._requests, False
         if requests is not None and self.machine.phase is CallPhase.STOPPING and not isinstance(error, GeneratorExit):
             try:
@@ -262,10 +266,12 @@ class HandlerCall(CallServices):
                 return self.result_of_failure(
                     error if isinstance(other, Superseded) and isinstance(error, Exception) else other
                 )
-            if self._obstacle(error) is None:
+            if self._obstacle(error := self._lost_undoing(error, outer_error) or error) is None:
                 if (failure := requests.failure_after_stop(error)) is None:
                     return self._stopped()
                 error, is_undoing = failure
+        else:
+            error = self._lost_undoing(error, outer_error) or error
         if requests is not None and requests.attempt.working and isinstance(error, Exception):
             await self._await_last_steps(requests.attempt)
         if self.machine.phase is CallPhase.STOP_DUE and self._obstacle(error) is None:
@@ -285,8 +291,6 @@ class HandlerCall(CallServices):
                 await attempt.ending.finished.wait()
 
     def _stopped(self) -> CallResult:
-        if self.unstarted is not None:
-            self.unstarted.finish(is_committed=False)
         return replace(self.end(STOP_MESSAGE), is_stopped=True)
 
     def _stored_event(self) -> StoredEvent:
@@ -359,13 +363,28 @@ class HandlerCall(CallServices):
         failed = self.end(f"{traceback_of(obstacle)}. {AWAITS_CODE}", 1, voids_calls=False, error=obstacle, cause=cause)
         return replace(failed, must_park=True, is_half_done=is_half_done)
 
-    def _drop_withdrawn(self, unstarted: UnstartedCalls) -> None:
-        if withdrawn := unstarted.finish(is_committed=True):
-            self.sends = [send for send in self.sends if id(send) not in withdrawn]
-            self._recount_sends()
+    def _lost_undoing(self, error: BaseException, outer_error: BaseException | None) -> UsageError | None:
+        branches = None if self.scope is None else self.scope.branches
+        discarded = () if branches is None else branches.expressions.discarded
+        if not (self.undoings or discarded) or self.is_over or isinstance(error, GeneratorExit | CannotContinue):
+            return None
+        calls = {} if branches is None else branches.expressions.calls
+        held = [one for one in self.sends if id(one) not in calls] if self._requests is None else self._requests.held_sends()
+        return lost_undoing(error, self.undoings, held, discarded, outer_error)
 
     def _check_event(self) -> None:
-        """Report the mistakes of an event whose handler has returned, and drop the sends that have already left."""
+        """Raise the mistakes of an event whose handler has returned, and drop the sends that must not leave with its commit."""
+        self.undoings.clear()
+        if self.scope is not None and (branches := self.scope.branches) is not None:
+            if self._requests is not None:
+                self._requests.attempt.raise_mistake()
+            if len(branches.by_task) > 1:
+                check_tasks(branches)
+            if (expressions := branches.expressions).open or expressions.discarded:
+                expressions.check()
+            if expressions.calls:
+                self.sends = [send for send in self.sends if id(send) not in expressions.calls]
+                self._recount_sends()
         if (requests := self._requests) is not None:
             requests.attempt.finish()
             if requests.attempt.reviews:
@@ -373,10 +392,6 @@ class HandlerCall(CallServices):
             if requests.awaited is not None or requests.attempt.matchers is not None:
                 self.awaited_calls().issuer.finish()
                 self._recount_sends()
-        for expression in self.expressions:
-            if not expression.is_finished:
-                self.warn(expression.mistake, expression.mistake)
-        self.expressions.clear()
 
     def end(
         self,

@@ -29,6 +29,7 @@ from trilogue.actors.protocol.format.handler_sessions import (
     results_in_commit,
 )
 from trilogue.actors.protocol.format.records import Run, run_of, unpack_runs
+from trilogue.actors.protocol.format.shown_errors import for_restricted
 from trilogue.actors.protocol.format.wire_messages import RETURNED, STALLED_SINCE, HistoryRange, MessageType
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
@@ -203,7 +204,7 @@ class CallResults:
                 if identity and max(older, default=0) < seq < min(newest, default=cursor + 1):
                     older = await self._archived(archive, seq, identity)
                 self.waiters.found(lookup, [seq])
-                connection.send([RETURNED, [(session, seq, newest.get(seq) or older.get(seq))]])
+                _send(connection, [(session, seq, newest.get(seq) or older.get(seq))])
                 await connection.drained()
         except (Unavailable, Refused):
             self.waiters.found(lookup, seqs)  # Drop the failed lookup.
@@ -285,6 +286,8 @@ def _merged(lookups: list[ResultLookup]) -> list[ResultLookup]:
 
 def _send(connection: Connection, results: list[tuple[str, int, bytes | None]]) -> None:
     """Send results in messages of bounded size."""
+    if connection.rights is not None:
+        results = [(session, seq, outcome and for_restricted(outcome)) for session, seq, outcome in results]
     first = size = 0
     for end, (session, _, outcome) in enumerate(results, 1):
         size += 4 * len(session) + len(outcome or b"")

@@ -17,6 +17,7 @@ from typing import Any, Final, NamedTuple, cast
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.errors import ProtocolError, Unavailable
 from trilogue.actors.protocol.format.handler_sessions import COMMITS, name_in_partition, plain_name
+from trilogue.actors.protocol.format.shown_errors import for_restricted
 from trilogue.actors.protocol.format.wire_messages import Code, MessageType
 from trilogue.actors.protocol.ids import check_sender, check_session
 from trilogue.actors.protocol.rights import caller_name
@@ -87,7 +88,7 @@ class ReadOnlyCalls:
             raise ProtocolError("an ANSWER names a call that was relayed to another worker")
         self._forget(ticket)
         if query.caller.writable:
-            query.caller.reply(query.request, outcome)
+            query.caller.reply(query.request, outcome if query.caller.rights is None else for_restricted(outcome))
         else:
             query.caller.refuse(query.request, Code.OVERLOADED, "the caller does not read its responses")
 

@@ -30,6 +30,7 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 from trilogue.actors.protocol.errors import Forbidden, InvalidSession, MessageTooLarge, UsageError
 from trilogue.actors.protocol.format.headers import Content
+from trilogue.actors.protocol.format.shown_errors import for_restricted
 from trilogue.actors.protocol.ids import check_writable, is_handler_id, sender_of
 from trilogue.actors.protocol.sequencing.restricted_calls import is_restricted, name_refusal
 from trilogue.actors.runtime.clocks import EPOCH, wall_us
@@ -346,8 +347,8 @@ class ActorRunner:
         """Return the result or send that reports an event's final failure, or None if the failure must park the actor."""
         call, party, described = unpack_call(event.body), party_of(event), _failure(error, failure.reason)
         if failure.timer and party.is_restricted:
-            # Everyone who may read the actor sees this letter, so it has no traceback.
-            text = str(described)[:TRACEBACK_CHARACTERS_MAX].encode(errors="replace").decode()
+            shown = failure_in(for_restricted(described.to_outcome()))  # Everyone who may read the actor sees this letter.
+            text = str(shown)[:TRACEBACK_CHARACTERS_MAX].encode(errors="replace").decode()
             letter = DeadLetter(self.interface.group, session, 0, failure.timer, party.sender, failure.attempts, text, None)
             return FailureAnswer({}, [(session, letter.to_bytes())])
         if call is None or call.kind == CALL or party.is_restricted:

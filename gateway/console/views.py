@@ -13,6 +13,7 @@ from typing import Any, Final
 
 from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.records import RUN
+from trilogue.actors.protocol.format.shown_errors import for_restricted
 from trilogue.actors.protocol.globs import Automaton
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.provenance import form_of, form_of_message, shown_time_us, values_of
@@ -54,6 +55,8 @@ def version_of(state_field: bytes) -> str:
 
 def timeline_response(past: ActorPast, limit: int, has_internals: bool, may_operate: bool, may_resume: bool) -> HttpResponse:
     """Return a page of an actor's timeline. Without `has_internals`, it lacks what only the commits contain."""
+    if not has_internals:
+        past = past._replace(outcomes={seq: for_restricted(outcome) for seq, outcome in past.outcomes.items()})
     timeline = timeline_of(past, _value_bytes_max(limit))
     if not has_internals:
         timeline["entries"] = [_without_internals(one) for one in timeline["entries"] if one["seq"] is not None]

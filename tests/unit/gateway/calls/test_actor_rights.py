@@ -420,7 +420,7 @@ async def test_a_restricted_callers_failing_scheduled_call_is_recorded_and_its_s
         await asyncio.sleep(10)
         _, *letters = await system.bodies("Wallet/a")
         assert [(one.sender, one.error) for one in map(DeadLetter.from_bytes, letters)] == [
-            ("ann", "ValueError: a secret-free reason")
+            ("ann", "ValueError: the call has failed, and only an operator can see why")
         ] * 2
         assert await log_of(system) == []
         assert [json.loads(one)["sender"] for one in await system.bodies("letters")] == ["ann"]

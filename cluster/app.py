@@ -55,14 +55,22 @@ class App:
 
     Args:
         name: The group's name. Several groups may handle the same sessions, each with its own states.
-        begin: "first" handles all existing messages, "now" only later ones. This choice applies only at the group's first
-            start.
+        begin: "first" handles all existing messages. "now" skips those that exist at the group's first start. Without it, the
+            group handles all too, but its workers refuse to start if that might repeat the past: if a new group finds messages
+            that another one has handled, or if a new pattern finds any.
+        retired: The names of actor classes that the group no longer has. A worker refuses to start if it lacks any other class
+            of its group that has actors, unless it is a rollback. The states of a retired class are kept.
     """
 
-    def __init__(self, name: str, *, begin: Literal["first", "now"] = "first") -> None:
-        if begin not in ("first", "now"):
+    def __init__(self, name: str, *, begin: Literal["first", "now"] | None = None, retired: Iterable[str] = ()) -> None:
+        if begin not in ("first", "now", None):
             raise UsageError(f'begin={begin!r}: give "first" or "now"')
-        self.group = lasting_group(Group(name, begins_now=begin == "now"), sys._getframe(1))
+        names = tuple(retired) if isinstance(retired, Iterable) and not isinstance(retired, str) else (None,)
+        if not all(isinstance(one, str) for one in names):
+            raise UsageError(f'retired={retired!r:.100}: give a list of the names of former classes, such as ["Account"]')
+        group = Group(name, begins_now=begin == "now")
+        group.repeats_past, group.retired = begin == "first", tuple(map(str, names))
+        self.group = lasting_group(group, sys._getframe(1))
 
     @overload
     def actor(self, cls: type[A], /) -> type[A]: ...
@@ -97,7 +105,7 @@ class App:
             cls: The class.
             name: The name used in sessions and routes, by default the name of the Python class. If you rename the class, pass
                 the old name here to keep the states.
-            retry: The policy that applies when a one-way or scheduled call raises.
+            retry: The policy that applies when a one-way or scheduled call raises, or any call that has done work.
             concurrency: The limit on concurrent calls of the class's async methods, across all its actors and all workers.
                 Other calls wait; the wait does not count towards a `RetryPolicy`'s `timeout_s`. The limit can be exceeded in
                 two cases. If a worker is paused, blocked or cut off from partition 0 for 3 s, its running calls are no longer

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import copy
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import MISSING
 from enum import Enum
 from functools import partial
@@ -452,6 +452,7 @@ class Decoder:
         if unknown:
             self._check_unknown(unknown, unset, record)
         missing = [name for name in record.hints if name not in fields]
+        self._check_renamed(record, unknown, missing)
         for name in (*missing, *record.excluded):
             if (default := record.default_of(name, fields)) is not MISSING:
                 fields[name] = default
@@ -467,6 +468,17 @@ class Decoder:
         if unknown:
             self._memory.unknown[id(value)] = value, unknown
         return value
+
+    def _check_renamed(self, record: RecordSchema, unknown: Collection[str], missing: Collection[str]) -> None:
+        """Refuse a part of a state that has lost one field and gained another, because a default would replace its value."""
+        if unknown and missing and self._memory.items is not None:
+            name, old, new = record.cls.__qualname__, next(iter(unknown)), next(iter(missing))
+            lost, gained = (", ".join(map(repr, names)) for names in (unknown, missing))
+            raise BadValue(
+                f"{name} no longer has the stored {lost:.200}, and nothing is stored for its {gained:.200}. Say in "
+                f"`{name}.__migrate__` what that means: `if {old!r} in fields: fields[{new!r}] = fields.pop({old!r})` renames "
+                f"a field, and `fields.pop({old!r}, None)` drops one"
+            )
 
     def _check_unknown(self, unknown: dict[str, Raw], unset: Iterable[str], record: RecordSchema) -> None:
         """Accept stored fields that the class lacks. A subclass may refuse them."""
@@ -591,6 +603,7 @@ class Decoder:
             fields = record.fields_of(value)
             self._memory.draws += record.draws_for(data)
             if unknown := {name: Raw(one, (marks or {}).get(name)) for name, one in data.items() if name not in fields}:
+                self._check_renamed(record, unknown, _defaulted(value, data, record))
                 self._memory.unknown[id(value)] = value, unknown
             for name in fields.keys() & data.keys():
                 self._keep_unknown(fields[name], data[name], None, ANY)
@@ -610,6 +623,15 @@ class Decoder:
                 if encoder.encode(getattr(value, name), record.hints[name]) == encoded:
                     continue
             set_attributes(value, {name: Decoder(self._memory).decode(*encoded, record.hints[name])})
+
+
+def _defaulted(value: Any, data: dict[str, Any], record: RecordSchema) -> list[str]:
+    """Return the fields to which pydantic has given their defaults. A serializer of the whole class may store any keys."""
+    decorators = getattr(record.cls, "__pydantic_decorators__", None)
+    absent = [] if decorators is not None and decorators.model_serializers else [one for one in record.hints if one not in data]
+    if record.is_model:
+        return [name for name in absent if name not in value.__pydantic_fields_set__]
+    return [name for name in absent if are_equal(getattr(value, name, MISSING), record.default_of(name, {}))]
 
 
 def _is_storable(cls: type) -> bool:

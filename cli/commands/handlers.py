@@ -294,12 +294,12 @@ def stop(group: GroupName, address: Address = None, data: Data = None, json: Jso
 
 @app.command(
     help="Delete the states and timers of a stopped group. Messages are kept, so the next app with its classes or patterns "
-    'runs all stored calls and messages again, with their steps and sends. A new App with begin="now" skips them.'
+    'needs begin="now" to skip them, or begin="first" to run them again, with their steps and sends.'
 )
 def remove(group: GroupName, address: Address = None, data: Data = None, json: Json = False) -> None:
     warning = (
-        f"once {group} is removed, an app with its classes or patterns runs all their stored calls and messages "
-        'again, with their steps and sends. To skip them, define that app with begin="now" before its first start'
+        f"once {group} is removed, an app with its classes or patterns must say what becomes of their stored calls and "
+        'messages: begin="now" skips them, and begin="first" runs them again, with their steps and sends'
     )
     if not json:  # A script may parse both streams as one.
         print_lines(f"warning: {warning}", stderr=True)

@@ -302,12 +302,12 @@ WORKER_WARNING: Final = _add(ProblemKind(
     about="group", topic="workers", fails=(),
 ))
 FAILED_CALLS_DROPPED: Final = _add(ProblemKind(
-    "failed_calls_dropped", "warning", "5m", "failed calls of {group} were dropped for lack of room, and cannot be resumed",
+    "failed_calls_dropped", "warning", "5m", "failed calls of {group} have expired or lacked room, and cannot be resumed",
     "fix the error, and resume or discard the other failed calls; or raise `--keep-bytes`",
     about="group", topic="calls", fails=(),
 ))
 CALLS_FAILED: Final = _add(ProblemKind(
-    "calls_failed", "info", "15m", "calls of {group} have failed with an error",
+    "calls_failed", "info", "15m", "calls of {group} have failed with an error, or with a refusal that nobody has collected",
     "`trilogue calls --status failed` lists them, and says how to resume them",
     about="group", topic="calls", fails=(),
 ))

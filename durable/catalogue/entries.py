@@ -1,16 +1,18 @@
 """The stored form of the catalogue: the newest message of the session `$trilogue/classes`.
 
-Its body is the msgpack map ``{class name: [group, description]}``. A description is compressed JSON with the keys `doc`,
-`methods` and `definitions`. Internal methods are under the key `internal` instead.
-If the group's newest code lacks the class, the description is empty, and the class name stays reserved. Later versions may
-append items and add keys.
+Its body is the msgpack map ``{class name: [group, description, generation]}``. A description is compressed JSON with the keys
+`doc`, `methods` and `definitions`. Internal methods are under the key `internal` instead. If the group's newest code lacks the
+class, the description is empty, and the class name stays reserved. The generation orders a group's classes by the deploys that
+have added them, and is 0 for those of its first start. A retired class has neither. Later versions may append items and add
+keys.
 """
 
 from __future__ import annotations
 
 import json
+import math
 import zlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import UsageError
@@ -119,6 +121,27 @@ def owner_of(entry: list[Any]) -> str:
     """Return the group of a catalogue entry."""
     group, *_ = entry
     return str(group)
+
+
+def generation_of(entry: list[Any]) -> int:
+    """Return the generation of an entry's class, or 0 if it has none."""
+    return int(entry[2]) if len(entry) > 2 else 0
+
+
+def is_retired(entry: list[Any]) -> bool:
+    """Return whether an entry's class was dropped on purpose, and not by a rollback."""
+    return not entry[1] and len(entry) <= 2
+
+
+def dropped_classes(entries: Entries, group: str, own: Collection[str]) -> list[str]:
+    """Return the group's classes that code with the classes `own` lacks, and that are not retired.
+
+    If that code adds no class, it may be a rollback. The classes that were added after all of its own then do not count.
+    """
+    may_be_rollback = all(name in entries for name in own)
+    newest = max((generation_of(entries[name]) for name in own), default=0) if may_be_rollback else math.inf
+    lacking = (name for name, entry in entries.items() if owner_of(entry) == group and name not in own)
+    return sorted(name for name in lacking if not is_retired(entries[name]) and generation_of(entries[name]) <= newest)
 
 
 class Catalogue:

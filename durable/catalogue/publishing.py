@@ -17,7 +17,7 @@ import contextlib
 import logging
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from trilogue.actors.protocol.errors import TrilogueError, UsageError
 from trilogue.actors.protocol.format.handler_sessions import CLASS_NAMES, class_names_in, name_in_partition
@@ -27,7 +27,15 @@ from trilogue.client.calls.interface import ActorInterface
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.commits import pack
 from trilogue.client.commits.partition_io import PartitionAccess, access_to
-from trilogue.durable.catalogue.entries import CATALOGUE, Catalogue, Entries, owner_of, read_catalogue
+from trilogue.durable.catalogue.entries import (
+    CATALOGUE,
+    Catalogue,
+    Entries,
+    generation_of,
+    is_retired,
+    owner_of,
+    read_catalogue,
+)
 from trilogue.durable.handlers.group import Group
 
 logger = logging.getLogger(__name__)
@@ -44,8 +52,11 @@ async def check_class_names(client: Client, group: Group) -> None:
         _check_names((await read_catalogue(client)).entries, group.name, [one.name for one in interfaces])
 
 
-async def publish_classes(client: Client, group: Group) -> None:
-    """Reserve the names of the group's classes, and publish their descriptions. Raises `UsageError` if a name is taken."""
+async def publish_classes(client: Client, group: Group, is_new: bool = False) -> None:
+    """Reserve the names of the group's classes, and publish their descriptions. Raises `UsageError` if a name is taken.
+
+    `is_new` says that this is the group's first start.
+    """
     described = []
     if interfaces := _interfaces(group):
         from trilogue.durable.catalogue import schemas  # This module imports pydantic, which is slow to load.
@@ -55,19 +66,28 @@ async def publish_classes(client: Client, group: Group) -> None:
     def changed(entries: Entries) -> Entries:
         _check_names(entries, group.name, (one.name for one in interfaces))
         published = Catalogue(0, entries)
-        entries = {name: [group.name, b""] if owner_of(entry) == group.name else entry for name, entry in entries.items()}
+        generation = 0 if is_new else 1 + max(map(generation_of, entries.values()), default=0)
+        entries = {
+            name: _undeployed(entry, name in group.retired) if owner_of(entry) == group.name else entry
+            for name, entry in entries.items()
+        }
         for name, full, brief in described:
             earlier = published.described(name) if name in published.names else None
-            entries[name] = [group.name, full.after(earlier).compressed()]
+            own = generation_of(entries[name]) if name in entries else generation
+            entries[name] = [group.name, full.after(earlier).compressed(), own]
             if len(pack(entries)) > DESCRIPTIONS_BYTES_MAX:
                 logger.warning("%s cannot be called with JSON: %s", name, _NO_ROOM)
-                entries[name] = [group.name, brief.compressed()]
+                entries[name] = [group.name, brief.compressed(), own]
         if len(pack(entries)) > CATALOGUE_BYTES_MAX:
             advice = "remove the groups that will never run again, because a removed group repeats its stored calls"
             raise UsageError(f"{group.name} cannot start, because the system has too many actor classes: {advice}")
         return entries
 
     await _change(client, changed)
+
+
+def _undeployed(entry: list[Any], retires: bool) -> list[Any]:
+    return [owner_of(entry), b""] if retires or is_retired(entry) else [owner_of(entry), b"", generation_of(entry)]
 
 
 async def free_class_names(client: Client, group: str) -> None:
@@ -86,8 +106,8 @@ def _check_names(entries: Entries, group: str, names: Iterable[str]) -> None:
                 f"{group} cannot start, because the actor class {name} belongs to the app {owner}, and both would run every "
                 f'call. If you have renamed the app, keep App("{owner}"), which keeps its states. Otherwise give this class '
                 f"another name with @app.actor(name=…). To move the name instead, run `trilogue handlers stop {owner}` and "
-                f"`trilogue handlers remove {owner}`, which deletes all states of {owner}. {group} then runs all stored calls "
-                'again, with their steps, unless it has never run and is defined with begin="now"'
+                f"`trilogue handlers remove {owner}`, which deletes all states of {owner}. {group} then needs "
+                'begin="now" to skip the stored calls if it has never run, or begin="first" to run them again, with their steps'
             )
 
 

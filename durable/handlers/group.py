@@ -46,6 +46,8 @@ class Handler(NamedTuple):
 class Group:
     """Handlers that run on the same workers. With `begins_now`, messages stored before the group's first start are skipped."""
 
+    repeats_past = False  # Whether it may handle any past message (``renames``).
+    retired: tuple[str, ...] = ()  # The names of its former actor classes.
     warnings: tuple[str, ...] = ()
     resources: tuple[SetUp, ...] = ()
 

@@ -84,9 +84,10 @@ class FailedCounts(TypedDict):
 
     errors: int
     refusals: int
+    uncollected: NotRequired[int]  # The refusals of started children that nobody has asked for. Present only if not 0.
     closed: NotRequired[int]  # These count nowhere else. Present only if not 0.
     bytes: NotRequired[int]  # What is kept of all failed calls, including closed and resumed ones. Present only if not 0.
-    dropped: NotRequired[int]  # The errors that workers have dropped in the last day. Present only if not 0.
+    dropped: NotRequired[int]  # The errors that were dropped or have expired in the last day. Present only if not 0.
     expires_ms: NotRequired[int]  # When the oldest error expires. Present only if that is soon (``failure_expiry``).
     exact: bool
     kinds: list[FailedKind]

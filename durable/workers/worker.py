@@ -93,6 +93,7 @@ from trilogue.durable.workers.failures.failure_log import HOW_TO_RESUME, or_brie
 from trilogue.durable.workers.group.contested import Contested
 from trilogue.durable.workers.group.group_start import begin_group, retention_warnings
 from trilogue.durable.workers.group.notices import Notices
+from trilogue.durable.workers.group.renames import check_renames
 from trilogue.durable.workers.limits.permits import Permits
 from trilogue.durable.workers.limits.places import AwaitedPool
 from trilogue.durable.workers.partition.recovery import recover
@@ -225,10 +226,11 @@ class HandlerWorker:
         client, group = self.client, self.group
         patiently = partial(retry_until, math.inf, failed=self.note_outage)
         await patiently(partial(check_class_names, client, group))  # Check first, so that a refused worker creates no group.
+        await patiently(partial(check_renames, client, group))
         await self._set_up_resources(stack)
-        await patiently(partial(begin_group, client, group))
+        is_new = await patiently(partial(begin_group, client, group))
         # Publish only after the group exists, because class names are freed only by removing their group.
-        await patiently(partial(publish_classes, client, group))
+        await patiently(partial(publish_classes, client, group, is_new))
         for warning in await patiently(partial(retention_warnings, client, group)):
             logger.warning("%s", warning)
 

@@ -161,9 +161,10 @@ class FailureNote(NamedTuple):
     has_children: bool = False
     signals: Sequence[CallSignal] = ()  # See rule 6.
     state_digest: bytes = b""  # Of the state from which the call began, if that is known.
-    is_expected: bool = False  # Set for a continuation's refusal too, which is kept among the errors.
+    is_expected: bool = False  # Set also for the refusals that are kept among the errors: of continuations and started calls.
     is_awaited: bool = False  # Whether a parent has awaited the call, and not merely started it.
     commit_number: int = 0  # The commit that was to hold this note, or 0 if that is unknown.
+    is_started: bool = False  # Whether a handler has made the call, and might never ask for its outcome.
 
     @property
     def has_refused(self) -> bool:
@@ -282,6 +283,7 @@ def ended_call(
     continuation = continuation._replace(
         failed_seq=event.seq, failed_us=now_us, has_journal=has_begun or continuation.has_journal
     )
+    is_started = call.kind == CALL and not call.chain and is_handler_id(event.sender_id)
     note = FailureNote(
         NoteKind.FAILED,
         continuation,
@@ -289,7 +291,8 @@ def ended_call(
         error_type=bounded(error.type_name, NAME_CHARACTERS_MAX),
         message=bounded(error.message, MESSAGE_CHARACTERS_MAX),
         attempts=failure.attempts,
-        is_refusal=error.is_expected and earlier is None,  # A chain must not lose a later failure before an earlier one.
+        # A chain must not lose a later failure before an earlier one.
+        is_refusal=error.is_expected and earlier is None and not is_started,
         has_begun=has_begun,
         arguments_digest=b"" if (ref := ref_of_call(call)) is None else ref.digest,
         has_children=bool(commit.call_seqs),
@@ -297,6 +300,7 @@ def ended_call(
         state_digest=state_digest_of(commit) if commit.steps else b"",
         is_expected=error.is_expected,
         is_awaited=call.kind == CALL and bool(call.chain),
+        is_started=is_started,
     )
     has_receivers = call.kind != CALL and (earlier is not None or is_handler_id(event.sender_id))
     body = pack_call(*without_continuation(call)._replace(detail=call.detail if has_receivers else None))
@@ -355,6 +359,11 @@ class ActorFailures:
     def is_closed(self, failure: FailureNote) -> bool:
         """Return whether a note closes the failure (rule 5). ``management.failures.parents`` knows further reasons."""
         return (failure.seq, failure.continuation.failed_us) in self._closed
+
+    def is_unattended(self, note: FailureNote) -> bool:
+        """Return whether a note is an open failure that no caller is known to have expected, or to have acted on."""
+        is_unexpected = note.kind == NoteKind.FAILED and (note.is_started or not note.has_refused)
+        return is_unexpected and self.next_seq(note) is None and not self.is_closed(note)
 
     def is_settled(self, failure: FailureNote) -> bool:
         """Return whether a continuation has ended the failure's chain."""

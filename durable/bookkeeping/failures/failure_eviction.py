@@ -254,12 +254,7 @@ async def _drop_upto(access: PartitionAccess, names: GroupSessionNames, shelf: S
         await _drop_upto(access, names, Shelf.REFUSALS, origins)
     await trim_each(access, works)
     await trim_each(access, notes)
-    return sum(len({note.continuation for _, note in found[one.session] if _is_open_error(one, note)}) for one in actors)
-
-
-def _is_open_error(actor: ActorFailures, note: FailureNote) -> bool:
-    is_error = note.kind == NoteKind.FAILED and not note.has_refused
-    return is_error and actor.next_seq(note) is None and not actor.is_closed(note)
+    return sum(len({note.continuation for _, note in found[one.session] if one.is_unattended(note)}) for one in actors)
 
 
 async def _notes_upto(

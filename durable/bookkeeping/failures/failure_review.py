@@ -5,23 +5,31 @@
    ``withdrawn_failures``. Without failures, that costs five requests. It checks the size limit more often, because an
    operator may set one on a full disk.
 3. Nothing of an actor expires while a resumed call waits for its turn there, unless only a digest of its name is known.
+4. If an unattended failure expires whose call has begun work, or was only started, that is logged and recorded (``drops``).
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import aclosing
+import logging
+from collections.abc import Mapping, Sequence
+from contextlib import aclosing, suppress
 from datetime import timedelta
 from typing import Final
 
+from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.handler_sessions import described_by
 from trilogue.actors.protocol.ids import RESERVED
+from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
 from trilogue.client.commits.commits import GroupSessionNames
+from trilogue.client.commits.failures.drops import record_drop
 from trilogue.client.commits.failures.kept import read_published
-from trilogue.client.commits.failures.notes import GRACE_US, ActorFailures, Shelf, all_kept, all_lists, shelf_of
+from trilogue.client.commits.failures.notes import GRACE_US, ActorFailures, Shelf, all_kept, all_lists, shelf_of, unpack_note
 from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.reading.bulk import SeqRange
 from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of
 from trilogue.durable.bookkeeping.trimming import trim_each
+
+logger = logging.getLogger(f"{HANDLER_LOGS}.worker")
 
 FIRST_PAUSE_S: Final = 15.0
 PAUSE_S: Final = 600.0
@@ -44,7 +52,34 @@ async def _expire(access: PartitionAccess, names: GroupSessionNames, sessions: S
         due |= {name: one.seq for name, one in young.items() if one.seq > one.first_available}
     actors = {name: described_by(name) for name in due if name.startswith(all_kept(names))}
     held = await _awaiting_continuations(access, names, {one for one in actors.values() if not one.startswith(RESERVED)})
-    await trim_each(access, {name: seq for name, seq in due.items() if actors.get(name) not in held})
+    due = {name: seq for name, seq in due.items() if actors.get(name) not in held}
+    lost = await _unattended_before(access, names, due)
+    await trim_each(access, due)
+    if lost:
+        text = (
+            "%s: %d failed call(s) that had begun work, or whose outcome nobody has asked for, have expired, such as one to %r"
+        )
+        logger.warning(text, names.group, len(lost), lost[0])
+        with suppress(TrilogueError):  # The disk may be full.
+            await record_drop(access, names, len(lost))
+
+
+async def _unattended_before(access: PartitionAccess, names: GroupSessionNames, ends: Mapping[str, int]) -> list[str]:
+    """Return the actor of each failure of rule 4 among the notes before these seqs."""
+    of_errors = [name for name in ends if name.startswith(f"{all_kept(names)}{Shelf.ERRORS}/")]
+    actors = {name: ActorFailures(name) for name in of_errors}
+    expiring = []
+    heads = await access.heads(of_errors) if of_errors else {}
+    async for run in access.runs(*(SeqRange(name, 0, heads[name]) for name in of_errors)):
+        notes = [(seq, unpack_note(body)) for seq, body in enumerate(run.bodies, run.first_seq) if body]
+        actors[run.session].add(note for _, note in notes)
+        expiring += [(run.session, note) for seq, note in notes if seq < ends[run.session] and not note.is_awaited]
+    unattended = {
+        (name, note.continuation)
+        for name, note in expiring
+        if (note.has_begun or note.is_started) and actors[name].is_unattended(note)
+    }
+    return sorted(described_by(name) for name, _ in unattended)
 
 
 async def _awaiting_continuations(access: PartitionAccess, names: GroupSessionNames, sessions: set[str]) -> set[str]:

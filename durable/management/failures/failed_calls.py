@@ -53,6 +53,7 @@ class OpenFailedCall(NamedTuple):
     is_closed: bool = False
     size_bytes: int = 0  # 0 unless it was found through its list.
     is_settled: bool = False  # A continuation has ended its chain. Only `with_settled` finds these, which still take space.
+    is_uncollected: bool = False  # Its parent has started it, and has ended without asking for its outcome.
 
     @property
     def kind(self) -> tuple[str, str, str]:
@@ -238,5 +239,7 @@ class PartitionFailures:
         group = self._names.group
         found = {key: OpenFailedCall(group, key[0], note, False, sizes[key], is_settled=True) for key, note in settled.items()}
         for key, (actor, note) in notes.items():
-            found[key] = OpenFailedCall(group, actor.session, note, await self._parents.is_closed(actor, note), sizes[key])
+            is_closed = await self._parents.is_closed(actor, note)
+            is_uncollected = note.is_started and not is_closed and await self._parents.is_left_alone(actor, note)
+            found[key] = OpenFailedCall(group, actor.session, note, is_closed, sizes[key], is_uncollected=is_uncollected)
         return found

@@ -84,6 +84,8 @@ async def _counts(client: Client, partitions: list[Partition]) -> FailedCounts:
     )
     if closed := sum(one.is_closed for one in failures):
         counts["closed"] = closed
+    if uncollected := sum(one.is_uncollected and one.note.has_refused for one in failures):
+        counts["uncollected"] = uncollected
     if kept:
         counts["bytes"] = sum(one.size_bytes for one in kept)
     if dropped := sum(ChainMap(*drops).values()):

@@ -78,6 +78,11 @@ class Parents:
             actor, failure = holder.actor, holder.failure
         return False
 
+    async def is_left_alone(self, actor: ActorFailures, failure: FailureNote) -> bool:
+        """Return whether no run of the parent has asked for the child's result, or may still do so."""
+        holder = await self.holder_of(actor, failure)
+        return holder is None or (holder.failure is not None and not holder.is_asked)
+
     async def _holders_of(self, sender: str) -> _Holders | None:
         """Return None if the sender is no handler, or if a part of its journals is gone."""
         if not (sender.startswith("@") and "/" in sender):

@@ -78,6 +78,13 @@ class AwaitedCalls:
         caught = {*attempt.failures.acted_on_by(attempt.branches.root)} if has_returned and self._unclosed else ()
         return [self._unclosed.pop(one) for one in [*self._unclosed] if one in caught or one not in attempt.failures]
 
+    def take_collected(self) -> list[FailedChild]:
+        """Return the failures of started calls that have reached the handler, which now ends its event with a refusal."""
+        awaited = {
+            one for one in self._unclosed if isinstance(one.subject, int) and not self._journal.get(Kind.HANDED, one.subject)
+        }
+        return [self._unclosed.pop(one) for one in [*self._unclosed] if not (self.chain and one in awaited)]
+
     async def result(self, call: OutgoingCall, value_of: Callable[[bytes], Any]) -> Any:
         """Send the call, unless an earlier attempt has. Return `value_of` its outcome, which raises a failure."""
         attempt = self._attempt

@@ -314,6 +314,8 @@ class HandlerCall(CallServices):
         cause = CallError(*_described(error), is_expected(error) or self.is_refused)
         is_half_done = self._is_accident(error) and self._keeps_work()
         failed = self.end(traceback_of(error), attempts_max, error=error, cause=self._cause_of(error))
+        if is_refusal(error) and self._requests is not None and self._requests.awaited is not None:
+            failed.acted_on = [*failed.acted_on, *self._requests.awaited.take_collected()] or ()
         return replace(failed, error=error if self.is_answered else None, cause=cause, is_half_done=is_half_done)
 
     def _is_accident(self, error: BaseException) -> bool:

@@ -16,19 +16,20 @@ from trilogue.durable.bookkeeping.trimming import trim_all
 from trilogue.durable.handlers.group import Group
 
 
-async def begin_group(client: Client, group: Group) -> None:
-    """Write the group's first checkpoint in each partition that has none."""
+async def begin_group(client: Client, group: Group) -> bool:
+    """Write the group's first checkpoint in each partition that has none. Return whether any had none."""
 
-    async def begin(access: PartitionAccess, names: GroupSessionNames) -> None:
+    async def begin(access: PartitionAccess, names: GroupSessionNames) -> bool:
         [(number, body)] = await access.newest([names.checkpoints])
         if body == REMOVED:
             await _trim_removed_results(access, names, number)
-        if not number or body == REMOVED:
+        if is_new := not number or body == REMOVED:
             frame = await access.committed() if group.begins_now else 0
             first = Checkpoint(frame, wall_us() // SPAN_US, {}, group.patterns, frame, listed_since=ALWAYS_LISTED)
             await access.write_next(names.checkpoints, number + 1, pack(first))
+        return is_new
 
-    await with_all_partitions(parts_of(client), group.name, lambda partitions: asyncio.gather(*starmap(begin, partitions)))
+    return any(await with_all_partitions(parts_of(client), group.name, lambda each: asyncio.gather(*starmap(begin, each))))
 
 
 async def _trim_removed_results(access: PartitionAccess, names: GroupSessionNames, removal: int) -> None:

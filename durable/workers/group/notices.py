@@ -39,9 +39,17 @@ class Notice(NamedTuple):
 
 async def read_notices(access: PartitionAccess, names: GroupSessionNames, workers: Collection[str]) -> dict[str, Notice]:
     """Return the newest `Notice` of each worker in `workers`. Workers that have published none are omitted."""
+    return {notice.worker: notice for notice in await _all_notices(access, names) if notice.worker in workers}
+
+
+async def noticed_patterns(access: PartitionAccess, names: GroupSessionNames) -> set[str]:
+    """Return the patterns of the group's present and recent workers."""
+    return {pattern for notice in await _all_notices(access, names) for pattern in notice.patterns}
+
+
+async def _all_notices(access: PartitionAccess, names: GroupSessionNames) -> list[Notice]:
     runs = await access.whole(names.workers, (await access.heads([names.workers]))[names.workers])
-    notices = (Notice(*unpack(body)[: len(Notice._fields)]) for run in runs for body in run.bodies)
-    return {notice.worker: notice for notice in notices if notice.worker in workers}
+    return [Notice(*unpack(body)[: len(Notice._fields)]) for run in runs for body in run.bodies]
 
 
 def pattern_conflict(notices: Mapping[str, Notice]) -> str | None:

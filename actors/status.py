@@ -54,7 +54,7 @@ class ProcessStatus(ServerStatus):
     name: str
     version: int  # the newest wire version that the actor speaks
     pid: int
-    ray_moves: NotRequired[int]  # how many moves to another Ray had begun when the actor was created
+    ray_moves: int  # how many moves to another Ray had begun when the actor was created
     niceness: int
     state: str
 
@@ -84,9 +84,9 @@ class SessionActorStatus(ProcessStatus):
     role: Literal["session"]
     gave_up: str  # why the last takeover failed
     partition: int | None  # None for a spare
-    generation: NotRequired[int]  # that of its log
-    busy_cores: NotRequired[float]  # the process's recent use of the processor
-    inheritance: NotRequired[InheritanceStatus | None]
+    generation: int  # that of its log
+    busy_cores: float  # the process's recent use of the processor
+    inheritance: InheritanceStatus | None
     epoch: int
     copies: int
     members: list[str]  # the replicas
@@ -98,27 +98,27 @@ class SessionActorStatus(ProcessStatus):
     hot_sessions: int
     copies_wanted: int
     whole_copies: int
-    move: NotRequired[list[str]]  # the source and the target of the replica that is moving, or nothing
+    move: list[str]  # the source and the target of the replica that is moving, or nothing
     frames_under_way: int
     is_paused: bool
     readers_lag: int
     subscriptions: int
     workers: dict[str, dict[str, bool]]  # {group: {worker: whether it owns the partition}}
-    vacant_slots: NotRequired[dict[str, int]]  # how many workers each group lacks, unless it has none
-    worker_versions: NotRequired[dict[str, int]]  # the lowest wire version, by group
-    blocking_calls: NotRequired[dict[str, list[BlockingCall]]]  # by group
+    vacant_slots: dict[str, int]  # how many workers each group lacks, unless it has none
+    worker_versions: dict[str, int]  # the lowest wire version, by group
+    blocking_calls: dict[str, list[BlockingCall]]  # by group
     waiting_bytes: int
-    refuses_messages: NotRequired[str]  # names a full replica; the partition still serves reads and deletions
+    refuses_messages: str  # names a full replica; the partition still serves reads and deletions
     stores_list_keys: NotRequired[bool]  # whether an export can get the idempotency keys, which a move needs
     closed: NotRequired[str]  # why a move has closed the partition; it still serves reads
     floor: int
-    retention_behind_s: NotRequired[int]  # how long the deletion of expired messages is overdue
-    retention_problem: NotRequired[str]  # the reason, if it is known
+    retention_behind_s: int  # how long the deletion of expired messages is overdue
+    retention_problem: str  # the reason, if it is known
     clock_ahead_s: float
     min_copies: int
     keep_s: int
     keep_bytes: int
-    keep_rules: NotRequired[Sequence[Sequence[Any]]]  # each has the fields of a `RetentionRule`
+    keep_rules: Sequence[Sequence[Any]]  # each has the fields of a `RetentionRule`
 
 
 class MediumStatus(TypedDict):
@@ -165,13 +165,10 @@ class IndexStatus(TypedDict):
 
 
 class ScrubberStatus(TypedDict):
-    """The progress of a store's scrubber. ``cluster.running.status`` adds the last three keys."""
+    """The progress of a store's scrubber."""
 
     rounds: int
     frames_read: int
-    frames_mended: NotRequired[int]
-    frames_bad: NotRequired[int]
-    bad: NotRequired[list[dict[str, Any]]]
 
 
 class DamageStatus(TypedDict):
@@ -192,7 +189,7 @@ class StoredPartitionStatus(TypedDict):
     last_index: int
     committed_upto: int
     certain: bool
-    bytes: NotRequired[int]  # an estimate
+    bytes: int  # an estimate
 
 
 class StoreStatus(ProcessStatus):
@@ -213,7 +210,7 @@ class StoreStatus(ProcessStatus):
     damage: list[DamageStatus]
     clock_jump_s: float
     disk_bytes_free: int | None  # also None if space is unlimited
-    disk_bytes: NotRequired[int | None]  # the size of the disk, or the Redis server's `maxmemory`
+    disk_bytes: int | None  # the size of the disk, or the Redis server's `maxmemory`
     partitions: dict[int, StoredPartitionStatus]
 
 

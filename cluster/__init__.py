@@ -5,7 +5,8 @@ session.
 These names are imported on first use, so importing the package does not load Ray and the command line starts quickly.
 
 Ray pickles classes and functions by module and name, and a rolling upgrade passes these pickles between versions. `CROSSES_RAY`
-in tests/unit/cluster/test_ray_pickles.py lists these classes and functions. Never rename or move them.
+in tests/unit/cluster/test_ray_pickles.py lists these classes and functions. Never rename or move them. They do not
+include what an app or a gateway needs, because those run only on machines with the version that has deployed them.
 """
 
 from importlib import import_module

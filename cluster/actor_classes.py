@@ -89,7 +89,7 @@ class _Remote:
 
 
 def _start_logs_and_metrics(remote: _Remote, data: str, system: str, name: str) -> None:
-    """Start this process's logging and metrics. `data` is empty if an older version created the actor."""
+    """Start this process's logging and metrics. Without `data`, it writes no file of events."""
     if data:
         begin_logs(data, system, name)
 

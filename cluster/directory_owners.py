@@ -1,8 +1,4 @@
-"""Tells which system a data directory belongs to, so that no other system writes there.
-
-Ray sends these functions by value, because a machine with an earlier release must run them too. So this module imports only the
-standard library, and its functions take and return no classes of their own.
-"""
+"""Tells which system a data directory belongs to, so that no other system writes there."""
 
 from __future__ import annotations
 

@@ -57,14 +57,14 @@ from trilogue.cluster.directory_owners import other_system_in
 from trilogue.cluster.file_owners import hand_over, other_owner
 from trilogue.cluster.status_types import RayStatus, RunFacts
 
-GATEWAYS: Final = "gateway/"  # prefix of a gateway's actor name; its machine follows, or in earlier releases its Ray node id
+GATEWAYS: Final = "gateway/"  # prefix of a gateway's actor name; its machine follows
 WORKERS: Final = "worker/"  # prefix of a worker's actor name
 SUPERVISOR, STANDBY = SUPERVISORS
 RECORD_FORMAT: Final = 6
 DIVIDED_FORMAT: Final = 7
-"""The format once a division has begun. It has the same fields, but an earlier release must not open such data."""
+"""The format once a division has begun. It has the same fields."""
 BACKUP_FORMAT: Final = 8
-"""The format in a backup that has a manifest (``backups``). It too has the same fields, and keeps earlier releases out."""
+"""The format that marks the record in a backup (``restoring``). It too has the same fields."""
 RUN_FORMAT: Final = 1
 NO_NAME: Final = "default"
 PROGRAM: Final = "program"
@@ -124,7 +124,7 @@ class ClusterRecord(NamedTuple):
         on: The labels (KEY=VALUE) and resources (NAME) that a node must have to be used.
         cpus, memory: What Ray reserves for each store and SessionActor; memory is in bytes.
         tls, mutual, encrypts, token_changes: The actors' `Trust` settings, and the number of changes to the token file.
-        unmigrated: Each store's directory. It is set only while stores of an earlier release still need migration.
+        unmigrated: Each store's directory. It is set only until ``on_ray.migration`` has converted the stores.
         divisions: The numbers of the `layouts`, once a division has begun. They may lag behind those in the register.
         is_adding_copies: Set from the request to grow from one copy until all messages and the register have their copies.
         backed_up_ms: The Unix time of the state in the last complete backup, or 0 if there is none.
@@ -329,16 +329,14 @@ def _record_of(fields: Mapping[str, Any]) -> ClusterRecord:
     later = {name: value for name, value in fields.items() if name not in ClusterRecord._fields}
     if (kept := values.pop("keep_rules", None)) is not None:
         values |= {name: fields.get(name) or kept[name] for name in ("keep_s", "keep_bytes")}
-        values["keep_rules"] = rules_of(kept["rules"])  # Rules that an earlier release was about to end (`grace`) stay.
+        values["keep_rules"] = rules_of(kept["rules"])
     return made_of(ClusterRecord, {**values, "places": places, "later": later})
 
 
 def fields_of(record: ClusterRecord) -> dict[str, Any]:
     """Return the record's fields for JSON and the wire. The inverse of `record_of`.
 
-    If there are retention rules, `keep_s` and `keep_bytes` move into the field `keep_rules`. An earlier release preserves that
-    field but does not read it. That release therefore sees no limits and deletes nothing. If it saw the limits without the
-    rules, it would delete messages that a rule keeps.
+    If there are retention rules, `keep_s` and `keep_bytes` move into the field `keep_rules`.
     """
     fields = record._asdict()
     for name in ("divisions", "is_adding_copies", "backed_up_ms", "restore_id", "ray_moves", "drill_id", *Setbacks._fields):

@@ -1,7 +1,7 @@
 """The types of a system's status, and of the parts that Supervisors and gateways contribute to it.
 
 `trilogue status --json` prints these maps, so their keys are stable. ``trilogue.actors.status`` has the types of stores and
-SessionActors. A key is `NotRequired` if it can be absent, for example because an earlier release omits it.
+SessionActors. A key is `NotRequired` if it can be absent.
 """
 
 from collections.abc import Sequence
@@ -128,7 +128,7 @@ class SupervisorStatus(ServerStatus):
     version: int  # the newest wire version that the actor speaks
     leads: bool
     pid: int
-    ray_moves: NotRequired[int]
+    ray_moves: int
     ray_has_token: bool
     state: str
     run: RunFacts | None
@@ -141,20 +141,20 @@ class SupervisorStatus(ServerStatus):
     min_copies: int
     keep_s: int
     keep_bytes: int
-    keep_rules: NotRequired[Sequence[Sequence[Any]]]  # each has the fields of a `RetentionRule`
+    keep_rules: Sequence[Sequence[Any]]  # each has the fields of a `RetentionRule`
     stores: list[str]
     machines: dict[str, str]  # {actor: the machine to which it is assigned}
     drained: list[str]
     gone: list[str]  # the lost machines
-    releasable: NotRequired[dict[str, str] | None]  # {machine that Ray's autoscaler may release: its host name}
+    releasable: dict[str, str] | None  # {machine that Ray's autoscaler may release: its host name}
     register: RegisterKeeperStatus
     partitions: dict[int, AssignmentStatus]
     spare_sessions: list[str]
-    generation: NotRequired[int]  # that of the logs that serve
-    division: NotRequired[DivisionStatus | None]
-    balance: NotRequired[BalanceStatus | None]
-    last_backup: NotRequired[BackupStatus | None]
-    gateways: NotRequired[list[GatewayStatus]]
+    generation: int  # that of the logs that serve
+    division: DivisionStatus | None
+    balance: BalanceStatus | None
+    last_backup: BackupStatus | None
+    gateways: list[GatewayStatus]
     failovers: int
 
 
@@ -175,7 +175,7 @@ class PartitionSummary(TypedDict):
     address: str
     committed: int
     floor: int  # all messages in frames up to this one were deleted
-    retention_behind_s: int | None  # how long the deletion of expired messages is overdue, if the writer reports that
+    retention_behind_s: int | None  # how long the deletion of expired messages is overdue
     hot_sessions: int
     clock_ahead_s: float | None  # how far the log's timestamps are ahead of the stores' clocks
     since: str | None

@@ -1,7 +1,7 @@
 """The on-disk index of all but the newest frames: the SQLite file `index.db` in the store's directory. Not thread-safe.
 
 1. The index can be rebuilt from the journal. A file that is unreadable, or belongs to another store, incarnation, log or
-   format, is deleted. A file of format 7 is converted in place instead, because a store serves no reads during a rebuild.
+   format, is deleted.
 2. An index *segment* (unrelated to a journal segment) covers a partition's frames from the end of the previous segment to its
    `upto`. Its rows are written first, in several transactions. They become live when a final transaction adds the segment to
    the table `segments`. For a merge, that transaction also removes the old segments from the table.
@@ -112,7 +112,6 @@ _KIND: Final = FileKind(
         "cell_size_check = ON",
     ),
     _SCHEMA,
-    from_previous=("ALTER TABLE segments ADD COLUMN expiries BLOB NOT NULL DEFAULT x'90'",),
     extended_format=FORMAT_WITH_BUNDLES,
 )
 _SEGMENTS_WITH: Final = (
@@ -207,7 +206,7 @@ class Segment(NamedTuple):
     def row(self) -> tuple[int | bytes, ...]:
         """The segment as a table row, including its CRC.
 
-        The CRC does not cover an empty `expiries` column. Rows from format 7, which lacked that column, thus stay valid.
+        The CRC does not cover an empty `expiries` column.
         """
         covered = self[:-1] if self.packed_expiries == EMPTY_LIST else self
         return (*self[:-1], crc_of(*covered), self.packed_expiries)
@@ -254,7 +253,7 @@ class DiskIndex:
         if self.database.execute("SELECT mark FROM identity").fetchall() != [(mark,)]:
             raise DiskIndexDamaged("it belongs to another store")
         for row in self.database.execute("SELECT * FROM segments ORDER BY upto"):
-            *columns, _crc, packed_expiries = row  # `expiries` was added to the table after its CRC.
+            *columns, _crc, packed_expiries = row
             segment = Segment._make((*columns, packed_expiries))
             if segment.row != row:
                 raise DiskIndexDamaged("a segment fails its CRC")

@@ -35,7 +35,7 @@ IMPORTED_WRITTEN_ID = "1a9047ed02".ljust(OUTBOX_ID_HEX_DIGITS, "0")
 IMPORTED_POSTED_ID = "1a9047ed03".ljust(OUTBOX_ID_HEX_DIGITS, "0")
 """The same for the few bodies of these forms that would read differently under `IMPORTED_ID`."""
 FORMER_IMPORTED_ID = "1".zfill(OUTBOX_ID_HEX_DIGITS)
-"""The imports of an earlier release used this value, and so did the first sends of its handlers."""
+"""Only read (``durable.workers.rules.old_imports``)."""
 IMPORTED_IDS = IMPORTED_ID, IMPORTED_TEXT_ID, IMPORTED_WRITTEN_ID, IMPORTED_POSTED_ID, FORMER_IMPORTED_ID
 MOVED_ID = "30bed".ljust(OUTBOX_ID_HEX_DIGITS, "0")
 MOVED_HANDLER_ID = ("f" * 16).zfill(OUTBOX_ID_HEX_DIGITS)

@@ -38,7 +38,7 @@ EDITED: Final = ""
 """Takes the place of the sender id for a body of unknown form."""
 SAFE_INTEGER_MAX: Final = 2**53 - 1
 WRITE_DELAY_US_MAX: Final = 86_400_000_000
-"""An import keeps the sender id of `Client.write`, and earlier releases have not marked such a message (``headers``). `write`
+"""An import keeps the sender id of `Client.write`, and such a message may lack its mark (``headers``). `write`
 has no outbox, so a message that took longer than this was imported too."""
 _IDS_OF_IMPORTS: Final = *IMPORTED_IDS, SHARED_ID
 _IMPORTED_FORMS: Final = {
@@ -78,7 +78,7 @@ def form_of_message(message: Message) -> BodyForm:
 def imported_id_of(form: BodyForm, body: bytes, packed_headers: bytes = b"") -> str:
     """Return the outbox id under which a new message reads as this body does with this form.
 
-    Earlier releases know only `IMPORTED_ID` and `IMPORTED_TEXT_ID`, so one of those is returned wherever it reads the same.
+    That is `IMPORTED_ID` or `IMPORTED_TEXT_ID` wherever one of them reads the same.
     """
     text = body.decode(errors="replace") if form else ""
     if (values := values_of(text, BodyForm.UNKNOWN)) is None:

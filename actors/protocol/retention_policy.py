@@ -65,8 +65,8 @@ def _is_rule(item: Any) -> bool:
 
 
 def policy_in(status: Mapping[str, Any]) -> RetentionPolicy:
-    """Extract the policy from the status of a SessionActor or Supervisor. Earlier releases report no rules."""
-    return RetentionPolicy(rules_of(status.get("keep_rules", ())), status["keep_s"], status["keep_bytes"])
+    """Extract the policy from the status of a SessionActor or Supervisor."""
+    return RetentionPolicy(rules_of(status["keep_rules"]), status["keep_s"], status["keep_bytes"])
 
 
 def policy_as_json(policy: RetentionPolicy) -> dict[str, Any]:

@@ -47,7 +47,7 @@ def copy_file(source: StrPath, target: StrPath) -> None:
 
 
 def make_private(*paths: StrPath) -> None:
-    """Close existing files or folders that every user can access, as earlier releases left some.
+    """Close existing files or folders that every user can access.
 
     One that is open only to a group stays so, because somebody has chosen that.
     """

@@ -19,8 +19,7 @@ from trilogue.actors.runtime.private_files import create_file, make_private
 class FileKind(NamedTuple):
     """A kind of SQLite file. `settings` are connection pragmas, and `schema` holds the statements that create the tables.
 
-    The journal mode is set to WAL unless `keeps_journal_mode` is true. If `from_previous` has statements, they are run to
-    convert a file of the previous format when it is opened.
+    The journal mode is set to WAL unless `keeps_journal_mode` is true.
     """
 
     application_id: int
@@ -28,7 +27,6 @@ class FileKind(NamedTuple):
     settings: tuple[str, ...]
     schema: tuple[str, ...]
     keeps_journal_mode: bool = False
-    from_previous: tuple[str, ...] = ()
     # A second format number for the same schema. A file carries it while it holds data that is not valid in `format`.
     extended_format: int = 0
 
@@ -42,7 +40,7 @@ class OlderFormat(OtherFile):
 
 
 def open_sqlite(
-    path: Path | str | None, kind: FileKind, *rows: tuple[str, tuple[Any, ...]], timeout_s: float = 5.0, is_locked: bool = False
+    path: Path | str | None, kind: FileKind, *rows: tuple[str, tuple[Any, ...]], is_locked: bool = False
 ) -> sqlite3.Connection:
     """Open the file in autocommit mode, or an in-memory database if `path` is None. Use it from one thread at a time.
 
@@ -53,9 +51,7 @@ def open_sqlite(
         with contextlib.suppress(OSError):  # SQLite reports an unusable path. It gives the WAL the mode of this file.
             create_file(path)
     name = f"{Path(path).as_uri()}?vfs=unix-none" if path and is_locked else path or ":memory:"
-    database = sqlite3.connect(
-        name, uri=is_locked, timeout=timeout_s, isolation_level=None, check_same_thread=False, cached_statements=64
-    )
+    database = sqlite3.connect(name, uri=is_locked, isolation_level=None, check_same_thread=False, cached_statements=64)
     try:
         # On macOS, a plain fsync leaves the data in the drive's cache. Other systems ignore this pragma.
         for setting in ("fullfsync = ON", *kind.settings):
@@ -65,11 +61,11 @@ def open_sqlite(
             make_private(*(os.path.realpath(path) + suffix for suffix in ("", "-wal", "-shm")))
         if not kind.keeps_journal_mode:
             database.execute("PRAGMA journal_mode = WAL").fetchall()
-        if found != kind.format:
+        if not found:
             database.execute("BEGIN EXCLUSIVE")
-            for statement in kind.from_previous if found else kind.schema:
+            for statement in kind.schema:
                 database.execute(statement)
-            for statement, values in () if found else rows:
+            for statement, values in rows:
                 database.execute(statement, values)
             database.execute(f"PRAGMA application_id = {kind.application_id}")
             database.execute(f"PRAGMA user_version = {kind.format}")
@@ -91,6 +87,6 @@ def _format_of(database: sqlite3.Connection, kind: FileKind, path: Path | str | 
         raise OtherFile("it is a database of another program")
     if found > (newest := max(kind.format, kind.extended_format)):
         raise NewerFormat(f"{path} has format {found}; this program knows formats up to {newest}: upgrade it")
-    if found < kind.format - bool(kind.from_previous):
+    if found < kind.format:
         raise OlderFormat(f"it has format {found}, and this program reads {kind.format}: use the version that wrote it")
-    return min(int(found), kind.format)
+    return int(found)

@@ -19,7 +19,6 @@ Rules:
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections.abc import Sequence
 from functools import partial
@@ -35,8 +34,6 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, RetentionRule, rules_of
 from trilogue.actors.session.open_partition import OpenPartition
-
-logger = logging.getLogger(__name__)
 
 RETRY_S_MAX: Final = 1.0
 KEEP_ALL_BYTES: Final = 1 << 62

@@ -17,7 +17,7 @@ from trilogue.actors.session.open_partition import OpenPartition
 from trilogue.actors.session.router import UnknownShape
 from trilogue.actors.status import BlockingCall
 
-_FEED_TYPES = [[above, str, str, int, int, *patterns] for above in (int, type(None)) for patterns in ([bytes], [])]
+_FEED_TYPES = [[above, str, str, int, int, bytes] for above in (int, type(None))]
 
 
 def blocking_calls_in(partition: OpenPartition) -> dict[str, list[BlockingCall]]:
@@ -42,7 +42,7 @@ class WorkerFeed:
         """Serve FEED."""
         if [*map(type, arguments)] not in _FEED_TYPES:
             raise UnknownShape
-        above, group, worker, place, places, *patterns = arguments
+        above, group, worker, place, places, patterns = arguments
         if places <= 0:
             raise UnknownShape
         partition = self._partition
@@ -52,7 +52,7 @@ class WorkerFeed:
         slot = WorkerSlot(group, worker, place, places)
         self._on_request(connection, slot)
         committed, now_ms = partition.log.committed, partition.now_ms()
-        self._respond(self._feeds.ask(connection, request, slot, above, committed, now_ms, connection.version, *patterns))
+        self._respond(self._feeds.ask(connection, request, slot, above, committed, now_ms, connection.version, patterns))
 
     def dismiss(self, connection: Connection, request: int, arguments: list[Any]) -> None:
         """Serve DISMISS."""
@@ -60,7 +60,7 @@ class WorkerFeed:
             case [str(group), bool(alone)]:
                 self._respond(self._feeds.dismiss(group, connection if alone else None, self._partition.now_ms()))
                 connection.reply(request, None)
-            case [str(group), str(worker)]:  # Only sent to an actor whose status has `ray_moves`.
+            case [str(group), str(worker)]:
                 self._respond(self._feeds.dismiss_named(group, worker, self._partition.now_ms()))
                 connection.reply(request, None)
             case _:

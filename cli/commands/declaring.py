@@ -1,16 +1,14 @@
-"""Declares commands so that their flags are the same in every version of Typer."""
+"""Declares commands that notice an option which is given twice."""
 
 from __future__ import annotations
 
-import copy
-import inspect
 from collections import Counter
 from collections.abc import Callable
-from typing import Annotated, Any, Final, get_args, get_origin, get_type_hints
+from typing import Any, Final
 
 import typer
 from typer.core import TyperCommand
-from typer.models import CommandFunctionType, OptionInfo
+from typer.models import CommandFunctionType
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.cluster.terminal import write_lines
@@ -25,7 +23,7 @@ DECISIVE_OPTIONS: Final = frozenset(
 class _Command(TyperCommand):
     """Warns or refuses if an option that takes one value is given several, because the parser keeps only the last one."""
 
-    # The context's type comes from Click or from Typer's copy of it, depending on the version.
+    # The context's type is private to Typer.
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         rest = super().parse_args(ctx, [*args])
         _, _, given = self.make_parser(ctx).parse_args([*args])
@@ -39,38 +37,7 @@ class _Command(TyperCommand):
 
 
 class Commands(typer.Typer):
-    """A group of commands, in which an option without a name is named after its parameter: `keep_for` becomes `--keep-for`.
-
-    Typer's own rule depends on its version. Some versions take the spelling of the metavar, which turns `--name` into `--NAME`.
-    """
+    """A group of commands that are all a `_Command`."""
 
     def command(self, *arguments: Any, **settings: Any) -> Callable[[CommandFunctionType], CommandFunctionType]:
-        register = super().command(*arguments, **{"cls": _Command, **settings})
-
-        def declare(function: CommandFunctionType) -> CommandFunctionType:
-            _name_options(function)
-            return register(function)
-
-        return declare
-
-
-def _name_options(function: Any) -> None:
-    """Rewrite both the signature and the annotations. Which of them Typer reads depends on its version."""
-    signature, hints = inspect.signature(function), get_type_hints(function, include_extras=True)
-    named = {name: _with_name(name, hints.get(name, one.annotation)) for name, one in signature.parameters.items()}
-    parameters = [one.replace(annotation=named[name]) for name, one in signature.parameters.items()]
-    function.__signature__ = signature.replace(parameters=parameters)
-    function.__annotations__ = named
-
-
-def _with_name(parameter: str, hint: Any) -> Any:
-    if get_origin(hint) is not Annotated:
-        return hint
-    kind, option = get_args(hint)
-    # Inside `Annotated`, an option's first name is in the field `default`.
-    if not isinstance(option, OptionInfo) or option.default is not ...:
-        return hint
-    name = parameter.replace("_", "-")
-    named = copy.copy(option)  # Parameters with different names may share one alias.
-    named.default = f"--{name}/--no-{name}" if kind in (bool, bool | None) else f"--{name}"
-    return Annotated[kind, named]
+        return super().command(*arguments, **{"cls": _Command, **settings})

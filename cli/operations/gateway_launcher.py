@@ -136,10 +136,9 @@ def replace_gateway_actor(run: RunFile, options: GatewayOptions | None) -> str:
     assert record is not None
     wait_until_installed([one for one in living_nodes() if one.node_id == node])
     [machine] = (one["NodeManagerAddress"] for one in call_ray(ray.nodes) if one["NodeID"] == node)
-    for name in (GATEWAYS + machine, GATEWAYS + node):
-        with contextlib.suppress(ValueError):
-            ray.kill(ray.get_actor(name, record.namespace), no_restart=True)
-            wait_for(lambda: options is None or _is_free(options), DEFAULT_LIMITS.ray_restart_ms)
+    with contextlib.suppress(ValueError):
+        ray.kill(ray.get_actor(GATEWAYS + machine, record.namespace), no_restart=True)
+        wait_for(lambda: options is None or _is_free(options), DEFAULT_LIMITS.ray_restart_ms)
     if options is None:
         return ""
     return url_of(create_gateway_actor(record, run.data, machine, options._replace(port=_free_port(options))))

@@ -41,10 +41,10 @@ def machines_of(status: SystemStatus) -> list[MachineStatus]:
         if one["partition"] is not None:
             served[actor] = one["partition"]
             needed[one["partition"]] |= {name for _, stores in one["ranges"] for name in stores}
-    assigned = supervisor.get("machines", {}) if supervisor else {}
-    drained = supervisor.get("drained", []) if supervisor else []
-    gone = supervisor.get("gone", []) if supervisor else []
-    record = supervisor.get("record", {}) if supervisor else {}
+    assigned = supervisor["machines"] if supervisor else {}
+    drained = supervisor["drained"] if supervisor else []
+    gone = supervisor["gone"] if supervisor else []
+    record = supervisor["record"] if supervisor else {}
     found: list[MachineStatus] = []
     # List every machine that runs an actor, is assigned an actor, or is drained.
     for machine in sorted({*at.values(), *assigned.values(), *record.get("drained", [])}):

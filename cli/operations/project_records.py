@@ -1,6 +1,6 @@
 """Gives each project of `trilogue dev` its own data, and writes the records that ``client.connection.projects`` reads.
 
-The default data directory belongs to the first project that uses it, which therefore finds what earlier releases stored there.
+The default data directory belongs to the first project that uses it, with any data that it already has.
 Each later project gets a directory in `trilogue.projects` beside it. The file `project` in a data directory names its owner.
 """
 

@@ -99,7 +99,7 @@ def finish(move: RayMove, timeout_s: float, progress: Progress) -> dict[str, tup
         writers = session_actors_in(run(gather_running(system))["actors"]).values()
         groups = defaultdict[str, set[str]](set)
         for writer in writers:
-            for group, workers in writer.get("workers", {}).items():
+            for group, workers in writer["workers"].items():
                 groups[group].update(workers)
         found = on_all(move.nodes, former_processes.former_workers, [name for names in groups.values() for name in names])
         former = {name for names in found.values() for name in names}

@@ -38,7 +38,7 @@ class RememberedApp(NamedTuple):
     target: str
     directory: str
     workers: int  # 0 if `--workers` was omitted
-    group: str = ""  # empty until the app has started, and in the files of release 0.3.0
+    group: str = ""  # empty until the app has started
 
     def is_named(self, name: str) -> bool:
         """Return whether `name` is the app's MODULE:APP, or its name."""
@@ -180,7 +180,7 @@ def _read_for(data: Path, request: AppRequest) -> tuple[list[RememberedApp], boo
 
 def _groups_with_workers(run: RunFile) -> set[str]:
     actors = terminal.run(gather_running(LocatedSystem.of(run)))["actors"].values()
-    return {group for one in actors if one["role"] == "session" for group, workers in one.get("workers", {}).items() if workers}
+    return {group for one in actors if one["role"] == "session" for group, workers in one["workers"].items() if workers}
 
 
 def _read(data: Path) -> list[RememberedApp]:

@@ -22,7 +22,7 @@ async def rotate_token(system: LocatedSystem, is_new: bool) -> bool:
         # Two valid tokens prove nothing, because an earlier command may have added the second.
         now = record_in(status)
         has_changed = before is not None and now is not None and now.token_changes > before.token_changes
-        return has_changed and all(one.get("tokens") == (2 if is_new else 1) for one in status["actors"].values())
+        return has_changed and all(one["tokens"] == (2 if is_new else 1) for one in status["actors"].values())
 
     await request_supervisor(system, MessageType.ROTATE, is_new, is_done=is_done)
-    return is_new or any(one.get("tokens") != 1 for one in found["actors"].values())
+    return is_new or any(one["tokens"] != 1 for one in found["actors"].values())

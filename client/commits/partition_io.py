@@ -174,13 +174,13 @@ class PartitionAccess:
 
     async def workers(self) -> dict[str, dict[str, bool]]:
         """Return the workers that poll this partition, as {group: {worker: whether it owns the partition}}."""
-        return await self.links.ask(self.log, lambda status: dict(status.get("workers", {})), MessageType.STATUS)
+        return await self.links.ask(self.log, lambda status: dict(status["workers"]), MessageType.STATUS)
 
     async def workers_and_blocking_calls(self, group: str) -> tuple[dict[str, bool], list[BlockingCall]]:
         """Return the group's part of `workers`, and the calls that block them."""
 
         def read(status: Any) -> tuple[dict[str, bool], list[BlockingCall]]:
-            return status.get("workers", {}).get(group, {}), status.get("blocking_calls", {}).get(group, [])
+            return status["workers"].get(group, {}), status["blocking_calls"].get(group, [])
 
         return await self.links.ask(self.log, read, MessageType.STATUS)
 

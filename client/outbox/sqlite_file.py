@@ -24,9 +24,7 @@ thread and executes the commits that ``durable`` prepares. Rules:
 9. A file in an earlier format is migrated when it is opened (``actors.migrations.outbox``).
 10. Settled messages are wiped from disk: deleted batches are zeroed, and a *scrub* empties the WAL within `SCRUB_S`.
     A batch that still has pending messages is rewritten without its settled ones (``durable``, rule 8).
-11. The file normally has format 3. The first message with headers switches it to format 4.
-    The first attachment switches it to format 5 (``attachment_table``). It returns to format 3 when it is closed with no
-    messages in it.
+11. A new file has format 3, and format 4 is read like it. The first attachment switches it to format 5 (``attachment_table``).
 
     outbox   one row: the outbox id for new sender queues
     system   one row: the file's system; the table is missing until that is known
@@ -35,7 +33,7 @@ thread and executes the commits that ``durable`` prepares. Rules:
     given_up (session, sender, outbox_id, n): a number that no process may send again
     log_is_lost   no rows: the table exists only after the WAL was lost (rule 7)
     batches  id, payload: msgpack [[session, sender, outbox_id, first_n, [sent_at_us ...], [body ...]] ...], crc: its crc32
-             a run may have a seventh item: [key or None ...], and in format 4 an eighth: [packed headers ...]
+             a run may have a seventh item: [key or None ...], and an eighth: [packed headers ...]
 """
 
 from __future__ import annotations
@@ -113,8 +111,6 @@ _KIND = FileKind(
     keeps_journal_mode=True,  # rule 7
     extended_format=ATTACHMENTS_FORMAT,  # rule 11
 )
-_HEADERS_FORMAT = 4
-_HEADED_RUN_ITEMS = 8
 _SETTLE = "DELETE FROM given_up WHERE session = ? AND sender = ? AND outbox_id = ? AND n < ?"
 _NEXT_N = "SELECT next_n FROM lanes WHERE session = ? AND sender = ? AND outbox_id = ?"
 _CONFIRM = "INSERT INTO cursors VALUES (?, ?, ?) ON CONFLICT (name, session) DO UPDATE SET seq = max(seq, excluded.seq)"
@@ -173,10 +169,6 @@ class OutboxFile:
                 if commit.attachments:
                     self._may_have_attachments = True
                     insert_attachments(self._database, commit.batch_id, commit.attachments)
-                if _HEADED_RUN_ITEMS in map(len, commit.runs) and not (
-                    self._may_have_attachments and has_attachments(self._database)
-                ):
-                    execute(f"PRAGMA user_version = {_HEADERS_FORMAT}")
             if commit.forget_retired:
                 execute("DELETE FROM lanes WHERE retired = 1")
                 execute("DROP TABLE IF EXISTS log_is_lost")
@@ -281,8 +273,6 @@ class OutboxFile:
         try:
             if _file_id_of(self.path) != self._file_id and not self._try_recreate():
                 return  # Closing the connection would remove the WAL of the file that now has this path.
-            with contextlib.suppress(sqlite3.DatabaseError):
-                self._leave_extended_format()
             with contextlib.suppress(sqlite3.OperationalError):
                 self._database.execute("PRAGMA journal_mode = DELETE")
             self._database.close()
@@ -293,12 +283,6 @@ class OutboxFile:
                 self._locks.pop().release()
         if _open_files.pop(self._file_id, None) is not None:
             ctypes.pythonapi.Py_DecRef(ctypes.py_object(self._database))
-
-    def _leave_extended_format(self) -> None:
-        execute = self._database.execute
-        if execute("PRAGMA user_version").fetchone() != (_KIND.format,) and not execute("SELECT 1 FROM batches").fetchall():
-            execute(f"PRAGMA user_version = {_KIND.format}")
-            execute("DROP TABLE IF EXISTS attachments")
 
     def _try_recreate(self) -> bool:
         """Recreate the removed file, and return whether that worked. A failure is raised only if the file held messages."""

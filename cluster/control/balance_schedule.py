@@ -27,17 +27,13 @@ FRUITLESS_STOPS_MAX: Final = 5
 
 
 class StoreReport(NamedTuple):
-    """An open store that is not draining. It has frames of `logs`, and damaged frames of `damaged`.
-
-    An earlier release reports no `log_bytes`, and all of `used_bytes` then counts for each of its logs.
-    """
+    """An open store that is not draining. It has frames of `logs`, and damaged frames of `damaged`."""
 
     machine: str
     zone: str
     connected_ms: int  # for how long
     logs: frozenset[int] = frozenset()
     damaged: frozenset[int] = frozenset()
-    used_bytes: int = 0
     free_bytes: int | None = None
     total_bytes: int = 0
     log_bytes: Mapping[int, int] = MappingProxyType({})
@@ -145,9 +141,7 @@ class BalanceSchedule:
 
 def _size_of(log: int, replicas: Collection[str], stores: Mapping[str, StoreReport]) -> int:
     """Return the size in bytes of the log's largest copy."""
-    reports = [stores[name] for name in replicas if name in stores]
-    known = [one.log_bytes[log] for one in reports if log in one.log_bytes]
-    return max(known or [one.used_bytes for one in reports], default=0)
+    return max((stores[name].log_bytes.get(log, 0) for name in replicas if name in stores), default=0)
 
 
 class WriterPace:

@@ -113,10 +113,9 @@ class Balancer:
                 connected_ms=state.now_ms() - state.watched[name].connected_at_ms,
                 logs=frozenset(int(log) for log, held in status["partitions"].items() if held["last_index"]),
                 damaged=frozenset(int(log) for log, _ in status["frames_bad"]),
-                used_bytes=int(status["journal"]["bytes"]),
                 free_bytes=None if free_bytes is None else int(free_bytes),
-                total_bytes=int(status.get("disk_bytes") or 0),
-                log_bytes={int(log): int(held["bytes"]) for log, held in status["partitions"].items() if "bytes" in held},
+                total_bytes=int(status["disk_bytes"] or 0),
+                log_bytes={int(log): int(held["bytes"]) for log, held in status["partitions"].items()},
             )
         except _NO_REPORT:
             return None

@@ -201,7 +201,7 @@ class Coordinator:
             return False
         try:
             status = await connection.request(MessageType.STATUS)
-            is_its_writer = (status["partition"], status.get("generation", 0)) == (partition_number(log), generation_of(log))
+            is_its_writer = (status["partition"], status["generation"]) == (partition_number(log), generation_of(log))
             return bool(is_its_writer and len(status["ranges"]) == 1 and status["whole_copies"] >= copies)
         except (Unavailable, Refused, TypeError, KeyError, AttributeError):
             return False

@@ -33,9 +33,9 @@ _CREDENTIALS: Final = {
 def deadline_problems(found: SystemStatus) -> Iterator[HealthProblem]:
     """Yield the problems of space, backups and credentials."""
     for name, store in stores_in(found["actors"]).items():
-        free_bytes, total_bytes = store.get("disk_bytes_free"), store.get("disk_bytes")
+        free_bytes, total_bytes = store["disk_bytes_free"], store["disk_bytes"]
         if free_bytes is not None and total_bytes and free_bytes < FREE_SHARE_MIN * total_bytes:
-            where = f"the Redis memory of {name}" if store.get("url") else f"the disk of {name}"
+            where = f"the Redis memory of {name}" if store["url"] else f"the disk of {name}"
             sentence = f"only {size(free_bytes)} of {size(total_bytes)} are free in {where}"
             yield kinds.DISK_ALMOST_FULL.problem(sentence, subject=name)
     if (backup := found.get("last_backup")) and backup["age_s"] > 3600 * BACKUP_AGE_HOURS_MAX:

@@ -109,7 +109,7 @@ async def _examine_set_up(system: LocatedSystem, status: SystemStatus) -> list[F
             continue
         findings += of_disk(store["name"], facts)
         if (actor := status["actors"].get(store["name"])) is not None and actor["role"] == "store" and actor["url"]:
-            findings += of_space("Redis memory", store["name"], actor["disk_bytes_free"], actor.get("disk_bytes"))
+            findings += of_space("Redis memory", store["name"], actor["disk_bytes_free"], actor["disk_bytes"])
         if connection.machine not in machines:
             machines[connection.machine] = facts
             findings.append(of_clock(connection.machine, before_us, clock_us + round(store["clock_jump_s"] * 1e6), after_us))
@@ -138,7 +138,6 @@ async def examine_ray(system: LocatedSystem) -> list[str]:
 
 def of_head_loss(status: RunFacts, machines: Mapping[str, Mapping[str, Any]]) -> Iterator[Finding]:
     """Say whether each protection against the loss of Ray's head is in force. `machines` has `checkup` results. Blocks."""
-    # An earlier release does not report the variables.
     nodes = {host: facts["ray_variables"] for host, facts in machines.items() if "ray_variables" in facts}
     has_remote_head = any(NODE_MARK in variables and TABLES not in variables for variables in nodes.values())
     if (ray := status["ray"]) is None or not nodes or (len(machines) < 2 and not has_remote_head):
@@ -260,7 +259,7 @@ def of_actors(actors: Mapping[str, AnyActorStatus]) -> Iterator[Finding]:
     """Evaluate Ray's settings, the actors' ports, TLS and the tokens."""
     addresses = {name: split_address(one["address"]) for name, one in actors.items()}
     is_open, leader = any(host not in LOOPBACK for host, _ in addresses.values()), leading(actors)
-    if leader is not None and leader.get("ray_has_token") is False and (leader.get("run") or {"ray": True})["ray"]:
+    if leader is not None and leader["ray_has_token"] is False and (leader["run"] or {"ray": True})["ray"]:
         advice = "anyone who can reach Ray can read trilogue's token: start Ray 2.52 or newer with RAY_AUTH_MODE=token"
         yield _check(kinds.RAY_WITHOUT_TOKEN, "", "it runs without a token", advice)
     wanted = leader["record"]["places"]["ports"] if leader is not None else {}
@@ -271,10 +270,10 @@ def of_actors(actors: Mapping[str, AnyActorStatus]) -> Iterator[Finding]:
     ]
     advice = "another program took that port: free it, or open the new port in your firewall"
     yield _check(kinds.PORT_TAKEN, "", ", ".join(moved) or "each actor has its assigned port", advice if moved else "")
-    tls = min(one.get("tls", "off") for one in actors.values())
+    tls = min(one["tls"] for one in actors.values())
     advice = "messages cross the network unencrypted: stop the system, and start it with --tls on"
     found = tls if is_open else f"{tls}, and only this machine can connect"
     yield _check(kinds.NO_TLS, "", found, advice if is_open and tls == "off" else "")
-    tokens = max(one.get("tokens", 1) for one in actors.values())
+    tokens = max(one["tokens"] for one in actors.values())
     advice = "once all clients have the new token: `trilogue tokens retire`"
     yield _check(kinds.ROTATION_UNFINISHED, "", counted(tokens, "valid token"), advice if tokens > 1 else "")

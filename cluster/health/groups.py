@@ -100,7 +100,7 @@ def with_group_facts(status: SystemStatus, groups: Groups) -> SystemStatus:
 
 
 def _is_served(group: str, status: SystemStatus) -> bool:
-    return any(one.get("workers", {}).get(group) for one in session_actors_in(status["actors"]).values())
+    return any(one["workers"].get(group) for one in session_actors_in(status["actors"]).values())
 
 
 def _waiting(group: GroupStatus | None) -> int | None:

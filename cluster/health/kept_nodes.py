@@ -14,7 +14,7 @@ from trilogue.cluster.status_types import SystemStatus
 def kept_nodes_in_words(status: SystemStatus) -> Iterator[tuple[str, str, str]]:
     """Yield a machine, a finding and advice for each kept machine. Yield nothing if no autoscaler releases nodes."""
     supervisor, record = leading(status["actors"]), record_in(status)
-    if supervisor is None or record is None or (releasable := supervisor.get("releasable")) is None:
+    if supervisor is None or record is None or (releasable := supervisor["releasable"]) is None:
         return
     homes = {*supervisor["machines"].values()} - {*supervisor["drained"], *supervisor["gone"]}
     if crowding := crowding_in_words(record, homes):
@@ -25,10 +25,10 @@ def kept_nodes_in_words(status: SystemStatus) -> Iterator[tuple[str, str, str]]:
         users[machine_of(actor["address"])].add(name)
     named = {name: machine for machine, name in releasable.items()}  # Workers and gateways report their host names.
     for writer in session_actors_in(status["actors"]).values():
-        for group, workers in writer.get("workers", {}).items():
+        for group, workers in writer["workers"].items():
             for worker in workers:
                 users[named.get(worker.rpartition(":")[0], "")].add(f"workers of {group}")
-    for gateway in supervisor.get("gateways", ()):
+    for gateway in supervisor["gateways"]:
         if gateway["state"] == "open":
             users[named.get(gateway["name"].partition("/")[0], "")].add("a gateway")
     kept = sorted(users.keys() & releasable.keys())

@@ -13,6 +13,7 @@ from trilogue.cluster.config.placement import machine_of
 from trilogue.cluster.health import kinds
 from trilogue.cluster.health.deadlines import deadline_problems
 from trilogue.cluster.health.kinds import CLOCK_ERROR_S_MAX, RETENTION_BEHIND_S_MAX, HealthProblem
+from trilogue.cluster.health.upgrades import upgrade_problems
 from trilogue.cluster.running.changes import balance_in_words, copies_in_words, division_in_words, partitions_command
 from trilogue.cluster.running.locate import restart_command
 from trilogue.cluster.running.status import backfilling_replicas, former_actors, leading, session_actors_in, stores_in
@@ -47,7 +48,7 @@ def system_problems(found: SystemStatus, named: Sequence[object] = ()) -> Iterat
     yield from _overdue_retention(actors)
     yield from clock_problems(found)
     yield from low_priority(actors)
-    yield from _earlier_releases(actors)
+    yield from upgrade_problems(actors)
     yield from crowded_groups(found)
     yield from _incomplete_groups(actors)
     yield from deadline_problems(found)
@@ -80,14 +81,14 @@ def _of_partitions(found: SystemStatus) -> Iterator[HealthProblem]:
     stopped = defaultdict[str, list[int]](list)
     for one in session_actors_in(found["actors"]).values():
         number = one["partition"] or 0
-        if one["state"] == "open" and one.get("whole_copies", 0) < one.get("copies_wanted", 0):
+        if one["state"] == "open" and one["whole_copies"] < one["copies_wanted"]:
             sentence = f"partition {number} has {one['whole_copies']} of {one['copies_wanted']} copies"
             filling = f"wait while {', '.join(replicas)} is being backfilled" if (replicas := backfilling_replicas(one)) else ""
             yield kinds.COPIES_BELOW_TARGET.problem(sentence, filling, number)
-        if one.get("is_paused"):
+        if one["is_paused"]:
             sentence = f"partition {number} is throttling its clients, because the stores cannot keep up"
             yield kinds.THROTTLING.problem(sentence, subject=number)
-        if refusal := one.get("refuses_messages"):
+        if refusal := one["refuses_messages"]:
             stopped[refusal].append(number)
     for refusal, numbers in stopped.items():
         which = f"partition {numbers[0]} takes" if len(numbers) == 1 else f"partitions {str(sorted(numbers))[1:-1]} take"
@@ -114,7 +115,7 @@ def _of_stores(found: SystemStatus) -> Iterator[HealthProblem]:
 def saturation(found: SystemStatus) -> Iterator[HealthProblem]:
     """Advise more partitions if a SessionActor uses all of its core."""
     writers = session_actors_in(found["actors"]).values()
-    busy = sorted(one["partition"] or 0 for one in writers if one.get("busy_cores", 0) >= SATURATED_CORES)
+    busy = sorted(one["partition"] or 0 for one in writers if one["busy_cores"] >= SATURATED_CORES)
     if busy and "division" not in found and 2 * len(found["partitions"]) <= PARTITIONS_MAX:
         which = f"partition {busy[0]} is" if len(busy) == 1 else f"partitions {', '.join(map(str, busy))} are"
         remedy = (
@@ -126,8 +127,8 @@ def saturation(found: SystemStatus) -> Iterator[HealthProblem]:
 def _overdue_retention(actors: Mapping[str, AnyActorStatus]) -> Iterator[HealthProblem]:
     """Describe each partition whose retention is behind."""
     for one in session_actors_in(actors).values():
-        if (behind_s := one.get("retention_behind_s", 0)) > RETENTION_BEHIND_S_MAX:
-            why = one.get("retention_problem") or "its stores are slow, or accept no writes"
+        if (behind_s := one["retention_behind_s"]) > RETENTION_BEHIND_S_MAX:
+            why = one["retention_problem"] or "its stores are slow, or accept no writes"
             sentence = (
                 f"partition {one['partition']}: retention is {_span(behind_s)} behind, so expired messages remain ({why})"
             )
@@ -164,7 +165,7 @@ def crowded_groups(found: SystemStatus) -> Iterator[HealthProblem]:
         return
     groups = defaultdict[str, set[str]](set)
     for writer in session_actors_in(found["actors"]).values():
-        for group, workers in writer.get("workers", {}).items():
+        for group, workers in writer["workers"].items():
             groups[group].update(workers)
     for group, names in sorted(groups.items()):
         if len(machines := {name.rpartition(":")[0] for name in names}) == 1:
@@ -177,7 +178,7 @@ def _incomplete_groups(actors: Mapping[str, AnyActorStatus]) -> Iterator[HealthP
     """Ray gives a worker up if it cannot start on a new node, for example. One that any writer sees is not missing."""
     vacant: dict[str, int] = {}
     for writer in session_actors_in(actors).values():
-        for group, count in writer.get("vacant_slots", {}).items():
+        for group, count in writer["vacant_slots"].items():
             vacant[group] = min(count, vacant.get(group, count))
     for group, count in sorted(vacant.items()):
         if count:
@@ -191,8 +192,8 @@ def _copies_together(found: SystemStatus) -> Iterator[HealthProblem]:
     supervisor = leading(found["actors"])
     if supervisor is None:
         return
-    homes = {host for name, host in supervisor.get("machines", {}).items() if name.startswith("store-")}
-    homes -= {*supervisor.get("drained", ())}
+    homes = {host for name, host in supervisor["machines"].items() if name.startswith("store-")}
+    homes -= {*supervisor["drained"]}
     at = {one["name"]: one["url"] or machine_of(one["address"]) for one in found["stores"]}
     crowded = []
     for partition in found["partitions"]:
@@ -232,22 +233,6 @@ def _silent_gateways(found: SystemStatus) -> Iterator[HealthProblem]:
         yield kinds.GATEWAY_SILENT.problem(sentence, "see its output, and start it again unless another has replaced it")
 
 
-def _earlier_releases(actors: Mapping[str, AnyActorStatus]) -> Iterator[HealthProblem]:
-    """Compare the wire versions of all actors and workers with the newest one among the actors."""
-    newest = max((one.get("version", 0) for one in actors.values()), default=0)
-    if old := [name for name, one in actors.items() if one.get("version", 0) < newest]:
-        yield kinds.UPGRADE_UNFINISHED.problem(f"an earlier release still runs {', '.join(old)}")
-    lowest: dict[str, int] = {}
-    for writer in session_actors_in(actors).values():
-        for group, version in writer.get("worker_versions", {}).items():
-            # A worker speaks at most its writer's version, so only a lower one is its own.
-            if writer["workers"].get(group) and version < writer["version"]:
-                lowest[group] = min(version, lowest.get(group, version))
-    for group, version in sorted(lowest.items()):
-        sentence = f"workers of {group} run an earlier release (wire version {version}, not {newest})"
-        yield kinds.WORKERS_OUTDATED.problem(sentence, subject=group)
-
-
 def voters_in_words(register: RegisterStatus) -> str:
     """Describe the metadata quorum: its voters, and the missing ones."""
     gone, voting = register["gone"], register["answering"]
@@ -277,10 +262,10 @@ def margins_in_words(found: Margins) -> str:
 def clock_problems(found: SystemStatus) -> Iterator[HealthProblem]:
     """Yield a problem for each clock that is off by more than `CLOCK_ERROR_S_MAX`."""
     for one in found["partitions"]:
-        if (ahead_s := one.get("clock_ahead_s") or 0) > CLOCK_ERROR_S_MAX:
+        if (ahead_s := one["clock_ahead_s"] or 0) > CLOCK_ERROR_S_MAX:
             sentence = f"partition {one['partition']}: new messages get timestamps {_span(ahead_s)} ahead of the stores' clocks"
             remedy = "check the clocks with `trilogue doctor`; message ages are still computed correctly"
-            yield kinds.CLOCK.problem(sentence, remedy, one.get("actor") or "")
+            yield kinds.CLOCK.problem(sentence, remedy, one["actor"] or "")
     for store in found["stores"]:
         if abs(jump_s := store["clock_jump_s"]) > CLOCK_ERROR_S_MAX:
             jump = f"{'ahead' if jump_s > 0 else 'back'} by {_span(abs(jump_s))}"
@@ -294,6 +279,6 @@ def _span(seconds: float) -> str:
 
 def low_priority(actors: Mapping[str, AnyActorStatus]) -> Iterator[HealthProblem]:
     """Yield a problem if stores or SessionActors run with a positive `nice` value."""
-    niceness = max((one.get("niceness", 0) for one in actors.values() if one["role"] != "supervisor"), default=0)
+    niceness = max((one["niceness"] for one in actors.values() if one["role"] != "supervisor"), default=0)
     if niceness > 0:
         yield kinds.LOW_PRIORITY.problem(f"the actors run at niceness {niceness}, so busy programs starve them")

@@ -30,7 +30,7 @@ def quantile_s(waits: Sequence[int], share: float) -> float:
 
 def activity_between(before: AnyActorStatus | None, now: AnyActorStatus | None, seconds: float) -> ActorActivity:
     """Compute an actor's activity between two statuses. A restarted process shows no activity until it is polled twice."""
-    if before is None or now is None or "counts" not in now or before["pid"] != now["pid"]:
+    if before is None or now is None or before["pid"] != now["pid"]:
         return ActorActivity()
     old, new = before["counts"], now["counts"]
     if new["bytes_in"] < old["bytes_in"]:

@@ -76,7 +76,7 @@ def _each_partition(value: Callable[[AssignmentStatus], int]) -> Callable[[Super
 
 
 def _backup_age_s(status: SupervisorStatus) -> float | None:
-    return backup["age_s"] if (backup := status.get("last_backup")) else None
+    return backup["age_s"] if (backup := status["last_backup"]) else None
 
 
 def _count_parked(*statuses: CallStatus) -> Callable[[GroupStatus], int]:
@@ -131,7 +131,7 @@ OF_WRITERS: Final[tuple[Metric[SessionActorStatus], ...]] = (
     Metric("reader_lag_messages", "Committed messages not yet delivered (a lower bound)", lambda s: s["readers_lag"]),
     Metric("missing_copies", "Complete copies short of --copies", lambda s: max(0, s["copies_wanted"] - s["whole_copies"])),
     Metric("refilling_stores", "Replicas that are being backfilled", lambda s: len(backfilling_replicas(s))),
-    Metric("retention_behind_seconds", "How long retention is overdue", lambda s: s.get("retention_behind_s")),
+    Metric("retention_behind_seconds", "How long retention is overdue", lambda s: s["retention_behind_s"]),
     Metric("takeover_seconds", "Duration of the writer's takeover", lambda s: s["took_ms"]["open"] / 1000),
     Metric("log_time_ahead_seconds", "How far the log's time is ahead of the stores' clocks", lambda s: s["clock_ahead_s"]),
 )
@@ -141,7 +141,7 @@ OF_STORES: Final[tuple[Metric[StoreStatus], ...]] = (
     Metric("written_bytes_total", "Bytes appended to the store's log", _journal("bytes_written")),
     Metric("log_bytes", "Size of the store's log", _journal("bytes")),
     Metric("disk_free_bytes", "Free space on the store's disk or Redis server", lambda s: s["disk_bytes_free"]),
-    Metric("disk_size_bytes", "Size of the store's disk, or its Redis server's maxmemory", lambda s: s.get("disk_bytes")),
+    Metric("disk_size_bytes", "Size of the store's disk, or its Redis server's maxmemory", lambda s: s["disk_bytes"]),
     Metric("damaged_frames", "Damaged frames not yet restored (a lower bound)", lambda s: len(s["frames_bad"])),
     Metric("filled_frames_total", "Frames backfilled from other stores", lambda s: s["frames_filled"]),
     Metric("clock_jump_seconds", "Size of the clock jump on the store's machine", lambda s: s["clock_jump_s"]),
@@ -197,19 +197,17 @@ class MetricSample(NamedTuple):
 
 
 def samples_of(system: str, status: AnyActorStatus) -> Iterator[MetricSample]:
-    """Yield a sample for each time series in an actor's status. Yield nothing if the actor runs an older release."""
-    if "counts" not in status:
-        return
+    """Yield a sample for each time series in an actor's status."""
     labels = {"system": system, "actor": status["name"]}
     yield from _samples(OF_ACTORS, status, labels)
     if status["role"] == "store":
         yield from _samples(OF_STORES, status, labels)
     elif status["role"] == "session":
-        if "open" in status.get("took_ms", ()):
+        if "open" in status["took_ms"]:
             yield from _samples(OF_WRITERS, status, {**labels, "partition": str(status["partition"])})
-    elif status.get("leads"):
+    elif status["leads"]:
         yield from _samples(OF_THE_LEADER, status, labels)
-        for gateway in status.get("gateways", ()):
+        for gateway in status["gateways"]:
             yield from _samples(OF_GATEWAYS, gateway, {**labels, "gateway": gateway["name"]})
 
 

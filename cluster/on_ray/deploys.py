@@ -8,6 +8,7 @@
 4. With an autoscaler, workers prefer the lasting nodes (``lasting_nodes``). If they all fit there, rule 2 disregards the room
    on other nodes. A worker that no lasting node could hold gets no selector. Nor does one that needs a new node at once,
    which any autoscaler then adds, whatever labels its configuration has.
+5. Workers run only on nodes with at least the wire version of the deploying program (``workers``).
 """
 
 from __future__ import annotations
@@ -22,17 +23,18 @@ import ray
 from ray import cloudpickle
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
+from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.protocol.errors import LaunchError, UsageError, counted
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.connection.discovery import SUPERVISORS
 from trilogue.cluster.config.lasting_nodes import avoidances, matches_any, preferences
 from trilogue.cluster.files import ClusterRecord
-from trilogue.cluster.machines import draining_nodes, free_resources, living_nodes
+from trilogue.cluster.machines import draining_nodes, free_resources, living_nodes, on_each
 from trilogue.cluster.on_ray.room import Resources, count_fitting, in_words, wanted_by, with_released
 from trilogue.cluster.on_ray.shipping import pack
 from trilogue.cluster.on_ray.startup import call_actor
 from trilogue.cluster.on_ray.worker_homes import WorkerHome
-from trilogue.cluster.on_ray.workers import Blueprint, WorkerActor, WorkerOrigin, actors_of, start_error, stop_all
+from trilogue.cluster.on_ray.workers import Blueprint, WorkerActor, WorkerOrigin, actors_of, start_error, stop_all, wire_version
 from trilogue.cluster.ray_support.node_tasks import QUIET_S, setup_s, wait_until_installed
 from trilogue.cluster.running.locate import wait_for
 from trilogue.cluster.scaling.autoscaling import scaling_of
@@ -170,8 +172,11 @@ class _Deploy:
             return
         self._is_tried = True
 
+        version, version_here = VERSION, wire_version()
+
         def load(code: bytes) -> None:
-            cloudpickle.loads(code).prepare()
+            if version_here() >= version:
+                cloudpickle.loads(code).prepare()
 
         blueprint = self._blueprint
         node = next(node for node, has in self._counted(self._totals).items() if count_fitting(self._wanted, [has]))
@@ -202,7 +207,17 @@ class _Deploy:
                 continue
             if time.monotonic() >= deadline:
                 raise LaunchError(f"{worker.name} has not started within {limit_s:g} s: {why}")
+            if not setup_s(runtime_env):  # Otherwise the workers may get another trilogue than their nodes have.
+                self._check_upgraded()
             logger.warning("%s has not started yet: %s", worker.name, why)
+
+    def _check_upgraded(self) -> None:
+        """Raise `LaunchError` if rule 5 excludes all nodes that could hold a worker."""
+        nodes = [one for one in living_nodes() if self._may_hold(one.node_id)]
+        versions = on_each(nodes, wire_version())
+        if nodes and all(versions.get(one.host, VERSION) < VERSION for one in nodes):
+            hosts = ", ".join(sorted(versions))
+            raise LaunchError(f"the workers of {self._blueprint.group} need this version of trilogue: upgrade {hosts} first")
 
     def _may_hold(self, node: str) -> bool:
         """While no node has room, Ray may name any node. A node that has joined during the deploy may be meant for it."""
@@ -213,7 +228,7 @@ class _Deploy:
         try:
             for origin in self._displaced:
                 if origin is None:
-                    raise LaunchError("an earlier release started them, or they did not respond")
+                    raise LaunchError("they did not respond")
                 worker = self._with_selectors(origin.blueprint).create(*origin.slot)
                 self._wait_until_placed(worker, has_room=False)
                 worker.until_ready()

@@ -82,7 +82,7 @@ def unsettled(status: SystemStatus, hosts: set[str]) -> str:
         return f"partition {waiting[0]['partition']}: {waiting[0]['state']}"
     stores, register = len(status["stores"]), status["register"]
     for writer in session_actors_in(status["actors"]).values():
-        if writer["state"] == "open" and writer.get("whole_copies", 0) < min(writer.get("copies_wanted", 0), stores):
+        if writer["state"] == "open" and writer["whole_copies"] < min(writer["copies_wanted"], stores):
             return f"partition {writer['partition']} is still being copied"
     if len(register["answering"]) < min(len(register["stores"]), stores):
         return "the metadata quorum lacks a voter"
@@ -131,8 +131,6 @@ class RayMove:
     def _check_machines(self) -> None:
         """Change nothing unless the new Ray can replace every actor."""
         actors = self._first["actors"]
-        if old := [name for name, one in actors.items() if "ray_moves" not in one]:
-            raise LaunchError(f"--move needs a newer release on every actor: upgrade {', '.join(old)} first")
         hosts = {*map(self._host_of, actors.values())}
         if absent := sorted(hosts - {node.host for node in self.nodes}):
             raise LaunchError(
@@ -216,7 +214,7 @@ class RayMove:
         while time.monotonic() < deadline:
             with contextlib.suppress(Unavailable):
                 status = run(self._poller.status())
-                former = [one for one in status["actors"].values() if one.get("ray_moves", 0) < self.record.ray_moves]
+                former = [one for one in status["actors"].values() if one["ray_moves"] < self.record.ray_moves]
                 if supervisors := [one for one in former if one["role"] == "supervisor"]:
                     return supervisors[0]
                 if not (why := unsettled(status, {node.host for node in living_nodes()})):

@@ -1,7 +1,6 @@
 """The `ray` command as `trilogue node` runs it. The process exits when its standard input is closed.
 
 So it ends with `trilogue node`, even after `kill -9`. Ray's servers then end with it, because of `--block`.
-The options before `start` are optional, because a running node of an earlier release passes none.
 """
 
 from __future__ import annotations

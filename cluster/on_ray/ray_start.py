@@ -34,7 +34,7 @@ SWITCHED_OFF: Final = {
 """Ray's switches, each with what happens if it cannot be set."""
 UNUSED_COMMANDS: Final = ("ray.serve", "ray.dashboard.modules.job.cli", "ray.util.state.state_cli")
 """Modules that Ray's command line needs only for commands other than `start`. Ray tolerates a failure to import them."""
-RAY_WITH_PORT_FILES: Final = (2, 61)  # Earlier releases may lack the files, and the wait for them.
+RAY_WITH_PORT_FILES: Final = (2, 61)  # Earlier versions of Ray may lack the files, and the wait for them.
 SLOW_AGENTS: Final = "its start may fail on a busy machine"
 NO_PORT: Final = -1
 RUNTIME_ENV_AGENT_PORT: Final = "runtime_env_agent_port"

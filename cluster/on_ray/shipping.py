@@ -61,7 +61,7 @@ class _Pickler(_Base):  # type: ignore[misc]
         elif type(value) is _CACHED and (value.__module__ == "__main__" or "<locals>" in getattr(value, "__qualname__", "")):
             parameters = value.cache_parameters()
             return cached, (value.__wrapped__, parameters["maxsize"], parameters["typed"])
-        elif type(value) is CarriedHints:  # `_resolve_hints` puts them into the classes, where earlier releases find them too.
+        elif type(value) is CarriedHints:  # `_resolve_hints` puts them into the classes instead.
             return dict, ()
         elif type(value) is NewType and value.__module__ == "__main__":
             return new_type, (value.__name__, value.__supertype__)

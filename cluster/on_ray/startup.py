@@ -113,7 +113,7 @@ def find_alive(data: Path, progress: Progress = lambda _: None) -> RunFile | Non
     if (record := files.read_record(data)) is not None and record.unmigrated:
         from trilogue.cluster.on_ray.migration import check_stopped
 
-        # Check this first: a running system of an earlier release would look dead, because it does not respond to this release.
+        # Check this first: such a system does not respond to this program, so it would look dead even if it runs.
         check_stopped(record, data)
     is_alive = _recovers_on_own_head(known, progress) if known.ray.session_id else _is_alive_on_other_ray(known, progress)
     if is_alive:
@@ -205,7 +205,7 @@ def _advice_for(running: RunFile) -> str:
 def check_free(settings: Settings) -> None:
     """Raise if a running system uses the data, or if an address, a directory or a Redis server is unusable.
 
-    Also cleans up after a dead system, restores a backup in place, and migrates data of an earlier release. Only this machine
+    Also cleans up after a dead system, restores a backup in place, and applies ``migration`` if it is needed. Only this machine
     is checked: stores on other machines check their own directories when they start.
     """
     if (known := find_alive(settings.data)) is not None:

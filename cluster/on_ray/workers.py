@@ -11,14 +11,16 @@ import contextlib
 import io
 import logging
 import math
+import os
 import pickle  # noqa: TID251  # Ray pickles the workers' code in any case.
 import secrets
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 import ray
 
+from trilogue.actors.net.handshake import VERSION
 from trilogue.actors.protocol.errors import LaunchError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.connection import discovery
@@ -37,6 +39,8 @@ logger = logging.getLogger(__name__)
 
 WORKER_OPTIONS: Final = ACTOR_OPTIONS | {"get_if_exists": False, "scheduling_strategy": "SPREAD"}  # Defaults for `ray_options`.
 PLACING_OPTIONS: Final = frozenset({"scheduling_strategy", "label_selector", "placement_group", "accelerator_type"})
+LEAVE_S: Final = 0.5
+"""How long a worker waits before it leaves a node that cannot run it. This bounds the rate of restarts."""
 
 
 class Blueprint(NamedTuple):
@@ -64,18 +68,35 @@ class Blueprint(NamedTuple):
         return WorkerActor(_remote_class(self).options(**options).remote(self.namespace, place, places), name, self.namespace)
 
 
+def wire_version() -> Callable[[], int]:
+    """Return a function that returns the wire version of the node on which it runs. Being nested, it is pickled by value."""
+
+    def version_here() -> int:
+        from trilogue.actors.net import handshake
+
+        return handshake.VERSION
+
+    return version_here
+
+
 def _remote_class(blueprint: Blueprint) -> Any:
     """Return an actor class that contains the code.
 
     Ray keeps a class for as long as its actors exist. It would put a large argument into the object store, where it is lost
-    with the deploying program, so that the actor could not restart. A node of an earlier release can run this class too.
+    with the deploying program, so that the actor could not restart.
+
+    The code names modules of trilogue that a node may lack until it is upgraded. A worker leaves such a node by exiting, and
+    Ray restarts it on the next one in turn. So this class and `wire_version` use only what each node has.
     """
     code, options, system = blueprint.code, blueprint.options, blueprint.system
+    version, version_here = VERSION, wire_version()
     may_run_anywhere, preferred, avoided = PLACING_OPTIONS.isdisjoint(options), blueprint.preferred, blueprint.avoided
 
     class Worker(actor_classes.Worker):
         def __init__(self, namespace: str, place: int, places: int) -> None:
-            # An earlier release knows no preferences, and would restart the worker for a node that it never gets.
+            if version_here() < version:
+                time.sleep(LEAVE_S)
+                os._exit(1)
             self._slot, self._may_run_anywhere = (place, places), may_run_anywhere and not preferred
             self._preferred = preferred if may_run_anywhere else ()
             self._avoided = avoided
@@ -142,10 +163,10 @@ class WorkerActor:
             raise start_error(self.name, error, host_of_unstarted(self._handle)) from error
 
     def origin(self) -> WorkerOrigin | None:
-        """Return how the worker was made, or None if it does not respond or an earlier release made it."""
+        """Return how the worker was made, or None if it does not say."""
         try:
             found = ray.get(self._handle.origin.remote(), timeout=DEFAULT_LIMITS.ray_answer_ms / 1000)
-        except (AttributeError, ray.exceptions.RayError):
+        except (AttributeError, ray.exceptions.RayError):  # Ray restarts an actor with the class that it was created with.
             return None
         group = self.name.removeprefix(WORKERS).rsplit("/", 2)[0]
         blueprint = Blueprint(group, self._namespace, found["code"], found["options"], found["system"])

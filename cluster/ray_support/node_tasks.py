@@ -15,7 +15,6 @@ from typing import Any, Final, Generic, TypeVar
 from trilogue.actors.protocol.errors import DataError, LaunchError
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.connection.ray_calls import call_ray
-from trilogue.cluster import directory_owners
 from trilogue.cluster.config.placement import RayNode
 from trilogue.cluster.ray_support.runtime_envs import INSTALLING, setup_failure, setup_s_of
 from trilogue.cluster.terminal import one_line, write_lines
@@ -42,10 +41,7 @@ class NodeTasks(Generic[Result]):
         self, nodes: Iterable[RayNode], task: Callable[..., Result], arguments: tuple[object, ...] = (), **options: Any
     ) -> None:
         import ray
-        from ray import cloudpickle
 
-        send_by_value: Any = cloudpickle.register_pickle_by_value
-        send_by_value(directory_owners)
         self._remote: Any = ray.remote(num_cpus=0, max_retries=0, **options)(task)
         self._arguments = arguments
         self._setup_s = setup_s(options.get("runtime_env"))

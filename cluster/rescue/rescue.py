@@ -107,7 +107,7 @@ async def rescue(
     if unknown := sorted(set(lost) - set(layout.stores)):
         raise UsageError(f"no store is named {' or '.join(unknown)}; the stores are {', '.join(layout.stores)}")
     supervisor = leading(status["actors"])
-    watched = supervisor.get("watched", {}) if supervisor else {}
+    watched = supervisor["watched"] if supervisor else {}
     if alive := [name for name in lost if name in status["missing"] and watched.get(name) == "connected"]:
         raise Unavailable(
             f"nothing was changed: the Supervisor is still connected to {' and '.join(alive)}, which may not be lost; if the "
@@ -147,7 +147,7 @@ def _layout(status: SystemStatus) -> RescueSettings:
     Raises `Unavailable` if the Supervisor's settings are out of date, because they might omit a store.
     """
     supervisor = leading(status["actors"])
-    if supervisor is None or not supervisor.get("is_current"):
+    if supervisor is None or not supervisor["is_current"]:
         raise Unavailable("only a Supervisor knows which stores there are, and no up-to-date one responds: try again shortly")
     stores, partitions = tuple(supervisor["stores"]), len(supervisor["partitions"])
     return RescueSettings(
@@ -155,8 +155,8 @@ def _layout(status: SystemStatus) -> RescueSettings:
         partitions,
         supervisor["copies"],
         supervisor["min_copies"],
-        (*supervisor.get("record", {}).get("divisions", ()),),
-        supervisor.get("record", {}).get("is_adding_copies", False),
+        (*supervisor["record"].get("divisions", ()),),
+        supervisor["record"].get("is_adding_copies", False),
     )
 
 

@@ -103,7 +103,7 @@ def copies_in_words(found: SystemStatus) -> str:
             "voting in the metadata quorum; until that is done, a lost disk can lose messages"
         )
     writers = session_actors_in(found["actors"]).values()
-    copies = record.copies if record is not None else max((one.get("copies_wanted", 0) for one in writers), default=0)
+    copies = record.copies if record is not None else max((one["copies_wanted"] for one in writers), default=0)
     return ": ".join(one_copy_in_words(found["data"])) if copies == 1 else ""
 
 
@@ -224,5 +224,5 @@ def _has_settled(status: SystemStatus, partitions: int) -> bool:
 
 
 def _work_done(status: SystemStatus) -> object:
-    children = (one.get("inheritance") for one in session_actors_in(status["actors"]).values())
+    children = (one["inheritance"] for one in session_actors_in(status["actors"]).values())
     return status.get("division"), sum(one["copied"] + one["checked"] for one in children if one)

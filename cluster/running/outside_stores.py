@@ -73,7 +73,7 @@ def retire(former: Path, data: Path) -> None:
 def _is_copy(record: ClusterRecord, data: Path) -> bool:
     now = _home_of(data)
     if (noted := _noted_in(data)) is None:
-        try:  # An earlier release has noted only the fingerprint.
+        try:  # The directory has had no start with these stores that noted its home.
             noted = now._replace(witness=(data / FINGERPRINT).read_text())
         except (OSError, ValueError):
             return False

@@ -112,7 +112,7 @@ def leading(actors: Mapping[str, AnyActorStatus]) -> SupervisorStatus | None:
     """Return the leading Supervisor's status from `actors`, else any Supervisor's, else None."""
     responding = (actors[name] for name in SUPERVISORS if name in actors)
     supervisors = [one for one in responding if one["role"] == "supervisor"]
-    return next((one for one in supervisors if one.get("leads")), supervisors[0] if supervisors else None)
+    return next((one for one in supervisors if one["leads"]), supervisors[0] if supervisors else None)
 
 
 def stores_in(actors: Mapping[str, AnyActorStatus]) -> dict[str, StoreStatus]:
@@ -134,13 +134,13 @@ def writer_of(partition: PartitionSummary, actors: Mapping[str, AnyActorStatus])
 def record_in(status: SystemStatus) -> ClusterRecord | None:
     """Return the leading Supervisor's record of the system, or None if no Supervisor reports a valid one."""
     supervisor = leading(status["actors"])
-    return record_of(supervisor.get("record", {})) if supervisor is not None else None
+    return record_of(supervisor["record"]) if supervisor is not None else None
 
 
 def healthy(status: SystemStatus) -> bool:
     """Return true if every partition and store is open, and every actor and Ray's head respond."""
-    ray = status.get("ray")
-    is_headless = ray is not None and ray.get("answers") is False
+    ray = status["ray"]
+    is_headless = ray is not None and ray["answers"] is False
     states = [one["state"] for one in status["partitions"]] + [one["state"] for one in status["stores"]]
     return all(state == "open" for state in states) and not status["missing"] and not is_headless
 
@@ -152,12 +152,12 @@ def weakness(status: SystemStatus) -> str:
     at = {name: one["address"].rpartition(":")[0] for name, one in status["actors"].items()}
     for partition in status["partitions"]:
         number, stores, writer = partition["partition"], partition["stores"], writer_of(partition, status["actors"])
-        if writer is None or writer.get("whole_copies", 0) < writer.get("copies_wanted", 0):
+        if writer is None or writer["whole_copies"] < writer["copies_wanted"]:
             return f"partition {number} is still being copied"
         if len({at[name] for name in stores if name in at}) < max(2, len(stores)):
             return f"partition {number} does not have each copy on its own machine"
         for machine in sorted({*at.values()}):
-            if sum(at.get(name, machine) != machine for name in (*stores, *partition["spares"])) < writer.get("min_copies", 0):
+            if sum(at.get(name, machine) != machine for name in (*stores, *partition["spares"])) < writer["min_copies"]:
                 return f"partition {number} would have too few stores without {machine}"
     voters, spares = status["register"]["stores"], status["spare_sessions"]
     for machine in sorted({*at.values()}):
@@ -171,7 +171,7 @@ def weakness(status: SystemStatus) -> str:
 
 def former_actors(status: SystemStatus) -> list[str]:
     """Return the actors that a move to another Ray has not reached yet."""
-    moves = {name: one["ray_moves"] for name, one in status["actors"].items() if "ray_moves" in one}
+    moves = {name: one["ray_moves"] for name, one in status["actors"].items()}
     return [name for name, count in moves.items() if count < max(moves.values())]
 
 
@@ -198,23 +198,22 @@ def _summarize(system: LocatedSystem, actors: dict[str, AnyActorStatus], route: 
     stores = stores_in(actors)
     sessions = session_actors_in(actors).values()
     supervisor = leading(actors)
-    views = supervisor.get("partitions", {}) if supervisor else {}
-    gateways = supervisor.get("gateways", []) if supervisor else []
+    views = supervisor["partitions"] if supervisor else {}
+    gateways = supervisor["gateways"] if supervisor else []
     # If two SessionActors claim a partition, the one with the higher epoch owns it; the other exits on its own.
     generation = max(route.get("generation", 0), _generation_in(actors))
-    claiming = (one for one in sessions if one["partition"] is not None and one.get("generation", 0) == generation)
+    claiming = (one for one in sessions if one["partition"] is not None and one["generation"] == generation)
     serving = sorted(claiming, key=lambda one: one["epoch"])
     owners = {one["partition"]: one for one in serving if one["partition"] is not None}
     count = int(route.get("partitions") or len(views) or max(owners, default=-1) + 1)
     logs = Layout(count, generation).logs
     partitions = [_partition(log, owners.get(number), views.get(number), route) for number, log in enumerate(logs)]
-    division = supervisor.get("division") if supervisor else None
-    gone = supervisor["register"]["gone"] if supervisor and "register" in supervisor else {}
+    division = supervisor["division"] if supervisor else None
+    gone = supervisor["register"]["gone"] if supervisor else {}
     register: RegisterStatus = {**register_of(stores), "gone": gone}
     open_stores = sum(one["state"] == "open" for one in stores.values())
-    # The settings come from the first of these actors that reports them.
-    informed = [one for one in (supervisor, *reversed(serving)) if one is not None]
-    min_copies = next((one["min_copies"] for one in informed if "min_copies" in one), None)
+    informed = supervisor or (serving[-1] if serving else None)
+    min_copies = informed["min_copies"] if informed is not None else None
     status: SystemStatus = {
         "format": FORMAT,
         "cluster": str(route.get("cluster", "")),
@@ -222,7 +221,7 @@ def _summarize(system: LocatedSystem, actors: dict[str, AnyActorStatus], route: 
         **_run_facts(system, supervisor),  # type: ignore[typeddict-item]  # mypy expects the optional keys here
         "partitions": partitions,
         "spare_sessions": sorted(one["name"] for one in sessions if one["partition"] is None),
-        "failovers": supervisor.get("failovers") if supervisor else None,
+        "failovers": supervisor["failovers"] if supervisor else None,
         "stores": [_store(one) for one in stores.values()],
         "gateways": [one for one in gateways if one["state"] != "stopped"],
         "missing": sorted(_expected_actors(owners.values(), supervisor, route) - set(actors)),
@@ -234,18 +233,18 @@ def _summarize(system: LocatedSystem, actors: dict[str, AnyActorStatus], route: 
     }
     if division:
         status["division"] = division
-    if supervisor and (balance := supervisor.get("balance")):
+    if supervisor and (balance := supervisor["balance"]):
         status["balance"] = balance
-    if supervisor and "last_backup" in supervisor:
+    if supervisor:
         status["last_backup"] = supervisor["last_backup"]
     return status
 
 
 def _generation_in(actors: Mapping[str, AnyActorStatus]) -> int:
     """Return the generation of the logs that serve, or have last served."""
-    writers = (one.get("generation", 0) for one in session_actors_in(actors).values() if "open" in one.get("took_ms", ()))
+    writers = (one["generation"] for one in session_actors_in(actors).values() if "open" in one["took_ms"])
     supervisor = leading(actors)
-    return max([supervisor.get("generation", 0) if supervisor else 0, *writers])
+    return max([supervisor["generation"] if supervisor else 0, *writers])
 
 
 def layout_in(status: SystemStatus) -> Layout:
@@ -254,7 +253,7 @@ def layout_in(status: SystemStatus) -> Layout:
 
 
 def _run_facts(system: LocatedSystem, supervisor: SupervisorStatus | None) -> RunFacts:
-    if supervisor and (facts := supervisor.get("run")):
+    if supervisor and (facts := supervisor["run"]):
         return facts
     if system.run is not None:
         return system.run.facts
@@ -269,14 +268,12 @@ def _expected_actors(
     routed = {SUPERVISOR, *route.get("actors", ())}
     if supervisor is None:
         return expected | routed
-    expected.update(supervisor.get("watched") or routed)
-    retired = {*supervisor.get("drained", ()), *supervisor.get("gone", ())}
-    return expected - {name for name, host in supervisor.get("machines", {}).items() if host in retired}
+    expected.update(supervisor["watched"] or routed)
+    retired = {*supervisor["drained"], *supervisor["gone"]}
+    return expected - {name for name, host in supervisor["machines"].items() if host in retired}
 
 
-def _retention(actors: Sequence[SupervisorStatus | SessionActorStatus]) -> RetentionStatus:
-    """Return the retention settings of the first actor that reports them."""
-    known = next((one for one in actors if "keep_s" in one), None)
+def _retention(known: SupervisorStatus | SessionActorStatus | None) -> RetentionStatus:
     if known is None:
         return {"keep_s": None, "keep_bytes": None}
     policy = policy_in(known)
@@ -291,8 +288,8 @@ def _partition(
     """Build a partition's status from its writer's status and the Supervisor's view. If the writer did not respond, its epoch
     and address come from the routing table `route`."""
     partition = partition_number(log)
-    since = view.get("since") if view is not None else None
-    failovers = view.get("failovers") if view is not None else None
+    since = view["since"] if view is not None else None
+    failovers = view["failovers"] if view is not None else None
     if writer is None:
         epoch, address = route.get("writers", {}).get(log, (0, ""))
         state = f"its SessionActor does not answer at {address or 'any system address'}"
@@ -318,7 +315,7 @@ def _partition(
     if view is not None and view["actor"] != writer["name"]:
         since = None
     # The target of a move counts as a spare until it has replaced the source.
-    move = writer.get("move", [])
+    move = writer["move"]
     arriving = move[1:] if {*move} <= {*writer["members"]} else []
     return {
         "partition": partition,
@@ -329,9 +326,9 @@ def _partition(
         "address": writer["address"],
         "committed": writer["committed"],
         "floor": writer["floor"],
-        "retention_behind_s": writer.get("retention_behind_s"),
+        "retention_behind_s": writer["retention_behind_s"],
         "hot_sessions": writer["hot_sessions"],
-        "clock_ahead_s": writer.get("clock_ahead_s"),
+        "clock_ahead_s": writer["clock_ahead_s"],
         "actor": writer["name"],
         "stores": [name for name in writer["members"] if name not in arriving],
         "since": since,
@@ -340,20 +337,20 @@ def _partition(
 
 
 def _store(one: StoreStatus) -> StoreSummary:
-    journal = one.get("journal")
+    journal = one["journal"]
     return {
         "name": one["name"],
         "state": one["state"],
         "address": one["address"],
         "directory": one["directory"],
-        "url": one.get("url", ""),
-        "store": one.get("store"),
-        "incarnation": one.get("incarnation"),
-        "bytes": journal.get("bytes", 0) if journal else 0,
-        "files": journal.get("files", 0) if journal else 0,
-        "full": journal.get("full", False) if journal else False,
-        "disk_bytes_free": one.get("disk_bytes_free"),
-        "clock_jump_s": one.get("clock_jump_s", 0.0),
+        "url": one["url"],
+        "store": one["store"],
+        "incarnation": one["incarnation"],
+        "bytes": journal["bytes"] if journal else 0,
+        "files": journal["files"] if journal else 0,
+        "full": journal["full"] if journal else False,
+        "disk_bytes_free": one["disk_bytes_free"],
+        "clock_jump_s": one["clock_jump_s"],
         "partitions": len(one["partitions"]),
         "index": _index(one),
     }
@@ -361,14 +358,14 @@ def _store(one: StoreStatus) -> StoreSummary:
 
 def _index(store: StoreStatus) -> IndexSummary:
     """Compute how much of the committed log is indexed. The index lags behind during a rebuild or under load."""
-    index = store.get("index")
-    indexed_upto = index.get("indexed_upto", {}) if index else {}
+    index = store["index"]
+    indexed_upto = index["indexed_upto"] if index else {}
     whole = {number: about["committed_upto"] for number, about in store["partitions"].items() if about["base"] == 1}
     indexed = sum(min(upto, indexed_upto.get(number, 0)) for number, upto in whole.items())
     return {
         "percent": 100 * indexed // max(1, sum(whole.values())) if any(whole.values()) else 100,
-        "bytes": index.get("catalogue_bytes", 0) if index else 0,
-        "trouble": index.get("trouble", "") if index else "",
+        "bytes": index["catalogue_bytes"] if index else 0,
+        "trouble": index["trouble"] if index else "",
     }
 
 
@@ -381,7 +378,7 @@ def _protection(stores: Mapping[str, StoreStatus], partitions: Sequence[Partitio
     if any(one["copies"] == 1 for one in partitions):  # Added replicas may still lack the older messages.
         served = [members[:1] for members in served]
     worst = min(served, key=lambda members: (len({at[name] for name in members}), len(members)))
-    servers = {name: stores[name]["url"] for name in worst if stores[name].get("url")}
+    servers = {name: stores[name]["url"] for name in worst if stores[name]["url"]}
     return protection({name: at[name] for name in worst}, len(worst), servers)
 
 
@@ -390,7 +387,7 @@ def register_of(stores: Mapping[str, StoreStatus]) -> VoterSetStatus:
 
     `may_lose` is how many voters can be lost at once.
     """
-    states = {name: state for name, one in stores.items() if isinstance(state := one.get("register"), dict)}
+    states = {name: state for name, one in stores.items() if isinstance(state := one["register"], dict)}
     number = max((one["charter"] for one in states.values()), default=0)
     voters = next((sorted(one["acceptors"]) for one in states.values() if one["charter"] == number), [])
     # A store cannot vote if it has lost its metadata quorum state or does not know the newest voter set yet.

@@ -88,7 +88,7 @@ def _ask_head() -> tuple[str, list[dict[str, Any] | None]]:
     """Return the head's directory of logs, and the configuration of each of its monitors. Raises `LaunchError`."""
     import ray
 
-    def look() -> tuple[str, list[dict[str, Any] | None]]:  # Nested, so that a head of an earlier release can run it.
+    def look() -> tuple[str, list[dict[str, Any] | None]]:  # Nested, because the head need not have trilogue.
         from pathlib import Path
 
         import psutil

@@ -85,7 +85,6 @@ def _is_crowded(
     listed: Any = call_ray(partial(ray.util.list_named_actors, all_namespaces=True))
     names = [one["name"] for one in listed if one["namespace"] == namespace and one["name"].startswith(f"{WORKERS}{group}/")]
     workers: list[Any] = [call_ray(partial(ray.get_actor, name, namespace)) for name in names]
-    # A new method of the worker's class would keep nodes with an earlier release from loading that class.
     calls = [one.__ray_call__.remote(lambda _: ray.get_runtime_context().get_node_id()) for one in workers]
     nodes = ray.get(calls, timeout=DEFAULT_LIMITS.ray_answer_ms / 1000)
     return len(nodes) > 1 and {hosts.get(one) for one in nodes} == {hosts[node]}

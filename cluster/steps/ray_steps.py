@@ -402,7 +402,7 @@ def _hook_serve() -> None:
     loss = "a cancelled step leaves its requests to Serve running"
     if private_name(_SERVE_HANDLES, "_DeploymentHandleBase._remote", loss):
         cls = sys.modules[_SERVE_HANDLES]._DeploymentHandleBase
-        for name in {"_remote", "_dispatch"} & {*vars(cls)}:  # Earlier releases have no `dispatch`.
+        for name in {"_remote", "_dispatch"} & {*vars(cls)}:  # Not all versions of Ray have `dispatch`.
             setattr(cls, name, _reporting_request(getattr(cls, name)))
 
 

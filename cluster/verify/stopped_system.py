@@ -63,9 +63,7 @@ def verify_down(data: Path, bars: Bars) -> dict[str, Any]:
     if record is None:
         raise Unavailable(f"there is no data in {data}: name the directory with --data")
     if record.unmigrated:
-        raise DirectoryUnusable(
-            f"{data} was written by an earlier release: `{shell_command_line('up', '--data', data)}` migrates it"
-        )
+        raise DirectoryUnusable(f"{data} is not migrated yet: `{shell_command_line('up', '--data', data)}` migrates it")
     refuse_copy(record, data)
     findings = Findings()
     damaged_files = dict[str, list[str]]()

@@ -24,7 +24,7 @@ WORKERS_LEAVE_S: Final = 5.0
 async def check_upgraded(system: LocatedSystem) -> None:
     """Raise `VersionMismatch` if an actor would ignore a move."""
     actors = (await gather(system))["actors"]
-    if old := sorted(name for name, one in actors.items() if one.get("version", CLOSING_SINCE) < CLOSING_SINCE):
+    if old := sorted(name for name, one in actors.items() if one["version"] < CLOSING_SINCE):
         raise VersionMismatch(f"a move needs a newer release on every machine: upgrade {', '.join(old)} first")
 
 

@@ -29,7 +29,6 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from trilogue.actors.protocol.errors import UsageError, counted
-from trilogue.actors.protocol.format.marks import NO_MARK
 from trilogue.actors.protocol.layout import Layout
 from trilogue.client.client import parts_of
 from trilogue.client.parts import ClientParts
@@ -190,7 +189,7 @@ class _Comparison:
                 continue
             readable.append(ranges)
             await self._file(stores, file, ranges)
-            await self._deleted(file, ranges, has_marks=mark not in (None, NO_MARK))
+            await self._deleted(file, ranges)
         await self._coverage(stores, partition, readable)
         if mark is None:
             self.findings.add("restored", f"partition {partition}", f"{SET_BACK}: export into another place")
@@ -207,9 +206,9 @@ class _Comparison:
             self._unreadable.add(path)
             self.findings.add(kind, path, text)
 
-    async def _deleted(self, file: DataFile, ranges: pa.Table, *, has_marks: bool) -> None:
+    async def _deleted(self, file: DataFile, ranges: pa.Table) -> None:
         """Report the file's messages that were deleted with their session."""
-        deleted = deleted_among(ranges, await self._checks.deleted(self._partition, ranges, has_marks=has_marks))
+        deleted = deleted_among(ranges, await self._checks.deleted(self._partition, ranges))
         if deleted:
             text = f"it has deleted messages of {counted(len(deleted), 'session')}, such as {min(deleted)!r}"
             self.findings.add("deleted", file.path, f"{text}: export again")

@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import asyncio
 import glob
-import logging
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
@@ -27,7 +26,7 @@ from itertools import groupby
 from typing import TYPE_CHECKING, Any, Final
 
 from trilogue.actors.protocol.delivery.pattern_pages import LogPosition
-from trilogue.actors.protocol.errors import HistoryTrimmed, UsageError, VersionMismatch
+from trilogue.actors.protocol.errors import HistoryTrimmed, UsageError
 from trilogue.actors.protocol.ids import HIDDEN, check_session, partition_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.client import Client
@@ -44,8 +43,6 @@ from trilogue.data_tools.export.read_tasks import PLAIN, AnyPart, Part, SpanPart
 
 if TYPE_CHECKING:
     import ray.data
-
-logger = logging.getLogger(__name__)
 
 HEADS_AT_ONCE: Final = 64
 """The maximum number of concurrent requests for a session's first seq."""
@@ -67,7 +64,7 @@ def read_sessions(
 
     The returned dataset has the attribute `cursor`, a short text. Pass it as `after`, with the same `sessions`, to get exactly
     the messages stored since. If some of those were trimmed, expired or deleted, executing the dataset fails unless you pass
-    `skip_trimmed`. `cursor` is None while a part of the system is too old to support cursors.
+    `skip_trimmed`.
 
     Internal sessions (`~read/…`, `$trilogue/…`) are included only if `sessions` names them.
 
@@ -128,7 +125,7 @@ async def plan_after(
     token: str | None = None,
     *,
     skips_trimmed: bool = False,
-) -> tuple[Sequence[AnyPart], dict[int, list[str]], str | None]:
+) -> tuple[Sequence[AnyPart], dict[int, list[str]], str]:
     """Plan the read tasks for the messages after `start`. Return the same values as `plan`, and also the next cursor.
 
     `start` is a cursor, `NOW`, or None for all messages.
@@ -145,19 +142,14 @@ async def _plan_in(
     start: Cursor | str | None,
     skips_trimmed: bool,
     layout: Layout,
-) -> tuple[Sequence[AnyPart], dict[int, list[str]], str | None]:
+) -> tuple[Sequence[AnyPart], dict[int, list[str]], str]:
     located = ",".join(found.addresses)
     tables = parts_of(client).tables
     count, logs = layout.partitions, layout.logs
     saved = [*start.positions_in(tables.cluster, layout)] if isinstance(start, Cursor) else [SavedPosition()] * count
     names = _by_partition(sessions, count)
-    try:
-        starts = (source_of(client, logs[p]).marked_span(saved[p] if isinstance(start, Cursor) else NOW) for p in names)
-        spans = dict(zip(names, await asyncio.gather(*starts), strict=True))
-    except VersionMismatch:
-        if start is not None:
-            raise
-        return *await plan(client, found, sessions, layout), None
+    starts = (source_of(client, logs[p]).marked_span(saved[p] if isinstance(start, Cursor) else NOW) for p in names)
+    spans = dict(zip(names, await asyncio.gather(*starts), strict=True))
     for p, (span, start_mark, last_mark) in spans.items():
         saved[p] = SavedPosition(max(span.start, LogPosition(span.last)), max(start_mark, last_mark))
     cursor = cursor_text(tables.cluster, [one.position for one in saved], [one.mark for one in saved])
@@ -173,7 +165,7 @@ async def _plan_in(
     parts: list[AnyPart] = []
     for p, (span, _, _) in spans.items():
         if span.start.frame < span.last:
-            parts.append(SpanPart(located, found.token, p, span, names[p], skips_trimmed, tls=found.tls, partitions=count))
+            parts.append(SpanPart(located, found.token, p, span, names[p], skips_trimmed, count, tls=found.tls))
             if ranges := await _internal_ranges(client, logs[p], names[p] or (), span):
                 parts.append(Part(located, found.token, p, ranges_table(ranges), tls=found.tls))
     stores = {part.partition: await tables.stores_of(logs[part.partition]).addresses() for part in parts}
@@ -184,9 +176,6 @@ async def _internal_heads(client: Client, log: int, sessions: Iterable[str], fra
     """Return the last seq that each internal one of these sessions has in the frames up to `frame` (rule 5)."""
     tables = parts_of(client).tables
     if not (names := [name for name in sessions if name.startswith(HIDDEN)]):
-        return {}
-    if await tables.marks_of(log).find(frame) is None:
-        logger.warning("cursors do not cover internal sessions such as %r until trilogue is upgraded everywhere", names[0])
         return {}
     return dict(zip(names, await tables.heads_at(tables.stores_of(log), names, frame), strict=True))
 

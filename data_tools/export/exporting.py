@@ -490,8 +490,7 @@ class _PartitionExport:
 
     async def _delete(self) -> None:
         exported = await asyncio.to_thread(self._all_ranges)
-        deleted = await self._checks.deleted(self._partition, exported, has_marks=self._mark != NO_MARK)
-        if deleted := deleted_among(exported, deleted):
+        if deleted := deleted_among(exported, await self._checks.deleted(self._partition, exported)):
             await self._save_mark()
             for file in self._files:
                 await asyncio.to_thread(self._delete_in, file, deleted)

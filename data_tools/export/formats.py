@@ -1,12 +1,15 @@
 """Reads an export's manifest and seq ranges in any released format, and migrates an export before it is resumed.
 
+Formats 4 and 5 only add files to format 3. Releases up to 0.8.0 could skip the first seqs of each session, and noted that as
+`after`. Such an export counts as unfinished.
+
 ``actors.migrations.export`` handles the earlier formats, and is imported only when one of them is found.
 """
 
 from __future__ import annotations
 
 import json
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any, Final, NamedTuple
 
 import pyarrow as pa
@@ -14,11 +17,12 @@ import pyarrow as pa
 from trilogue.actors.protocol.errors import UsageError, counted
 from trilogue.cluster.terminal import Progress
 from trilogue.data_tools.export.columns import FILE_SCHEMA, file_rows, parquet_writer
-from trilogue.data_tools.export.manifest import FORMAT, MANIFEST, RANGES, DataFile, ExportManifest, is_ours, messages_in
+from trilogue.data_tools.export.manifest import MANIFEST, RANGES, DataFile, ExportManifest, is_ours, messages_in
 from trilogue.data_tools.export.target import ExportTarget
 
 EARLIER_FOLDER: Final = "_trilogue"
 """Only exports of an earlier format have this folder."""
+_MIGRATED_FORMAT: Final = 3
 DAMAGED: Final = (OSError, pa.lib.ArrowException, UnicodeDecodeError)
 """The errors that reading a damaged file may raise."""
 
@@ -76,11 +80,14 @@ def migrate(target: ExportTarget, progress: Progress) -> None:
         stored = _stored_manifest(target)
         return (asdict(stored.manifest), stored.format) if stored is not None else None
 
-    if target.has_folder(EARLIER_FOLDER) or ((stored := _stored_manifest(target)) is not None and stored.format < FORMAT):
+    if target.has_folder(EARLIER_FOLDER) or (
+        (stored := _stored_manifest(target)) is not None and stored.format < _MIGRATED_FORMAT
+    ):
         from trilogue.actors.migrations import export as earlier
 
         earlier.migrate(
-            earlier.Migration(target, MANIFEST, FORMAT, FILE_SCHEMA, file_rows, parquet_writer, progress), fields_and_format
+            earlier.Migration(target, MANIFEST, _MIGRATED_FORMAT, FILE_SCHEMA, file_rows, parquet_writer, progress),
+            fields_and_format,
         )
 
 
@@ -92,20 +99,25 @@ def _stored_manifest(target: ExportTarget) -> _StoredManifest | None:
         raise UsageError(f"{target.name} has a {MANIFEST} that is no manifest: {error}; name another directory") from None
     stored = None
     if data is not None:
-        stored = _StoredManifest(ExportManifest.of_json(data, target.name), json.loads(data)["trilogue_export"])
+        stored = _StoredManifest(_manifest_of(data, target, MANIFEST), json.loads(data)["trilogue_export"])
     if not target.has_folder(EARLIER_FOLDER):
         return stored
     from trilogue.actors.migrations import export as earlier
 
     if (data := earlier.read_file(target, earlier.JSON_MANIFEST)) is None:
         return stored
-    manifest = ExportManifest.of_json(data, target.name, earlier.JSON_MANIFEST)
+    manifest = _manifest_of(data, target, earlier.JSON_MANIFEST)
     if foreign := [file.path for file in manifest.files if not is_ours(file.path)]:
         text = f"{earlier.JSON_MANIFEST} in {target.name} names {foreign[0]!r}, which is not a data file of an export"
         raise UsageError(f"{text}; name another directory")
     if stored is None or earlier.json_manifest_is_valid(target, _paths(manifest), _paths(stored.manifest)):
         return _StoredManifest(manifest, earlier.JSON_LAYOUT)
     return stored
+
+
+def _manifest_of(data: bytes, target: ExportTarget, path: str) -> ExportManifest:
+    manifest = ExportManifest.of_json(data, target.name, path)
+    return replace(manifest, is_unfinished=True) if json.loads(data).get("after") else manifest
 
 
 def _paths(manifest: ExportManifest) -> set[str]:

@@ -2,8 +2,8 @@
 
 1. The manifest has a mark for each partition (``protocol.format.marks``), taken after the messages were read. If the log lacks
    that mark, it was set back, and now gives exported seqs to other messages.
-2. An earlier release saves no marks, and none are given out during an upgrade. The last exported message of each session is
-   then compared with the stores. If it is the same, so are all before it. If it is trimmed, nothing readable can be skipped.
+2. If the manifest has no mark for a partition, the last exported message of each session is compared with the stores. If it is
+   the same, so are all before it. If it is trimmed, nothing readable can be skipped.
 3. If a data file for that comparison is gone, the frame at which the file was written is judged like a cursor without a mark.
 """
 
@@ -30,7 +30,6 @@ from trilogue.data_tools.export.manifest import DataFile, ExportManifest, rows_o
 from trilogue.data_tools.export.target import ExportTarget
 
 SESSIONS_AT_ONCE: Final = 4096
-LOOKS_AT_ONCE: Final = 64
 SET_BACK: Final = (
     "the system no longer has messages or changes that were exported, as after a restore from a backup or a rescue"
 )
@@ -62,17 +61,17 @@ class HistoryChecks:
             yield some
 
     async def current_mark(self, manifest: ExportManifest, partition: int) -> Mark | None:
-        """Return the partition's newest mark, which is `NO_MARK` if the system is too old. Return None if it was set back."""
+        """Return the partition's newest mark, or None if it was set back."""
         saved = manifest.mark_of(partition)
         try:
             found = await self._tables.marks_of(self.layout.logs[partition]).find(None, saved)
-            if found is None or saved == NO_MARK:
+            if saved == NO_MARK:
                 for file in manifest.of_partition(partition):
                     if not await self._still_has(file, partition):
                         return None
         except InvalidRange:
             return None
-        return found.mark if found is not None else NO_MARK
+        return found.mark
 
     async def _still_has(self, file: DataFile, partition: int) -> bool:
         """Return whether the stores continue the messages of a data file (rules 2 and 3). May raise `InvalidRange` instead."""
@@ -103,19 +102,11 @@ class HistoryChecks:
                     found[session] = max(_LastRow(seq, time_us), found.get(session, _LastRow(0, 0)))
         return found
 
-    async def deleted(self, partition: int, ranges: pa.Table, *, has_marks: bool) -> dict[str, int]:
+    async def deleted(self, partition: int, ranges: pa.Table) -> dict[str, int]:
         """Return {session: the seq up to which it is deleted} for the sessions of these seq ranges that were ever deleted."""
         stores = self._tables.stores_of(self.layout.logs[partition])
         found: dict[str, int] = {}
         for names in self.readable_sessions(ranges, partition):
-            seqs = await (self._tables.deleted(stores, names) if has_marks else self._deleted_by_writer(names))
+            seqs = await self._tables.deleted(stores, names)
             found.update((name, seq) for name, seq in zip(names, seqs, strict=True) if seq)
         return found
-
-    async def _deleted_by_writer(self, names: list[str]) -> list[int]:
-        """Ask the writer about each session. That is slow, but every release responds to it."""
-        seqs: list[int] = []
-        for at in range(0, len(names), LOOKS_AT_ONCE):
-            states = await asyncio.gather(*map(self._parts.mutations.look, names[at : at + LOOKS_AT_ONCE]))
-            seqs += (state.properties.after for state in states)
-        return seqs

@@ -32,7 +32,7 @@ KINDS: Final = {
     "grants": "grants",
     "read_positions": "members' read positions",
     "content_types": "creators of sessions with many senders",
-    "closed": "sessions' closed states",  # Only the exports of earlier releases have this key.
+    "closed": "sessions' closed states",  # Only read.
     "retention_rules": "retention rules and limits",
 }
 """The keys are part of the reports."""

@@ -12,8 +12,6 @@
 5. Ranges are read sorted by session name, and converted to Python objects in small batches.
 6. A division changes no file. A file that was written before it is *shared* by the partitions that descend from its own. Each
    of them has its ancestor's mark, and applies the edits and deletions of its own sessions.
-7. An export with grants has the format `GRANTS_FORMAT`, so that a release that would drop them refuses it. Any other export
-   keeps `FORMAT`. Likewise, one with ``sessions`` or ``states`` has `MOVES_FORMAT`. The data files are the same in all.
 """
 
 from __future__ import annotations
@@ -39,9 +37,7 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.retention_policy import RetentionPolicy
 from trilogue.data_tools.external_files.file_trees import UNFINISHED
 
-FORMAT: Final = 3
-GRANTS_FORMAT: Final = 4
-MOVES_FORMAT: Final = 5
+FORMAT: Final = 5
 MANIFEST: Final = "partition=00000/_trilogue.parquet"
 _NAMES: Final = re.compile(
     rf"partition=[0-9]{{5,}}/({UNFINISHED}[^/]*|(_?part|_grants|_sessions|_states)"
@@ -177,7 +173,7 @@ class ExportManifest:
     run_id: str = ""
     """A random id for the latest `trilogue export`. Unlike the number `run`, it differs between concurrent exports."""
     export_id: str = ""
-    """A random id, by which the target of a move recognizes this export. Earlier releases neither write nor keep it."""
+    """A random id, by which the target of a move recognizes this export. See ``old_exports`` if it is empty."""
     is_unfinished: bool = False
     """Whether the latest run has not ended, so that it may have left out messages."""
     marks: dict[int, tuple[int, int]] = field(default_factory=dict)
@@ -192,23 +188,7 @@ class ExportManifest:
 
     def as_json(self) -> bytes:
         """Serialize the manifest. The inverse of `of_json`."""
-        value = asdict(self)
-        if not any(file.partitions for file in self.files):  # Without shared files, the fields of rule 6 are left out.
-            del value["shared_upto"]
-            for file in value["files"]:
-                del file["partitions"]
-        if self.survey is None:
-            del value["survey"]
-        if not self.export_id:
-            del value["export_id"]
-        if not self.is_unfinished:
-            del value["is_unfinished"]
-        if not self.setbacks:
-            del value["setbacks"]
-        if self.states is None:
-            del value["states"]
-        version = MOVES_FORMAT if self.session_files or self.states else GRANTS_FORMAT if self.grant_files else FORMAT
-        return json.dumps({"trilogue_export": version, **value}, indent=1).encode()
+        return json.dumps({"trilogue_export": FORMAT, **asdict(self)}, indent=1).encode()
 
     @classmethod
     def of_json(cls, data: bytes, where: str, path: str = MANIFEST) -> ExportManifest:
@@ -216,10 +196,8 @@ class ExportManifest:
         try:
             value: dict[str, Any] = json.loads(data)
             version = value.pop("trilogue_export")
-            if version not in range(1, MOVES_FORMAT + 1):
-                raise NewerFormat(f"{where} is an export of format {version}, this program knows {MOVES_FORMAT}: upgrade it")
-            if value.pop("after", 0):  # A run of an earlier release has skipped the first seqs of each session.
-                value["is_unfinished"] = True
+            if version not in range(1, FORMAT + 1):
+                raise NewerFormat(f"{where} is an export of format {version}, this program knows {FORMAT}: upgrade it")
             return _SHAPE.validate_python(value)
         except ValidationError as error:
             first = error.errors()[0]

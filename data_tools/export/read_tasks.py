@@ -68,9 +68,9 @@ class SpanPart(NamedTuple):
     span: LogSpan
     sessions: frozenset[str] | None
     skips_trimmed: bool
+    partitions: int  # Their number when the task was planned.
     host: str = ""
     tls: str = ""
-    partitions: int = 0  # Their number when the task was planned, or 0 if an earlier release has planned it.
 
 
 AnyPart = Part | SpanPart
@@ -163,8 +163,8 @@ async def _entries(client: Client, part: SpanPart) -> AsyncIterator[list[Entry]]
 
     while True:
         layout = await parts_of(client).links.layout()
-        count = part.partitions or layout.partitions
-        if layout.partitions % count or (layout.generation and not part.partitions):
+        count = part.partitions
+        if layout.partitions % count:
             raise TrilogueError("the system's partitions have changed since this dataset was created: create it again")
         logs = [log for partition, log in enumerate(layout.logs) if layout.ancestor(partition, count) == part.partition]
         with suppress(Divided):

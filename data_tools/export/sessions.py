@@ -93,8 +93,6 @@ async def write_sessions_of(
         page.edits.clear()
 
     for log in layout.logs:
-        if await parts.tables.marks_of(log).find(None) is None:  # Such an old store may be unable to list its sessions.
-            continue
         async for item in _described(parts, parts.tables.stores_of(log), covers):
             if isinstance(item, ExportedSession):
                 page.sessions.append(item)

@@ -71,7 +71,7 @@ async def take_survey(
     counts = await count_internal(parts, checks.layout, covers)
     policy = await parts.links.status(policy_in)
     if begun is not None and (selected.is_everything or selected == scope):
-        numbers = count(len(described.paths))  # An earlier release removes only notes of the kinds that it knows.
+        numbers = count(len(described.paths))  # These files continue the numbers of the other notes of their kind.
         paths = await write_keys_of(
             parts, checks.layout, covers, begun.began_us, target, lambda: manifest.new_note("sessions", next(numbers))
         )

@@ -51,6 +51,7 @@ from trilogue.data_tools.export.keys import read_keys
 from trilogue.data_tools.export.large_calls import split_exported
 from trilogue.data_tools.export.manifest import DataFile, ExportManifest, per_row, rows_of
 from trilogue.data_tools.export.target import ExportTarget
+from trilogue.data_tools.importing import old_exports
 from trilogue.data_tools.importing.descriptions import Descriptions
 from trilogue.data_tools.importing.requests import Requests, patiently
 
@@ -179,7 +180,7 @@ class Copier:
                 is_new = seq > done[session] and stored_at_us < before_us
                 if is_new or (session, seq) in edited:
                     self.missing += is_new
-                    is_imported = not self._manifest.export_id or is_imported_id(sender_id)
+                    is_imported = not old_exports.is_whole(self._manifest) or is_imported_id(sender_id)
                     if is_new and is_imported and body and is_call(session, split_exported(body)[0]):
                         actors.add((session,))
                     packed = pack_headers(dict(headers)) if headers else b""
@@ -195,7 +196,7 @@ class Copier:
         """
         for session, first_seq, last_seq, count, done in self._database.execute(query):
             # The earliest exports with grants do not say where a session begins.
-            if count != last_seq + 1 - first_seq or (first_seq != done + 1 and self._manifest.export_id):
+            if count != last_seq + 1 - first_seq or (first_seq != done + 1 and old_exports.is_whole(self._manifest)):
                 text = f"{self._target.name} lacks messages of session {session!r} before seq {last_seq}"
                 raise InvalidImport(f"{text}: export again, or import what it has with --messages-only. Nothing was stored")
 
@@ -281,17 +282,14 @@ class Copier:
             if value is not None and (ref := ref_of_body(body)) is not None:
                 await self._requests.write_arguments(session, value)
                 await self._requests.note_use(session, ref, seq)
-        is_whole = bool(self._manifest.export_id)
+        is_whole = old_exports.is_whole(self._manifest)
         message = PlacedMessage(_placed_id(sender_id, body, headers, is_whole=is_whole), sent_at_us, body, headers)
         copy = Copy(session, seq, stored_at_us, [message], [key])
         return copy._replace(producer_id=sender_id, first_n=n) if is_whole and has_epochs(sender_id) else copy
 
 
 def _placed_id(sender_id: str, body: bytes | None, headers: bytes, *, is_whole: bool) -> str:
-    """Return an id that no live sender uses, and that readers and workers take for one of the same kind.
-
-    An export of an earlier release may lack the states. Workers must then see from the id that a call has run.
-    """
+    """Return an id that no live sender uses, and that readers and workers take for one of the same kind."""
     if sender_id.endswith(SHARED_ID):
         return sender_id
     if is_whole and not has_epochs(sender_id) and not is_imported_id(sender_id):

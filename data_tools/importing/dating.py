@@ -3,7 +3,7 @@
 1. A filler, or a row without a time, gets the time of the previous message of its session. At the start of a session, it gets
    the first time that follows. A time in the future is not passed on.
 2. Only in a session without any time do the messages get the time of the import.
-3. An assumed time is neither hashed nor compared, because earlier releases have stored the time of the import in its place.
+3. An assumed time is neither hashed nor compared, because it is no part of the input.
 """
 
 from __future__ import annotations

@@ -18,8 +18,8 @@ _HANDLERS: Final = "@*/*"
 _HANDLER: Final = re.compile(r"@[A-Za-z0-9][A-Za-z0-9_.-]*/(.+)")
 WITHOUT_STATES: Final = (
     "the input has no states for these actors. Workers pause each one until `trilogue handlers resume GROUP --all`, which "
-    "runs its imported calls again to build its state: without their sends, but with their steps and schedules. Workers of an "
-    "earlier release run the calls at once, with their sends. The actors' sessions"
+    "runs its imported calls again to build its state: without their sends, but with their steps and schedules. The actors' "
+    "sessions"
 )
 _INCOMPLETE: Final = "some calls of these actors are missing or erased, so resuming them may build wrong states"
 _AWAITING: Final = "these actors have awaited other actors, so resuming them stops before it makes those calls a second time"

@@ -14,7 +14,8 @@ from trilogue.actors.protocol.errors import InvalidHeaders
 from trilogue.actors.protocol.format.headers import HEADERS_BYTES_MAX, pack_headers
 from trilogue.data_tools.importing.findings import short
 from trilogue.data_tools.importing.json_scanner import without_duplicates
-from trilogue.data_tools.importing.json_text import SpelledFloat, former_json_of, json_of
+from trilogue.data_tools.importing.json_text import SpelledFloat, json_of
+from trilogue.data_tools.importing.old_json import former_json_of
 from trilogue.data_tools.importing.values import is_null
 
 LITERAL_CHARACTERS_MAX: Final = 8 * HEADERS_BYTES_MAX
@@ -23,7 +24,7 @@ _DUCKDB_PAIR: Final = re.compile(rf"({_DUCKDB_WORD})(?:=|: )({_DUCKDB_WORD})(?:,
 
 
 def packed_headers(value: Any, kept: Mapping[str, str]) -> tuple[bytes, bytes | None]:
-    """Return the packed headers, and their former form (``json_text``) if it differs. A null value is no header.
+    """Return the packed headers, and their former form (``old_json``) if it differs. A null value is no header.
 
     `kept` has the headers from other columns. Raises `ValueError` or `InvalidHeaders`.
     """
@@ -46,7 +47,7 @@ def packed_headers(value: Any, kept: Mapping[str, str]) -> tuple[bytes, bytes | 
             raise ValueError(f"the header {short(name)} has the two values {short(text)} and {short(headers[name])}: {fix}")
     packed = pack_headers(headers)
     if former != pairs:
-        with suppress(InvalidHeaders):  # Earlier releases have refused such a row.
+        with suppress(InvalidHeaders):  # Then no import has stored that form.
             return packed, pack_headers(dict(former))
     return packed, None
 

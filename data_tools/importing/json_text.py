@@ -1,8 +1,4 @@
-"""Writes the values of typed inputs as JSON.
-
-`former_json_of` returns the text that releases up to 0.3 stored. The fingerprints (``staging``) hash that text, so that an
-import by any release recognizes the imports of the others.
-"""
+"""Writes the values of typed inputs as JSON."""
 
 from __future__ import annotations
 
@@ -17,11 +13,11 @@ from uuid import UUID
 
 
 class Map(dict[Any, Any]):
-    """An Arrow map, whose former text is a list of pairs."""
+    """An Arrow map."""
 
 
 class RepeatedKeys(list[tuple[Any, Any]]):
-    """The pairs of a map, whose former text is an object with the last value of each key."""
+    """The pairs of a map that has a key twice."""
 
 
 class JsonText(str):
@@ -31,7 +27,7 @@ class JsonText(str):
 
 
 class SpelledFloat(float):
-    """A number from JSON, with its source text. Its former text is that of the rounded number."""
+    """A number from JSON, with its source text."""
 
     def __init__(self, text: str) -> None:
         self.text = text
@@ -59,56 +55,36 @@ def json_of(value: Any) -> str:
 
     JSON has only finite numbers, so NaN becomes null, and an infinity becomes the string "Infinity" or "-Infinity".
     """
-    return _text_of(value) if isinstance(value, TEXTUAL) else json_value_of(value)
+    return text_of(value) if isinstance(value, TEXTUAL) else json_value_of(value)
 
 
 def json_value_of(value: Any) -> str:
     """Like `json_of`, but the result is always JSON."""
     if not isinstance(value, JsonText):
-        return _encode(_plain(value))
+        return encode(_plain(value))
     if "NaN" in value or "Infinity" in value:
         return _STRING_OR_CONSTANT.sub(lambda found: _FINITE.get(found[0], found[0]), value)
     return value
 
 
-def former_json_of(value: Any) -> str:
-    """Return the text that earlier releases stored for a value. It must never change. Raises `TypeError`."""
-    value = _former(value)
-    return _text_of(value) if isinstance(value, TEXTUAL) else value if isinstance(value, str) else _encode(value)
-
-
 def _plain(value: Any) -> Any:
     if isinstance(value, dict):
-        names = [key if isinstance(key := _key(one), str) else _encode(key) for one in value]
+        names = [key if isinstance(key := key_of(one), str) else encode(key) for one in value]
         if len({*names}) < len(names):  # Keys such as 1 and "1" have the same text.
             return _plain([*value.items()])
         return dict(zip(names, map(_plain, value.values()), strict=True))
     if isinstance(value, list | tuple):
         return [*map(_plain, value)]
     if isinstance(value, float) and not isfinite(value):
-        return None if isnan(value) else _encode(value)
+        return None if isnan(value) else encode(value)
     return value
 
 
-def _former(value: Any) -> Any:
-    if isinstance(value, Map):
-        value = [*value.items()]
-    elif isinstance(value, RepeatedKeys):
-        value = dict(value)
-    if isinstance(value, dict):
-        return {_key(key): _former(one) for key, one in value.items()}
-    if isinstance(value, list | tuple):
-        return [*map(_former, value)]
-    if isinstance(value, NanosecondTime) and isinstance(value.coarse, time):
-        return value.coarse
-    return str(value) if isinstance(value, Decimal) else value
+def key_of(key: Any) -> Any:
+    return key if key is None or isinstance(key, str | int | float) else text_of(key)
 
 
-def _key(key: Any) -> Any:
-    return key if key is None or isinstance(key, str | int | float) else _text_of(key)
-
-
-def _text_of(value: object) -> str:
+def text_of(value: object) -> str:
     if isinstance(value, date | time):
         return value.isoformat()
     if isinstance(value, Decimal):
@@ -118,4 +94,4 @@ def _text_of(value: object) -> str:
     raise TypeError(f"it contains a value of the type {type(value).__name__}")
 
 
-_encode: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), default=_text_of).encode
+encode: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":"), default=text_of).encode

@@ -13,7 +13,7 @@ from trilogue.data_tools.importing.staging import FINGERPRINT_BYTES, StagedMessa
 
 
 def completed(last: StagedMessage) -> str:
-    """An input that ends with this message was stored, in any life of the session. Earlier releases log only this kind."""
+    """An input that ends with this message was stored, in any life of the session."""
     return _marker(last.fingerprint)
 
 

@@ -4,8 +4,8 @@
    The export in turn refuses a source that has lost what it has exported (``history_checks``).
 2. Each round copies messages, deletions, trims and edits. The last one adds the states, the grants and the retention rules,
    and then opens the system. It can be repeated until that is done, and changes nothing afterwards.
-3. A round is the last one if its run has closed the source, or if the user says that the source is stopped. So is an export
-   of an earlier release, which can say neither.
+3. A round is the last one if its run has closed the source, or if the user says that the source is stopped. See also
+   ``old_exports``.
 """
 
 from __future__ import annotations
@@ -39,15 +39,12 @@ from trilogue.data_tools.importing.grants import GrantImport
 from trilogue.data_tools.importing.handled import WITHOUT_STATES
 from trilogue.data_tools.importing.loading import SESSIONS_AT_ONCE
 from trilogue.data_tools.importing.meter import Meter, share
+from trilogue.data_tools.importing.old_exports import identity_of, is_whole, warnings_about
 from trilogue.data_tools.importing.requests import Requests, patiently
 from trilogue.data_tools.importing.revising import Reviser
 from trilogue.data_tools.importing.states import StateImport
 
 _OR_MESSAGES: Final = "To add only the export's messages to a live system, pass --messages-only"
-_EARLIER: Final = (
-    "an earlier release has written this export, so it counts as the last round of a move, and this system opens: keep the old "
-    "one stopped. The export has neither idempotency keys nor retention rules"
-)
 
 
 def system_of(client: Client) -> LocatedSystem:
@@ -80,7 +77,7 @@ class MoveRound:
         is_source_stopped: bool,
     ) -> None:
         survey = manifest.survey
-        if survey is None or survey.run != manifest.run or manifest.is_unfinished or (manifest.export_id and not survey.round):
+        if survey is None or survey.run != manifest.run or manifest.is_unfinished or (is_whole(manifest) and not survey.round):
             raise InvalidImport(
                 f"the last run of {target.name} was interrupted, had a restricted token, left out what other runs have, or ran "
                 f"before its system was upgraded: export again. {_OR_MESSAGES}"
@@ -94,7 +91,7 @@ class MoveRound:
         self._round = survey.round or Round(0)
         self._left_behind = survey.left_behind
         self.is_last = bool(self._round.closing) or is_source_stopped or survey.round is None
-        export = manifest.export_id or manifest.run_id
+        export = identity_of(manifest)
         self._receiving = MoveState(MoveStage.RECEIVING, "", manifest.cluster, self._round.restore, export, manifest.run)
         self._finishing = self._receiving._replace(stage=MoveStage.FINISHING, closing=self._round.closing or manifest.run_id)
 
@@ -129,13 +126,13 @@ class MoveRound:
         await copier.read(None if self.is_last else self._round.began_us, meter.tick)
         await grants.check()
         await states.read()
+        for warning in warnings_about(manifest, is_finishing=self.is_last and not has_arrived):
+            findings.warn(warning)
         check_options()
         if has_messages and copier.missing:
             raise ImportConflict(f"the last round has left out sessions that this import selects: {BEGIN_AGAIN}")
         if is_finishing := self.is_last and not has_arrived:
             await states.check()
-            if not manifest.export_id:
-                findings.warn(_EARLIER)
         for session in copier.actors():
             if not states.has(session):
                 findings.warn(WITHOUT_STATES, session=session)

@@ -16,8 +16,9 @@ from trilogue.data_tools.export.large_calls import EXPORTED, split_exported
 from trilogue.data_tools.importing.columns import ORDER, TEXT, TIMES, Columns, RecordLayout
 from trilogue.data_tools.importing.findings import Ambiguous, InputFindings, short
 from trilogue.data_tools.importing.headers import packed_headers
-from trilogue.data_tools.importing.json_text import JsonText, former_json_of
+from trilogue.data_tools.importing.json_text import JsonText
 from trilogue.data_tools.importing.kept import MemberTypes, kept_body, kept_headers
+from trilogue.data_tools.importing.old_json import former_json_of
 from trilogue.data_tools.importing.times import TimeReader
 from trilogue.data_tools.importing.values import body_of, is_null, name_of, number_of, seq_of, unescaped
 
@@ -38,7 +39,7 @@ class Row(NamedTuple):
     body: bytes | None  # None for an erased message
     headers: bytes = b""  # packed
     order: int | float | str | None = None
-    # What earlier releases stored (``json_text``), if that differs.
+    # The texts of ``old_json``, if they differ.
     former_body: bytes | None = None
     former_headers: bytes | None = None
     large_arguments: bytes | None = None  # The value to which `body` refers.

@@ -6,7 +6,7 @@ after a crash. Rules:
 1. A session's rows are sorted (``ordering``). Rows without seqs then get the seqs 1, 2, 3, …
 2. A missing seq between two rows gets a *filler*, which is imported as an erased message.
 3. A message's *fingerprint* is a hash of that message and all earlier ones in its session. Two inputs therefore have the same
-   fingerprint at a seq only if they have the same messages up to that seq. It hashes a value's former text (``json_text``).
+   fingerprint at a seq only if they have the same messages up to that seq. It hashes a value's former text (``old_json``).
 """
 
 from __future__ import annotations

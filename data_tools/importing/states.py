@@ -55,7 +55,6 @@ T = TypeVar("T")
 PageWork = Callable[[PartitionAccess, GroupSessionNames, Sequence[StateEntry]], Awaitable[None]]
 
 _INCOMPLETE: Final = "the export lacks messages that it has handled"
-_NONE: Final = "the export has no states of actors and handlers, because an earlier release wrote it: export again to move them"
 
 
 class StateImport:
@@ -100,8 +99,6 @@ class StateImport:
 
     async def read(self) -> None:
         """Read the index, and check the other files. Raises `InvalidImport`."""
-        if self._manifest.states is None and self._manifest.survey and self._manifest.survey.left_behind.get("states"):
-            self._findings.warn(_NONE)
         await asyncio.to_thread(self._read_index)
 
     async def check(self) -> None:

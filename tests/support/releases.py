@@ -39,7 +39,6 @@ MIDDLE = (*ALL[3:-2], V0_4_GOLDEN, V0_5_WITHOUT_BUNDLES)
 PROGRAMS = {
     PREVIOUS: ("make_agent_threads",),
     V0_8: (
-        "pickled_group",
         "stored_states",
         *(f"local_system.{name}" for name in ("bare_actor", "steady_sender", "steady_caller", "steady_visitor")),
     ),

@@ -1,8 +1,7 @@
 """The format of grants, which give a gateway's user (a *member*) access to single sessions. Pure. Rules:
 
-1. A member's grants are in the session `$trilogue/grants/NAME~`. Every release hides that prefix, spares it from retention, and
-   forbids restricted tokens to write it. A worker of an earlier release appends a number to the name, which `restored_name`
-   removes.
+1. A member's grants are in the session `$trilogue/grants/NAME~`. That prefix is hidden, retention spares it, and
+   restricted tokens may not write it. A commit's send may have a number after the name, which `restored_name` removes.
 2. Each message is a JSON object. A *change* has one key, "read", "write" or "revoke", with a list of sessions. The last change
    of a session counts. Anything else is ignored.
 3. A *snapshot* has the key "upto" as well, and repeats the grants as they were at that seq. It may take several messages, with

@@ -194,7 +194,7 @@ def _stall_in(parked: Sequence[Any], claim: Sequence[Any]) -> Stall | None:
 def archive_identity_in(body: bytes) -> int:
     """Return the identity under which a commit's actor archives its results, or 0 if the body has none.
 
-    An earlier release kept the archive when it removed a group. The results of the removed app have another identity.
+    The archive may also have results of a removed group of this name, which have another identity.
     """
     try:
         identity = msgpack.unpackb(body, strict_map_key=False)[ARCHIVE_FIELD][0]

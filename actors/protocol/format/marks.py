@@ -5,7 +5,7 @@ A restore, a copied data directory or a rescue can set a log back. The log then 
 1. A mark is a committed frame's index and header CRC. Each frame has the CRC of the previous one, so a log that has a reader's
    mark has every frame that the reader has seen. Compaction and the replacement of a lost frame keep the CRC.
 2. A reader never computes or compares CRCs. It gets its marks from the partition's writer, and hands them back for checking.
-3. A position that an earlier release saved has no mark. Only its frame's epoch tells whether it may predate a restore.
+3. For a position without a mark, only its frame's epoch tells whether it may predate a restore.
 4. A frame inside a span has no known CRC (``spans``). So a mark also says how far restores and rescues had raised the epoch
    when it was given out. A frame that was written after a further one cannot be the reader's.
 """
@@ -17,9 +17,9 @@ from typing import Any, Final, NamedTuple
 from trilogue.actors.protocol.errors import ProtocolError
 
 EPOCH_STEP: Final = 1 << 20
-"""A backup or a rescue of any release adds this margin to the highest known epoch, because higher ones may exist."""
+"""A backup or a rescue adds this margin to the highest known epoch, because higher ones may exist."""
 SET_BACK_EPOCH: Final = 1 << 28
-"""A log continues with at least this epoch after a release with marks has restored it, or has rescued it with a loss."""
+"""A log continues with at least this epoch after a restore, or a rescue with a loss."""
 _CRC_BITS: Final = 32
 _STEPS_MAX: Final = (1 << 30) - 1
 BACKUP_WRITER: Final = "backup "

@@ -4,7 +4,7 @@ Rights, retention, forgetting, erasing, the removal of a group, divisions and ex
 generated from it. Rules:
 
 1. Every internal session has a kind. A backup has all kinds, because it copies whole logs.
-2. Earlier releases know only the prefixes. So kinds with the same prefix have the same `Reach` and the same `Lifetime`.
+2. Divisions and retention look only at the prefix. So kinds with the same prefix have the same `Reach` and the same `Lifetime`.
 3. A later release may write a kind that is missing here. Its prefix divides and expires it, and it has the strictest readers.
 """
 

@@ -118,11 +118,11 @@ class MessageType(IntEnum):
     # [id, [run …]] -> [epoch, copies, machines, [[code, first_seq or expected_n, duplicate] …]]: like SUBMIT, but with one
     # response for all runs (``conditional_writes``). A run has no keys, except for a write id since version 16
     WRITE = 91
-    # [id, above or None, group, worker, place, places] -> [turn, upto, [packed [Run …] …] or None]: a worker requests the runs
-    # that were committed after the frame `above`. It gets them only if it owns the partition, which `turn` reports. `place` is
-    # the worker's slot among its group's `places` slots (``feeds``). The response continues with the worker's packed ``shares``
-    # of the partition, an unused False, the lowest wire version among the group's workers, and the `Setbacks` if there are any.
-    # The request may end with the worker's packed patterns (``feed_filters``)
+    # [id, above or None, group, worker, place, places, patterns] -> [turn, upto, [packed [Run …] …] or None]: a worker requests
+    # the runs that were committed after the frame `above`, and that its packed `patterns` select (``feed_filters``). It gets
+    # them only if it owns the partition, which `turn` reports. `place` is the worker's slot among its group's `places` slots
+    # (``feeds``). The response continues with the worker's packed ``shares`` of the partition, an unused False, the lowest wire
+    # version among the group's workers, and the `Setbacks` if there are any
     FEED = 92
     # [id, group, alone] -> None: instruct the group's workers to exit, or only the requesting worker if `alone` is true
     DISMISS = 93

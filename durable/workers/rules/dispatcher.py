@@ -125,7 +125,7 @@ from trilogue.durable.workers.rules.endings import (
 )
 from trilogue.durable.workers.rules.erased_messages import before_erased
 from trilogue.durable.workers.rules.failed_events import Failures, NextCommit, passed_with
-from trilogue.durable.workers.rules.imports import as_arrived, displaced_writes, pause_before
+from trilogue.durable.workers.rules.imports import as_arrived, pause_before
 from trilogue.durable.workers.rules.log_keeper import parked_without_log, with_cached_timers
 from trilogue.durable.workers.rules.long_calls import (
     first_stopped,
@@ -144,6 +144,7 @@ from trilogue.durable.workers.rules.next_commits import (
     starting_after,
     with_callers,
 )
+from trilogue.durable.workers.rules.old_imports import displaced_writes
 from trilogue.durable.workers.rules.partition_progress import NEVER, PartitionProgress
 from trilogue.durable.workers.rules.pending_events import (
     messages_of,

@@ -1,13 +1,10 @@
 """How a worker treats what an import has stored. Pure. Rules:
 
 1. An imported call has already run in another system. An actor that begins with such calls is paused, and an operator decides
-   whether they run again. Calls with `FORMER_IMPORTED_ID` were announced to run, so they wait only if the
-   actor's first calls are missing.
+   whether they run again. ``old_imports`` has an exception.
 2. An imported call that runs again sends nothing, because its sends were imported with their own sessions. If it would
    await a call, which cannot be left out, it is parked instead.
-3. `FORMER_IMPORTED_ID` is also the sender id of some handlers' first sends. A committed send whose number such a
-   message has taken is stored under another sender id. That id depends only on the number, so every worker chooses the same.
-4. Rules 1 and 2 do not apply to the messages that were still waiting for a state that has moved (``commits.moves``).
+3. Rules 1 and 2 do not apply to the messages that were still waiting for a state that has moved (``commits.moves``).
 """
 
 from __future__ import annotations
@@ -18,18 +15,16 @@ from operator import itemgetter
 from typing import Final
 
 from trilogue.actors.protocol.ids import (
-    FORMER_IMPORTED_ID,
     IMPORTED_ID,
-    OUTBOX_ID_HEX_DIGITS,
     is_imported_id,
     sender_id_of,
     sender_of,
 )
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.client.calls.call_messages import OutgoingCall
-from trilogue.client.commits.commits import DISPLACED_IDENTITIES, HandlerCommit, ParkCause, Parked
+from trilogue.client.commits.commits import HandlerCommit, ParkCause, Parked
 from trilogue.client.commits.moves import Arrivals, SenderKind
-from trilogue.durable.workers.rules.effects import PendingRun, SendEffect
+from trilogue.durable.workers.rules.effects import PendingRun
 
 IMPORTED: Final = "its calls were imported"
 """The start of the `Parked.reason` of an actor that is paused by rule 1."""
@@ -63,7 +58,7 @@ def repeating_text(call: OutgoingCall) -> str:
 
 
 def as_arrived(runs: Sequence[PendingRun], arrivals: Arrivals) -> list[PendingRun]:
-    """Return the runs with the kinds of sender ids and the times that they had in the old system (rule 4)."""
+    """Return the runs with the kinds of sender ids and the times that they had in the old system (rule 3)."""
     found = []
     for run in runs:
         rest: PendingRun | None = run
@@ -87,17 +82,3 @@ def _cut(run: PendingRun, count: int) -> tuple[PendingRun, PendingRun | None]:
         return run._replace(bodies=run.bodies[some], headers=run.headers[some], sent_at_us=run.sent_at_us[some])
 
     return part(slice(count))._replace(size_bytes=0), part(slice(count, None))._replace(first_seq=run.first_seq + count)
-
-
-def displaced_writes(write: SendEffect, commit: HandlerCommit) -> list[SendEffect]:
-    """Return the writes that replace a send whose numbers are taken, or [] if no import can be the cause (rule 3)."""
-    if not write.sender_id.endswith(FORMER_IMPORTED_ID):
-        return []
-    if len(write.bodies) == 1:
-        identity = DISPLACED_IDENTITIES + write.first_n
-        sender_id = sender_id_of(sender_of(write.sender_id), f"{identity:0{OUTBOX_ID_HEX_DIGITS}x}")
-        return [write._replace(sender_id=sender_id, first_n=1)]
-    if commit.call_seqs:  # The seqs of awaited calls are computed from that of their run, which must stay whole.
-        return []
-    # Some of the run's messages may be stored, so each is tried on its own.
-    return [write._replace(first_n=n, bodies=[body]) for n, body in enumerate(write.bodies, write.first_n)]

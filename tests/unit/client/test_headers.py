@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
 import socket
-import sqlite3
 from dataclasses import replace
 from typing import Any
 from unittest.mock import Mock
@@ -112,12 +110,7 @@ async def test_large_headers_count_against_the_byte_credit_without_stalling_the_
 
 @in_system
 async def test_headers_survive_a_restart_in_the_outbox_file(system: System, tmp_path_factory: pytest.TempPathFactory) -> None:
-    """The file returns to the previous format once it is empty."""
     path = tmp_path_factory.mktemp("client") / "outbox.db"
-
-    def file_format() -> int:
-        with contextlib.closing(sqlite3.connect(path)) as database:
-            return database.execute("PRAGMA user_version").fetchone()[0]
 
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
@@ -127,10 +120,9 @@ async def test_headers_survive_a_restart_in_the_outbox_file(system: System, tmp_
             futures = [offline.post("s", b"x", key="k" if k == 2 else None, headers=one) for k, one in enumerate(SENT)]
             await offline.saved()
     await asyncio.gather(*futures, return_exceptions=True)
-    assert file_format() == 4
     async with Client("alice", outbox=path, address=system.known.addresses[0], token=TOKEN) as client:
         await client.flush()
-    assert (headers_in(await system.client.history("s")), file_format()) == (SENT, 3)
+    assert headers_in(await system.client.history("s")) == SENT
 
 
 @pytest.fixture

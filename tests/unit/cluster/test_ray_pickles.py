@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import ast
-import importlib.util
 import inspect
 import pickle  # noqa: TID251  # what Ray does
 import pkgutil
@@ -25,11 +23,10 @@ CROSSES_RAY = {
         _Remote.ready _Remote.place _Remote.status Supervisor.where Supervisor.desired Supervisor.rest
         Worker._live Worker.ready Worker.stop Worker.ended
     """,
-    "gateway.serving.ray_actor": "Gateway(system,data,host,port,keys,origins) Gateway.ready",
     "actors.config": "made_of(kind,fields) StoreConfig SessionConfig Credentials",
     "actors.protocol.limits": "Limits",
     "cluster.files": "_record_of(fields) remove_run_files(run) write_whole(path,content) Desired RunFile RayRun",
-    # The tasks that run on each machine, and those of `read_sessions`.
+    # The tasks that run on each machine.
     "cluster.machines": """
         system_in(data) keep(data,system) renew(data,system) check_tls(record) note(known) stores_in(directories,cluster) System
     """,
@@ -37,24 +34,10 @@ CROSSES_RAY = {
         unseen(actors) end(actor) former_workers(names) former_gateway(data) note_everywhere(run) content_of(path)
         ActorProcess(pid,port,options)
     """,
-    "data_tools.export.datasource": "read_in_task SessionsDatasource",
-    "data_tools.export.read_tasks": "Part(address,token,partition,ranges,host,tls)",
-    # The tasks of `write_sessions`.
-    "data_tools.importing.datasets": "write_in_task(table,found,fields) with_buckets(table,fields)",
-    "data_tools.importing.block_writer": "Written",
-    "data_tools.importing.block_rows": "Fields(key,order,sender)",
+    "cluster.directory_owners": "unless_taken(data,cluster,write) with_owners(read,data) other_system_in(data,cluster)",
+    # What a worker's class uses before it has compared the versions.
     "client.connection.discovery": "DiscoveredSystem(addresses,token,source,tls) OwnSystem(addresses,token,token_file,tls)",
-    # A worker's group, and what its handlers refer to. The functions of a main program are pickled with their globals.
-    "durable.handlers.group": "Group Handler(pattern,state,function,is_async)",
-    "durable.handlers.event": "Event",
-    "durable.handlers.context": "Context",
-    "durable.retries": "RetryPolicy DeadLetter",
-    "cluster.app": "App",
-    "cluster.on_ray.shipping": "cached new_type type_alias",
-    "client.client": "Client",
-    "client.sync": "SyncClient",
-    "actors.protocol.messages": "Message Ack Edit",
-    # An actor or task may raise these, and a handler may catch them.
+    # An actor or task may raise these.
     "actors.protocol.errors": """
         TrilogueError UsageError InvalidSession InvalidSender InvalidKey InvalidRange NumberTooHigh MessageTooLarge
         InvalidSettings ConflictingRetry ConflictingKey OutboxInUse OutboxUnusable OutboxDiskFull ClientClosed Unsent GivenUp
@@ -63,7 +46,11 @@ CROSSES_RAY = {
         TerminalError
     """,
 }
-"""Everything that Ray pickles by module and name, with its positional arguments. Add entries, but never change one."""
+"""What crosses Ray between the previous release and this one, with its positional arguments. Add entries, but never change one.
+
+An app's code, the gateway, the tasks of Ray Data and the first start of restored data are not here: they run only on machines
+with the version that has sent them.
+"""
 
 RECORD = ClusterRecord("c", 7, 2, 3, 3, "now", 3, 3, 1, places=Places({"store-1": "10.0.0.1"}, {"store-1": 9}))
 STORE = StoreConfig("store-1", "/data/store-1", "c", 7, 2, "secret", "127.0.0.1:0", credentials=Credentials("ann", "secret"))
@@ -73,10 +60,6 @@ STORE = StoreConfig("store-1", "/data/store-1", "c", 7, 2, "secret", "127.0.0.1:
 def test_classes_and_functions_pickled_through_ray_keep_their_module_and_arguments(module: str) -> None:
     for entry in CROSSES_RAY[module].split():
         name, _, arguments = entry.removesuffix(")").partition("(")
-        if module in ("data_tools.export.datasource", "cluster.on_ray.shipping"):  # They import Ray, which unit tests cannot.
-            source = importlib.util.find_spec(f"trilogue.{module}").loader.get_source(f"trilogue.{module}")
-            assert name in [getattr(node, "name", "") for node in ast.parse(source).body]
-            continue
         found = pkgutil.resolve_name(f"trilogue.{module}:{name}")
         # An alias is not enough: the previous version could not load this version's pickles.
         assert (found.__module__, found.__qualname__) == (f"trilogue.{module}", name)

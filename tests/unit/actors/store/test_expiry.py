@@ -113,16 +113,16 @@ def test_nothing_has_expired_in_a_partition_without_frames(store: Store) -> None
     assert reader.reading(MessageType.OLD, [1, 0, 100, 1, [["*", 0]]])() == 0
 
 
-def test_an_index_of_the_previous_format_is_used_without_a_rebuild(store: Store) -> None:
+def test_an_index_of_the_previous_format_is_rebuilt(store: Store) -> None:
     store.append((FLOOR, 100, 9))
     store.catch_up()
     store.write_index()
-    segments = store.indexes.disk_index.segments
     store.close()
     with contextlib.closing(sqlite3.connect(store.directory / "index.db")) as database:
         database.executescript("ALTER TABLE segments DROP COLUMN expiries; PRAGMA user_version = 7")
     with contextlib.closing(Store(store.directory)) as again:
-        assert again.indexes.disk_index.segments == segments != []
+        assert again.indexes.disk_index.segments == []
+        again.catch_up()
         assert first_seqs(again) == [201, 201]
 
 

@@ -6,25 +6,10 @@ from types import SimpleNamespace
 from typing import Annotated
 
 import typer
-from typer.models import ArgumentInfo, OptionInfo
-from typer.utils import get_params_from_function
 
 from trilogue.cli import main as cli
 from trilogue.cli.commands.declaring import Commands
 from trilogue.cli.commands.overview import OTHERS, SECTIONS, SectionedGroup
-
-
-def test_no_option_leaves_its_name_to_typer():
-    groups = [cli.app, *(point.load() for point in entry_points(group=cli.PLUGINS))]
-    functions = [cli.root, *(command.callback for group in groups for command in group.registered_commands)]
-    unnamed = [
-        f"{function.__name__}({name})"
-        for function in functions
-        for name, one in get_params_from_function(function).items()
-        if one.annotation is not typer.Context and not isinstance(one.default, ArgumentInfo)
-        if not (isinstance(one.default, OptionInfo) and one.default.param_decls)
-    ]
-    assert unnamed == []
 
 
 def test_an_option_without_a_name_is_named_after_its_parameter():

@@ -196,7 +196,7 @@ async def test_the_next_client_of_an_outbox_file_finishes_a_call_that_was_cut_of
     async with client_of(system, outbox=path) as client:
         await client.actor(Shelf, "a").put.send("")
     assert await stored_sizes(system) == [SIZE, 1, SIZE + 1, 0]
-    assert query_file(path, "PRAGMA user_version") == (3,)
+    assert query_file(path, "SELECT count(*) FROM attachments") == (0,)
     assert TEXT[5_000:5_032].encode() not in path.read_bytes()
 
 

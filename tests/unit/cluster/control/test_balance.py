@@ -109,7 +109,7 @@ def test_writers_and_spares_settle_evenly_on_up_to_64_machines(runs: int) -> Non
 
 # ---------------------------------------------------------------------- the schedule
 
-OLD = StoreReport("m", "z", PATIENCE_MS, frozenset({0, 1}), used_bytes=2_000, log_bytes={0: 1_000, 1: 1_000})
+OLD = StoreReport("m", "z", PATIENCE_MS, frozenset({0, 1}), log_bytes={0: 1_000, 1: 1_000})
 NEW = StoreReport("m", "z", PATIENCE_MS)
 LOG = LogReport(("a", "b", "c"))
 
@@ -141,8 +141,6 @@ def test_nothing_moves_during_a_repair_or_to_a_store_that_is_slow_new_or_short_o
         ({0: 1, 1: 70}, 60, [0]),
         ({0: 70, 1: 25}, 80, []),  # With the small log, the store could no longer replace a replica of the large one.
         ({0: 70, 1: 25}, 95, [1]),
-        ({}, 3_000, []),  # An earlier release reports only the size of its whole journal.
-        ({}, 4_000, [0]),
     ],
 )
 def test_a_move_neither_fills_its_target_nor_costs_the_last_spare(log_bytes, free_bytes, moved) -> None:

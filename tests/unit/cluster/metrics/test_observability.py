@@ -62,6 +62,7 @@ def test_a_gateway_stays_listed_for_ten_minutes_after_its_last_report() -> None:
         leader = {
             "role": "supervisor", "name": "supervisor", "leads": True, "counts": Counts().status(), "connections": 0,
             "partitions": {}, "spare_sessions": [], "register": {"may_lose": 1}, "gateways": gateways.status(now_s),
+            "last_backup": None,
         }  # fmt: skip
         found = [one for one in samples_of("s", leader) if "gateway" in one.labels and one.value]
         return {(one.labels["gateway"], one.name.removeprefix(f"{PREFIX}gateway_")): one.value for one in found}

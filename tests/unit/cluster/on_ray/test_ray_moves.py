@@ -9,6 +9,7 @@ import sys
 
 import pytest
 
+from statuses import actor_status
 from trilogue.actors.protocol.errors import LaunchError, Unavailable
 from trilogue.cli.main import run
 from trilogue.cluster.files import ClusterRecord, Places, RayRun, RunFile, read_record, write_record
@@ -34,7 +35,8 @@ def system(*, replicas="a1 b1 c1", voters="a1 b1 c1", stores="a1 a2 b1 b2 c1 c2"
     }
     spares = [name for name in names if name not in replicas.split()]
     return {
-        "actors": actors,
+        "actors": {name: actor_status(**one) for name, one in actors.items()},
+        "ray": None,
         "missing": missing.split(),
         "stores": [{"name": name, "state": "open"} for name in names],
         "partitions": [{"partition": 0, "state": "open", "actor": "session-0", "stores": replicas.split(), "spares": spares}],
@@ -75,8 +77,8 @@ def test_a_move_waits_for_all_that_can_recover_but_not_for_a_lost_machine(status
     assert (bool(found), reason in found) == (bool(reason), True)
 
 
-def test_status_names_the_actors_that_have_not_moved_but_not_those_of_an_earlier_release():
-    actors = {"store-1": {"ray_moves": 2}, "store-2": {"ray_moves": 1}, "store-3": {}}
+def test_status_names_the_actors_that_have_not_moved():
+    actors = {"store-1": {"ray_moves": 2}, "store-2": {"ray_moves": 1}}
     assert next(unfinished_move({"actors": actors})).text.startswith("the former Ray still runs store-2:")
     assert not any(unfinished_move({"actors": actors | {"store-2": {"ray_moves": 2}}}))
 

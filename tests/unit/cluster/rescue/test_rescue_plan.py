@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from statuses import actor_status
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.compacted_frame import compact_frame
 from trilogue.actors.protocol.format.frames import encode_frame
@@ -194,7 +195,7 @@ def test_rescue_is_refused_unless_a_supervisor_confirms_that_the_store_declared_
 
     async def gathered(_: object) -> dict[str, Any]:
         reported = {"stores": ["store-1", "store-2"], "partitions": {0: {}}, "copies": 2, "min_copies": 2, **supervisor}
-        return {"actors": {"supervisor": {"role": "supervisor", **reported}} if supervisor else {}, "missing": ["store-2"]}
+        return {"actors": {"supervisor": actor_status("supervisor", **reported)} if supervisor else {}, "missing": ["store-2"]}
 
     monkeypatch.setattr(rescue, "gather", gathered)
     with pytest.raises(Unavailable, match=printed):

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from statuses import actor_status
 from trilogue.actors.protocol.errors import LaunchError, Unavailable
 from trilogue.cluster.config.settings import Settings
 from trilogue.cluster.files import ClusterRecord, fields_of
@@ -24,7 +25,7 @@ TIMEOUT_S = 1.0
 def status_of(record: ClusterRecord, bases: tuple[int, ...] = (1,), committed: int = 100, is_current: bool = True) -> Any:
     """`bases` has the first frame of each replica."""
     stores = {f"store-{k}": {"role": "store", "partitions": {0: {"base": base}}} for k, base in enumerate(bases, 1)}
-    supervisor = {"role": "supervisor", "leads": True, "is_current": is_current, "record": fields_of(record)}
+    supervisor = actor_status("supervisor", leads=True, is_current=is_current, record=fields_of(record))
     return {
         "data": "/my data",
         "actors": {"supervisor": supervisor, **stores},

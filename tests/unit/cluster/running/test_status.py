@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from statuses import actor_status
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import Server
 from trilogue.actors.protocol.format.wire_messages import MessageType
@@ -93,7 +94,7 @@ def text_of(find: Any, status: Any) -> str:
 
 def test_status_warns_of_clock_jumps_and_of_a_log_time_that_is_far_ahead() -> None:
     status = {
-        "partitions": [{"partition": 0, "clock_ahead_s": 3600.0}, {"partition": 1, "clock_ahead_s": 0.2}],
+        "partitions": [{"partition": 0, "actor": None, "clock_ahead_s": 3600.0}, {"partition": 1, "clock_ahead_s": 0.2}],
         "stores": [
             {"name": "store-1", "clock_jump_s": 31536000.0},
             {"name": "store-2", "clock_jump_s": -60.0},
@@ -133,7 +134,7 @@ class Actor:
     """A fake actor that responds to STATUS and WHERE."""
 
     def __init__(self, name: str, **status: Any) -> None:
-        self.status = {"name": name, "state": "open", **status}
+        self.status = actor_status(**{"name": name, "state": "open", **status})
         self.route: dict[str, Any] = {"cluster": "c", "partitions": 1, "addresses": []}
         self.server = Server("token", {"name": name}, self._answer, lambda _: None, lambda *_: None, DEFAULT_LIMITS)
 
@@ -159,7 +160,7 @@ def test_every_actor_reports_the_same_status_even_if_it_missed_a_failover() -> N
     async def ask() -> None:
         old, new = session("session-0", 1), session("session-1", 2)
         facts = {"data": "/data", "started_by": "up", "ray": {"address": "h:1", "temp_dir": ""}, "logs": "/logs"}
-        supervisor = Actor("supervisor", role="supervisor", leads=True, watched={"store-1": "connected"}, run=facts)
+        supervisor = Actor("supervisor", role="supervisor", leads=True, watched={"store-1": "connected"}, run=facts, keep_s=60)
         stale = Actor("store-1", role="store", directory="/data/store-1", partitions={})
         at = {actor.status["name"]: await actor.start() for actor in (old, new, supervisor, stale)}
         stale.route |= {"writers": {0: [1, at["session-0"]]}, "addresses": [at["session-0"], at["supervisor"]], "actors": at}
@@ -195,7 +196,7 @@ def test_a_restarted_store_is_polled_until_it_knows_the_other_addresses() -> Non
 
 def test_an_unresponsive_actor_is_named_with_the_reason_and_advice() -> None:
     watched = {"store-2": "connected", "store-3": "waits for 10.0.0.3: no Ray node is alive there"}
-    supervisor = {"role": "supervisor", "watched": watched, "processes": {"store-2": 4711}}
+    supervisor = actor_status("supervisor", watched=watched, processes={"store-2": 4711})
     assert text_of(missing_actors, {"missing": [], "actors": {}}) == ""
     hangs = text_of(missing_actors, {"missing": ["store-2"], "actors": {"supervisor": supervisor}})
     assert "store-2 (connected)" in hangs
@@ -215,7 +216,7 @@ def test_a_lost_ray_head_is_reported_before_ray_stops_the_actors() -> None:
     own["ray"]["temp_dir"] = ""
     assert "no actor, worker or gateway can restart" in text_of(head_problems, own)
     assert "an empty head stops all actors" in text_of(head_problems, own)
-    without_head = {**own, "missing": ["store-1"], "actors": {"supervisor": {"role": "supervisor"}}}
+    without_head = {**own, "missing": ["store-1"], "actors": {"supervisor": actor_status("supervisor")}}
     assert text_of(missing_actors, without_head) == "not responding: store-1: nothing restarts until Ray's head is back"
     assert not healthy({**own, "missing": [], "partitions": [], "stores": []})
 

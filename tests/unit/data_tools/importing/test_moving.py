@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,7 +20,6 @@ from trilogue.cluster import App, Context
 from trilogue.data_tools.export import grants
 from trilogue.data_tools.export.comparison import compare
 from trilogue.data_tools.export.left_behind import KINDS, kind_of
-from trilogue.data_tools.export.target import ExportTarget
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock
@@ -37,10 +35,6 @@ class Door:
     def admit(self, ctx: Context, member: str) -> None:
         self.opened += 1
         ctx.grant(member, "tea")
-
-
-def format_of(place: Path) -> int:
-    return json.loads(ExportTarget.open(str(place)).read("partition=00000/_trilogue.parquet"))["trilogue_export"]
 
 
 @pytest.fixture
@@ -63,7 +57,6 @@ def test_the_last_round_gives_the_grants_once(old, new, tmp_path, monkeypatch) -
     old.client.actor(Door, "front").admit("zoë~")
     old.settle()
     assert export_to(old, tmp_path)["grants"] == 3
-    assert format_of(tmp_path) == 5
     assert polars.read_parquet(tmp_path).height == 2
     assert (load(new, tmp_path).grants, new.client.grants("bob")) == (0, {})
     old.client.revoke("bob", "tea")
@@ -93,7 +86,6 @@ def test_a_system_does_not_get_back_its_own_revoked_grants(old, tmp_path) -> Non
 
 def test_the_export_of_a_restricted_token_has_only_messages(old, new, tmp_path) -> None:
     assert export_to(old, tmp_path, token=new_token(old.token, Rights("reader", read=[Prefix("")])))["grants"] is None
-    assert format_of(tmp_path) == 3
     assert (load(new, tmp_path).move, new.client.send("tea", b"live").seq) == ("", 2)
 
 

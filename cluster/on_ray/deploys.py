@@ -8,7 +8,8 @@
 4. With an autoscaler, workers prefer the lasting nodes (``lasting_nodes``). If they all fit there, rule 2 disregards the room
    on other nodes. A worker that no lasting node could hold gets no selector. Nor does one that needs a new node at once,
    which any autoscaler then adds, whatever labels its configuration has.
-5. Workers run only on nodes with at least the wire version of the deploying program (``workers``).
+5. Workers do not start on *outdated* nodes, which have a lower wire version than the deploying program. The nodes are asked
+   only after a failure, or before old workers stop first. The deploy then begins again, with a selector that excludes them.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import time
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any, Final
 
 import ray
@@ -29,13 +30,13 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.connection.discovery import SUPERVISORS
 from trilogue.cluster.config.lasting_nodes import avoidances, matches_any, preferences
 from trilogue.cluster.files import ClusterRecord
-from trilogue.cluster.machines import draining_nodes, free_resources, living_nodes, on_each
+from trilogue.cluster.machines import draining_nodes, free_resources, living_nodes
 from trilogue.cluster.on_ray.room import Resources, count_fitting, in_words, wanted_by, with_released
 from trilogue.cluster.on_ray.shipping import pack
 from trilogue.cluster.on_ray.startup import call_actor
 from trilogue.cluster.on_ray.worker_homes import WorkerHome
 from trilogue.cluster.on_ray.workers import Blueprint, WorkerActor, WorkerOrigin, actors_of, start_error, stop_all, wire_version
-from trilogue.cluster.ray_support.node_tasks import QUIET_S, setup_s, wait_until_installed
+from trilogue.cluster.ray_support.node_tasks import QUIET_S, NodeTasks, setup_s, wait_until_installed
 from trilogue.cluster.running.locate import wait_for
 from trilogue.cluster.scaling.autoscaling import scaling_of
 from trilogue.durable.handlers.group import Group
@@ -57,7 +58,23 @@ def deploy(group: Group, count: int, options: dict[str, Any], home: WorkerHome) 
         raise UsageError(f"{', '.join(sorted(fixed))}: trilogue sets this option itself, so leave it out")
     if home.only_on:
         options = {**options, "resources": {f"node:{home.only_on}": 0.001, **(options.get("resources") or {})}}
-    return _Deploy(Blueprint(group.name, home.namespace, pack(group), options, home.system), count).run()
+    blueprint = Blueprint(group.name, home.namespace, pack(group), options, home.system)
+    try:
+        return _Deploy(blueprint, count).run()
+    except LaunchError:
+        if not (outdated := _outdated_nodes()):
+            raise
+    logger.warning("%s avoids the nodes that are not upgraded yet: deploy it again once all are", group.name)
+    selector = {"ray.io/node-id": f"!in({','.join(sorted(outdated))})", **(options.get("label_selector") or {})}
+    return _Deploy(blueprint._replace(options={**options, "label_selector": selector}), count, outdated).run()
+
+
+def _outdated_nodes() -> set[str]:
+    """Return the ids of the nodes of rule 5 that answer in time."""
+    tasks = NodeTasks(living_nodes(), wire_version())
+    with contextlib.suppress(LaunchError):  # A node may have no trilogue at all.
+        tasks.collect(DEFAULT_LIMITS.machine_answer_ms / 1000)
+    return {node.node_id for node, version in tasks.results.items() if version < VERSION}
 
 
 def _is_placed_by_user(options: Mapping[str, Any]) -> bool:
@@ -76,18 +93,20 @@ def _record_of(namespace: str) -> ClusterRecord | None:
 
 
 class _Deploy:
-    def __init__(self, blueprint: Blueprint, count: int) -> None:
+    def __init__(self, blueprint: Blueprint, count: int, outdated: Collection[str] = ()) -> None:
         self._blueprint, self._count = blueprint, count
+        self._outdated = outdated
         self._wanted = wanted_by(blueprint.options)
         self._old = actors_of(blueprint.namespace, blueprint.group)
         self._displaced: list[WorkerOrigin | None] = []  # The old workers that were stopped for the worker that is starting.
         self._is_tried = False
         listed: Any = ray.nodes
-        self._totals: dict[str, Resources] = {node["NodeID"]: node["Resources"] for node in listed() if node["Alive"]}
+        usable = (node for node in listed() if node["Alive"] and node["NodeID"] not in outdated)
+        self._totals: dict[str, Resources] = {node["NodeID"]: node["Resources"] for node in usable}
         self._nodes = living_nodes()
         self._scaling = scaling_of(self._nodes)
         self._may_grow = self._scaling.adds
-        self._only_on: set[str] | None = None  # The nodes whose room counts, if not all do.
+        self._only_on: set[str] | None = {*self._totals} if outdated else None  # The nodes whose room counts, if not all do.
         record = _record_of(blueprint.namespace) if self._scaling.releases else None
         self._preferred = preferences(record, self._nodes, self._scaling)
         self._avoided = avoidances(record, self._nodes, self._scaling)
@@ -113,7 +132,8 @@ class _Deploy:
         if blueprint.preferred:
             self._count_only_lasting_nodes_if_enough()
         if (most := count_fitting(self._wanted, self._totals.values())) < self._count and not self._may_grow:
-            raise LaunchError(f"{self._demand()}, and the nodes of this Ray can hold {most}: ask for less, or add nodes")
+            nodes, remedy = ("upgraded nodes", "upgrade more") if self._outdated else ("nodes", "add nodes")
+            raise LaunchError(f"{self._demand()}, and the {nodes} of this Ray can hold {most}: ask for less, or {remedy}")
         started: list[WorkerActor] = []
         replacing = 0  # The first new workers have replaced old ones, and stay even if a later one fails.
         try:
@@ -172,11 +192,11 @@ class _Deploy:
             return
         self._is_tried = True
 
-        version, version_here = VERSION, wire_version()
+        if _outdated_nodes() & self._totals.keys():
+            raise LaunchError("some nodes have an older trilogue than this program: upgrade them first")
 
         def load(code: bytes) -> None:
-            if version_here() >= version:
-                cloudpickle.loads(code).prepare()
+            cloudpickle.loads(code).prepare()
 
         blueprint = self._blueprint
         node = next(node for node, has in self._counted(self._totals).items() if count_fitting(self._wanted, [has]))
@@ -207,17 +227,7 @@ class _Deploy:
                 continue
             if time.monotonic() >= deadline:
                 raise LaunchError(f"{worker.name} has not started within {limit_s:g} s: {why}")
-            if not setup_s(runtime_env):  # Otherwise the workers may get another trilogue than their nodes have.
-                self._check_upgraded()
             logger.warning("%s has not started yet: %s", worker.name, why)
-
-    def _check_upgraded(self) -> None:
-        """Raise `LaunchError` if rule 5 excludes all nodes that could hold a worker."""
-        nodes = [one for one in living_nodes() if self._may_hold(one.node_id)]
-        versions = on_each(nodes, wire_version())
-        if nodes and all(versions.get(one.host, VERSION) < VERSION for one in nodes):
-            hosts = ", ".join(sorted(versions))
-            raise LaunchError(f"the workers of {self._blueprint.group} need this version of trilogue: upgrade {hosts} first")
 
     def _may_hold(self, node: str) -> bool:
         """While no node has room, Ray may name any node. A node that has joined during the deploy may be meant for it."""

@@ -85,8 +85,8 @@ def _remote_class(blueprint: Blueprint) -> Any:
     Ray keeps a class for as long as its actors exist. It would put a large argument into the object store, where it is lost
     with the deploying program, so that the actor could not restart.
 
-    The code names modules of trilogue that a node may lack until it is upgraded. A worker leaves such a node by exiting, and
-    Ray restarts it on the next one in turn. So this class and `wire_version` use only what each node has.
+    The code names modules of trilogue that a node may lack until it is upgraded. There a new worker fails, and a restarted
+    one exits, so that Ray restarts it on the next node in turn. That check uses only what each node has.
     """
     code, options, system = blueprint.code, blueprint.options, blueprint.system
     version, version_here = VERSION, wire_version()
@@ -95,8 +95,10 @@ def _remote_class(blueprint: Blueprint) -> Any:
     class Worker(actor_classes.Worker):
         def __init__(self, namespace: str, place: int, places: int) -> None:
             if version_here() < version:
-                time.sleep(LEAVE_S)
-                os._exit(1)
+                if ray.get_runtime_context().was_current_actor_reconstructed:
+                    time.sleep(LEAVE_S)
+                    os._exit(1)
+                raise RuntimeError("its node has an older trilogue than the deploying program: upgrade that node first")
             self._slot, self._may_run_anywhere = (place, places), may_run_anywhere and not preferred
             self._preferred = preferred if may_run_anywhere else ()
             self._avoided = avoided

@@ -90,7 +90,7 @@ class Access:
         return self._rights.grants
 
     async def refresh(self) -> None:
-        """Make `may` and `granted` reflect every change before this call. Raises `BadRequest` or `VersionMismatch`."""
+        """Make `may` and `granted` reflect every change before this call. Raises `BadRequest`."""
         if not self.has_grants:
             return
         try:

@@ -126,7 +126,7 @@ class GrantCache:
         return self._loop.time() < member.as_of_s() + LEASE_S
 
     async def refresh(self, member: MemberGrants) -> None:
-        """Wait until the grants reflect all changes before this call. Raises `Unavailable` or `VersionMismatch`."""
+        """Wait until the grants reflect all changes before this call. Raises `Unavailable`."""
         try:
             async with asyncio.timeout(self._answer_s):
                 while True:

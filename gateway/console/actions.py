@@ -75,7 +75,7 @@ def action_of(request: Request) -> Action:
 
 
 async def apply(client: Client, wanted: Action) -> dict[str, object]:
-    """Apply an action, and return the response. Raises `UsageError`, `VersionMismatch` or `Unavailable`."""
+    """Apply an action, and return the response. Raises `UsageError` or `Unavailable`."""
     action, session, group, seq, key, choice = wanted
     if group not in await operator_commands.groups(client):
         raise BadRequest(404, f"there is no app {group}")

@@ -10,7 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Final
 
-from trilogue.actors.protocol.errors import Overloaded, UsageError, VersionMismatch
+from trilogue.actors.protocol.errors import Overloaded, UsageError
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
 from trilogue.client.calls.call_messages import session_of
@@ -199,7 +199,7 @@ class ConsoleRoutes:
             return problem(403, f"the token of {call.rights.name} is not an operator's: {text}")
         try:
             return json_response(await actions.apply(self._client, action))
-        except (UsageError, Overloaded, VersionMismatch) as error:
+        except (UsageError, Overloaded) as error:
             return problem(409, str(error))
 
     async def _resume(self, call: AdmittedRequest) -> HttpResponse:
@@ -211,7 +211,7 @@ class ConsoleRoutes:
         try:
             resumed = await resume_listed(self._client, classes, calls, included, choice)
             return json_response(failed_calls.resumed_report(resumed))
-        except (UsageError, Overloaded, VersionMismatch) as error:
+        except (UsageError, Overloaded) as error:
             return problem(409, str(error))
 
     async def _actor_of(self, call: AdmittedRequest, query: dict[str, str]) -> tuple[str, str]:

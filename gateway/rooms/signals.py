@@ -53,7 +53,7 @@ class SignalRoute:
         self._rates = SignalRates()
 
     async def post(self, call: AdmittedRequest) -> HttpResponse:
-        """Serve the route. Raises `BadRequest`, `InvalidSession` or `VersionMismatch`."""
+        """Serve the route. Raises `BadRequest` or `InvalidSession`."""
         session, member, body = call.request.name, call.rights.name, call.request.body
         await call.access.check(Mutation(session, APPEND))
         if session.startswith(HIDDEN):

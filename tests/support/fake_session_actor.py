@@ -305,7 +305,7 @@ class FakeSessionActor:
             case MessageType.KNOWN, [_, _, start, _]:
                 return [sorted(name for name in cluster.sessions if name >= start), None]
             case MessageType.STATUS, _:
-                return {"keep_s": 0, "keep_bytes": 0}
+                return {"keep_rules": [], "keep_s": 0, "keep_bytes": 0}
             case MessageType.EDITS, _:
                 return [[], None]
             case MessageType.SESSIONS, [_, _, above]:

@@ -18,8 +18,9 @@ _PATTERN_CHARACTER_S: Final = 2e-6
 _TEXT: Final = {"type": "string"}
 _BOOLEAN: Final = {"type": "boolean"}
 _SEQ: Final = {"type": "integer", "minimum": 1}
+_STALL: Final = {"type": "object", "properties": {"type": _TEXT, "message": _TEXT}}
 _SHARED_SCHEMAS: Final = {
-    "Accepted": {"type": "object", "required": ["seq"], "properties": {"seq": _SEQ, "location": _TEXT}},
+    "Accepted": {"type": "object", "required": ["seq"], "properties": {"seq": _SEQ, "location": _TEXT, "stalled": _STALL}},
     "Cancellation": {"type": "object", "required": ["cancelled"], "properties": {"cancelled": _BOOLEAN}},
     "SignalReceipt": {"type": "object", "required": ["stored"], "properties": {"stored": _BOOLEAN}},
     "Problem": {
@@ -30,6 +31,7 @@ _SHARED_SCHEMAS: Final = {
             "status": {"type": "integer"},
             "title": _TEXT,
             "detail": _TEXT,
+            "stalled": _STALL,
             "seq": _SEQ,
             "location": _TEXT,
             "error": {
@@ -48,7 +50,7 @@ _PROBLEMS: Final = {
     "422": "The method raised a TerminalError, or its validators refused an argument. The state is unchanged.",
     "500": "The method raised another exception. The state is unchanged.",
     "503": "The system does not answer. The call may still run.",
-    "504": "The call has not returned in time, and may still run. If it is stored, Location has the path of its result.",
+    "504": "The call is late or stalled by an error, and may still run. If it is stored, Location has the path of its result.",
     "default": "The token, its rights or its limits do not allow the request.",
 }
 _RESPONSES: Final = {

@@ -65,6 +65,11 @@ export class CallHandle {
     for (;;) {
       const { status, json } = await this.#ask("GET", "", request)
       if (status !== 202) return json
+      if (json.stalled) {
+        const error = [json.stalled.type, json.stalled.message].filter(Boolean).join(": ") || "an error"
+        const message = `The call is not over, but is retried or parked after ${error}. Ask for its result later.`
+        throw new TrilogueError({ type: "call-timeout", status: 504, message })
+      }
     }
   }
 

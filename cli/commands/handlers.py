@@ -75,7 +75,7 @@ ORDERS: Final[dict[operator_commands.Order, tuple[str, str, str]]] = {
 """For each command: its help text, its output for a changed session, and its output for an unchanged session."""
 _SHOWN_IN_DETAIL: Final = (
     *(kinds.NO_WORKER, kinds.APP_STOPPED, kinds.PATTERNS_DIFFER, kinds.WORKER_WARNING, kinds.CALLS_FAILED),
-    *(kinds.WORKER_BLOCKED, kinds.CALL_HUNG, kinds.STEP_FAILING, kinds.SESSIONS_PARKED),
+    *(kinds.WORKER_BLOCKED, kinds.CALL_HUNG, kinds.STEP_FAILING, kinds.SESSIONS_PARKED, kinds.SIGNALS_UNRECEIVED),
 )
 """The problems for which `status` has lines of its own."""
 
@@ -400,6 +400,11 @@ def _print_groups(groups: Sequence[GroupStatus], named: Sequence[object], proble
         if (more := len(one["parked"]) - PROBLEMS_SHOWN) > 0:
             retry = shell_command_line("handlers", "retry", *named, one["group"], "--all")
             write(f"  parked  {more:,} more: --json lists them; `{retry}`")
+        for signal in one.get("unreceived_signals", [])[:PROBLEMS_SHOWN]:
+            call, age = f"call {signal['seq']} to {signal['session']}", duration(signal["reported_s"])
+            write(f"  signal  {signal['name']!r} for {call} was dropped {age} ago, because {signal['reason']}", "yellow")
+        if (more := len(one.get("unreceived_signals", ())) - PROBLEMS_SHOWN) > 0:
+            write(f"  signal  {more:,} more: --json lists them")
         for line, style in counts_in_words(one["group"], one["failed"], named) if "failed" in one else ():
             write(line, style)
 

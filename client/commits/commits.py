@@ -474,6 +474,7 @@ class GroupSessionNames:
         self.suspended = self._here(f"{PARKED}{group}:suspended")  # A division copies this prefix.
         self.scans = self._here(f"{PARKED}{group}:scans")
         self.dropped = self._here(f"{PARKED}{group}:dropped")
+        self.unreceived_list = self._here(f"{PARKED}{group}:signals")
         self.takeovers = self._here(f"{TAKEOVERS}{group}")
         self.workers = self._here(f"{WORKERS}{group}")
         # Name prefixes.
@@ -493,6 +494,10 @@ class GroupSessionNames:
     def kept_outcomes(self, session: str) -> str:
         """Return the name of the session that holds the ``kept_outcomes`` of `session`."""
         return self._here(self.all_kept_outcomes + plain_name(session))
+
+    def unreceived_signals(self, session: str) -> str:
+        """Return the name of the session that holds the ``unreceived_signals`` of `session`."""
+        return self._here(f"{STATES}{self.group}:signals/{plain_name(session)}")
 
     def sessions_of(self, kind: StoredKind, session: str) -> list[str]:
         """Return the names of the sessions of this kind that describe `session`."""

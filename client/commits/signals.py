@@ -1,8 +1,9 @@
 """What a commit holds for long calls: the signals that wait for them, and the wait of a suspended call. Pure. Rules:
 
 1. A *signal* is a named value for one call. A *stop* is a signal without a name. An amendment appends it to the commit.
-2. The commit that records a signal in the call's journal removes it. A stop stays until its call ends, as do unwanted signals.
-3. Either way, the signal's token joins the commit's *taken* tokens, so that a repeated request adds nothing.
+2. The commit that records a signal in the call's journal removes it. A stop stays until its call ends. Any other signal stays
+   until it is reported (``unreceived_signals``), with its seq negated if a wait has refused its value.
+3. The token of a signal that a wait has got or refused joins the commit's *taken* tokens, so that a repeat adds nothing.
 4. A *suspended* call has no task. It runs again at its due time, or once it has a signal that it has not seen.
 5. A call whose suspension is not *verified* may have been woken or cancelled before it. So it runs again once.
 """
@@ -42,6 +43,20 @@ class CallSignal(NamedTuple):
         return len(self.name.encode()) + len(self.value if isinstance(self.value, bytes) else self.value.encode())
 
 
+class Unreceived(NamedTuple):
+    """A signal that call `seq` has not got. The order of the fields is the stored format."""
+
+    seq: int
+    name: str
+    value: bytes | str
+    refusal: str  # Why a wait has refused the value, or "" if the call has ended without the signal.
+
+    @property
+    def reason(self) -> str:
+        """Why no wait has got the signal."""
+        return f"its value does not fit: {self.refusal}" if self.refusal else "the call has ended without a wait for it"
+
+
 class Suspension(NamedTuple):
     """What a suspended call waits for. Each list has at most `LISTED_NAMES_MAX` names."""
 
@@ -75,7 +90,22 @@ def stop_of(seq: int) -> CallSignal:
 
 def remaining(signals: Sequence[CallSignal], cursor: int, taken: Taken) -> Sequence[CallSignal]:
     """Return the signals that a commit with this cursor and these taken tokens keeps (rule 2)."""
-    return [one for one in signals if one.seq > cursor and (one.name == STOP or one.token not in taken)] or ()
+    kept = []
+    for one in signals:
+        if one.seq > cursor if one.name == STOP else one.token not in taken:
+            kept.append(one)
+        elif one.name != STOP and taken[one.token]:
+            kept.append(one._replace(seq=-one.seq))
+    return kept or ()
+
+
+def unreceived_among(signals: Sequence[CallSignal], cursor: int, taken: Taken) -> list[Unreceived]:
+    """Return those signals of a commit with this cursor and these taken tokens that must be reported (rule 2)."""
+    return [
+        Unreceived(abs(seq), name, value, (taken.get(token) or "it has another type") if seq < 0 else "")
+        for seq, name, token, value in signals
+        if seq <= cursor and name != STOP
+    ]
 
 
 def with_taken(earlier: Taken, new: Taken, *, has_ended: bool) -> Taken:

@@ -30,6 +30,7 @@ GROUPS_AT_ONCE: Final = 8
 PARKED_READ_MAX: Final = 200  # Per partition.
 SESSIONS_NAMED_MAX: Final = 3
 KINDS_NAMED_MAX: Final = 3
+UNRECEIVED_REPORTED_S: Final = 86_400
 _KIND_OF_STUCK: Final = {
     "blocking": kinds.WORKER_BLOCKED,
     "parked": kinds.SESSIONS_PARKED,
@@ -180,6 +181,11 @@ def problems_of_group(status: GroupStatus, named: Sequence[object] = (), *, is_u
     if count := len(status["warnings"]) - status["patterns_differ"]:
         sentence = f"the workers of {group} have {counted(count, 'warning')}"
         yield kinds.WORKER_WARNING.problem(sentence, f"`{details}` shows them", group)
+    if signals := [one for one in status.get("unreceived_signals", ()) if one["reported_s"] < UNRECEIVED_REPORTED_S]:
+        named_ones = [f"{one['name']!r} for {one['session']!r}" for one in signals[:SESSIONS_NAMED_MAX]]
+        sentence = f"in the last day, no wait of {group} has got {counted(len(signals), 'signal')}"
+        remedy = f"`{details}` shows why: do what each was sent for, or tell its sender"
+        yield kinds.SIGNALS_UNRECEIVED.problem(f"{sentence} ({_listed(named_ones, len(signals))})", remedy, group)
     if "failed" in status:
         yield from _of_failed_calls(group, status["failed"], named)
 

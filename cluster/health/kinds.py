@@ -306,6 +306,11 @@ FAILED_CALLS_DROPPED: Final = _add(ProblemKind(
     "fix the error, and resume or discard the other failed calls; or raise `--keep-bytes`",
     about="group", topic="calls", fails=(),
 ))
+SIGNALS_UNRECEIVED: Final = _add(ProblemKind(
+    "signals_unreceived", "warning", "5m", "in the last day, calls of {group} have ended without a signal, or have refused one",
+    "`trilogue handlers status` lists those signals: do what each was sent for, or tell its sender",
+    about="group", topic="calls", fails=(),
+))
 CALLS_FAILED: Final = _add(ProblemKind(
     "calls_failed", "info", "15m", "calls of {group} have failed with an error, or with a refusal that nobody has collected",
     "`trilogue calls --status failed` lists them, and says how to resume them",

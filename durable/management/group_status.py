@@ -23,11 +23,13 @@ from trilogue.client.commits.partition_io import Partition, PartitionAccess, wit
 from trilogue.client.commits.timers import UnreadTimers
 from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER, Checkpoint, checkpoint_of
 from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, parked_at_erased, read_from_both_ends
+from trilogue.durable.bookkeeping.unreceived_signals import read_reports
 from trilogue.durable.management.backlog import GRACE_S, BacklogStatus, Delay, backlog_of, longest, total
 from trilogue.durable.management.due_alarms import DueAlarms
 from trilogue.durable.management.failing_calls import ClaimedSession, FailingSession, failing_session
 from trilogue.durable.management.observations import UNKNOWN_WORKERS, Observation, observe, read_workers
 from trilogue.durable.management.statuses import CallStatus
+from trilogue.durable.management.timeline.values import Value, value_of
 from trilogue.durable.workers.awaiting.queued_calls import read_limits
 from trilogue.durable.workers.group.notices import pattern_conflict, read_notices
 
@@ -36,6 +38,7 @@ ENTRIES_PER_PARKED_MAX: Final = 10
 """A bounded status reads at most this many entries per wanted session, because listed sessions may have resumed."""
 ALARMS_TIME_SHARE: Final = 1 / 3
 """The part of `Limits.status_ms` that may go to reading alarms."""
+SIGNAL_SHOWN_BYTES_MAX: Final = 4 << 10
 SCAN_RUNS: Final = 4_000
 """A bounded status aims at this many runs in each read of the log, so that decoding them does not block the event loop."""
 
@@ -93,6 +96,17 @@ class FailedCounts(TypedDict):
     kinds: list[FailedKind]
 
 
+class UnreceivedSignal(TypedDict):
+    """A signal that no wait of call `seq` has got. `reported_s` is the age of that report."""
+
+    session: str
+    seq: int
+    name: str
+    value: Value
+    reason: str
+    reported_s: float
+
+
 class GroupStatus(TypedDict):
     """The data of `trilogue handlers status --json`. The lists of sessions begin with the longest wait.
 
@@ -110,6 +124,7 @@ class GroupStatus(TypedDict):
     limits: NotRequired[list[LimitStatus]]  # The named limits that are in use. Present only if there are any.
     held_back: NotRequired[list[str]]  # The work that waits because of a worker's bound. Likewise.
     failing: NotRequired[list[FailingSession]]  # The calls whose steps are retried under their own policies. Likewise.
+    unreceived_signals: NotRequired[list[UnreceivedSignal]]  # The newest first. Likewise.
     delayed: NotRequired[Delay]  # The oldest work that waits only for the workers. Likewise.
     failed: NotRequired[FailedCounts | None]  # Added by ``failure_counts``. None if they could not be counted.
 
@@ -151,6 +166,8 @@ async def _status(group: str, parked_max: int | None, partitions: list[Partition
     )
     if failing := sorted((item for one in parts for item in one.failing), key=lambda item: -item["for_s"]):
         found["failing"] = failing
+    if unreceived := sorted((item for one in parts for item in one.unreceived), key=lambda item: item["reported_s"]):
+        found["unreceived_signals"] = unreceived
     if delayed := longest(one.delayed for one in parts):
         found["delayed"] = delayed
     if limits:
@@ -179,6 +196,7 @@ class _PartitionSurvey:
         self.failing: list[FailingSession] = []
         self.parked: dict[str, ParkedSession] = {}
         self.parked_more = 0
+        self.unreceived: list[UnreceivedSignal] = []
 
     async def take(self, parked_max: int | None) -> None:
         """Look at the unfinished sessions, at those with due alarms, and at those in the list of parked sessions."""
@@ -199,6 +217,11 @@ class _PartitionSurvey:
         for at in range(0, len(sessions), PAGE_SESSIONS):
             await self._look_at(sessions[at : at + PAGE_SESSIONS])
         await self._look_at_listed(parked_max)
+        for session, at_us, one in await read_reports(access, names, parked_max):
+            value, age_s = value_of(one.value, SIGNAL_SHOWN_BYTES_MAX), max(0.0, (wall_us() - at_us) / 1e6)
+            self.unreceived.append(
+                UnreceivedSignal(session=session, seq=one.seq, name=one.name, value=value, reason=one.reason, reported_s=age_s)
+            )
 
     async def _look_at_listed(self, parked_max: int | None) -> None:
         page_entries = min(parked_max or PAGE_SESSIONS, PAGE_SESSIONS)

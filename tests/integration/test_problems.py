@@ -365,6 +365,19 @@ def test_a_dropped_call_is_reported_also_after_its_worker_has_ended(operator, sh
     assert "has dropped 1 failed call" in operator.run("doctor")[1]
 
 
+@causes("signals_unreceived")
+def test_a_signal_that_no_wait_gets_is_reported_also_after_its_worker_has_ended(operator, shop):
+    app, order, client, _ = shop
+    with app.start():
+        pass
+    handle = client.actor(order, "1").fail.start()
+    assert handle.signal("aproval", 10)
+    with app.start(), pytest.raises(Exception, match="a bug"):
+        handle.result()
+    operator.hears("signals_unreceived", by=EVERYWHERE)
+    assert "signal  'aproval' for call 1 to Order/1 was dropped" in operator.run("handlers", "status")[1]
+
+
 @causes("worker_warning")
 def test_a_handler_that_leaves_a_task_behind(operator, shop):
     app, _, client, _ = shop

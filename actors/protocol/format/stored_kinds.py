@@ -135,6 +135,7 @@ def _of_member(holds: str, prefix: str, readers: ReadBy, *, left_behind: str) ->
 
 
 _FAILURES_BOUND: Final = "They expire, and workers drop the oldest beyond a count or half of `--keep-bytes`."
+_SIGNALS_BOUND: Final = "Workers trim them after seven days, and the oldest beyond a count."
 _LOG_BOUND: Final = "It is rewritten at about twice the size of its contents."
 _NEWEST_BOUND: Final = "Workers trim all but the newest messages."
 _LIST_BOUND: Final = "Workers trim obsolete entries."
@@ -175,11 +176,15 @@ STORED_KINDS: Final = (
     _of_session(
         "Results that other actors await", ":awaited", bound="Each is trimmed when its caller ends.", left_behind="results"
     ),
+    _of_session("Signals that no wait has got", ":signals", bound=_SIGNALS_BOUND, left_behind="bookkeeping")._replace(
+        moving=Moving.LEFT
+    ),
     VALUE_KIND,
     _of_failures("The arguments, steps and tracebacks of failed calls", ":kept-ed/", ":kept-rd/"),
     _of_failures("The errors of failed calls, and what has continued them", ":kept-e/", ":kept-r/"),
     _of_partition("Which actors have failed calls", PARKED, ":kept-e:", ":kept-r:", bound=_FAILURES_BOUND),
     _of_partition("How many failed calls were dropped", PARKED, ":dropped~", bound=_NEWEST_BOUND, moving=Moving.LEFT),
+    _of_partition("Which actors have unreceived signals", PARKED, ":signals~", bound=_SIGNALS_BOUND, moving=Moving.LEFT),
     _of_partition("Which sessions are parked", PARKED, "~", bound=_LIST_BOUND),
     _of_partition("Which actors are suspended", PARKED, ":suspended~", ":scans~", bound=_LIST_BOUND),
     _of_partition("Which sessions have timers", ALARMS, "/", bound="Workers trim past alarms.", left_behind="timers"),

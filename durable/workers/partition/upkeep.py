@@ -23,6 +23,7 @@ from trilogue.durable.bookkeeping.failures.withdrawn_failures import review_with
 from trilogue.durable.bookkeeping.kept_outcomes import release_kept
 from trilogue.durable.bookkeeping.parked_list import review_parked
 from trilogue.durable.bookkeeping.suspended_list import SuspendedList
+from trilogue.durable.bookkeeping.unreceived_signals import trim_reports
 from trilogue.durable.handlers.group import Group
 from trilogue.durable.replay.continued_journals import awaited_calls
 from trilogue.durable.workers.rules.dispatcher import Dispatcher
@@ -107,6 +108,7 @@ class PartitionUpkeep:
                 await review_parked(self._access, self._names)
                 await release_kept(self._access, self._names, awaited_calls)
                 await expire_events(self._access, self._names)
+                await trim_reports(self._access, self._names)
             finally:
                 self._lists_due_s = self._clock() + REVIEW_S
         if self._is_responsible:

@@ -73,7 +73,7 @@ from trilogue.client.commits.commit_codec import commit_of, pack_commit
 from trilogue.client.commits.commits import AT_ONCE, SIGNALLED, SPAN_US, Claim, GroupSessionNames, HandlerCommit, Parked, pack
 from trilogue.client.commits.failures.notes import FailureNote
 from trilogue.client.commits.record_logs import LogsWrite, unread_log, without_records
-from trilogue.client.commits.signals import Timeouts, remaining
+from trilogue.client.commits.signals import Timeouts, remaining, unreceived_among
 from trilogue.client.commits.state_log import INLINE_BYTES_MAX, StoredState
 from trilogue.client.commits.timers import first_due_us
 from trilogue.durable.call_machine import CallMachine
@@ -135,6 +135,8 @@ from trilogue.durable.workers.rules.long_calls import (
     kept_message,
     overtakes_stop,
     precede,
+    reporting,
+    warning_of,
 )
 from trilogue.durable.workers.rules.next_commits import (
     commit_after,
@@ -452,6 +454,9 @@ class Dispatcher:
             return True
         if commit.failure_note is not None:
             self._block(handled, Phase.PUBLISHING, PublishNoteEffect(handled, commit))
+            return True
+        if commit.signals and claim is None and unreceived_among(commit.signals, commit.cursor, {}):
+            self._commit(handled, commit)
             return True
         if commit.logs is not None and commit.logs.spent:
             self._block(handled, Phase.TRIMMING_LOGS, TrimLogsEffect(handled))
@@ -1036,6 +1041,10 @@ class Dispatcher:
         """Write the next commit with `sends`. If needed, also schedule a timer wake-up or list the session as parked."""
         if (continuing := handled.continuing) is not None and commit.cursor >= continuing.seq and handled.commit is not None:
             commit, handled.continuing = settling(commit, handled.commit, continuing), None
+        if commit.signals and (unreceived := unreceived_among(commit.signals, commit.cursor, commit.taken)):
+            commit = commit._replace(signals=[one for one in commit.signals if one.seq > commit.cursor] or ())
+            sends = [*sends, *reporting(self._names, handled.session, unreceived)]
+            self.effects += (warning_of(handled, one) for one in unreceived)
         if commit.moved is not None:
             commit = commit._replace(moved=commit.moved.after(commit.cursor, self.now_us))
         parked, due_us = commit.parked, None

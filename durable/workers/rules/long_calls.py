@@ -14,12 +14,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from trilogue.client.commits.commits import NO_LOGS, HandlerCommit, Parked
-from trilogue.client.commits.signals import STOP, CallSignal, Timeouts, remaining, with_taken
+from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerCommit, Parked, pack
+from trilogue.client.commits.signals import STOP, CallSignal, Timeouts, Unreceived, remaining, with_taken
 from trilogue.durable.call_machine import WaitReport
 from trilogue.durable.replay.inline_form import CALLS, journal_of
 from trilogue.durable.replay.journal import KeptMessage, Kind, entry_of
-from trilogue.durable.workers.rules.effects import CallResult, HandledSession
+from trilogue.durable.workers.rules.effects import CallResult, HandledSession, WarnEffect
 from trilogue.durable.workers.rules.pending_events import next_message
 
 
@@ -56,6 +56,17 @@ def with_signals(commit: HandlerCommit, last: HandlerCommit, report: WaitReport 
     if suspension is not None and last.suspension is not None and is_unchanged:  # As after a signal that it does not await.
         suspension = suspension._replace(since_us=last.suspension.since_us)
     return commit._replace(taken=taken, signals=signals, suspension=suspension)
+
+
+def reporting(names: GroupSessionNames, session: str, signals: Sequence[Unreceived]) -> list[tuple[str, bytes]]:
+    """Return the sends of the commit that drops these signals (``bookkeeping.unreceived_signals``)."""
+    return [(names.unreceived_signals(session), pack(signals)), (names.unreceived_list, session.encode())]
+
+
+def warning_of(handled: HandledSession, signal: Unreceived) -> WarnEffect:
+    """Return the warning that shows the first unreceived signal of a class in the worker's log, and in a test."""
+    text = f"call {signal.seq} of {handled.session!r} never got the signal {signal.name!r}, because {signal.reason}"
+    return WarnEffect(f"signal {handled.handler.pattern}", f"{text}: `trilogue handlers status` lists all such signals")
 
 
 def precede(signals: Sequence[CallSignal], timed_out: Timeouts) -> bool:

@@ -106,7 +106,8 @@ def starting_after(seq: int, stored: HandlerCommit) -> HandlerCommit:
 
 def passing_deleted(commit: HandlerCommit, upto: int) -> HandlerCommit:
     """Return the commit that skips the deleted messages up to seq `upto`. An unfinished timer keeps its steps and attempts."""
-    passed = commit._replace(parked=Parked("", 0, upto)).skipped()._replace(alarm_us=commit.alarm_us)
+    signals = [one for one in commit.signals if abs(one.seq) > upto]  # A report would keep what was deleted.
+    passed = commit._replace(parked=Parked("", 0, upto), signals=signals).skipped()._replace(alarm_us=commit.alarm_us)
     if commit.parked is not None and commit.parked.timer:
         passed = passed._replace(parked=commit.parked._replace(seq=upto))
     return passed._replace(steps=commit.steps, call_seqs=commit.call_seqs) if commit.steps_timer else passed

@@ -58,6 +58,9 @@ class Thing:
         await asyncio.gather(*(ctx.actor(Thing, "1").ping() for _ in range(40)))
         await ctx.sleep("rest", timedelta(days=1))
 
+    async def nap(self, ctx: Context) -> None:
+        await ctx.sleep("nap", 5)
+
     async def travel(self, ctx: Context) -> None:
         for number in range(20):
             await ctx.once(str(number), random.Random(number).randbytes, 20_000)
@@ -75,6 +78,8 @@ async def use_every_feature(system) -> None:
         await client.actor(Thing, "2").ask.send()
         await asyncio.sleep(1)
         await client.actor(Thing, "3").park.send()
+        await (await thing.nap.start()).signal("unwanted")
+        await asyncio.sleep(10)
         await thing.travel.send()
         await client.read("room", (await client.send("room", b"hello")).seq, member="ann")
         await asyncio.sleep(20)

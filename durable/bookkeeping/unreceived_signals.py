@@ -1,0 +1,60 @@
+"""The reports of signals that no wait has got. Rules:
+
+1. A signal is *unreceived* if its call has ended without it, or if its value has not fitted a wait (``signals``, rule 2).
+2. The commit that drops such signals sends them to the actor's session of reports, and then the actor's name to the group's
+   list. So each is reported exactly once. The list only points to actors, and forgetting an actor erases its reports.
+3. A review trims the reports after `KEPT_FOR`, and the oldest beyond `LISTED_MAX` entries of the list.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from datetime import timedelta
+from typing import Final
+
+from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND
+from trilogue.client.commits.commits import GroupSessionNames, unpack
+from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commits.signals import Unreceived
+from trilogue.client.reading.bulk import SeqRange
+
+KEPT_FOR: Final = timedelta(days=7)
+LISTED_MAX: Final = 10_000  # For each partition.
+
+
+async def read_reports(
+    access: PartitionAccess, names: GroupSessionNames, entries_max: int | None
+) -> list[tuple[str, int, Unreceived]]:
+    """Return (actor, time of the report, signal) for the newest entries of the list."""
+    listed = (await access.history.seek([names.unreceived_list], KEPT_FOR))[names.unreceived_list]
+    after = max(listed.seq - 1, listed.last_seq - (entries_max or LISTED_MAX))
+    if not (counts := await _actors_in(access, names, after, listed.last_seq)):
+        return []
+    actors = {names.unreceived_signals(actor): actor for actor in counts}
+    heads = await access.heads(actors)
+    spans = (SeqRange(name, max(0, head - counts[actors[name]]), head) for name, head in heads.items())
+    return [
+        (actors[run.session], run.stored_at_us, Unreceived(*fields[: len(Unreceived._fields)]))
+        async for run in access.runs(*spans)
+        for body in filter(None, run.bodies)
+        for fields in unpack(body)
+    ]
+
+
+async def trim_reports(access: PartitionAccess, names: GroupSessionNames) -> None:
+    """Apply rule 3."""
+    history, name = access.history, names.unreceived_list
+    listed = (await history.seek([name], KEPT_FOR))[name]
+    if (before := max(listed.seq, listed.last_seq + 1 - LISTED_MAX)) <= listed.first_available:
+        return
+    last = [run.stored_at_us async for run in access.runs(SeqRange(name, before - 2, before - 1))]
+    reports = map(names.unreceived_signals, await _actors_in(access, names, listed.first_available - 1, before - 1))
+    for session, position in (await history.seek(reports, EPOCH + (max(last, default=0) + 1) * MICROSECOND)).items():
+        if position.seq > position.first_available:
+            await history.trim(session, position.seq)
+    await history.trim(name, before)
+
+
+async def _actors_in(access: PartitionAccess, names: GroupSessionNames, after: int, upto: int) -> Counter[str]:
+    runs = access.runs(SeqRange(names.unreceived_list, after, upto))
+    return Counter(filter(names.has, [body.decode() async for run in runs for body in run.bodies]))

@@ -42,8 +42,10 @@ class Order:
         await ctx.once("reserve", reserve, item, ctx.key)
 
         # An event for the call's followers, and a wait for a signal. The call needs no running program while it waits.
-        ctx.emit(f"Approve {price} EUR for the {item}?")
-        if not await ctx.receive("approval", bool, timeout=timedelta(days=3)):  # None after the timeout
+        # The signal's name says what is approved, so that the answer to one question never counts for another.
+        approval = f"Approve {price} EUR for the {item}"
+        ctx.emit(approval)
+        if not await ctx.receive(approval, bool, timeout=timedelta(days=3)):  # None after the timeout
             await ctx.once("release", release, item, ctx.key)
             return "refused"
 
@@ -61,12 +63,12 @@ def main(client: SyncClient) -> None:
         print(f"order {number} is new")
         call = client.actor(Order, number).place.start("kettle", Decimal(30))
 
-    question = next(event.value for event in call.events())
+    approval = next(event.value for event in call.events())
     try:
-        answer = input(f"{question} [y/n] ")
+        answer = input(f"{approval}? [y/n] ")
     except (KeyboardInterrupt, EOFError):
         sys.exit(f"\norder {number} keeps waiting: run this program again")
-    call.signal("approval", answer.strip().lower() in ("y", "yes"))
+    call.signal(approval, answer.strip().lower() in ("y", "yes"))
     print(f"order {number} is {call.result()}")
 
 

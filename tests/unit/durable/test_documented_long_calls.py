@@ -82,17 +82,17 @@ def test_a_refund_is_paid_only_if_it_is_approved_in_time(system, decision, outco
     seq = run(system, long_calls.begin_refund, "1")
     system.advance(days=2)
     if decision is not None:
-        assert run(system, long_calls.decide, "1", seq, decision)
+        assert run(system, long_calls.decide, "1", seq, Decimal(20), decision)
     system.advance(days=1)
     assert system.client.actor(long_calls.Order, "1").refund.result(seq) == outcome
-    assert not run(system, long_calls.decide, "1", seq, True)
+    assert not run(system, long_calls.decide, "1", seq, Decimal(20), True)
     assert (long_calls.mail.send.call_count, long_calls.payments.refund.call_count) == (1, outcome == "paid")
 
 
 def test_all_waiting_refunds_are_approved(system):
     seqs = {order: run(system, long_calls.begin_refund, order) for order in "12"}
     system.settle()
-    run(system, long_calls.approve_all)
+    run(system, long_calls.approve_all, Decimal(20))
     assert [system.client.actor(long_calls.Order, order).refund.result(seq) for order, seq in seqs.items()] == ["paid", "paid"]
 
 
@@ -103,8 +103,8 @@ def begin_return(system, order):
 def test_a_client_signals_one_child_and_a_signal_to_the_parent_does_not_reach_it(system):
     approved, other = begin_return(system, "17"), begin_return(system, "18")
     system.settle()
-    assert run(system, long_calls.approve_refund, "17")
-    assert other.signal("approval", True)
+    assert run(system, long_calls.approve_refund, "17", Decimal(20))
+    assert other.signal("approve refund of 20.00", True)
     system.advance(days=3)
     assert (approved.result(), other.result()) == ("paid", "expired")
 
@@ -130,7 +130,8 @@ def test_a_parent_signals_a_child_that_it_has_only_just_called(system):
 def test_a_parent_gets_the_result_of_a_child_that_has_ended_before_its_signal(system):
     handle = begin_return(system, "17")
     system.settle()
-    assert run(system, long_calls.decide, "17", system.client.actor(long_calls.Order, "17").refund.handle().seq, False)
+    seq = system.client.actor(long_calls.Order, "17").refund.handle().seq
+    assert run(system, long_calls.decide, "17", seq, Decimal(20), False)
     system.settle()
     handle.signal("parcel arrived")
     system.advance(minutes=1)

@@ -58,7 +58,7 @@ class StepModel(Model):
             run.failures.append(None if usage is None else serialize_usage(usage))
             raise
         if "setup" in record:
-            run.claim.check_setup(record["setup"])
+            run.claim.is_edited = record["setup"] != run.claim.setup
         response = _loaded(record, counted_failures=len(run.failures))
         run.turn += 1
         run.failures = []
@@ -102,8 +102,6 @@ def in_steps(model: str | Model | None) -> str | Model | None:
 
 
 async def _record(run: AgentRun, respond: Callable[[], Awaitable[ModelResponse]]) -> dict[str, Any]:
-    if run.turn == 0:
-        run.claim.check_setup(None)
     run.claim.is_edited = False
     response = await respond()
     record = {

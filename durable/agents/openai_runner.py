@@ -70,7 +70,8 @@ def _begin(
     ctx: Context, agent: Agent[Any], input: Any, options: dict[str, Any], name: str | None, *, streams: bool
 ) -> AgentRun:
     parent = _parent_name()
-    inputs = RunInputs(agent.name, text_of([parent, agent.name, input]), details_of(agent, options), setup_of(agent, options))
+    prompt = text_of([parent, agent.name, input])
+    inputs = RunInputs(agent.name, prompt, details_of(agent, options), setup_of(agent, options), text_of(input))
     return AgentRun.begin(ctx, inputs, None if name is None else parent + name, streams=streams)
 
 
@@ -98,7 +99,6 @@ class _DurableRunner(AgentRunner):
             with part.entered():
                 result = await self._runner.run(copies.of(starting_agent), input, **options)
         finally:
-            part.run.claim.end()
             if is_own:
                 await config.model_provider.aclose()
         result._last_agent = _original(result.last_agent)

@@ -19,7 +19,7 @@ from trilogue.client.calls.call_messages import check_name
 from trilogue.client.calls.schedules import Duration
 from trilogue.durable.agents.run_ids import RunClaim, RunId, RunIds, RunInputs, digest
 from trilogue.durable.handlers.context import Context
-from trilogue.durable.replay.once import Steps, in_step
+from trilogue.durable.replay.once import OwnWork, Steps, in_step, perform
 from trilogue.durable.retries import RetryPolicy
 from trilogue.values.type_hints.annotations import signature_of, written_hints
 
@@ -38,25 +38,6 @@ class Mistake(BaseException):
         self.error = error
 
 
-class _Work:
-    """A step's work. The step's name identifies it, so `Context.once` need not read its large inputs."""
-
-    __slots__ = ("function",)
-
-    def __init__(self, function: Callable[[], Any]) -> None:
-        self.function = function
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, _Work)
-
-    def __hash__(self) -> int:
-        return 0
-
-
-async def _perform(work: _Work) -> Any:
-    return await result_of(work.function())
-
-
 async def result_of(returned: Any) -> Any:
     """Await the value if that is possible."""
     return await returned if inspect.isawaitable(returned) else returned
@@ -65,7 +46,7 @@ async def result_of(returned: Any) -> Any:
 def step(ctx: Context, name: str, work: Callable[[], Any], retry: RetryPolicy | None = None) -> Awaitable[Any]:
     """Run `work` as a step, in the event loop."""
     options = {} if retry is None else {"retry": retry}
-    return ctx.once(name, _perform, _Work(work), **options)
+    return ctx.once(name, perform, OwnWork(work), **options)
 
 
 @dataclass(eq=False)
@@ -92,7 +73,7 @@ class AgentRun:
 
     @property
     def id(self) -> RunId:
-        """The run's id. Its first use settles which record the run continues, and may raise `UsageError`."""
+        """The run's id. Await `RunClaim.settle` first."""
         return self.claim.ids.take(self.claim)
 
     async def step(self, label: str, work: Callable[[], Any], retry: RetryPolicy | None = None) -> Any:

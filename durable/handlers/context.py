@@ -179,8 +179,6 @@ class Context:
         call.sends.append(send)
         if (error := sys.exception()) is not None:
             call.note_undoing(error, f"what is sent one-way to {session!r}", send)
-        if call.scope is not None and (branches := call.scope.branches) is not None:
-            branches.note_send(send)
         call.sends_bytes += len(session.encode()) + len(content) + SEND_OVERHEAD_BYTES
         if type(content) is HeadedBody:  # The commit stores the target's name a second time, with the headers.
             call.sends_bytes += len(session.encode()) + SEND_OVERHEAD_BYTES

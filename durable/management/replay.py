@@ -176,8 +176,7 @@ class Replay:
         if self._needs_steps and self._steps_upto < self._number:
             await self._load_steps()
             return await self._call(timer, at_us, run)
-        self._handled.bars = result.bars
-        if result.bars is not None:
+        if result.is_restart:
             return await self._call(timer, at_us, run)
         if self._refusal is not None:
             raise Refusal(f"its {f'timer {timer!r}' if timer else f'message {commit.cursor + 1}'} {self._refusal}")

@@ -13,6 +13,7 @@ from contextvars import Context
 from functools import partial
 from typing import Any, Final
 
+from trilogue.actors.protocol.errors import UsageError
 from trilogue.durable.replay import asyncio_internals as internals
 from trilogue.durable.replay.asyncio_internals import Waiting
 from trilogue.durable.replay.branches import Branch
@@ -220,11 +221,12 @@ async def failed_assumptions() -> list[str]:
     return [what for what, check in _TRIALS.items() if not await asyncio.create_task(_passes(check), context=Context())]
 
 
-async def warn_of_failed_assumptions(warn: Callable[[str, str], None]) -> None:
-    """Call `warn` with a key and a text for each failed assumption. The trials run once in a process."""
+async def check_assumptions() -> None:
+    """Raise `UsageError` if an assumption fails. The trials run once in a process."""
     global _failed_in_process
     if _failed_in_process is None:
         _failed_in_process = await failed_assumptions()
-    for what in _failed_in_process:
-        text = f"with Python {platform.python_version()} and this event loop, a replay cannot see {what}"
-        warn(text, f"{text}, so calls may replay wrongly: use a supported Python with its own asyncio, or upgrade trilogue")
+    if _failed_in_process:
+        unseen = ", or ".join(_failed_in_process)
+        text = f"with Python {platform.python_version()} and this event loop, a replay cannot see {unseen}"
+        raise UsageError(f"{text}, so no worker starts: use a supported Python with its own asyncio, or upgrade trilogue")

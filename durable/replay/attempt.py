@@ -2,8 +2,8 @@
 
 1. A request first replays the recorded failures of its subject, one for each time that it is made. It then gets the recorded
    result. If there is none, its work runs.
-2. A failure is recorded when another request acts on it (``caught``). Repeating the failed step does not count as that,
-   unless the branch has drawn values in between. If the repetition succeeds, the failure is forgotten.
+2. A failure is recorded when another request acts on it (``caught``). Repeating the failed step does not count as that
+   until a repetition succeeds. So if all repetitions fail, the next attempt has them all again.
 3. Whatever a branch has got is committed before further work begins, or else within `UNSAVED_S_MAX`.
 4. A recorded cancellation waits to recur. If a timeout does not recur, the request raises `TimeoutError`. If another
    cancellation does not, its cause was a failure that is now retried, so the work runs. In a branch that is not fully
@@ -26,10 +26,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextvars import Context
 from functools import cached_property
-from itertools import takewhile
 from typing import Any, Final, Protocol
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
@@ -39,7 +38,6 @@ from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
 from trilogue.durable.replay.caught import OpenFailure, OpenFailures
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.half_done import Compensations
-from trilogue.durable.replay.inputs import Input, are_same
 from trilogue.durable.replay.journal import (
     FAILURES,
     REQUESTED,
@@ -51,13 +49,8 @@ from trilogue.durable.replay.journal import (
     Subject,
 )
 from trilogue.durable.replay.last_ack import LastAck
-from trilogue.durable.replay.matching.findings import Bars, MatchFindings
-from trilogue.durable.replay.matching.landmarks import Landmarks, passed_new
-from trilogue.durable.replay.matching.matcher import Matcher
-from trilogue.durable.replay.matching.records import Record, Seeker
-from trilogue.durable.replay.matching.review import Occasion, Review
-from trilogue.durable.replay.matching.sends import CallMatchers
-from trilogue.durable.replay.premises import Premises
+from trilogue.durable.replay.matching.lookup import Record, Wanted
+from trilogue.durable.replay.premises import Premises, asking_choice
 from trilogue.durable.replay.recorder import Recorder
 from trilogue.durable.replay.replay_order import BranchRequest, ReplayOrder
 from trilogue.durable.replay.shared_work import SharedWork
@@ -65,7 +58,7 @@ from trilogue.durable.replay.stalls import PATIENCE_S, Stalls
 from trilogue.durable.replay.step_endings import StepEnding
 from trilogue.durable.replay.step_errors import lineage_in, restore
 from trilogue.durable.replay.step_runs import RetryListener, StepRun, WorkingStep
-from trilogue.durable.retries import ASKS_CHOICE, CannotContinue
+from trilogue.durable.retries import CannotContinue
 from trilogue.values.class_changes.classes import why_lost
 
 UNSAVED_S_MAX: Final = 1.0
@@ -124,12 +117,9 @@ class Attempt:
     # These have defaults here, because most attempts never change them.
     ending: StepEnding | None = None  # Set if steps were at work when the attempt closed.
     before_work: Callable[[Branch], Awaitable[None]] | None = None  # Set once the handler has got its stop.
-    findings: MatchFindings | None = None  # Set once a request looks for its record by its arguments.
-    matchers: CallMatchers | None = None
     obstacle: CannotContinue | None = None  # rule 10
     compensations: Compensations | None = None  # Set once the handler has gone on after an error.
     _last_caught: tuple[BaseException, JournalEntry] | None = None  # rule 7
-    _new_work = ""  # What a warning names, once the attempt repeats a later request.
     _saving: asyncio.TimerHandle | None = None
     _saving_s = 0.0  # When that timer is due.
     # `build_parts` sets these.
@@ -138,9 +128,7 @@ class Attempt:
     _slept: list[JournalEntry]  # The sleeps that have ended since the last request.
     _replayed: dict[Subject, int]  # How many of each subject's recorded failures this attempt has got.
 
-    def __init__(
-        self, host: AttemptHost, recorder: Recorder, branches: Branches, *, bars: Bars | None = None, may_lag: bool = False
-    ) -> None:
+    def __init__(self, host: AttemptHost, recorder: Recorder, branches: Branches, *, may_lag: bool = False) -> None:
         """`may_lag` says that an earlier attempt may have begun work that the journal lacks."""
         self.may_lag = may_lag
         self.working: dict[str, WorkingStep] = {}
@@ -151,12 +139,10 @@ class Attempt:
         self.branches = branches
         self.is_straight = True
         self.has_past = bool(self.journal.requests)
-        self.reviews: list[Review] = []
         self.expected_steps: set[Subject | None] = set()  # They are new because a failed call was replaced, not the code.
         self.is_closed = False
         self.overflow = ""  # The text of rule 8's error.
         self.host = host
-        self._bars = bars
         self._open_requests = 0
         self._straight_step: BranchRequest | None = None  # The open request, while the attempt is straight.
         self._began_s = self._active_s = branches.root.resumed_s  # The latter is when a request last ended.
@@ -169,9 +155,6 @@ class Attempt:
         self._saves: set[asyncio.Task[None]] = set()
         if self.journal.entries or not branches.is_sequential:
             self.build_parts(is_replay=True)
-        if self.journal.calls or self.journal.left:
-            self.matchers = CallMatchers(self.journal, self.landmarks, self.own_findings())
-            self.reviews.append(self.matchers.awaited.review)
         branches.listener = self
 
     # ------------------------------------------------------------------ the parts that a straight attempt lacks
@@ -185,10 +168,8 @@ class Attempt:
         self.order = order = ReplayOrder(
             journal, journal.in_order() if is_replay else (), branches, self._began_s, self._timer_fires
         )
-        passed = () if is_replay else journal.requested.keys() - {step and step.subject}
-        self.landmarks = landmarks = Landmarks(journal, order.line, passed)
-        self.premises = Premises(journal, journal.entries if is_replay else (), branches, order, landmarks, self.ask_choice)
-        self.stalls = Stalls(journal, branches, order, landmarks)
+        self.premises = Premises(self.recorder, order.line, self.host.session, is_replay=is_replay)
+        self.stalls = Stalls(journal, branches, order, self.premises)
         self.failures = OpenFailures(branches)
         order.on_stall = self.stalls.look
         if step is not None and step.entry is not None:
@@ -202,13 +183,8 @@ class Attempt:
 
     @cached_property
     def order(self) -> ReplayOrder:
-        """What gives the branches their outcomes. Like the next four, it is built on first use, in the event loop."""
+        """What gives the branches their outcomes. Like the next three, it is built on first use, in the event loop."""
         return self.build_parts().order
-
-    @cached_property
-    def landmarks(self) -> Landmarks:
-        """How far the attempt has repeated the recorded requests."""
-        return self.build_parts().landmarks
 
     @cached_property
     def premises(self) -> Premises:
@@ -254,9 +230,7 @@ class Attempt:
 
     def ask_choice(self, doubt: str) -> UsageError:
         """Like `cannot_continue`, for a doubt that an operator can settle."""
-        if self.obstacle is None:
-            self.obstacle = CannotContinue(f"{doubt}. {ASKS_CHOICE}")
-            self.obstacle.asks_choice = True
+        self.obstacle = self.obstacle or asking_choice(doubt)
         return self.cannot_continue(doubt)
 
     def check_class(self, lineage: Sequence[str], label: str) -> None:
@@ -264,62 +238,21 @@ class Attempt:
         if lineage and (reason := why_lost(lineage[0])) is not None:
             raise self.cannot_continue(f"the recorded failure of {label} cannot be loaded: {reason}")
 
-    def obstacle_to_failed(self, *, is_retried: bool) -> CannotContinue | None:
-        """Return why this code cannot continue the event, whose handler has raised. That may be over another call's outcome."""
-        if self.obstacle is None:
-            with contextlib.suppress(CannotContinue):
-                self.review(Occasion.RETRY if is_retried else Occasion.FAILURE)
+    def obstacle_to_failed(self, error: BaseException, *, is_retried: bool) -> CannotContinue | None:
+        """Return why this code cannot continue the event, whose handler has raised this error."""
+        if self.obstacle is None and self.has_past:
+            is_stopped = self.machine.phase is _STOPPING and isinstance(error, asyncio.CancelledError)
+            if (is_stopped or not is_retried) and self._mistake is None and not self.journal.is_choice_open:
+                self.obstacle = self.premises.obstacle_to(None, "is stopped" if is_stopped else f"raises {error!r:.200}")
+            else:
+                self.obstacle = self.premises.obstacle()
         return self.obstacle
 
-    def own_findings(self) -> MatchFindings:
-        """Return what the attempt's reviews share."""
-        if self.findings is None:
-            self.findings = MatchFindings(
-                self._bars or {}, self.cannot_continue, self.ask_choice, self.host.warn, self.premises.is_waived
-            )
-        return self.findings
-
-    def match_at_last(self, branch: Branch, matcher: Matcher, seeker: Seeker) -> Record | None:
-        """Return the record of a request that was deferred, or None if it is new. Raises `CannotContinue`."""
-        seeker.lineage = [one.id for one in branch.lineage() if not one.is_inside]
-        seeker.is_due = self.landmarks.unrepeated_after(seeker.passed) is not None
-        if (record := matcher.at_last(seeker, self.stalls.is_on_its_way)) is None:
-            matcher.review.check_new(seeker)
-        return record
-
-    def admit(self, request: BranchRequest, what: str) -> None:
-        """Let a step's or a call's work begin, or raise `CannotContinue` (``premises``).
-
-        Warn if the call has already been where new work begins. If it was only waiting there, that wait may be gone.
-        """
-        request.is_retry |= request.subject in self.expected_steps
-        self.premises.check(request)
-        is_new = request.subject not in self.journal.requested
-        later = self.landmarks.unrepeated_after(request.branch.passed) if is_new else None
-        is_explained = request.is_retry or request.follows_stop or self.landmarks.is_order_lost
-        if later is not None and not is_explained and not self.premises.is_waived(later):
-            self._new_work = self._new_work or what
-            if self.journal.get(Kind.RETURNED, later) is not None:
-                self._warn_of_new_work()
-
-    def _warn_of_new_work(self) -> None:
-        text = f"a call to {self.host.session!r} {self._new_work} in a part of its method that it had already passed"
-        advice = "if a deploy has added that, put it under `if ctx.now >= …`, so that only later calls do it"
-        advice += ". If the call had undone its work there after an error, check its effects, and undo work in `except` blocks"
-        self.host.warn(f"passed {self.host.session.partition('/')[0]}", f"{text}: {advice}")
-        self._new_work = ""
-
-    def review(self, occasion: Occasion) -> None:
-        """Check the records that calls have taken, and record those choices. Raises `CannotContinue`."""
-        for review in self.reviews:
-            self.record_matches(review.conclude(occasion))
-
-    def record_matches(self, entries: Iterable[JournalEntry]) -> None:
-        """Add entries that help later attempts to match. A full journal can do without them."""
-        for entry in entries:
-            with contextlib.suppress(MessageTooLarge):
-                self.journal.check_room(len(entry.packed()))
-                self.recorder.add(entry)
+    def admit(self, request: BranchRequest | None) -> None:
+        """Raise `CannotContinue` unless the request's work may begin, or with None, unless the handler may return."""
+        if self.has_past and (obstacle := self.premises.obstacle_to(request)) is not None:
+            self.obstacle = self.obstacle or obstacle
+            raise self.cannot_continue("")
 
     def lacks_room(self, what: str, error: MessageTooLarge) -> UsageError:
         """Like `mistake`, for something that cannot be recorded (rule 8)."""
@@ -347,8 +280,7 @@ class Attempt:
         """End the attempt, whose handler has returned. Raises its mistake."""
         self.close()
         self.raise_mistake()
-        if self.has_past and self.machine.phase is not CallPhase.STOPPING:
-            self.premises.check(None)
+        self.admit(None)
 
     def close(self) -> None:
         """End the attempt. Each request that remains raises `Superseded`."""
@@ -372,8 +304,7 @@ class Attempt:
         root.last_error = root.expired = self._mistake = self.compensations = None
         if self.is_straight:
             return
-        self._last_caught = self.before_work = self.obstacle = self.findings = self.matchers = None
-        self.reviews.clear()
+        self._last_caught = self.before_work = self.obstacle = None
         self._by_subject.clear()
         self._timeouts.clear()
         self.failures.clear()
@@ -386,10 +317,11 @@ class Attempt:
         self.check()
         return _OpenRequest(self, self.begin_request())
 
-    def begin_request(
-        self, name: str | None = None, inputs: list[Input] | None = None, is_nested: bool = False
-    ) -> BranchRequest:
-        """Follow a request of the running branch until `end_request`. A step has a `name` and `inputs`. Call `check` first."""
+    def begin_request(self, name: str | None = None, is_nested: bool = False, is_repetition: bool = False) -> BranchRequest:
+        """Follow a request of the running branch until `end_request`. A step has a `name`. Call `check` first.
+
+        `is_repetition` says that the step has failed with the same function and arguments.
+        """
         branches = self.branches
         branch = branches.current()
         if self.is_straight:
@@ -397,8 +329,8 @@ class Attempt:
             if not is_new_step or is_nested or branch.task is None or self._open_requests:
                 self.build_parts()
         if not self.is_straight:
-            self._record_earlier_events(branch, name, inputs)
-        request = BranchRequest(branch, branches.now_s(), inputs, is_nested, branch.is_inside, self.machine.phase is _STOPPING)
+            self._record_earlier_events(branch, name if is_repetition else None)
+        request = BranchRequest(branch, branches.now_s(), is_nested, branch.is_inside, self.machine.phase is _STOPPING)
         request.handles_error = branches.handles_error(branch)
         if name is not None:
             self.work_requested(branch)
@@ -410,10 +342,11 @@ class Attempt:
             self.order.stir()
         return request
 
-    def _record_earlier_events(self, branch: Branch, name: str | None, inputs: list[Input] | None) -> None:
+    def _record_earlier_events(self, branch: Branch, repeated: str | None) -> None:
         """Record the failures on which a new request acts, and the sleeps that have ended."""
-        if caught := self.failures.acted_on_by(branch):
-            self._record_caught(caught, name, inputs, branch.draws)
+        caught = self.failures.acted_on_by(branch)
+        if caught and any(one.subject != repeated for one in caught):
+            self._record_caught(caught)
         if branch.last_error is not None:
             release_frames(branch.last_error)
         while self._slept:
@@ -429,12 +362,6 @@ class Attempt:
             is_cancelled = isinstance(error, asyncio.CancelledError) and branch.task is not None and branch.task.cancelling()
             if is_cancelled and not self.is_closed:
                 self._cancelled(request)
-        if (subject := request.subject) is not None and type(subject) is not int and not request.is_nested:
-            branches.clock += 1
-            if self.is_straight:
-                branch.passed = passed_new(subject, branches.clock)
-            else:
-                branch.passed = self.landmarks.passing(branch.passed, subject, branches.clock)
         branch.is_inside = request.was_inside
         branch.resumed_s = self._active_s = branches.now_s()
         self._open_requests -= 1
@@ -450,16 +377,36 @@ class Attempt:
         request.branch.requests(subject)
         if self.is_straight:
             return
-        request.is_retry = self.journal.get(Kind.RETRIED, subject) is not None
-        if self.has_past:
-            self.premises.repeated(request, subject)
-        if subject in self.landmarks.positions:
-            self.branches.clock += 1
-            self.landmarks.note_request(subject, self.branches.clock)
-            request.branch.is_overtaken = False
-            if self._new_work:
-                self._warn_of_new_work()
+        request.is_retry = self.journal.get(Kind.RETRIED, subject) is not None or subject in self.expected_steps
+        self.reach(subject)
+
+    def reach(self, subject: Subject) -> None:
+        """Note that the replay has come to this request."""
+        self.premises.reached(subject)
         self.order.drop(self.journal.requested.get(subject))
+
+    async def find(self, wanted: Wanted, request: BranchRequest | None = None) -> Record | None:
+        """Return the record of a request that is identified by its arguments, or None if it is new (``lookup``)."""
+        lookup = self.premises.lookup
+        if wanted.record is None and lookup.has_any(wanted):
+            if (record := lookup.own(wanted)) is None:
+                with self.request() if request is None else contextlib.nullcontext(request) as seeking:
+                    seeking.wanted = wanted
+                    await self.seek(seeking)
+            if wanted.record is None and (record := record or lookup.equal(wanted)) is not None:
+                self.premises.take(wanted, record)
+        return wanted.record
+
+    async def seek(self, request: BranchRequest) -> None:
+        """Wait until the other branches have taken their records, or cannot proceed without this request."""
+        request.is_seeking = True
+        await self.order.defer(request)
+        request.is_seeking = False
+        self.check()
+
+    def next_failure(self, name: str) -> bytes:
+        """Return the subject of the `BASIS` of the step's next failure."""
+        return b"%d %s" % (self._replayed.get(name, 0), name.encode(errors="surrogatepass"))
 
     def work_requested(self, running: Branch) -> None:
         """Note that the running branch makes a step or a call, which may compensate for an error."""
@@ -511,22 +458,13 @@ class Attempt:
             raise self.mistake(f"{text}: create that task in the method with asyncio.create_task, and give it no new context")
 
     async def defer(self, request: BranchRequest) -> None:
-        """Wait until the request's work may begin."""
+        """Wait until the request's work may begin. Raises `CannotContinue` if the replay differs from the journal."""
         if self.order.recorded or self.order.deferred:
             await self.order.defer(request)
-        if request.is_inserted and request.subject is not None:
-            await self.yield_to_stop(request)
         if self.before_work is not None and not request.is_nested:
             await self.before_work(request.branch)
         self.check()
-
-    async def yield_to_stop(self, request: BranchRequest) -> None:
-        """Let a due stop cancel inserted work that would park the call, so that the call can compensate."""
-        if self.machine.phase is CallPhase.STOP_DUE and self.premises.unreached.missed_by(request) is not None:
-            for entry in [*takewhile(lambda one: one.kind != Kind.STOPPED and one in self.order.recorded, self.order.line)]:
-                self.order.give(entry)
-            request.is_inserted = False
-            await self.order.defer(request)
+        self.admit(request)
 
     def begin(self, request: BranchRequest) -> None:
         """Record that the request's work begins."""
@@ -545,11 +483,8 @@ class Attempt:
         if request.subject not in self.journal.requested:
             branch = request.branch
             waited_ms = round(1000 * (request.began_s - branch.resumed_s)) if request.began_s > branch.resumed_s else 0
-            is_inserted = self.has_past and self.landmarks.unrepeated_after(branch.passed) is not None
-            if is_inserted:
-                self.landmarks.note_inserted(request.subject)
             may_undo = request.handles_error and request.wait is None
-            origin = _new(RequestOrigin, (branch.id, waited_ms, is_inserted, may_undo, branch.draws, request.arguments))
+            origin = _new(RequestOrigin, (branch.id, waited_ms, request.is_inserted, may_undo, None, *request.inputs))
             has_paused = not request.is_nested and request.began_s - self._active_s >= UNRECORDED_PAUSE_S_MAX
             self.recorder.add(JournalEntry(REQUESTED, request.subject, place, origin), is_decisive=has_paused or may_undo)
 
@@ -584,21 +519,24 @@ class Attempt:
         self.failures.add(failure, branch)
         self._by_subject.setdefault(failure.subject, []).append(failure)
 
-    def succeeded(self, name: str) -> None:
-        """Forget the step's open failures (rule 2)."""
-        for failure in self._by_subject.pop(name, ()):
+    def succeeded(self, name: str, *, forgets: bool) -> None:
+        """Record the open failures of a step that now has a result (rule 2), or forget them."""
+        failures = [one for one in self._by_subject.pop(name, ()) if one in self.failures]
+        for failure in failures if forgets else ():
             self.failures.discard(failure)
+        if failures and not forgets:
+            self._record_caught(sorted(failures, key=lambda one: one.entry.place))
 
     def revoke(self, error: BaseException) -> bool:
         """Apply rule 7 to the error that has ended the handler. Return whether it applies."""
         caught, entry = self._last_caught or (None, None)
         is_raised = error is caught or (isinstance(error, BaseExceptionGroup) and caught in error.exceptions)
         if entry is not None and is_raised:
-            self.recorder.add(JournalEntry(Kind.REVOKED, entry.subject, 0, entry.place))
+            self.premises.revoke([JournalEntry(Kind.REVOKED, entry.subject, 0, entry.place)])
         return entry is not None and is_raised
 
     def _cancelled(self, request: BranchRequest) -> None:
-        subject, inputs = request.subject, request.inputs
+        subject = request.subject
         if subject is None or request.entry in self.journal.failures.get(subject, ()):
             return
         if self.order.recorded and not (request.is_inserted and request.entry is None):
@@ -610,21 +548,15 @@ class Attempt:
             text = f"a task of the stopped call to {self.host.session!r} was cancelled again during its compensation"
             self.host.warn("cancelled twice", f"{text}: cancel only the tasks whose cancelling() is 0")
         entry = JournalEntry(kind, subject, self.order.place_for(request), self.branches.now_s() - request.began_s)
-        self.failed(
-            OpenFailure(entry, subject, inputs, follows_stop=request.follows_stop and expired is not None), request.branch
-        )
+        self.failed(OpenFailure(entry, subject, follows_stop=request.follows_stop and expired is not None), request.branch)
         if isinstance(expired, BranchTimer) and expired.branch in self._timeouts:
             timer, timeout = self._timeouts.pop(expired.branch)
             if timer is expired:
                 timeout.entry.value = True
                 timeout.subject = subject
-                timeout.inputs = inputs
                 self._by_subject[subject].append(timeout)
 
-    def _record_caught(self, caught: list[OpenFailure], name: str | None, inputs: list[Input] | None, draws: int) -> None:
-        is_repetition = all(one.subject == name and one.inputs and inputs and are_same(one.inputs, inputs) for one in caught)
-        if is_repetition and all(one.draws in (None, draws) for one in caught):
-            return
+    def _record_caught(self, caught: list[OpenFailure]) -> None:
         for failure in caught:
             try:
                 self.journal.check_room(len(failure.entry.packed()))
@@ -632,6 +564,8 @@ class Attempt:
                 raise self.lacks_room(f"the failure of {failure.subject!r} cannot be recorded", error) from None
             self.failures.discard(failure)
             self.recorder.add(failure.entry)
+            if failure.inputs is not None:
+                self.recorder.add(JournalEntry(Kind.BASIS, self.next_failure(str(failure.subject)), 0, (None, *failure.inputs)))
             if failure.follows_stop and failure.error is not None and failure.entry.kind == Kind.FAILED:
                 self._last_caught = failure.error, failure.entry
             if failure.error is not None:
@@ -708,6 +642,8 @@ class Attempt:
     def branch_ended(self, branch: Branch) -> None:
         self.failures.branch_ended(branch)
         self._timeouts.pop(branch, None)
+        if self.order.recorded:
+            self.stalls.ended.add(branch.id)
         self.order.stir()
 
     def timer_set(self, timer: BranchTimer) -> None:

@@ -18,12 +18,9 @@ from typing import Any, Final, Protocol
 from trilogue.client.calls.unfinished import Expressions
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.journal import ID_PART_BYTES, Subject
-from trilogue.durable.replay.matching.landmarks import AT_START, Passed, SendOrigin
 
 ID_ANCESTORS_MAX: Final = 7  # An id begins with the ids of this many ancestors.
 SLEEPS_IN_A_ROW_MAX: Final = 16  # The further sleeps of a branch that makes no request, such as a heartbeat, are not followed.
-DRAWS_MASK: Final = 0xFFFF_FFFF
-_new = tuple.__new__  # Much faster than a `NamedTuple`'s constructor, but it needs all fields.
 
 
 def current_task() -> asyncio.Task[Any] | None:
@@ -52,10 +49,7 @@ class Branch:
     is_inside: bool = False  # True during a request, whose tasks and timers are not the handler's.
     is_held: bool = False  # True while its request waits for other branches.
     is_joining: bool = False  # True while it waits for other branches to compensate.
-    is_overtaken: bool = False  # True if the replay has gone on without its next request. Its children may then be further on.
     handled_error: BaseException | None = None  # What its parent was handling when it created it.
-    inherited_draws: int = 0  # Its parent's `draws` at that time.
-    passed: Passed = AT_START
     running: dict[Branch, None] = field(default_factory=dict)  # Its running children, and the orphans of its ended ones.
     timers: list[BranchTimer] = field(default_factory=list)  # The pending ones.
     expired: BranchTimer | asyncio.Timeout | None = None  # The timeout that has just fired: its own, or the attempt's.
@@ -67,14 +61,6 @@ class Branch:
     spawned: int = 0
     fired: int = 0
     slept_s: float = 0
-
-    @property
-    def draws(self) -> int:
-        """A number that changes with each value that this branch draws, or that its ancestors drew before it began."""
-        if not self.series:
-            return self.inherited_draws
-        states = [one.getstate()[1] for one in self.series.values()]  # The generator's words, and then its position.
-        return (self.inherited_draws + sum(state[0] + state[-1] for state in states)) & DRAWS_MASK
 
     def lineage(self) -> Iterator[Branch]:
         """Yield this branch and its ancestors."""
@@ -181,11 +167,9 @@ class Branches:
         self.by_task: dict[object, Branch] = {task: self.root}
         self.new_timers: dict[BranchTimer, None] = {}  # The pending timers that the listener has not taken from here.
         self.listener: Listener | None = None
-        self.senders: dict[int, SendOrigin] = {}  # By the send's `id`.
         self.ticks = 0
         self.expressions = Expressions()
         self.excused_ticks = 0  # The branches that were born by then may outlive the handler.
-        self.clock = 0  # Orders the sends and the requests (``landmarks``).
         self.loop = None if task is None else task.get_loop()
         self.now_s: Callable[[], float] = float if self.loop is None else self.loop.time  # Without a loop, the time is 0.
         self._by_id = {b"": self.root}
@@ -215,12 +199,6 @@ class Branches:
         """Return the error that the running branch is handling, as in an `except` block, or in whose handling it began."""
         return running.handled_error if (error := sys.exception()) is None or error is self._outer_error else error
 
-    def note_send(self, send: object) -> None:
-        """Note where the running branch makes a send."""
-        branch = self.current()
-        self.clock += 1
-        self.senders[id(send)] = _new(SendOrigin, (branch.id, branch.passed, self.clock))
-
     def nearest(self, id: bytes) -> Branch:
         """Return the running branch with this id, or else its nearest running ancestor."""
         while id not in self._by_id:
@@ -234,9 +212,7 @@ class Branches:
         self.ticks += 1
         id = parent.id[: ID_ANCESTORS_MAX * ID_PART_BYTES] + _digest(parent.id, name, parent.children[name])
         branch = self.by_task[task] = self._by_id[id] = Branch(id, task, parent, self.ticks, parent.resumed_s)
-        branch.passed = parent.passed
         branch.handled_error = self.handled_error(parent)
-        branch.inherited_draws = parent.draws
         parent.spawned += 1
         parent.running[branch] = None
         task.add_done_callback(self._ended)
@@ -261,8 +237,6 @@ class Branches:
             branch.expired = None  # The timer refers to its branch.
         guardian.running |= branch.running
         branch.running.clear()
-        if branch.passed.clock > guardian.passed.clock and not guardian.is_overtaken:
-            guardian.passed = branch.passed
         if branch.parent is not None:
             branch.parent.resumed_s = max(branch.parent.resumed_s, branch.resumed_s)
         if self.listener is not None:

@@ -3,8 +3,10 @@
 Cancellations and expired timeouts count as failures. A failure is *held* by the branch that got it. If that branch ends with an
 exception, its parent holds the failure. A request acts on a failure if:
 
-1. its branch holds the failure, or was created by the holder after that, unless nothing has retrieved the exception; or
-2. the failure was caught in any branch: its holder has returned, or has got the exception and is no longer handling any.
+1. its branch holds the failure, or was created by the holder after that, unless nothing has retrieved the exception;
+2. the failure was caught in any branch: its holder has returned, or has got the exception and is no longer handling any; or
+3. it acts on a cancellation, and the failure has reached a task that is ending with it, as in a `TaskGroup`. Without its
+   cause, the cancellation would not recur.
 """
 
 from __future__ import annotations
@@ -17,8 +19,8 @@ from typing import Any, Final
 
 from trilogue.durable.replay.asyncio_internals import has_returned, is_unseen, is_unwinding
 from trilogue.durable.replay.branches import Branch, Branches
-from trilogue.durable.replay.inputs import Input
-from trilogue.durable.replay.journal import JournalEntry, Subject
+from trilogue.durable.replay.inputs import StoredInputs
+from trilogue.durable.replay.journal import JournalEntry, Kind, Subject
 
 INSPECTED_FAILURES_MAX: Final = 64  # Rule 2 inspects the running holders of the newest failures only, which bounds its cost.
 
@@ -29,14 +31,13 @@ class OpenFailure:
 
     entry: JournalEntry
     subject: Subject  # The request that has failed. For a timeout, that is the one that it has cancelled, if any.
-    inputs: list[Input] | None = None  # Of a step.
     error: BaseException | None = None
+    inputs: StoredInputs | None = None  # Of a step that has raised.
     holder: Branch | None = None  # None once the holder has returned.
     since: int = 0  # The value of `Branches.ticks` when the holder got it.
     task: asyncio.Task[Any] | None = None  # The last task that it has ended, and the error's traceback at that time.
     traceback: TracebackType | None = None
     follows_stop: bool = False
-    draws: int | None = None  # Of a step's branch, when the step ran.
 
     @property
     def is_seen(self) -> bool:
@@ -104,7 +105,9 @@ class OpenFailures:
             found |= dict.fromkeys(self._seen_before(holder, born))
             born = holder.born
         others = (one for one in islice(reversed(self._all), INSPECTED_FAILURES_MAX) if one not in found)
-        return sorted([*found, *filter(_is_caught, others)], key=lambda failure: failure.entry.place)
+        cancelled = max((one.entry.place for one in found if one.entry.kind == Kind.CANCELLED), default=0)
+        acted_on = (one for one in others if _is_caught(one) or (one.entry.place < cancelled and _has_ended_task(one)))
+        return sorted([*found, *acted_on], key=lambda failure: failure.entry.place)
 
     def _seen_before(self, holder: Branch, tick: int) -> list[OpenFailure]:
         return [one for one in takewhile(lambda one: one.since < tick, self._by_holder.get(holder, ())) if one.is_seen]
@@ -113,3 +116,7 @@ class OpenFailures:
 def _is_caught(failure: OpenFailure) -> bool:
     assert failure.holder is not None
     return not failure.is_unawaited and not is_unwinding(failure.holder)
+
+
+def _has_ended_task(failure: OpenFailure) -> bool:
+    return failure.task is not None and failure.is_seen

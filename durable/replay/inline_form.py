@@ -19,7 +19,7 @@ import msgpack
 
 from trilogue.client.commits.commits import pack, unpack
 from trilogue.durable.replay.journal import RETURNED, CallJournal, JournalEntry, Kind, StepResult, entry_of
-from trilogue.durable.replay.old_journals import derived_entries
+from trilogue.durable.replay.old_journals import derived_entries, present_form
 
 NOTES: Final = ""
 CALLS: Final = "\0awaited calls"
@@ -112,7 +112,7 @@ def journal_of(steps: Mapping[str, bytes], logged: Sequence[bytes] = ()) -> Call
     if not (logged or steps):
         return CallJournal()
     if logged:
-        return CallJournal(map(entry_of, logged), sum(map(len, logged)))
+        return CallJournal(map(present_form, map(entry_of, logged)), sum(map(len, logged)))
     notes = _Notes(*unpack(steps[NOTES])[: len(_Notes._fields)]) if NOTES in steps else _Notes()
     records, left, *_ = unpack(steps[CALLS]) if CALLS in steps else ((), ())
     calls = [_Call(*fields[: len(_Call._fields)]) for fields in records]
@@ -125,4 +125,4 @@ def journal_of(steps: Mapping[str, bytes], logged: Sequence[bytes] = ()) -> Call
             entry.value = StepResult(steps[entry.subject], notes.marks.get(entry.subject))
         elif entry.kind == Kind.RETURNED and isinstance(entry.subject, int):
             entry.value = calls[entry.subject].outcome
-    return CallJournal(entries, sum(len(name) + len(value) for name, value in steps.items()))
+    return CallJournal(map(present_form, entries), sum(len(name) + len(value) for name, value in steps.items()))

@@ -11,7 +11,7 @@ A small journal is stored in the commit (``inline_form``), and a large one in a 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
 from operator import attrgetter
@@ -60,7 +60,7 @@ class Kind(IntEnum):
     STARTED = 20  # A `CallStart`.
     ABSORBED = 21  # How many cancellations of its branch the step's function has caught without raising them again.
     REVOKED = 22  # The place of a step's recorded failure that does not recur, because it has ended a compensation.
-    MATCHED = 23  # A `Match`. Its subject is a call's index, b"send " and a send's index, or an agent run's first step.
+    MATCHED = 23  # Only read (``old_journals``).
     RUN = 24  # The digests of the agent's name and of the prompt. Its subject is an agent run's id.
     HANDED = 25  # The call's seq. Its start has returned its handle.
     JOINED = 26  # None, or the session and the seq if another event has made the call. A handle's result is awaited.
@@ -69,7 +69,8 @@ class Kind(IntEnum):
     INTERRUPTED = 29  # {class: group} of the called actors. An attempt has failed while calls were outstanding.
     CHANGED = 30  # None. The actor's state has changed since the entries before this one (``premises``).
     CHOSEN = 31  # An operator's `Choice` about the entries before this one.
-    BASIS = 32  # A `StepBasis`, if the step's origin has another.
+    BASIS = 32  # None and `StoredInputs`, if the step's origin has others, or for one of the step's failures.
+    ACCEPTED = 33  # None if the operation is gone, or else a digest of its other arguments. For "": whether a choice is open.
 
 
 FAILURES: Final = (Kind.FAILED, Kind.TIMED_OUT, Kind.CANCELLED)
@@ -77,7 +78,9 @@ FAILURES: Final = (Kind.FAILED, Kind.TIMED_OUT, Kind.CANCELLED)
 REQUESTED: Final = Kind.REQUESTED
 RETURNED: Final = Kind.RETURNED
 _SET: Final = Kind.SET
-_REPEATABLE: Final = frozenset({*FAILURES, Kind.CALLED, Kind.LEFT, Kind.REVOKED, Kind.MATCHED})  # Several for one subject.
+_CONTINUES: Final = Kind.CONTINUES
+_REPEATABLE: Final = frozenset({*FAILURES, Kind.CALLED, Kind.LEFT, Kind.REVOKED, Kind.ACCEPTED, Kind.CHOSEN, Kind.CHANGED})
+"""These kinds may occur several times for one subject."""
 
 
 class RequestOrigin(NamedTuple):
@@ -85,30 +88,12 @@ class RequestOrigin(NamedTuple):
 
     branch: bytes
     waited_ms: int
-    is_inserted: bool = False  # See ``landmarks``.
+    is_inserted: bool = False  # True if it is new work within the recorded past.
     handles_error: bool = False  # True for a step or a call that began while the method handled an error.
-    draws: int | None = None  # This and `arguments` are as in a `StepBasis`.
-    arguments: int | None = None
-
-
-class StepBasis(NamedTuple):
-    """What the run of a step that has returned was based on (``premises``)."""
-
-    draws: int | None  # `Branch.draws`. Both are None if they were not noted.
-    arguments: int | None  # From ``argument_digests``.
-
-
-class Match(NamedTuple):
-    """A call that has taken a record with other arguments, or from another section (``review``)."""
-
-    digest: bytes
-    shape: bytes
-    is_certain: bool
-    after: Subject | None = None  # The landmark that precedes the call, if it has moved.
-
-
-NO_CALL: Final = Match(b"", b"", False)
-"""The match of a record that a replay has gone by, because its call was removed."""
+    unused: int | None = None
+    arguments: int | None = None  # This and the next two are a step's `StoredInputs`.
+    digest: bytes | None = None
+    preview: str = ""
 
 
 class StepResult(NamedTuple):
@@ -138,7 +123,7 @@ class CallRecord(NamedTuple):
     shape: bytes = b""  # Of the arguments as text. In a stored record, it may omit times and UUIDs.
     name: str = ""
     preview: str = ""  # The beginning of the arguments, for error messages.
-    after: Subject | None = None  # The landmark that precedes a one-way send, or "" if none does.
+    after: Subject | None = None  # Unused.
     canonical: bytes | None = None  # A digest of the arguments' contents, or b"" if equal arguments have equal `digest`s.
 
 
@@ -184,11 +169,13 @@ class CallJournal:
         self.calls: list[CallRecord] = []
         self.left: list[CallRecord] = []
         self.failures: dict[Subject, list[JournalEntry]] = {}
-        self.matches: dict[Subject, list[Match]] = {}
+        self.accepted: dict[Subject, list[bytes | None]] = {}  # The values of those entries.
+        self.is_choice_open = False  # True if the next replay is to accept its differences (``premises``).
         self.requested: dict[Subject, JournalEntry] = {}  # The entries of the kind `REQUESTED`.
         self.requests = 0
         self.timers = 0
         self._last_place = 0
+        self._continued: set[Subject] = set()
         self._revoked: set[tuple[Subject, int]] = set()
         self._single: dict[tuple[int, Subject], JournalEntry] = {}
         for entry in entries:
@@ -216,14 +203,19 @@ class CallJournal:
                 self.requests += 1
             elif kind == _SET:
                 self.timers += 1
+            elif kind == _CONTINUES:
+                self._continued.add(entry.value)
         elif kind in FAILURES:
             self.failures.setdefault(entry.subject, []).append(entry)
         elif kind == Kind.REVOKED:
             if failures := [one for one in self.failures.pop(entry.subject, ()) if one.place != entry.value]:
                 self.failures[entry.subject] = failures
             self._revoked.add((entry.subject, entry.value))
-        elif kind == Kind.MATCHED:
-            self.matches.setdefault(entry.subject, []).append(Match(*entry.value[: len(Match._fields)]))
+        elif kind == Kind.ACCEPTED and entry.subject != "":
+            self.accepted.setdefault(entry.subject, []).append(entry.value)
+        elif kind in (Kind.ACCEPTED, Kind.CHOSEN, Kind.CHANGED):
+            self._single[kind, entry.subject] = entry
+            self.is_choice_open = bool(entry.value)
         else:
             records = self.calls if kind == Kind.CALLED else self.left
             is_decoded = type(entry.value) is CallRecord
@@ -243,12 +235,10 @@ class CallJournal:
         entry = self.get(Kind.REQUESTED, subject)
         return RequestOrigin(b"", 0) if entry is None else RequestOrigin(*entry.value[: len(RequestOrigin._fields)])
 
-    def basis_of(self, name: str) -> StepBasis:
-        """Return what a step's result is based on, or will be unless that changes."""
-        if (entry := self.get(Kind.BASIS, name)) is not None:
-            return StepBasis(*entry.value[: len(StepBasis._fields)])
-        origin = self.origin_of(name)
-        return StepBasis(origin.draws, origin.arguments)
+    def inputs_of(self, subject: Subject) -> Sequence[Any]:
+        """Return the fields of the `StoredInputs` on which a step's result or failure is based, or will be."""
+        entry = self.get(Kind.BASIS, subject)
+        return self.origin_of(subject)[-3:] if entry is None else entry.value[1:4]
 
     def has_given_up(self, index: int) -> bool:
         """Return whether the handler has acted on this call's failure, or on the end of its wait for the call."""
@@ -258,6 +248,10 @@ class CallJournal:
     def is_void(self, subject: Subject) -> bool:
         """Return whether this is a failed call that later attempts make again."""
         return isinstance(subject, int) and self.get(Kind.RETRIED, subject) is not None
+
+    def is_repeated_afresh(self, subject: Subject) -> bool:
+        """Return whether this is a void call that has left nothing to continue."""
+        return self.is_void(subject) and not self._single[Kind.RETRIED, subject].value
 
     def chain_of(self, index: int) -> list[int]:
         """Return the index of a call, followed by those of the void calls that it continues, the newest first."""
@@ -271,11 +265,11 @@ class CallJournal:
         return sorted(filter(self._is_repeated, self.entries), key=attrgetter("place"))
 
     def _is_repeated(self, entry: JournalEntry) -> bool:
-        if (
-            not entry.place
-            or self.is_void(entry.subject)
-            or (entry.kind == Kind.FAILED and (entry.subject, entry.place) in self._revoked)
-        ):
+        if not entry.place or None in self.accepted.get(entry.subject, ()):
+            return False
+        if self.is_void(entry.subject):  # A replay must come to it, and continue it.
+            return entry.kind == REQUESTED and not (entry.subject in self._continued or self.is_repeated_afresh(entry.subject))
+        if entry.kind == Kind.FAILED and (entry.subject, entry.place) in self._revoked:
             return False
         failures = self.failures.get(entry.subject)
         was_too_late = entry.kind == Kind.RETURNED and failures is not None and failures[-1].place > entry.place

@@ -7,6 +7,8 @@
 3. Release 0.8.0 keeps one checksum of a step's inputs, which also covers clients' attributes and the variables outside the
    call. It is compared only if the step has nothing but plain values. Its upper bits say which inputs it leaves out.
 4. Releases up to 0.8.0 leave dates and times out of the digest of an agent's prompt.
+5. Releases up to 0.8.0 give records to calls with other arguments, pass over the records of removed calls, and note both. That
+   counts as accepted (``premises``).
 """
 
 from __future__ import annotations
@@ -31,6 +33,16 @@ from trilogue.values.comparing.surroundings import Surroundings
 from trilogue.values.value_format import PRIMITIVES
 
 _DATES_AND_TIMES: Final = re.compile(r"\d{4}-\d\d-\d\d|\d\d?:\d\d(?::\d\d(?:\.\d+)?)?|\b(?:1[6-9]|2\d)\d{8}(?:\.\d+)?\b")
+
+
+def present_form(entry: JournalEntry) -> JournalEntry:
+    """Return a stored entry, or the one that accepts what it notes."""
+    if entry.kind == Kind.GUESSED:
+        return JournalEntry(Kind.ACCEPTED, entry.subject, 0, b"")
+    if entry.kind == Kind.MATCHED:
+        digest, _, is_certain, *_ = entry.value
+        return JournalEntry(Kind.ACCEPTED, entry.subject, 0, digest or None) if is_certain or not digest else entry
+    return entry
 
 
 def derived_entries(

@@ -2,10 +2,10 @@
 
 1. A step's result is committed before the handler sees it. The step then never runs again. If the result cannot be stored, an
    error is committed in its place, and every attempt at the event fails.
-2. If a step has a result or is running, its name may be used again only for the same function with equal arguments.
+2. The name of a step that has a result or is running cannot be used again, except by another run of the step around it.
 3. A step within another step's work is recorded like any other, but has no place in the order.
 4. A replay skips a step, so what the step does to its context variables does not reach the handler.
-5. A new step runs even where the call has already been, unless the ``premises`` forbid that. It gives a warning.
+5. A recorded outcome stands only for the inputs that it was recorded with (``premises``).
 6. A step ends with its attempt (``step_endings``). If it is cancelled for that reason, what it returns is not recorded.
 """
 
@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import decimal
+import inspect
 from collections.abc import Awaitable, Callable, Container, Hashable, Mapping
 from contextvars import ContextVar
 from functools import cache, cached_property, partial
@@ -26,7 +27,7 @@ from trilogue.client.commits.commits import unpack
 from trilogue.durable.replay.asyncio_internals import intercept_cancel
 from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.caught import OpenFailure
-from trilogue.durable.replay.inputs import Input, Inputs, are_same
+from trilogue.durable.replay.inputs import Inputs, StoredInputs
 from trilogue.durable.replay.journal import (
     LARGE_RESULT_BYTES,
     REQUESTED,
@@ -36,14 +37,12 @@ from trilogue.durable.replay.journal import (
     Kind,
     StepResult,
 )
-from trilogue.durable.replay.matching.review import Occasion
 from trilogue.durable.replay.replay_order import BranchRequest
-from trilogue.durable.replay.shared_work import SharedWork
 from trilogue.durable.replay.step_errors import describe, thawed
 from trilogue.durable.replay.step_retries import run_with_retries
 from trilogue.durable.replay.step_runs import RunListener, StepRun, WithOwnVariables, WorkingStep, current_run
 from trilogue.durable.retries import RetryPolicy
-from trilogue.values.comparing.argument_digests import digest_of_bare
+from trilogue.values.comparing.surroundings import Surroundings
 from trilogue.values.large.size_bounds import FarTooLarge, pack_primitive
 from trilogue.values.value_format import (
     MARKED_STARTS,
@@ -69,19 +68,37 @@ _NOT_LOADED: Final = object()
 _new = tuple.__new__  # Much faster than a `NamedTuple`'s constructor, but it needs all fields.
 
 
-class _Use(SharedWork):
-    """The state of one step name within an attempt. Its requests take turns."""
+class OwnWork:
+    """The work of a step that trilogue itself makes. Its name says all about it, so its inputs are not compared."""
 
-    inputs: list[Input]
-    requests = 0  # Those that have not ended.
-    has_returned = False
+    __slots__ = ("function",)
+
+    def __init__(self, function: Callable[[], Any]) -> None:
+        self.function = function
+
+
+async def perform(work: OwnWork) -> Any:
+    """Be the function of such a step."""
+    return await returned if inspect.isawaitable(returned := work.function()) else returned
+
+
+class _Use:
+    """The state of one step name within an attempt."""
+
+    is_running = has_returned = False
+    outer: StepRun | None = None  # The run of the step around it.
+    last: tuple[object, StoredInputs] | None = None  # The code and the inputs of its last run.
 
 
 class Steps:
     """Runs and replays steps. `call` calls a step's function without blocking other sessions."""
 
     def __init__(
-        self, attempt: Attempt, call: Callable[[StepRun, Callable[[], Any]], Awaitable[Any]], event: Hashable = None
+        self,
+        attempt: Attempt,
+        call: Callable[[StepRun, Callable[[], Any]], Awaitable[Any]],
+        event: Hashable = None,
+        surroundings: Callable[[], Surroundings] = Surroundings,
     ) -> None:
         """`event` identifies the attempt's event among all those of the worker."""
         self._event = event
@@ -90,7 +107,7 @@ class Steps:
         self.attempt = attempt
         self._call = call
         self._uses: dict[str, _Use] = {}
-        self._inputs = Inputs()
+        self._inputs = Inputs(surroundings, lambda: attempt.branches.is_sequential)
 
     @cached_property
     def _memory(self) -> Memory:
@@ -110,7 +127,7 @@ class Steps:
             raise TypeError(f"{text}: write ctx.once({name!r}, work, argument), and not ctx.once({name!r}, work(argument))")
         work = partial(function, *arguments, **options)
         expression = OpenExpression(self.attempt.branches.expressions, UNAWAITED_STEP, name)
-        return expression.awaits(self._run(expression, name, work, retry, self._inputs.observe(work)))
+        return expression.awaits(self._run(expression, name, work, retry))
 
     def has_begun(self, name: str) -> bool:
         """Return whether this or an earlier attempt has begun the step."""
@@ -121,27 +138,24 @@ class Steps:
         """The names of the steps that the attempt has requested."""
         return self._uses
 
-    async def _run(
-        self, expression: OpenExpression, name: str, work: partial[Any], retry: RetryPolicy | None, inputs: list[Input]
-    ) -> Any:
+    async def _run(self, expression: OpenExpression, name: str, work: partial[Any], retry: RetryPolicy | None) -> Any:
         expression.begin()
-        attempt, use, request = self.attempt, self._use_of(name, inputs), None
-        if use.is_running:
-            await self._await_turn(use)
-        use.begin()
+        attempt, use, request = self.attempt, self._use_of(name, work), None
+        use.is_running = True
         try:
-            request = attempt.begin_request(name, inputs, in_step.get())
+            request = attempt.begin_request(name, in_step.get(), use.last is not None and self._repeats(work, *use.last))
             attempt.identify(request, name)
             if not use.has_returned and name in attempt.journal.failures:
+                self._compare(name, work, attempt.next_failure(name))
                 await attempt.replay_failure(request, f"step {name!r}")
             if attempt.is_straight or (recorded := attempt.journal.get(RETURNED, name)) is None:
                 entry, result = await self._work(request, name, work, retry)
                 is_new = True
             else:
-                entry, result, is_new = self._reused(name, recorded), _NOT_LOADED, False
-                if not use.has_returned:
-                    attempt.premises.reused(request, recorded, work)
+                entry, result, is_new = self._reused(name, work, recorded), _NOT_LOADED, False
             request.entry = entry
+            if not attempt.is_straight:
+                attempt.succeeded(name, forgets=work.func is perform)
             await attempt.commit()
             if attempt.is_straight:
                 attempt.check()
@@ -150,8 +164,6 @@ class Steps:
             if result is _NOT_LOADED:
                 result = self._loaded(name, StepResult(*entry.value))
             use.has_returned = True
-            if not attempt.is_straight:
-                attempt.succeeded(name)
             if is_new:
                 attempt.step_returned()
         except BaseException as error:
@@ -162,34 +174,49 @@ class Steps:
             attempt.end_request(request, None)
             return result
         finally:
-            use.requests -= 1
-            use.end()
+            use.is_running = False
 
-    async def _await_turn(self, use: _Use) -> None:
-        """Wait until the other requests with this name have ended."""
-        try:
-            while use.is_running:
-                await use.join()
-            self.attempt.check()
-        except BaseException:
-            use.requests -= 1
-            raise
-
-    def _use_of(self, name: str, inputs: list[Input]) -> _Use:
-        """Count a request with this name (rule 2)."""
+    def _use_of(self, name: str, work: partial[Any]) -> _Use:
+        """Note a request with this name (rule 2)."""
         self.attempt.check()
-        if name not in self._uses:
-            self._uses[name] = _Use()
-        use = self._uses[name]
-        if not (use.requests or use.has_returned):
-            use.inputs = inputs
-        elif not are_same(use.inputs, inputs):
-            text = "was already used for another function or other arguments: give each step of an event its own name"
-            raise self.attempt.mistake(f"the step name {name!r} {text}")
-        use.requests += 1
+        outer = current_run.get()
+        if (use := self._uses.get(name)) is None:
+            use = self._uses[name] = _Use()
+        elif use.is_running or use.has_returned:
+            is_rerun = outer is not None and use.outer not in (None, outer) and use.outer.name == outer.name
+            if use.is_running or not (is_rerun or work.func is perform):
+                raise self._used_again(name)
+        use.outer = outer
         return use
 
-    def _reused(self, name: str, recorded: JournalEntry) -> JournalEntry:
+    def _used_again(self, name: str) -> Exception:
+        advice = "give each step its own name, as in f'charge {month}', or keep the first result in a variable"
+        return self.attempt.mistake(f"the step name {name!r} was already used in this call: {advice}")
+
+    def _repeats(self, work: partial[Any], code: object, inputs: StoredInputs) -> bool:
+        return code is getattr(work.func, "__code__", None) and self._inputs.difference(work, inputs) is None
+
+    def _compare(self, name: str, work: partial[Any], subject: str | bytes) -> None:
+        """Apply rule 5 to the step's result, or to one of its failures."""
+        stored = StoredInputs(*self.attempt.journal.inputs_of(subject))
+        if work.func is not perform and (found := self._inputs.difference(work, stored)) is not None:
+            if self._uses[name].has_returned:
+                raise self._used_again(name)
+            self.attempt.premises.differs(
+                name, f"step {name!r} with ({found.recorded})", f"step {name!r} with ({found.present})"
+            )
+
+    def _is_within_another(self, name: str) -> bool:
+        """Return whether an earlier attempt has run this step within one that is not running now."""
+        requested, outer = self.attempt.journal.requested, current_run.get()
+        if name not in requested or requested[name].place:
+            return False
+        return outer is None or next((one for one in requested if one in (name, outer.name)), name) == name
+
+    def _reused(self, name: str, work: partial[Any], recorded: JournalEntry) -> JournalEntry:
+        if self._is_within_another(name):
+            raise self._used_again(name)
+        self._compare(name, work, name)
         if self.listener is not None and (outer := current_run.get()) is not None:
             self.listener.step_reused(StepRun(name, outer))
         return recorded
@@ -201,20 +228,12 @@ class Steps:
         attempt = self.attempt
         if not (is_first_run := attempt.is_straight):
             await attempt.defer(request)
-        if attempt.has_past and not request.is_nested:
-            attempt.review(Occasion.WORK)
-            attempt.admit(request, f"runs the new step {name!r}")
-        elif attempt.has_past:
-            attempt.premises.check(request)
         try:
             attempt.journal.check_room(0, requests=name not in attempt.journal.requested)
         except MessageTooLarge as error:
             raise attempt.lacks_room(f"step {name!r} cannot run", error) from None
-        draws, digest = (
-            request.branch.draws,
-            None if request.inputs and request.inputs[0] is work else self._inputs.digest(work),
-        )
-        request.arguments = arguments = digest_of_bare(work) if digest is None else digest.before_run
+        inputs, running = self._inputs.read(work)
+        request.inputs = inputs
         attempt.begin(request)
         await attempt.prepare_work()
         if (task := request.branch.task) is not None and type(task.cancel) is not partial:  # It is not intercepted yet.
@@ -233,8 +252,8 @@ class Steps:
                 raise
             finally:
                 self._work_ended(name, step)
-                if digest is not None:
-                    self._inputs.accept_changes(work)
+                inputs = inputs if running is None else running.after_run()
+                self._uses[name].last = getattr(work.func, "__code__", None), inputs
                 if step.cancellations and not request.is_nested and not attempt.is_closed:  # ``attempt``, rule 5
                     attempt.recorder.add(JournalEntry(Kind.ABSORBED, name, 0, step.cancellations))
         except Exception as error:
@@ -243,13 +262,12 @@ class Steps:
             if attempt.journal.get(Kind.RETRIED, name) is None:
                 attempt.recorder.add(JournalEntry(Kind.RETRIED, name))
             await attempt.deliver(request, entry := attempt.arrive(request, Kind.FAILED, describe(error)))
-            attempt.failed(OpenFailure(entry, name, self._uses[name].inputs, error, draws=draws), request.branch)
+            attempt.failed(OpenFailure(entry, name, error, inputs), request.branch)
             raise
         if step.is_cancelled:  # rule 6
             raise Superseded
-        basis = draws, arguments if digest is None else digest.after_run()
-        if basis != ((draws, arguments) if is_first_run else attempt.journal.basis_of(name)):
-            attempt.recorder.add(JournalEntry(Kind.BASIS, name, 0, basis))
+        if inputs != (request.inputs if is_first_run else tuple(attempt.journal.inputs_of(name))):
+            attempt.recorder.add(JournalEntry(Kind.BASIS, name, 0, (None, *inputs)))
         stored, loaded = self._stored(name, result)
         return attempt.arrive(request, RETURNED, stored), loaded
 

@@ -1,167 +1,217 @@
-"""The one check before new work: does the recorded past still fit this attempt? If not, the call is parked. Rules:
+"""The one rule for replays: before new work, a replay has reached every recorded operation, with equal arguments.
 
-1. A step or a call that has begun while the method handled an error must be reached again, because it may have undone earlier
-   work. So must all work that precedes a change of the actor's state, as after a failure (``unreached``).
-2. A finished step or a call must not get other arguments if the state has changed since, or if its branch has drawn other
-   values from `ctx.uuid()` or `ctx.random` before it.
-3. No new wait may precede a recorded step or call, because it would move `ctx.now` for that work.
-4. Other modules add *doubts* about records, such as a failed call that nothing accounts for.
-5. The operator's choice to go on anyway *waives* all this for the entries so far, until the state changes again. If a waived
-   failure recurs and ends the attempt, it is revoked, so that its request runs again.
+Otherwise the call is parked with a `Difference`. The same check precedes a wait, and the end of the call.
 
-A stored request may lack the marks for rules 1 and 2, which then do not apply to it.
+1. An *operation* is a call, a one-way send that has left, a wait, or a step that has a result or a recorded failure. An
+   unfinished step is one only if it began while the method handled an error, because it may have undone earlier work.
+2. A replay goes on after a difference, as far as it can without new work, so that the reason names all that it can see.
+3. Work that ``stalls`` inserts need not wait for the operations that lie beyond it.
+4. Other modules add *doubts* about records, such as a failed call whose journal has expired.
+5. An operator's choice to go on anyway is *open* until a replay is complete. The differences that this finds are recorded as
+   accepted, and all else is compared as before. If a failure from before the choice recurs and ends the attempt, it is
+   revoked, so that its request runs again.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable, Iterator
-from functools import partial
-from itertools import filterfalse
-from typing import Any, Final
+import re
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final, NamedTuple
 
-from trilogue.durable.replay.branches import Branches
-from trilogue.durable.replay.journal import REQUESTED, CallJournal, CallRecord, JournalEntry, Kind, Subject
+from trilogue.actors.protocol.format.handler_sessions import class_of
+from trilogue.durable.replay.journal import REQUESTED, RETURNED, CallJournal, CallRecord, JournalEntry, Kind, Subject
 from trilogue.durable.replay.matching.call_records import label_of
-from trilogue.durable.replay.matching.landmarks import Landmarks
+from trilogue.durable.replay.matching.lookup import Lookup, Record, Wanted
 from trilogue.durable.replay.matching.waits import wait_named_by
-from trilogue.durable.replay.replay_order import BranchRequest, ReplayOrder
-from trilogue.durable.replay.unreached import Unreached
-from trilogue.values.comparing.argument_digests import NO_DIGEST, has_digest
+from trilogue.durable.replay.recorder import Recorder
+from trilogue.durable.replay.replay_order import BranchRequest
+from trilogue.durable.retries import ASKS_CHOICE, CannotContinue, Difference
 
-_CHANGED: Final = "the actor's state has changed since the call failed"
+REASONS_MAX: Final = 8
+_VARYING: Final = re.compile(r"(?<=/)[^\s']+|(?:\w*\d\w*[-.:@]?)+(?<![-.:@])")  # Keys, numbers and ids.
+
+
+class _Found(NamedTuple):
+    """A difference, with the value of the entry that accepts it."""
+
+    reason: str
+    recorded: str
+    present: str
+    accepted: bytes | None
 
 
 class Premises:
-    """What one attempt has found out about its journal. `refuse` returns the error with which a doubt ends the attempt."""
+    """What one attempt has found out about its journal. `line` is what it must repeat, and `session` its actor."""
 
-    def __init__(
-        self,
-        journal: CallJournal,
-        past: Iterable[JournalEntry],
-        branches: Branches,
-        order: ReplayOrder,
-        landmarks: Landmarks,
-        refuse: Callable[[str], Exception],
-    ) -> None:
-        """`past` has the entries of the earlier attempts."""
-        self._journal = journal
-        self._landmarks = landmarks
-        self._refuse = refuse
-        self.sends: Callable[[], Iterable[CallRecord]] = tuple  # Describes the one-way sends that the attempt has made.
+    def __init__(self, recorder: Recorder, line: Iterable[JournalEntry], session: str, *, is_replay: bool) -> None:
+        journal = self._journal = recorder.journal
+        self.lookup = Lookup(journal)
+        self.match_sends: Callable[[], bool] | None = None  # Returns whether all sends so far must have been made again.
+        self.unreached = {one.subject: one.place for one in _operations_in(journal, line)}
+        self._nested_undoing = dict(_nested_undoing_in(journal)) if is_replay else {}
+        self._recorder = recorder
+        self._key = session.partition("/")[2]
+        self._found: dict[Subject, _Found] = {}
+        self._replaced: list[Record] = []
         self._doubt = ""
-        self._cause = ""  # Why rule 2 applies to an awaited call, and so to the sends that have left before it.
-        self._has_unchecked_sends = bool(journal.left)
-        changed, chosen = journal.get(Kind.CHANGED, ""), journal.get(Kind.CHOSEN, "")
-        self._outdated = _entries_before(journal, changed)
-        self._waived = _entries_before(journal, None if chosen in self._outdated else chosen)
-        self.unreached = Unreached(journal, past, branches, order, self._outdated, self._waived)
-        self._furthest: dict[bytes, int] = {}  # By recorded branch: the last place of a request that was made again.
+        self._furthest = 0  # The last place of an operation that has been reached.
         self._recurred: list[tuple[BaseException, JournalEntry | None]] = []
+        chosen = journal.get(Kind.CHOSEN, "")
+        self._before_choice = set() if chosen is None else {*journal.entries[: journal.entries.index(chosen)]}
 
-    def is_waived(self, subject: Subject) -> bool:
-        """Return whether the operator has chosen to go on since this request was recorded, or since this call became void."""
-        return self._journal.get(Kind.RETRIED if self._journal.is_void(subject) else REQUESTED, subject) in self._waived
+    def reached(self, subject: Subject) -> None:
+        """Note that the replay has come to this request."""
+        self._furthest = max(self._furthest, self.unreached.pop(subject, 0))
+        self._nested_undoing.pop(subject, None)
+
+    def take(self, wanted: Wanted, record: Record) -> None:
+        """Give a request this record."""
+        wanted.record, record.taker = record, wanted
+        is_operation = record.subject in self.unreached or record.is_one_way or self._is_gone(record.subject)
+        if is_operation and not record.equals(wanted) and not self._is_changed(record.subject):
+            self._replaced.append(record)
+            if record.differs_from(wanted):
+                self.differs(record.subject, label_of(record.call), label_of(wanted.call), wanted.keys[0])
+
+    def differs(self, subject: Subject, recorded: str, present: str, key: bytes = b"") -> None:
+        """Note that an operation is requested with other arguments, which have this key."""
+        if not self._is_changed(subject):
+            self._found[subject] = _Found(f"{self._kind_of(subject)} has other arguments", recorded, present, key)
 
     def doubt(self, subject: Subject, text: str) -> None:
-        """Note why no new work may rely on the record of this request (rule 4)."""
-        if not self._doubt and not self.is_waived(subject):
-            self._doubt = text
+        """Note why no new work may rely on the record of this request, unless an operator has since chosen to go on."""
+        if self._journal.get(Kind.RETRIED if self._journal.is_void(subject) else REQUESTED, subject) not in self._before_choice:
+            self._doubt = self._doubt or text
 
-    def repeated(self, request: BranchRequest, subject: Subject) -> None:
-        """Note that a request has this subject, or continues this void call (rules 1 and 2)."""
+    # ------------------------------------------------------------------ the check
+
+    def obstacle_to(self, request: BranchRequest | None, ending: str = "returns") -> CannotContinue | None:
+        """Return why the request's work must not begin, or with None, why the method must not end."""
+        is_complete = request is None or not (request.is_inserted or request.is_nested)
+        missing = [*self.unreached] if is_complete else self._undoing(request)
+        if is_complete and self.lookup.sends and (self.match_sends is None or self.match_sends() or request is None):
+            self.lookup.sends = [one for one in self.lookup.sends if one.taker is None and not self._is_gone(one.subject)]
+            missing += [one.subject for one in self.lookup.sends]
+        if (misplaced := self._misplaced(request)) is not None:
+            return misplaced
+        if self._journal.is_choice_open and not self._doubt:
+            self._accept(missing if request is None or not request.is_inserted else [], is_complete)
+            return None
+        if missing:
+            self._note_missing(missing, request, ending)
+        return self.obstacle()
+
+    def obstacle(self) -> CannotContinue | None:
+        """Return what has been found so far."""
+        if self._found and not self._journal.is_choice_open:
+            first, *_ = self._found.values()
+            reasons = [*dict.fromkeys(one.reason for one in self._found.values())]
+            return Difference("; ".join(reasons[:REASONS_MAX]), first.recorded, first.present)
+        return asking_choice(self._doubt) if self._doubt else None
+
+    def _undoing(self, request: BranchRequest | None) -> list[Subject]:
+        """Return what has undone the work that this request would repeat, although the replay has not come to that."""
         journal = self._journal
-        self.unreached.reached(request, subject)
-        if (entry := journal.get(REQUESTED, subject)) is None:
-            return
-        # A continuation may be inserted before a removed step, so only its void calls show how far the method has got.
-        for one in journal.chain_of(subject) if isinstance(subject, int) else (subject,):
-            self._go_by(one)
-        if isinstance(subject, int) and (cause := self._cause_for(request, entry, journal.origin_of(subject).draws)):
-            self._cause = cause
-            digests = [journal.calls[subject].digest, *(one.digest for one in journal.matches.get(subject, ()))]
-            if request.call is not None and request.call.digest not in digests:
-                self.doubt(subject, f"{self._label_of(subject)} now has other arguments, and {cause}")
+        if request is None or request.handles_error or not (request.is_nested or request.subject in journal.failures):
+            return []
+        if request.is_nested:
+            return [one for one, branch in self._nested_undoing.items() if branch == request.branch.id]
+        origins = ((one, journal.origin_of(one)) for one in self.unreached)
+        return [one for one, origin in origins if origin.handles_error and origin.branch == request.branch.id]
 
-    def _go_by(self, subject: Subject) -> None:
-        """Note that the replay has come to the place of this request."""
-        if (entry := self._journal.get(REQUESTED, subject)) is not None:
-            branch = self._journal.origin_of(subject).branch
-            self._furthest[branch] = max(entry.place, self._furthest.get(branch, 0))
+    def _misplaced(self, request: BranchRequest | None) -> CannotContinue | None:
+        """Refuse a new call that has the arguments of a replaced record. One call would be skipped, and the other repeated."""
+        if request is None or (wanted := request.wanted) is None or wanted.record is not None:
+            return None
+        for record in self._replaced:
+            if record.taker is not None and not record.call.name and record.equals(wanted):
+                reason = f"{self._kind_of(record.subject)} is recorded, but another such call now comes first"
+                present = f"{label_of(record.taker.call)}, which needs a name of its own before the call can go on anyway"
+                return Difference(reason, label_of(record.call), present)
+        return None
 
-    def reused(self, request: BranchRequest, result: JournalEntry, work: partial[Any]) -> None:
-        """Note that a step gets its recorded result (rule 2)."""
-        basis = self._journal.basis_of(name := str(result.subject))
-        if basis.arguments is not None and (cause := self._cause_for(request, result, basis.draws)):
-            if basis.arguments == NO_DIGEST:
-                self.doubt(name, f"the arguments of step {name!r} are too large to compare, and {cause}")
-            elif not has_digest(work, basis.arguments):
-                self.doubt(name, f"step {name!r} now has other arguments or captured values, and {cause}")
+    def _note_missing(self, missing: list[Subject], request: BranchRequest | None, ending: str) -> None:
+        is_new = request is not None and request.subject not in self._journal.requested
+        kind, present = ("", f"the method {ending}") if request is None else self._described(request)
+        for subject in missing:
+            is_skipped = self.unreached.get(subject, 0) < self._furthest
+            reason = f"{self._kind_of(subject)} is recorded, but "
+            reason += f"{kind} now comes first" if is_new and not is_skipped else "the method no longer gets there"
+            self._found.setdefault(subject, _Found(reason, self._label_of(subject), present, None))
+            if not is_skipped:  # What follows says only how far this call had come.
+                break
 
-    def _cause_for(self, request: BranchRequest, entry: JournalEntry, draws: int | None) -> str:
-        """Return why rule 2 applies to the request that has this entry, or ""."""
-        if entry in self._outdated:
-            return _CHANGED
-        if draws in (None, request.branch.draws) or request.is_nested or self._landmarks.is_order_lost:
-            return ""
-        is_same_series = self._journal.origin_of(entry.subject).branch == request.branch.id
-        return "the method now draws other values from ctx.uuid() or ctx.random before it" if is_same_series else ""
+    def _accept(self, missing: list[Subject], is_complete: bool) -> None:
+        accepted = [*((subject, one.accepted) for subject, one in self._found.items()), *((one, None) for one in missing)]
+        for subject, value in accepted:
+            self._recorder.add(JournalEntry(Kind.ACCEPTED, subject, 0, value))
+            self._nested_undoing.pop(subject, None)
+        self._found.clear()
+        if is_complete:
+            self.unreached.clear()
+            self._replaced.clear()
+            self._recorder.add(JournalEntry(Kind.ACCEPTED, "", 0, False))
 
-    def check(self, request: BranchRequest | None) -> None:
-        """Raise `CannotContinue` unless the request's work may begin, or with None, unless the method may return."""
-        if request is not None:
-            self.unreached.reached(request, None)
-        if (missed := self.unreached.missed_by(request)) is not None:
-            label = self._label_of(missed.entry.subject)
-            text = f"{label} was begun while the method handled an error, and may have undone earlier work"
-            text = text if missed.handles_error else f"{label} is recorded, and {_CHANGED}"
-            self.doubt(missed.entry.subject, f"{text}, but the replay no longer gets there")
-        if self._cause and self._has_unchecked_sends:
-            self._check_sends()
-        if request is not None and request.wait is not None and not self._landmarks.is_order_lost:
-            self._check_wait(request)
-        if self._doubt:
-            raise self._refuse(self._doubt)
+    def _is_changed(self, subject: Subject) -> bool:
+        return any(one is not None for one in self._journal.accepted.get(subject, ()))
 
-    def _check_sends(self) -> None:
-        """Apply rule 2 to the one-way sends that have left before an awaited call."""
-        made: dict[Hashable, set[bytes]] = {}
-        for send in self.sends():
-            made.setdefault(send[:2], set()).add(send.digest)
-        entries = (one for one in self._journal.entries if one.kind == Kind.LEFT)
-        for entry, send in zip(entries, self._journal.left, strict=True):
-            if entry not in self._waived and send.digest not in made.get(send[:2], [send.digest]):
-                self._doubt = self._doubt or f"{label_of(send)} now has other arguments, and {self._cause}"
-        self._has_unchecked_sends = False  # They are about to be matched, and are then no longer among the attempt's sends.
+    def _is_gone(self, subject: Subject) -> bool:
+        return None in self._journal.accepted.get(subject, ())
 
-    def _check_wait(self, request: BranchRequest) -> None:
-        """Apply rule 3."""
-        assert isinstance(request.subject, bytes)
-        for subject in filterfalse(self._is_gone_by, self._landmarks.unrepeated_work_after(request.branch.passed)):
-            is_sleep, name = wait_named_by(request.subject)
-            text = f"the new {'sleep' if is_sleep else 'wait for signal'} {name!r} precedes {self._label_of(subject)}"
-            self.doubt(subject, f"{text}, which is recorded, so the call would go back to wait, and ctx.now would move")
+    # ------------------------------------------------------------------ the words of a reason
 
-    def _is_gone_by(self, subject: Subject) -> bool:
-        """Return whether a later request of this one's branch, or of a task of that, has been made again."""
-        entry, branch = self._journal.get(REQUESTED, subject), self._journal.origin_of(subject).branch
-        assert entry is not None
-        return any(place > entry.place and other.startswith(branch) for other, place in self._furthest.items())
+    def _described(self, request: BranchRequest) -> tuple[str, str]:
+        if request.wanted is not None and request.subject is None:
+            return self._kind_of_call(request.wanted.call), label_of(request.wanted.call)
+        assert request.subject is not None
+        return self._kind_of(request.subject), self._label_of(request.subject)
+
+    def _call_of(self, subject: Subject) -> CallRecord | None:
+        if isinstance(subject, int):
+            return self._journal.calls[subject]
+        return None if (record := self.lookup.records.get(subject)) is None else record.call
 
     def _label_of(self, subject: Subject) -> str:
-        return label_of(self._journal.calls[subject]) if isinstance(subject, int) else f"step {subject!r}"
+        if (call := self._call_of(subject)) is not None:
+            return label_of(call)
+        if isinstance(subject, str):
+            return f"step {subject!r}"
+        assert isinstance(subject, bytes)
+        is_sleep, name = wait_named_by(subject)
+        return f"the {'sleep' if is_sleep else 'wait for signal'} {name!r}"
 
-    # ------------------------------------------------------------------ recorded failures (rule 5)
+    def _kind_of(self, subject: Subject) -> str:
+        """Name a request without what varies from call to call."""
+        call = self._call_of(subject)
+        return self._general(self._label_of(subject)) if call is None else self._kind_of_call(call)
+
+    def _kind_of_call(self, call: CallRecord) -> str:
+        if not call.session:
+            return self._general(call.method)
+        return f"a call of {call.method} to {class_of(call.session)}" if call.method else "a message"
+
+    def _general(self, text: str) -> str:
+        before, quote, name = text.partition("'")
+        name = re.sub(rf"(?<!\w){re.escape(self._key)}(?!\w)", "#", name) if self._key else name
+        return _VARYING.sub("#", before + quote + name)
+
+    # ------------------------------------------------------------------ recorded failures
 
     def recurs(self, error: BaseException, recorded: JournalEntry, revocation: JournalEntry) -> None:
         """Note that a branch gets the error of a recorded failure, which the entry `revocation` would take back."""
-        self._recurred.append((error, revocation if recorded in self._waived else None))
+        self._recurred.append((error, revocation if recorded in self._before_choice else None))
+
+    def revoke(self, revocations: Iterable[JournalEntry]) -> None:
+        """Take failures back. The method then takes another path, so the next replay accepts what it finds."""
+        for entry in (*revocations, JournalEntry(Kind.ACCEPTED, "", 0, True)):
+            self._recorder.add(entry)
 
     def revocations_for(self, error: BaseException) -> list[JournalEntry]:
-        """Return the entries that revoke the waived failures behind the error that has ended the method."""
+        """Return the entries that revoke the failures behind this error, as far as they precede an operator's choice."""
         return [revocation for revocation in self._recurred_behind(error) if revocation is not None]
 
     def needs_waiver(self, error: BaseException) -> bool:
-        """Return whether a recorded failure that is not waived is behind the error that has ended the method."""
+        """Return whether a recorded failure that no choice follows is behind the error that has ended the method."""
         return None in self._recurred_behind(error)
 
     def _recurred_behind(self, error: BaseException) -> list[JournalEntry | None]:
@@ -171,12 +221,51 @@ class Premises:
     def release(self) -> None:
         """See `Attempt.release`."""
         self._recurred.clear()
-        self._refuse = RuntimeError
-        self.sends = tuple
+        self.match_sends = None
+        for record in self.lookup.records.values():
+            record.taker = None
 
 
-def _entries_before(journal: CallJournal, entry: JournalEntry | None) -> set[JournalEntry]:
-    return set() if entry is None else {*journal.entries[: journal.entries.index(entry)]}
+def asking_choice(doubt: str) -> CannotContinue:
+    """Return the error for a doubt that an operator can settle."""
+    error = CannotContinue(f"{doubt}. {ASKS_CHOICE}")
+    error.asks_choice = True
+    return error
+
+
+def _operations_in(journal: CallJournal, line: Iterable[JournalEntry]) -> Iterator[JournalEntry]:
+    """Yield the first entry of each operation, in their order."""
+    # A call that is made again gets another seq, and so the uses of its handle get other names.
+    repeated = {f" {call.session} call " for at, call in enumerate(journal.calls) if journal.is_repeated_afresh(at)}
+    seen: set[Subject] = set()
+    cut: set[JournalEntry] = set()
+    for entry in line:
+        subject = entry.subject
+        if entry.kind == Kind.STOPPED:  # It may have moved before requests that an attempt has made without getting it.
+            cut = {*journal.entries[: journal.entries.index(entry)]}
+        if entry.kind not in (REQUESTED, RETURNED) or subject in seen:
+            continue
+        seen.add(subject)
+        if isinstance(subject, str):
+            has_ended = journal.get(RETURNED, subject) is not None or subject in journal.failures
+            is_stale = journal.get(Kind.USED, subject) is not None and any(one in subject for one in repeated)
+            if is_stale or not (has_ended or journal.origin_of(subject).handles_error):
+                continue
+        if entry not in cut:
+            yield entry
+
+
+def _nested_undoing_in(journal: CallJournal) -> Iterator[tuple[Subject, bytes]]:
+    """Yield the steps that began while the function of an unfinished step handled an error, with their branches."""
+    outer: dict[bytes, Subject] = {}  # Each branch's last request that is not within a step.
+    for subject, entry in journal.requested.items():
+        origin = journal.origin_of(subject)
+        if entry.place:
+            outer[origin.branch] = subject
+        elif origin.handles_error and (name := outer.get(origin.branch)):
+            is_unfinished = journal.get(RETURNED, name) is None and name not in journal.failures
+            if is_unfinished and subject not in journal.accepted:
+                yield subject, origin.branch
 
 
 def _behind(error: BaseException | None, seen: set[int]) -> Iterator[BaseException]:

@@ -20,8 +20,8 @@ from typing import Final, NamedTuple
 
 from trilogue.durable.replay.asyncio_internals import ended_joins
 from trilogue.durable.replay.branches import Branch, Branches, BranchTimer
-from trilogue.durable.replay.inputs import Input
-from trilogue.durable.replay.journal import CallJournal, CallRecord, JournalEntry, Kind, Subject
+from trilogue.durable.replay.journal import CallJournal, JournalEntry, Kind, Subject
+from trilogue.durable.replay.matching.lookup import Wanted
 from trilogue.durable.replay.matching.waits import WaitName
 
 QUIET_ITERATIONS: Final = 4
@@ -38,19 +38,18 @@ class BranchRequest:
 
     branch: Branch
     began_s: float
-    inputs: list[Input] | None = None  # Of a step.
     is_nested: bool = False  # True within a step. A replay that skips that step does not repeat it, so it has no place.
     was_inside: bool = False  # `Branch.is_inside` before the request.
     follows_stop: bool = False
-    subject: Subject | None = None  # None while a call or a wait looks for its record.
-    call: CallRecord | None = None
+    subject: Subject | None = None  # None while a call or a wait has no record.
+    is_seeking: bool = False  # True while it is deferred because it may get the record of another branch.
+    wanted: Wanted | None = None
     wait: WaitName | None = None
     entry: JournalEntry | None = None  # The outcome that it is about to get.
     is_retry: bool = False  # True if it has failed in an earlier attempt, without being caught.
-    has_place: bool = False  # True if this call's branch has a record here, with other arguments.
     is_inserted: bool = False
     handles_error: bool = False
-    arguments: int | None = None  # The digest of a step's inputs, once its work begins.
+    inputs: tuple[int | None, bytes | None, str] = (None, None, "")  # A step's `StoredInputs`, once its work begins.
 
 
 class Gate(NamedTuple):
@@ -145,6 +144,10 @@ class ReplayOrder:
     def insert(self, request: BranchRequest) -> None:
         """Let deferred work begin during the replay (rule 4)."""
         request.is_inserted = True
+        self.wake(request)
+
+    def wake(self, request: BranchRequest) -> None:
+        """End the deferral of a request."""
         _wake(self.deferred.pop(request))
         self.stir()
 

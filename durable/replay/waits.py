@@ -27,7 +27,6 @@ from trilogue.durable.replay.asyncio_internals import Waiting, fail_join, is_blo
 from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.branches import Branch
 from trilogue.durable.replay.journal import CallTooLong, JournalEntry, Kind
-from trilogue.durable.replay.matching.review import Occasion
 from trilogue.durable.replay.matching.waits import SIGNAL, SLEEP, WaitMatcher
 from trilogue.durable.replay.replay_order import BranchRequest
 
@@ -112,7 +111,7 @@ class WaitRunner:
         name = request.wait = SLEEP if wait.is_sleep else SIGNAL, wait.name.encode(errors="surrogatepass")
         subject = self._matcher.own_subject(name, request.branch.id)
         if self._matcher.may_be_moved(subject):
-            await attempt.defer(request)
+            await attempt.seek(request)
             if moved := self._matcher.moved(name, order.recorded.__contains__, next(iter(order.line), None)):
                 subject, request.is_inserted = moved, False
         self._matcher.take(subject)
@@ -122,10 +121,6 @@ class WaitRunner:
     def _begin(self, request: BranchRequest, subject: bytes, wait: OpenWait, delay_us: int | None, until_us: int) -> None:
         attempt = self._attempt
         if (entry := attempt.journal.get(Kind.WAITING, subject)) is None:
-            if attempt.reviews:
-                attempt.review(Occasion.WAIT)
-            if attempt.has_past:
-                attempt.premises.check(request)
             if (mistake := self._held_send()) is not None:
                 raise mistake
             try:

@@ -71,7 +71,7 @@ from trilogue.durable.handlers.limit_blocks import warn_if_held
 from trilogue.durable.handlers.limit_host import GrantedUse, limit_host
 from trilogue.durable.handlers.resources import Resources, opened
 from trilogue.durable.replay import loop_hooks
-from trilogue.durable.replay.assumptions import warn_of_failed_assumptions
+from trilogue.durable.replay.assumptions import check_assumptions
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.step_runs import StepWrapper
 from trilogue.durable.retries import is_expected
@@ -224,6 +224,8 @@ class HandlerWorker:
     async def _start(self, stack: contextlib.AsyncExitStack) -> None:
         """Set up the resources, and create the group. During an outage, wait for the system."""
         client, group = self.client, self.group
+        loop_hooks.install(asyncio.get_running_loop())
+        await check_assumptions()
         patiently = partial(retry_until, math.inf, failed=self.note_outage)
         await patiently(partial(check_class_names, client, group))  # Check first, so that a refused worker creates no group.
         await patiently(partial(check_renames, client, group))
@@ -253,8 +255,6 @@ class HandlerWorker:
         self.holds = StopHolds(self.client, group.name, self.tasks)
         self.outcomes = self._new_outcomes(parts)
         self.values = ValueTransfers(parts.values, self.tasks)
-        loop_hooks.install(asyncio.get_running_loop())
-        self.tasks.spawn(warn_of_failed_assumptions(self.notices.warn), "trilogue-assumptions")
         self.tasks.spawn(self._follow_divisions(parts, layout, self._start_partitions(parts, layout)), "trilogue-divisions")
         self.tasks.spawn(UpkeepJob("notices", self._report_held_back, HELD_BACK_REPORT_S).repeat(), "trilogue-held-back")
         try:

@@ -46,7 +46,7 @@ class AwaitedCalls:
     def __init__(self, attempt: Attempt, host: AwaitingHost, chain: Sequence[str], stop: Callable[[], Stop | None]) -> None:
         self.turns = CallTurns(attempt, host)
         self.stops = ChildStops(attempt, host, self.turns, stop)
-        self.issuer = CallIssuer(attempt, host, self.turns, self.stops)
+        self.issuer = CallIssuer(attempt, host, self.turns)
         self._attempt = attempt
         self._journal = attempt.journal
         self._host = host
@@ -154,13 +154,6 @@ class AwaitedCalls:
                 self.issuer.free_name(call)
             raise
 
-    def may_replace_failed(self, index: int) -> bool:
-        """Return whether a call like this one has failed in an earlier attempt (rule 3)."""
-        if (matchers := self._attempt.matchers) is None:
-            return False
-        has_failed, _ = matchers.may_replace_failed(self._journal.calls[index])
-        return has_failed
-
     def _value(
         self, call: OutgoingCall, request: BranchRequest, index: int, outcome: bytes, value_of: Callable[[bytes], Any]
     ) -> Any:
@@ -169,7 +162,7 @@ class AwaitedCalls:
             return self.value_in(call, outcome, value_of, is_recorded=not is_new)
         except Exception as error:
             if is_new:
-                self.note_failure(OpenFailure(JournalEntry(Kind.CAUGHT, index), index, None, error), request, call, outcome)
+                self.note_failure(OpenFailure(JournalEntry(Kind.CAUGHT, index), index, error), request, call, outcome)
             elif outcome.startswith(ERROR) and not isinstance(error, CannotContinue):
                 caught = self._journal.get(Kind.CAUGHT, index)
                 assert caught is not None

@@ -1,7 +1,7 @@
 """Lets a later attempt continue the calls whose failures the handler has not acted on (``continuations``). Rules:
 
 1. The record of such a call is *void*, and has the argument for its continuation.
-2. A new call to the same method of the same actor takes that record (``void_calls``).
+2. The call that finds that record (``lookup``) leaves again, with that argument.
 3. A failed attempt ends the journal with an *interruption*. The next attempt first voids the calls that have failed since.
    Otherwise each child of a `gather` could end one more attempt with an old error.
 4. If a continuation has failed without running, the next one continues the same failure.

@@ -30,7 +30,7 @@ from trilogue.durable.replay.children.handle_uses import HandleUses
 from trilogue.durable.replay.children.host import AwaitingHost
 from trilogue.durable.replay.children.issuing import check_chain
 from trilogue.durable.replay.journal import CallJournal, JournalEntry, Kind, StepResult
-from trilogue.durable.replay.matching.review import Occasion
+from trilogue.durable.replay.once import OwnWork, perform
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.shared_work import SharedWork
 from trilogue.durable.replay.step_errors import describe
@@ -48,6 +48,7 @@ class HandleSteps:
         self._awaited = awaited
         self._key = key
         self._uses = HandleUses(attempt)
+        self._failed = {call[:2] for index, call in enumerate(self._journal.calls) if self._journal.is_void(index)}
         self._waits = Counter[str]()
         self._results = defaultdict[str, SharedWork](SharedWork)
         self._signalling = defaultdict[str, asyncio.Lock](asyncio.Lock)
@@ -129,15 +130,12 @@ class HandleSteps:
             uses[-1] if value is not None else next((one for one in uses if self._journal.get(Kind.USED, one)), uses[-1])
         )
         name = await self._uses.step_for(first_use, value, key)
-        if stored.record is not None and self._awaited.may_replace_failed(stored.record):
+        if stored.record is not None and self._journal.calls[stored.record][:2] in self._failed:
             self._attempt.expected_steps.add(name)
         return name
 
     async def _step(self, name: str, work: Callable[[], Awaitable[T]]) -> T:
-        async def function() -> T:
-            return await work()
-
-        result: T = await self._host.steps().run(name, function, (), {})
+        result: T = await self._host.steps().run(name, perform, (OwnWork(work),), {})
         return result
 
     # ------------------------------------------------------------------ results
@@ -191,13 +189,12 @@ class HandleSteps:
             self._awaited.value_in(call, outcome, value_of, is_recorded=False)
         except Exception as error:
             await attempt.deliver(request, entry := attempt.arrive(request, Kind.FAILED, describe(error)))
-            self._awaited.note_failure(OpenFailure(entry, name, None, error), request, call, outcome)
+            self._awaited.note_failure(OpenFailure(entry, name, error), request, call, outcome)
             raise
 
     async def _foreign_outcome(self, request: BranchRequest, name: str, stored: StoredCall) -> bytes:
         """Wait for the outcome, which is empty if the call has none."""
         attempt, call, seq = self._attempt, stored.call, stored.seq
-        attempt.review(Occasion.WAIT)
         if call.session in self._awaited.chain and not await self._host.called.ask(
             lambda caller: caller.stored.is_done(call.group, call.session, seq)
         ):

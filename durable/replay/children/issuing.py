@@ -1,34 +1,26 @@
 """Decides which calls and sends of an attempt are new, and hands those to the ``turns``. Rules:
 
-1. In a later attempt, a call takes an earlier call's record (``matching``), and does not leave again.
+1. In a later attempt, a call takes an earlier call's record (``lookup``), and does not leave again, unless that is void.
 2. The event's earlier one-way sends to the same actor leave just before a new call. Later attempts do not send them again.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
-from itertools import filterfalse
+from collections.abc import Sequence
 from typing import Final
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.format.handler_sessions import class_of
-from trilogue.actors.protocol.format.headers import HeadedBody, body_in
-from trilogue.client.calls.call_messages import OutgoingCall, pack_call, unpack_call
-from trilogue.client.calls.continuations import continuing
+from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.large_values import LARGE_ARGUMENTS
-from trilogue.durable.call_machine import CallPhase
+from trilogue.durable.replay.asyncio_internals import may_proceed
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.call_values import Send
+from trilogue.durable.replay.children.continuing import argument_of
 from trilogue.durable.replay.children.host import AwaitingHost
-from trilogue.durable.replay.children.stops import ChildStops
-from trilogue.durable.replay.children.turns import CallTurns, Leaving, PendingCall, origin_of, record_of
-from trilogue.durable.replay.children.void_calls import VoidCalls
-from trilogue.durable.replay.journal import Kind
-from trilogue.durable.replay.matching.records import ANY, Seeker
-from trilogue.durable.replay.matching.review import Occasion
-from trilogue.durable.replay.matching.sends import CallMatchers
+from trilogue.durable.replay.children.turns import CallTurns, Leaving, PendingCall, record_of
+from trilogue.durable.replay.matching.lookup import Wanted, wanted_for
 from trilogue.durable.replay.replay_order import BranchRequest
 
 CHAIN_CALLS_MAX: Final = 64
@@ -37,21 +29,20 @@ CHAIN_CALLS_MAX: Final = 64
 class CallIssuer:
     """Gives each call of one attempt the index of its record."""
 
-    def __init__(self, attempt: Attempt, host: AwaitingHost, turns: CallTurns, stops: ChildStops) -> None:
+    def __init__(self, attempt: Attempt, host: AwaitingHost, turns: CallTurns) -> None:
         self._attempt = attempt
         self._journal = attempt.journal
         self._host = host
         self._turns = turns
-        self._stops = stops
         self._unawaited = attempt.branches.expressions.calls
-        self._matchers = attempt.matchers
-        self._void = None if attempt.matchers is None else VoidCalls(attempt)
+        self._has_records = bool(self._journal.calls)
         self._groups: dict[str, str] = {}  # By the called actors.
-        # These two are indexed by the `id` of a send.
+        # These three are indexed by the `id` of a send.
         self._waits: dict[int, PendingCall] = {}
         self._dropped: dict[int, object] = {}  # Calls that must not leave. They are removed from the sends in one pass.
+        self._unmatched: dict[int, tuple[Send, Wanted]] = {}
         self._names: set[tuple[str, str, str]] = set()
-        attempt.premises.sends = lambda: [record_of(attempt, send) for send in self._one_way_sends()]
+        attempt.premises.match_sends = self._match_all_sends
 
     @property
     def groups(self) -> dict[str, str]:
@@ -77,18 +68,15 @@ class CallIssuer:
         self._groups[call.session] = call.group
         try:
             check_chain(call, chain)
-            if self._matchers is None:
-                await self._attempt.defer(request)
-            elif (index := await self._match(wait, self._matchers)) is not None:
+            if self._has_records and (index := await self._find(wait)) is not None:
                 request.is_inserted = False
                 self._attempt.identify(request, index)
                 return index
+            if self._attempt.has_past:
+                request.wanted = request.wanted or wanted_for(wait.record)
+            await self._attempt.defer(request)
             self._host.check_new_call(call)
-            if request.is_inserted:
-                await self._attempt.yield_to_stop(request)
             self._turns.check_seqs()
-            if self._attempt.machine.phase is CallPhase.STOPPING:
-                await self._stops.pause_bystander(request)
             wait.is_new = True
             await asyncio.sleep(0)  # Let the other calls of a `gather` begin.
             self._attempt.check()
@@ -106,41 +94,19 @@ class CallIssuer:
             raise wait.error or UsageError(f"the call of {call.method} to {call.session!r} belongs to an event that has ended")
         return request.subject
 
-    async def _match(self, wait: PendingCall, matchers: CallMatchers) -> int | None:
-        """Return the index of the call's record, or None if the call is new."""
-        attempt, request, matcher = self._attempt, wait.request, matchers.awaited
-        seeker = wait.seeker = Seeker(wait.record, request.branch.passed)
-        if self._void:
-            seeker.has_void = self._void.is_due(wait.record, matcher.records.next(seeker, (ANY, request.branch.id)))
-        if (record := matcher.at_once(seeker)) is None:
-            request.is_retry, seeker.is_retry = matchers.may_replace_failed(wait.record)
-            request.has_place = matcher.own_place(seeker) is not None
-            await attempt.defer(request)
-            request.has_place = False
-            record = attempt.match_at_last(request.branch, matcher, seeker)
-        if record is None:
+    async def _find(self, wait: PendingCall) -> int | None:
+        """Return the index of the call's record, or None if the call must leave."""
+        request = wait.request
+        request.wanted = wanted_for(wait.record)
+        if (record := await self._attempt.find(request.wanted, request)) is None:
             return None
-        assert isinstance(record.subject, int)
-        if record.is_contested and self._journal.get(Kind.RETURNED, record.subject) is None:
-            attempt.review(Occasion.WORK)  # Two calls must not wait for one outcome, so the restart is due at once.
-        matchers.note_awaited(record, origin_of(self._attempt, wait.call.send))
-        return record.subject
-
-    def _has_left(self, send: Send) -> bool:
-        """Return whether an earlier attempt has made this one-way send. Ask only once."""
-        return self._matchers is not None and self._matchers.has_left(
-            record_of(self._attempt, send), origin_of(self._attempt, send)
-        )
-
-    def _unsent(self, sends: list[Send], waits: Mapping[int, PendingCall], matchers: CallMatchers) -> list[Send]:
-        """Return the sends without those that have left, and make sure that the others are new."""
-        sends = [send for send in sends if id(send) in waits or not self._has_left(send)]
-        for wait in waits.values():
-            assert wait.seeker is not None
-            matchers.check_awaited(wait.seeker)
-        for session in dict.fromkeys(session for session, _ in sends):
-            self._attempt.record_matches(matchers.conclude(session, Occasion.WORK))
-        return sends
+        index = int(record.subject)
+        if not self._journal.is_void(index):
+            return index
+        self._attempt.reach(index)
+        request.is_retry = True
+        wait.continues = index if argument_of(self._journal, index) else None
+        return None
 
     def _remaining_sends(self) -> list[Send]:
         dropped, self._dropped = self._dropped, {}
@@ -148,8 +114,7 @@ class CallIssuer:
 
     def _issue(self) -> None:
         """Move the new calls, and the one-way sends that precede them, to the next commit (rule 2)."""
-        if self._attempt.reviews:
-            self._attempt.review(Occasion.WORK)
+        self._match_sends()
         waits = {key: self._waits.pop(key) for key, wait in [*self._waits.items()] if wait.is_new}
         sends = self._remaining_sends()
         last = {waits[id(send)].call.session: position for position, send in enumerate(sends) if id(send) in waits}
@@ -158,24 +123,8 @@ class CallIssuer:
             session, _ = send
             stays = position > last.get(session, -1) or id(send) in self._waits
             (staying if stays or id(send) in self._unawaited else due).append(send)
-        if self._matchers is not None:
-            due = self._unsent(due, waits, self._matchers)
-        if self._void:
-            for wait, index in zip(waits.values(), self._void.take([one.record for one in waits.values()]), strict=True):
-                wait.continues = index
-            for send in (one for one in due if id(one) not in waits):
-                self._void.check_new(record_of(self._attempt, send))
-        if self._attempt.has_past:
-            self._admit(waits.values())
         self._host.sends = staying
         self._turns.add((Leaving(send, waits.get(id(send))) for send in due), len(waits))
-
-    def _admit(self, waits: Collection[PendingCall]) -> None:
-        for wait in waits:
-            if wait.continues is not None:
-                self._attempt.premises.repeated(wait.request, wait.continues)
-        for wait in waits:
-            self._attempt.admit(wait.request, f"makes a new call of {wait.call.method} to {wait.call.session!r}")
 
     # ------------------------------------------------------------------ the one-way sends that remain
 
@@ -183,43 +132,39 @@ class CallIssuer:
         calls = self._dropped, self._waits, self._unawaited
         return [send for send in self._host.sends if not any(id(send) in some for some in calls)]
 
+    def _match_sends(self) -> list[tuple[Send, Wanted]]:
+        """Drop the one-way sends that have left in an earlier attempt. Return the others, as long as a record is left."""
+        premises, known = self._attempt.premises, self._unmatched
+        self._unmatched = {}
+        for send in self._one_way_sends() if self._journal.left and premises.lookup.sends else ():
+            _, wanted = one = known.get(id(send)) or (send, wanted_for(record_of(send), is_one_way=True))
+            if (record := premises.lookup.own(wanted) or premises.lookup.equal(wanted)) is None:
+                self._unmatched[id(send)] = one
+            else:
+                premises.take(wanted, record)
+                self._dropped[id(send)] = send
+        return [*self._unmatched.values()]
+
+    def _match_all_sends(self) -> bool:
+        """Also let sends replace the records that are left. Return False if another branch may yet make a send unprompted."""
+        premises, branches = self._attempt.premises, self._attempt.branches
+        for send, wanted in self._match_sends():
+            if (record := premises.lookup.next(wanted)) is not None:
+                premises.take(wanted, record)
+                self._dropped[id(send)] = send
+        is_left = any(one.taker is None for one in premises.lookup.sends)
+        return not (is_left and any(may_proceed(one, branches) for one in branches.by_task.values()))
+
     def held_back(self) -> list[Send]:
         """Return the one-way sends that will leave only when the event ends."""
-        sends = self._one_way_sends()
-        left = Counter[str]() if self._matchers is None else self._matchers.untaken_sends
-        held = [one.send for one in self._turns.leaving if one.wait is None]
-        for send in sends:
-            left[send[0]] -= 1
-            if left[send[0]] < 0:
-                held.append(send)
-        return held
-
-    def _continuing(self, send: Send) -> Send:
-        """Return a one-way send as the continuation of a void call, if it is one."""
-        assert self._void is not None
-        if (argument := self._void.take_one_way(record_of(self._attempt, send))) is None:
-            return send
-        session, content = send
-        call = unpack_call(body_in(content))
-        assert call is not None
-        body = pack_call(*continuing(call, argument))
-        return session, HeadedBody(body, content.headers) if isinstance(content, HeadedBody) else body
+        self._match_sends()
+        return [*(one.send for one in self._turns.leaving if one.wait is None), *self._one_way_sends()]
 
     def finish(self) -> None:
         """Remove those of the event's sends that have left in an earlier attempt (rule 2)."""
         self._dropped |= {key: wait.call.send for key, wait in self._waits.items() if not wait.is_new}
+        self._match_sends()
         sends = self._remaining_sends()
-        if self._matchers is not None:
-            sends = [*filterfalse(self._has_left, sends)]
-            for session in self._matchers.sessions:
-                self._matchers.conclude(session, Occasion.RETURN)
-        if self._void:
-            continued = [*map(self._continuing, sends)]
-            for send in (one for one, other in zip(sends, continued, strict=True) if one is other):
-                self._void.check_new(record_of(self._attempt, send))
-            if self._attempt.machine.phase is not CallPhase.STOPPING:
-                self._attempt.premises.check(None)
-            sends = continued
         self._host.sends = [*(send for send, wait in self._turns.leaving if wait is None or not wait.is_abandoned), *sends]
 
 

@@ -23,15 +23,12 @@ from trilogue.durable.replay.call_values import Send
 from trilogue.durable.replay.children.continuing import argument_of
 from trilogue.durable.replay.children.host import AwaitingHost
 from trilogue.durable.replay.journal import CallJournal, CallRecord, CallTooLong, JournalEntry, Kind
-from trilogue.durable.replay.matching.call_records import call_record, digest_of
-from trilogue.durable.replay.matching.landmarks import AT_START, SendOrigin
-from trilogue.durable.replay.matching.records import Seeker
+from trilogue.durable.replay.matching.call_records import call_record, message_record
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.shared_work import SharedWork
 
 CALL_SEQ_BYTES: Final = 24  # An entry of a commit's `call_seqs`, without its session.
 SEND_BYTES: Final = 32  # An entry of a commit's `sends` or `headers`, without its session and its content.
-_FIRST_SENDS: Final = SendOrigin(b"", AT_START, 0)  # Those that precede all requests and tasks.
 
 
 @dataclass(slots=True, eq=False)
@@ -42,17 +39,17 @@ class PendingCall:
     request: BranchRequest
     chain: Sequence[str]  # The actors that will wait for it.
     is_new: bool = False  # False while it may take a stored record.
-    seeker: Seeker | None = None  # Set if it has looked for one.
     continues: int | None = None  # The index of the void call that it continues.
     is_abandoned: bool = False
     error: Exception | None = None
+    _record: CallRecord | None = None
 
     @property
     def record(self) -> CallRecord:
         """Its description. That is made on first use, so the first turn of a fan-out does not wait for those of all calls."""
-        call, request = self.call, self.request
-        request.call = request.call or call_record(call.session, call.method, call.arguments, request.branch.id, call.name)
-        return request.call
+        call = self.call
+        self._record = self._record or call_record(call.session, call.method, call.arguments, self.request.branch.id, call.name)
+        return self._record
 
 
 class Leaving(NamedTuple):
@@ -89,11 +86,12 @@ class CallTurns:
     async def seq_of(self, index: int) -> int:
         """Send the call if it has not left, and return its seq, or 0 if it was refused."""
         self.check_seqs()
-        while (seq := self._known_seq(index)) is None:
+        while (seq := self.known_seq(index)) is None:
             await self.send_all()
         return seq
 
-    def _known_seq(self, index: int) -> int | None:
+    def known_seq(self, index: int) -> int | None:
+        """Return the seq of a call that has left, or None if that is not known yet."""
         if (stored := self._journal.get(Kind.STORED, index)) is not None:
             return int(stored.value)
         first, seqs = listed_seqs(self._attempt.machine.call_seqs)
@@ -124,7 +122,7 @@ class CallTurns:
                 attempt.check()
                 if not self.leaving:
                     return
-                if not self._journal.calls or self._known_seq(len(self._journal.calls) - 1) is not None:
+                if not self._journal.calls or self.known_seq(len(self._journal.calls) - 1) is not None:
                     self._take_turn(is_commit_empty=True)
         finally:
             self._sending.end()
@@ -139,7 +137,7 @@ class CallTurns:
                 self.leaving.popleft()
                 continue
             session, content = send
-            record = record_of(self._attempt, send) if wait is None else wait.record
+            record = record_of(send) if wait is None else wait.record
             send = send if wait is None else (session, _as_awaited(self._journal, wait, content))
             size = bytes_of_send(send) + len(session.encode()) + CALL_SEQ_BYTES
             record_bytes = len(pack(record))
@@ -188,19 +186,12 @@ class CallTurns:
                 wait.error = MessageTooLarge(*error.args)
 
 
-def origin_of(attempt: Attempt, send: object) -> SendOrigin:
-    """Return where the send was made."""
-    return attempt.branches.senders.get(id(send), _FIRST_SENDS)
-
-
-def record_of(attempt: Attempt, send: Send) -> CallRecord:
+def record_of(send: Send) -> CallRecord:
     """Describe a one-way send. Its method is "" if it is not a call."""
     session, content = send
-    body = body_in(content)
-    branch, passed, _ = origin_of(attempt, send)
-    if (call := unpack_call(body)) is None:
-        return CallRecord(session, "", digest_of(body), branch, digest_of(body), after=passed.subject)
-    return call_record(session, call.method, call.arguments, branch)._replace(preview="", after=passed.subject)
+    call = unpack_call(body := body_in(content))
+    record = message_record(session, body, b"") if call is None else call_record(session, call.method, call.arguments, b"")
+    return record._replace(branch=None)
 
 
 def _as_awaited(journal: CallJournal, wait: PendingCall, content: Content) -> Content:

@@ -1,7 +1,5 @@
-"""Finds the record that an earlier attempt has left of a call, a one-way send, an agent's run or a wait. Pure.
+"""Finds the record that an earlier attempt has left of a request. Pure.
 
-``landmarks`` says where a request stands in its method, and ``call_records`` what its arguments are. ``records`` looks records
-up by both, and ``matcher`` chooses one. A choice is only provisional: ``review`` checks all choices before new work begins,
-and ends the attempt through its ``findings`` if it is in doubt. ``sends`` applies the same rules to one-way sends.
-Waits have names, so ``waits`` needs none of this.
+``lookup`` serves calls, one-way sends, uses of handles and agents' runs, and ``call_records`` describes their arguments.
+``waits`` serves sleeps and signals. A step needs neither, because its name is its subject.
 """

@@ -51,13 +51,6 @@ def same_arguments(recorded: CallRecord, present: CallRecord) -> bool | None:
     return None if recorded.canonical is None and present.canonical else False
 
 
-def parts_of(call: CallRecord) -> set[bytes | str]:
-    """Return the digests of all its arguments, and the single arguments that its preview shows in full."""
-    shown = call.preview.split(", ")[: -1 if len(call.preview) == PREVIEW_CHARACTERS_MAX else None]
-    parts: list[bytes | str] = [call.digest, call.shape, *shown]
-    return {part for part in parts if part}
-
-
 def label_of(call: CallRecord) -> str:
     """Name a call, a message or an agent's run for an error."""
     if not call.session:

@@ -45,6 +45,7 @@ from trilogue.durable.workers.failures.child_stalls import ChildStalls
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming
 from trilogue.durable.workers.rules.imports import repeating_text
 from trilogue.durable.workers.values.value_transfers import ValueRead
+from trilogue.values.comparing.surroundings import Surroundings
 
 STOP_LOOK_S: Final = 0.02
 STOP_LOOKS_MAX: Final = 100
@@ -145,6 +146,11 @@ class CallServices(CommitDraft):
             return 1
         return 1 + (self.handled.tries if commit.parked is None else commit.parked.attempts)
 
+    def surroundings(self) -> Surroundings:
+        """See `RequestsHost`."""
+        handler = self.handled.handler
+        return Surroundings(handler.function if handler.runner is None else handler.state, self.resources.values())
+
     def whole_start(self) -> CallStart:
         """See `RequestsHost`."""
         state, arguments, afresh_us, stamp_us = self.start
@@ -167,7 +173,7 @@ class CallServices(CommitDraft):
             commit, recorder = self._effect.commit, self._recorder or self._new_recorder()
             has_begun = bool(self.stored_steps) or (commit.claim is not None and self.cursor == commit.cursor)
             may_lag = has_begun and commit.suspension is None
-            attempt = Attempt(self, recorder, self._own_scope().own_branches(), bars=self.handled.bars, may_lag=may_lag)
+            attempt = Attempt(self, recorder, self._own_scope().own_branches(), may_lag=may_lag)
             self._requests = EventRequests(self, attempt)
         return self._requests
 

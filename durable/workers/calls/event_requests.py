@@ -22,13 +22,13 @@ from trilogue.durable.replay.children.awaited_calls import AwaitedCalls
 from trilogue.durable.replay.children.handles import HandleSteps
 from trilogue.durable.replay.children.host import AwaitingHost
 from trilogue.durable.replay.journal import JournalEntry, KeptMessage, Kind, Subject
-from trilogue.durable.replay.matching.findings import Bars
 from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.replay.stopping import Stop
 from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.workers.calls.worker_services import StepServices
 from trilogue.durable.workers.failures.step_failures import FailuresHost, StepFailures
+from trilogue.values.comparing.surroundings import Surroundings
 
 
 class RequestsHost(AttemptHost, AwaitingHost, FailuresHost, Protocol):
@@ -45,6 +45,9 @@ class RequestsHost(AttemptHost, AwaitingHost, FailuresHost, Protocol):
 
     def awaited_calls(self) -> AwaitedCalls:
         """Return the awaited calls."""
+
+    def surroundings(self) -> Surroundings:
+        """Return what the handler has from outside its call."""
 
     def whole_start(self) -> CallStart:
         """Return `start` with the defaults that are constant."""
@@ -75,7 +78,8 @@ class EventRequests:
         if self.steps is None:
             self._record_start()
             first = self._host.origin or self._host.event
-            self.steps = Steps(self.attempt, self._host.work, (self._host.session, first.seq or (first.timer, first.at_us)))
+            event = self._host.session, first.seq or (first.timer, first.at_us)
+            self.steps = Steps(self.attempt, self._host.work, event, self._host.surroundings)
         return self.steps
 
     def own_awaited(self, chain: Sequence[str]) -> AwaitedCalls:
@@ -127,17 +131,10 @@ class EventRequests:
             self.failing.release()
         self.awaited = self.handles = self.failing = self.waits = None
 
-    @property
-    def bars_for_restart(self) -> Bars | None:
-        """The choices that the next attempt must avoid, if a call has taken the wrong record."""
-        findings = self.attempt.findings
-        return findings.bars if findings is not None and findings.must_restart else None
-
     def revoke_failures(self, error: BaseException) -> bool:
         """Return whether the next attempt runs a request again whose failure is behind this error (``premises``, rule 5)."""
-        revocations = self.attempt.premises.revocations_for(error)
-        for entry in revocations:
-            self.attempt.recorder.add(entry)
+        if revocations := self.attempt.premises.revocations_for(error):
+            self.attempt.premises.revoke(revocations)
         return bool(revocations)
 
     # ------------------------------------------------------------------ what the journal keeps beside the requests
@@ -243,19 +240,8 @@ class EventRequests:
         for name in [one.subject for one in failures if one.error is None and isinstance(one.subject, str)][:1]:
             text = f"step {name!r} of {host.session!r} has timed out after the call's stop, and is not retried"
             host.warn(f"cut step {name}", f"{text}: let no timeout cover both the work and its compensation")
-        self._warn_of_unreached_steps()
         self._warn_of_unentered_steps()
         return None
-
-    def _warn_of_unreached_steps(self) -> None:
-        host, requested = self._host, () if self.steps is None else self.steps.requested
-        journal = self.attempt.journal
-        returned = (one.subject for one in journal.entries if one.kind == Kind.RETURNED and one.place)
-        finished = (one for one in returned if journal.get(Kind.JOINED, one) is None)
-        if (name := next((one for one in finished if isinstance(one, str) and one not in requested), None)) is not None:
-            text = f"a call to {host.session!r} was stopped before it got to its finished step {name!r} again"
-            advice = "undo it by hand, and let a deploy add waits only after the steps that running calls have made"
-            host.warn(f"unreached step {name}", f"{text}, so that was not compensated: {advice}")
 
     def _warn_of_unentered_steps(self) -> None:
         """Name a step that an earlier attempt has begun within an unfinished one, whose function has not got the stop."""

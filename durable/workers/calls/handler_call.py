@@ -55,7 +55,6 @@ from trilogue.durable.replay.compensation import STOP_MESSAGE
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.half_done import has_done_work
 from trilogue.durable.replay.journal import Kind
-from trilogue.durable.replay.matching.review import Occasion
 from trilogue.durable.retries import AWAITS_CODE, CannotContinue, attempts_allowed_by, is_expected, is_refusal
 from trilogue.durable.states import StateCodec, constant_new_state, dump_new_state
 from trilogue.durable.workers.awaiting.left_children import LeftChildren
@@ -304,7 +303,7 @@ class HandlerCall(CallServices):
         if (obstacle := self._obstacle(error)) is not None:
             return self._blocked(obstacle)
         if self._requests is not None and not self.is_over and self._requests.revoke_failures(error):
-            return replace(self.end(), bars={})  # The call restarts at once, which does not count as an attempt.
+            return replace(self.end(), is_restart=True)  # The call restarts at once, which does not count as an attempt.
         if self.unreadable is UnreadablePart.NEWER_CALL and (is_handler_id(self.sender_id) or not self.is_answered):  # rule 9
             failed = self.end(f"{traceback_of(error)}. {AWAITS_CODE}", error=error, cause=ParkCause.CODE)
             return replace(failed, is_outdated=True, must_park=self.is_answered)
@@ -345,7 +344,7 @@ class HandlerCall(CallServices):
                 return None
             policy = self.handled.handler.retry if self.runner is None else self.runner.retry_of(self._stored_event())
             is_retried = all(most is None or self.attempt < most for most in (policy.attempts, attempts_allowed_by(error)))
-            return self._requests.attempt.obstacle_to_failed(is_retried=is_retried)
+            return self._requests.attempt.obstacle_to_failed(error, is_retried=is_retried)
         if self.stored_steps or (self._requests is not None and self._requests.attempt.journal.requests):
             return error
         if self.unreadable in (UnreadablePart.STATE, None) and self._done_state:
@@ -353,8 +352,6 @@ class HandlerCall(CallServices):
         return None
 
     def _blocked(self, obstacle: BaseException) -> CallResult:
-        if self._requests is not None and (bars := self._requests.bars_for_restart) is not None:
-            return replace(self.end(), bars=bars)
         parked = self._effect.commit.parked
         if self.machine.phase is not RUNNING and parked is not None and parked.awaits_code:
             text = f"the parked call {self.cursor + 1} to {self.session!r} was stopped, but this code cannot continue it"
@@ -389,9 +386,7 @@ class HandlerCall(CallServices):
                 self._recount_sends()
         if (requests := self._requests) is not None:
             requests.attempt.finish()
-            if requests.attempt.reviews:
-                requests.attempt.review(Occasion.RETURN)
-            if requests.awaited is not None or requests.attempt.matchers is not None:
+            if requests.awaited is not None or requests.attempt.journal.left:
                 self.awaited_calls().issuer.finish()
                 self._recount_sends()
 

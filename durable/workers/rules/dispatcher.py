@@ -586,7 +586,6 @@ class Dispatcher:
             self.states.cache.put_timers(handled.session, None)
         if before is None or before.cursor != handled.commit.cursor:
             handled.tries = 0
-            handled.bars = None
         handled.delay_ms = 0
         self._advance(handled)
 
@@ -876,7 +875,6 @@ class Dispatcher:
             violated("only a handler that was called has a result")
         if result is None or result.waiter is None:
             handled.machine = None
-            handled.bars = None if result is None else result.bars
             if handled.phase is RUNNING:
                 handled.enter(READY)
             if handled in self.scheduler.waiting:
@@ -918,7 +916,7 @@ class Dispatcher:
             return
         if not last.cursor <= cursor <= handled.head:
             violated("a call's cursor lies between the last cursor and the head")
-        if cursor > last.cursor or (result.failure is None and waiter is None and result.bars is None):
+        if cursor > last.cursor or (result.failure is None and waiter is None and not result.is_restart):
             handled.tries = 0
         if result.acted_on:
             handled.results.insert(0, replace(result, acted_on=()))
@@ -946,11 +944,11 @@ class Dispatcher:
         if waiter is not None:
             self._commit_progress(handled, last, result, state)
             return
-        commit = commit_after(last, result, state, handled.number + 1, None if result.bars is None else last.parked)
+        commit = commit_after(last, result, state, handled.number + 1, last.parked if result.is_restart else None)
         if result.failure is not None:
             self._take_failure(handled, last, commit, result)
             return
-        may_echo = (sends or result.steps_timer) and commit.suspension is None and result.bars is None
+        may_echo = (sends or result.steps_timer) and commit.suspension is None and not result.is_restart
         if may_echo and (warning := count_echo(handled, last, commit, sends, self.now_us)):
             self.effects.append(warning)
         self._commit(handled, commit, sends)

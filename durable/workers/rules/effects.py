@@ -22,7 +22,6 @@ from trilogue.client.commits.state_log import StateWrite, StoredState
 from trilogue.client.commits.timers import Timers
 from trilogue.durable.call_machine import CallMachine, WaitReport
 from trilogue.durable.replay.call_values import ValueWrite
-from trilogue.durable.replay.matching.findings import Bars
 from trilogue.durable.workers.rules.endings import RunningContinuation
 from trilogue.durable.workers.rules.phases import BLOCKED, IDLE, READY, RUNNING, TRANSITIONS, Phase
 from trilogue.durable.workers.rules.scheduling.parties import PartyLoad
@@ -86,7 +85,7 @@ class CallResult:
     is_outdated: bool = False  # True if the event has not begun, because only other code can read its call.
     is_half_done: bool = False  # True if the call has done work, and its error is an accident (``half_done``).
     must_park: bool = False  # True if its last attempt parks the session, although it has a caller or a dead letter.
-    bars: Bars | None = None  # Set if the event must start again, and avoid these choices of records.
+    is_restart: bool = False  # True if the event must start again, because a failure in its journal was revoked.
     awaited_positions: Collection[int] = ()  # The positions in `sends` of calls that the unfinished event awaits.
     forgets: bool = False  # True if the last finished event has forgotten the session.
     stored: StoredState | None = None  # The dispatcher sets this once it has written the state's chunks.
@@ -176,7 +175,6 @@ class HandledSession:
     called_us: int = 0  # When the call began.
     results: list[CallResult] = field(default_factory=list)  # The reports that wait to be committed.
     timed_out: Timeouts = field(default_factory=dict)  # That of the report whose commit is being written.
-    bars: Bars | None = None  # Those of the last report.
     echoes: int = 0  # Number of consecutive commits whose events were all caused by the handler itself.
 
     # the commit's sends

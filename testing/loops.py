@@ -7,7 +7,7 @@ import math
 import selectors
 import sys
 from collections.abc import Awaitable, Callable
-from contextvars import Context, copy_context
+from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from types import FrameType
 from typing import Any, Final, NamedTuple, TypeVar
@@ -59,6 +59,38 @@ class _HandlerTimer(NamedTuple):
     fire: Callable[[], object]
 
 
+class HandlerTimers:
+    """Sleeps and timeouts that may end early, in the order of their due times."""
+
+    def __init__(self) -> None:
+        self.pending: list[_HandlerTimer] = []
+        self._skipped_s = 0.0
+
+    def add(self, when: float, is_sleep: bool, handle: asyncio.TimerHandle, fire: Callable[[], object]) -> None:
+        """Add a timer that is due at this time of the loop."""
+        self.pending.append(_HandlerTimer(when + self._skipped_s, is_sleep, handle, fire))
+
+    def prune(self) -> None:
+        """Drop the timers that have ended."""
+        self.pending = [timer for timer in self.pending if not timer.handle.cancelled()]
+
+    @property
+    def has_sleep(self) -> bool:
+        """Whether any of them is a sleep."""
+        self.prune()
+        return any(timer.is_sleep for timer in self.pending)
+
+    def skip(self, now_s: float) -> None:
+        """End the earliest one."""
+        timer = min(self.pending, key=lambda timer: timer.due_s)
+        self._skipped_s = max(self._skipped_s, timer.due_s - now_s)
+        timer.fire()
+
+
+own_timers: Final = ContextVar[HandlerTimers | None]("own_timers", default=None)
+"""Set in a task whose handler's timers must not affect the others, nor the virtual clock."""
+
+
 class _Deadline(NamedTuple):
     """A handler's timeout or the delay of a step's retry, which also expires once the virtual clock has moved by its delay."""
 
@@ -80,11 +112,10 @@ class WorkerLoop(asyncio.SelectorEventLoop):
         self.blocked_jobs: Callable[[], int] = lambda: 0  # How many of them wait for the virtual clock.
         self._wake_up_files = set(self._idle_selector.get_map())
         self._connections: WeakSet[asyncio.BaseTransport] = WeakSet()  # The TCP connections to a real system.
-        self._timers: dict[object, _HandlerTimer] = {}
+        self._timers = HandlerTimers()
         self._deadlines: dict[Callable[[], object], _Deadline] = {}  # By the function that lets it expire.
         self._attempt_timeouts: WeakSet[AttemptTimeout] = WeakSet()
         self._prune_at = TIMERS_UNPRUNED_MAX
-        self._skipped_s = 0.0
         self._last_read_s = 0.0
         self.order: CompletionOrder | None = None
 
@@ -118,12 +149,10 @@ class WorkerLoop(asyncio.SelectorEventLoop):
 
         This happens only if a handler is sleeping, and no handler may be waiting for a thread or a socket.
         """
-        self._prune()
-        if not any(timer.is_sleep for timer in self._timers.values()) or not self.is_undisturbed:
+        timers = own_timers.get() or self._timers
+        if not timers.has_sleep or not self.is_undisturbed:
             return False
-        timer = min(self._timers.values(), key=lambda timer: timer.due_s)
-        self._skipped_s = max(self._skipped_s, timer.due_s - self.time())
-        timer.fire()
+        timers.skip(self.time())
         return True
 
     @property
@@ -151,17 +180,16 @@ class WorkerLoop(asyncio.SelectorEventLoop):
     @property
     def is_busy(self) -> bool:
         """Whether a handler sleeps, or may be waiting for a thread or a socket."""
-        self._prune()
-        return any(timer.is_sleep for timer in self._timers.values()) or not self.is_undisturbed
+        return self._timers.has_sleep or not self.is_undisturbed
 
     def _has_foreign_files(self) -> bool:
         own = {transport.get_extra_info("socket").fileno() for transport in self._connections if not transport.is_closing()}
         return bool(self._idle_selector.get_map().keys() - self._wake_up_files - own)
 
     def _prune(self) -> None:
-        self._timers = {key: timer for key, timer in self._timers.items() if not timer.handle.cancelled()}
+        self._timers.prune()
         self._deadlines = {key: one for key, one in self._deadlines.items() if not one.handle.cancelled()}
-        self._prune_at = 2 * (len(self._timers) + len(self._deadlines)) + TIMERS_UNPRUNED_MAX
+        self._prune_at = 2 * (len(self._timers.pending) + len(self._deadlines)) + TIMERS_UNPRUNED_MAX
 
     def call_at(  # type: ignore[override]
         self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None
@@ -181,9 +209,9 @@ class WorkerLoop(asyncio.SelectorEventLoop):
         # The caller has just added its delay to the time. A new reading would give another delay in each run.
         delay_s = round(when - self._last_read_s, 6)
         is_sleep = is_sleep or (frame.f_code is await_next_run.__code__ and delay_s < BRIEF_DELAY_S)
-        if len(self._timers) + len(self._deadlines) >= self._prune_at:
+        if len(self._timers.pending) + len(self._deadlines) >= self._prune_at:
             self._prune()
-        if self.order is not None:
+        if (own := own_timers.get()) is None and self.order is not None:
             # The sleeps of trilogue itself are deadlines or delays between retries, so they keep their place.
             is_work = is_sleep and not module.startswith(_HANDLER_MODULES)
             sleeper = frame.f_code.co_qualname if is_work else None
@@ -194,8 +222,8 @@ class WorkerLoop(asyncio.SelectorEventLoop):
             context.run(callback, *args)
 
         handle = super().call_at(when, fire, context=Context())
-        self._timers[fire] = _HandlerTimer(when + self._skipped_s, is_sleep, handle, fire)
-        if not is_sleep:
+        (own or self._timers).add(when, is_sleep, handle, fire)
+        if not is_sleep and own is None:
             self._add_deadline(delay_s, handle, fire)
         return handle
 

@@ -23,6 +23,7 @@ from trilogue.actors.runtime.clocks import EPOCH, MICROSECOND, use_clock
 from trilogue.actors.runtime.green_threads import require_real_threads
 from trilogue.actors.runtime.loop_thread import LoopThread
 from trilogue.client import Client, SyncClient
+from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.choices import Choice, choice_of
 from trilogue.client.connection import discovery
 from trilogue.client.connection.queries import check_count
@@ -66,6 +67,8 @@ class TestSystem:
         resources: As in `start`.
         rates: Apply the rates of named limits on the virtual clock, so that a block waits until `advance` has made room for its
             cost. By default, only their concurrencies apply.
+        replays: Replay each call that has steps or children before it ends, without running any step again. If that replay
+            differs from the journal, the test fails with `HandlerFailed`.
     """
 
     __test__ = False  # Stops pytest from collecting this class.
@@ -79,6 +82,7 @@ class TestSystem:
         now: datetime | None = None,
         resources: Mapping[Callable[[], Any], Any] | None = None,
         rates: bool = False,
+        replays: bool = True,
     ) -> None:
         require_real_threads("TestSystem")
         partitions, timeout_s = check_count("partitions", partitions, 1, PARTITIONS_MAX), plain_number(timeout_s)
@@ -107,6 +111,7 @@ class TestSystem:
         self._cleanup = contextlib.ExitStack()
         try:
             self._open()
+            self.replays = replays
             self.start(*apps, resources=resources)
         except BaseException:
             self._cleanup.close()
@@ -117,6 +122,7 @@ class TestSystem:
         cleanup.callback(lambda: None if loop.is_running() else loop.close())  # Close the loop if its thread never starts.
         self._workers = WorkerRunner(loop, self._clock, self._new_client, self._timeout_s or math.inf)
         self._workers.seen.applies_rates = self._rates
+        self._workers.seen.replays.on_difference = self._fail_calls
         self._backend: MemoryBackend | RayBackend
         if self._real:
             from trilogue.testing import on_ray  # This imports Ray.
@@ -138,11 +144,26 @@ class TestSystem:
 
     def _time_out_calls(self, reasons: dict[str, str], waited_s: float) -> None:
         """Make this system's own clients give up their calls to these sessions. It runs in the workers' thread."""
+        if reasons:
+            self._tell_callers(lambda caller: caller.time_out_hopeless(reasons, waited_s))
+
+    def _fail_calls(self, difference: Failure) -> None:
+        """Raise a replay's difference in the calls for which the test waits. It runs in the workers' thread."""
+
+        def fail(caller: Caller) -> None:
+            for wait in caller._waits:
+                if wait.wants_outcome and wait.seq and not wait.done():
+                    self._has_raised = True
+                    wait.set_exception(HandlerFailed(str(difference)))
+
+        if not self._allows_failures:
+            self._tell_callers(fail)
+
+    def _tell_callers(self, tell: Callable[[Caller], None]) -> None:
         for client in (*self._async_clients, *([] if self._client is None else [self._client._client])):
-            if reasons and client._owner.is_open and client._parts is not None:
-                caller = client._parts.caller
+            if client._owner.is_open and client._parts is not None:
                 with contextlib.suppress(RuntimeError):  # The client's loop has closed.
-                    caller.loop.call_soon_threadsafe(caller.time_out_hopeless, reasons, waited_s)
+                    client._parts.caller.loop.call_soon_threadsafe(tell, client._parts.caller)
 
     # ------------------------------------------------------------------ apps and clients
 
@@ -276,13 +297,24 @@ class TestSystem:
 
     # ------------------------------------------------------------------ failures and crashes
 
+    @property
+    def replays(self) -> bool:
+        """The constructor's `replays`. A test that gets its system from the fixture can set it to False."""
+        return self._workers.seen.replays.is_on
+
+    @replays.setter
+    def replays(self, replays: bool) -> None:
+        if not isinstance(replays, bool):
+            raise InvalidRange(f"replays={replays!r:.100}: pass True or False")
+        self._workers.seen.replays.is_on = replays
+
     def allow_failures(self) -> None:
-        """Keep `settle`, `advance` and `close` from raising `HandlerFailed` when a session is parked or waits for a retry."""
+        """Keep `settle`, `advance`, `close` and waiting calls from raising `HandlerFailed` for any of the `failures`."""
         self._allows_failures = True
 
     @property
     def failures(self) -> list[Failure]:
-        """The sessions that are parked or wait for a retry, ordered by app and session. Call `settle` first."""
+        """The sessions that are parked, wait for a retry or have had a differing replay, in order. Call `settle` first."""
         return self._wait(self._workers.failures())
 
     def retry(self, session: str, *, anyway: bool = False, afresh: bool = False) -> None:
@@ -360,6 +392,7 @@ class TestSystem:
         twin = TestSystem(
             real=self._real, partitions=self._partitions, timeout_s=self._timeout_s, now=self._start, rates=self._rates
         )
+        twin.replays = False  # The first run has had its replays, and this one has its crash.
         twin._allows_failures = self._allows_failures
         twin._resources |= self._resources
         twin._warned = self._warned

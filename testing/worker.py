@@ -61,6 +61,7 @@ from trilogue.durable.workers.values.value_transfers import ValueRead
 from trilogue.durable.workers.worker import HandlerWorker, _PartitionWorker
 from trilogue.testing.crashes import SUSPENSION, Crashed, CrashPlan, Moment
 from trilogue.testing.loops import WorkerLoop
+from trilogue.testing.replays import Replays
 from trilogue.testing.virtual_limits import VirtualUses, use_virtual_clock
 
 T = TypeVar("T")
@@ -80,6 +81,7 @@ class Observations:
 
     on_retry: Callable[[int], None]  # Receives the time at which a retry is due, or an awaited call times out.
     plan: CrashPlan = field(default_factory=CrashPlan)
+    replays: Replays = field(default_factory=Replays)
     alarms_us: list[int] = field(default_factory=list)  # A heap of the times at which timers and retries may be due.
     spans: set[int] = field(default_factory=set)  # The ten-minute intervals that have an alarm.
     parked: dict[tuple[str, str], Parked] = field(default_factory=dict)  # By app and session.
@@ -391,9 +393,18 @@ class ProbedPartition(_PartitionWorker):
                 *_, alarms = effect.send
                 for due_us, _ in map(unpack, alarms):
                     seen.note_alarm(due_us)
+            elif isinstance(effect, WriteCommitEffect) and seen.replays.precedes(effect):
+                self.tasks.spawn(self._write_after_replay(effect), "trilogue-replay")
+                return
         elif isinstance(effect, WriteBookmarksEffect):
             seen.spans.add(effect.span)
         super()._do(effect)
+
+    async def _write_after_replay(self, write: WriteCommitEffect) -> None:
+        await self._seen.replays.replay(self._access, self._names, write.handled, self.resources)
+        self._seen.effects += 1
+        if not self._has_ended:
+            super()._do(write)
 
     async def _load_alarms(self, effect: LoadAlarmsEffect, span: int | None) -> None:
         if span is None:
@@ -435,6 +446,8 @@ class ProbedPartition(_PartitionWorker):
             self._seen.parked.pop((self._names.group, handled.session), None)
         else:
             self._seen.parked[self._names.group, handled.session] = commit.parked
+            if commit.parked.needs_choice:  # It shows the difference itself.
+                self._seen.replays.differences.pop((self._names.group, handled.session), None)
             if commit.parked.retry_us:
                 self._seen.on_retry(commit.parked.retry_us)
 

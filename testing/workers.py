@@ -109,7 +109,6 @@ class WorkerRunner:
         Raises `NotSettled` if the start is stuck (rule 7).
         """
         await self.stop(group.name)
-        self.seen.warnings |= {text: text for text in group.warnings}
         ready = self._loop.create_future()
         task = self._running[group.name] = self._tasks.spawn(
             self._keep_running(group, resources, ready), f"the worker of {group.name}"
@@ -180,9 +179,9 @@ class WorkerRunner:
             raise HandlerFailed("\n".join(self.errors))
 
     async def failures(self) -> list[Failure]:
-        """Return the sessions that are parked or wait for a retry."""
-        parked = sorted(self.seen.parked.items())
-        return [Failure(*key, one.attempts, not one.retry_us, one.reason) for key, one in parked]
+        """Return the sessions that are parked or wait for a retry, or whose call's replay has differed."""
+        parked = {key: Failure(*key, one.attempts, not one.retry_us, one.reason) for key, one in self.seen.parked.items()}
+        return sorted((self.seen.replays.differences | parked).values())
 
     # ------------------------------------------------------------------ time
 

@@ -25,6 +25,7 @@ from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.early_results import Listening
+from trilogue.client.calls.stalls import StallWatchers
 from trilogue.client.commits.commits import HandlerCommit, Parked
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.connection.queries import SEQ_MAX
@@ -98,6 +99,7 @@ class Trial:
         self.limits = access.limits
         self.resources = resources
         self.step_work = self.called = self
+        self.stall_watchers = StallWatchers()
         self._access = access
         self._work = work
         self._halted: asyncio.Future[Exception | None] = self.loop.create_future()
@@ -121,13 +123,13 @@ class Trial:
         """What the trial could not load, so that the method has not run."""
         return self._call.unreadable
 
-    async def run(self) -> Parked | None:
+    async def run(self, idle_s: float = IDLE_S, timeout_s: float = TRIAL_S_MAX) -> Parked | None:
         """Return how the event would be parked, or None. Raises `Unavailable`, and `TimeoutError` if the replay hangs."""
         loop_hooks.install(self.loop)
         attempt = asyncio.create_task(self._attempt())
         self._tasks.add(attempt)
         try:
-            await self._await_end(attempt)
+            await self._await_end(attempt, idle_s, timeout_s)
             if self._halted.done() and (error := self._halted.result()) is not None:
                 raise error
             return self._parking_of(attempt.result()) if attempt.done() else None
@@ -140,14 +142,14 @@ class Trial:
             if running := [task for task in self._tasks if not task.done()]:
                 await asyncio.wait(running, timeout=ENDING_S_MAX)
 
-    async def _await_end(self, attempt: asyncio.Task[CallResult]) -> None:
+    async def _await_end(self, attempt: asyncio.Task[CallResult], idle_s: float, timeout_s: float) -> None:
         ends: list[asyncio.Future[Any]] = [attempt, self._halted]
-        for _ in range(round(TRIAL_S_MAX / IDLE_S)):
+        for _ in range(round(timeout_s / idle_s)):
             was_through = self._has_repeated_journal
-            done, _ = await asyncio.wait(ends, timeout=IDLE_S, return_when=asyncio.FIRST_COMPLETED)
+            done, _ = await asyncio.wait(ends, timeout=idle_s, return_when=asyncio.FIRST_COMPLETED)
             if done or was_through:
                 return
-        raise TimeoutError(f"its replay has not ended within {TRIAL_S_MAX:g} s")
+        raise TimeoutError(f"its replay has not ended within {timeout_s:g} s")
 
     @property
     def _has_repeated_journal(self) -> bool:

@@ -1,1 +1,1 @@
-"""Decides whether two values are equal, also where only a fingerprint or a digest of one is kept."""
+"""Decides whether two values are equal, also where only a digest of one is kept."""

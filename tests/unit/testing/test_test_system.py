@@ -289,6 +289,7 @@ def paying(runs: list[str]) -> App:
     ],
 )
 def test_a_crash_repeats_only_the_work_that_was_not_stored(system, at, expected):
+    system.replays = False  # It counts the handler's runs.
     system.start(app := paying(runs := []))
     system.crash(at)
     system.client.send("s", b"receipt")

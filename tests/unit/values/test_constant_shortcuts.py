@@ -1,6 +1,5 @@
-"""The shortcuts for a step's constant arguments and results store what the general code stores."""
+"""The shortcut for a step's constant result stores what the general code stores."""
 
-from functools import partial
 from typing import Any
 
 import pytest
@@ -8,31 +7,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from trilogue.values.codec import ValueCodec
-from trilogue.values.comparing.argument_digests import ArgumentDigest, digest_of_bare
-from trilogue.values.comparing.fingerprints import is_bare
 from trilogue.values.large.size_bounds import pack_primitive
 
 pytestmark = pytest.mark.environments("pythons")
 
 CONSTANTS = st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.floats() | st.text(max_size=50) | st.binary()
-
-
-def work(*_):
-    pass
-
-
-@given(st.lists(CONSTANTS, max_size=16))
-def test_bare_work_has_the_digest_that_a_reading_finds(arguments):
-    bare = partial(work, *arguments)
-    assert is_bare(bare)
-    read = ArgumentDigest(bare)
-    assert digest_of_bare(bare) == read.before_run == read.after_run()
-
-
-def test_work_that_may_change_is_not_bare():
-    captured = []
-    others = partial(work, []), partial(work, key=1), partial(lambda: captured), partial(lambda log=captured: log)
-    assert not any(map(is_bare, (*others, partial(captured.append, 1))))
 
 
 @given(CONSTANTS)

@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 import threading
+import tracemalloc
 from collections import OrderedDict, deque
 from dataclasses import dataclass, field
 from datetime import UTC, date, datetime, timedelta
@@ -104,6 +105,8 @@ def differs(first, second):
 
 VALUES = {
     "number": lambda n: -n,
+    "numbers with equal hashes": lambda n: [{-n}, np.full(3, -n, object)],
+    "falsy items": lambda n: [0, ""][n - 1 :][:1],
     "float": lambda n: n / 3,
     "huge": lambda n: [10**5_000 + n],
     "huge alone": lambda n: 10**5_000 + n,
@@ -305,6 +308,36 @@ def test_a_step_does_not_read_a_large_collection_of_its_actor(monkeypatch):
     monkeypatch.setattr(DurableList, "_plain_copy", lambda _: reads.append(1))
     assert differs(*(partial(Actor(n, DurableList(range(5_000)))._pay) for n in (1, 2)))
     assert reads == []
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        bytes,
+        lambda size: "x" * size,
+        lambda size: Line({"a": [np.zeros(size // 8)]}),
+        lambda size: pa.array(np.zeros(size // 8)),
+    ],
+)
+def test_a_large_argument_is_not_kept_nor_copied_more_than_once(make):
+    reader, size_bytes = inputs(), 4_000_000
+    record(partial(pay, make(8)), reader=reader)  # A library may load more code on its first use.
+    tracemalloc.start()
+    try:
+        stored = record(partial(pay, make(size_bytes)), reader=reader)
+        kept_bytes, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert (len(stored.digest) < 50, kept_bytes < 50_000, peak_bytes < 2.2 * size_bytes) == (True, True, True)
+
+
+def test_what_steps_capture_is_read_in_whole_only_up_to_a_bound(monkeypatch):
+    monkeypatch.setattr("trilogue.values.comparing.step_inputs.CAPTURED_ITEMS_MAX", 15_000)
+    reader, seen = inputs(), []
+    for shape, make in ("closure", middle), ("closure", middle), ("closure", int), ("argument", middle):
+        stored = record(SHAPES[shape](make(1)), reader=reader)
+        seen.append(inputs().difference(SHAPES[shape](make(2)), stored) is not None)
+    assert seen == [True, False, True, True]
 
 
 def test_a_preview_is_short_and_shows_no_secrets():

@@ -14,7 +14,7 @@ from pydantic_core import core_schema
 
 from trilogue import App, Context, DurableDict, DurableList, RetryPolicy
 from trilogue.client import InvalidArguments, InvalidRange, UsageError
-from trilogue.durable.replay.inputs import Inputs, are_same
+from trilogue.durable.replay.inputs import Inputs
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock
@@ -175,11 +175,10 @@ def test_the_inputs_of_steps_differ_only_after_a_change_in_place(kind):
     (make, change), inputs = CHANGES[kind], Inputs()
     twin = make()
     work = partial(len, table := make())
-    first = inputs.observe(work)
-    assert are_same(first, inputs.observe(work))
-    assert are_same(first, inputs.observe(partial(len, twin)))
+    first = inputs.read(work)[1].after_run()
+    assert (inputs.difference(work, first), inputs.difference(partial(len, twin), first)) == (None, None)
     change(table)
-    assert not are_same(first, inputs.observe(work))
+    assert inputs.difference(work, first)
 
 
 def test_calls_and_clocks_take_numpys_numbers(system):

@@ -1,0 +1,108 @@
+"""Replays calls that no crash and no wait would replay, to find what differs between their attempts. Rules:
+
+1. A call with a journal is replayed before the commit that ends it, and before the first that suspends it. That commit waits.
+2. The replay is a trial (``trials``) of the commit before, as after a crash. It runs no step, and changes nothing.
+3. Only a difference counts. The call goes on as it would in production, and the test gets the reason.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final, cast
+
+from trilogue.actors.protocol.errors import TrilogueError
+from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerCommit, Parked
+from trilogue.client.commits.partition_io import PartitionAccess
+from trilogue.client.commits.record_io import load_log
+from trilogue.client.commits.record_logs import unread_log
+from trilogue.client.commits.state_io import read_state
+from trilogue.durable.handlers.resources import Resources
+from trilogue.durable.management.trials import StoredWork, Trial
+from trilogue.durable.replay.inline_form import journal_of
+from trilogue.durable.replay.journal import Kind
+from trilogue.durable.retries import ASKS_CHOICE, Difference
+from trilogue.durable.workers.rules.effects import HandledSession, WriteCommitEffect
+from trilogue.durable.workers.rules.pending_events import runs_up_to
+from trilogue.testing.failures import Failure
+from trilogue.testing.loops import HandlerTimers, WorkerLoop, own_timers
+
+POLL_S: Final = 0.002
+IDLE_S: Final = 0.05
+REPLAY_S_MAX: Final = 5.0
+"""A replay that waits for something outside of its steps is given up after this, or after `IDLE_S` at its journal's end."""
+_ADVICE: Final = "After a crash or a wait, this call would be parked. To test without such replays, set `replays=False`"
+
+
+class Replays:
+    """Chooses the calls of one test system to replay, and keeps their `differences` by app and session."""
+
+    def __init__(self) -> None:
+        self.is_on = True
+        self.on_difference: Callable[[Failure], object] = id
+        self.differences: dict[tuple[str, str], Failure] = {}
+        self._suspended: set[str] = set()  # The names of the commits whose unfinished events have been suspended before.
+
+    def precedes(self, write: WriteCommitEffect) -> bool:
+        """Apply rule 1."""
+        last, commit, name = write.handled.commit, write.commit, write.handled.name
+        is_first = commit.suspension is not None and name not in self._suspended
+        if is_first:
+            self._suspended.add(name)
+        elif not commit.steps:
+            self._suspended.discard(name)
+        if not self.is_on or last is None or not last.steps or last.claim is None or commit.parked is not None:
+            return False  # Without a claim, the attempt has added nothing to the journal that it has replayed.
+        return is_first or not commit.steps
+
+    async def replay(
+        self, access: PartitionAccess, names: GroupSessionNames, live: HandledSession, resources: Resources
+    ) -> None:
+        """Replay the session's unfinished event, and note its difference if it has one."""
+        key = names.group, live.session
+        with suppress(TrilogueError, TimeoutError):  # The worker has ended meanwhile, or the replay hangs.
+            if live.commit is None or (work := await _stored_work(access, names, live, live.commit)) is None:
+                return
+            if journal_of(work.commit.steps, work.journal).get(Kind.CHOSEN, "") is not None:
+                self.differences.pop(key, None)  # The test has accepted a difference.
+                return
+            parked = await _without_sleeping(Trial(access, work, resources))
+            if parked is not None and parked.error_type == Difference.__name__:
+                reason = parked.reason.rpartition(f"{Difference.__name__}: ")[2].partition(ASKS_CHOICE)[0]
+                self.differences[key] = Failure(*key, 0, False, f"{reason}{_ADVICE}.")
+                self.on_difference(self.differences[key])
+
+
+async def _without_sleeping(trial: Trial) -> Parked | None:
+    loop = cast(WorkerLoop, asyncio.get_running_loop())
+
+    async def skip_sleeps() -> None:
+        while True:
+            await loop.idle()
+            if not loop.skip_sleep():
+                await asyncio.sleep(POLL_S)
+
+    token = own_timers.set(HandlerTimers())
+    skipping = asyncio.create_task(skip_sleeps())
+    try:
+        return await trial.run(IDLE_S, REPLAY_S_MAX)
+    finally:
+        skipping.cancel()
+        own_timers.reset(token)
+
+
+async def _stored_work(
+    access: PartitionAccess, names: GroupSessionNames, live: HandledSession, commit: HandlerCommit
+) -> StoredWork | None:
+    handled = HandledSession(live.session, live.name, live.sender, live.handler, commit=commit)
+    runs = runs_up_to(live.waiting, seq := commit.cursor + 1)
+    handled.waiting = [run for run in runs if run.first_seq + len(run.bodies) > seq]
+    while unread_log(commit) is not None:
+        if (loaded := await load_log(access, names, live.session, commit)) is None or loaded is commit:
+            return None
+        commit = loaded
+    stored = await read_state(access, names, live.session, commit.state)
+    if stored is None or not (handled.waiting or commit.unfinished_timer):
+        return None
+    return StoredWork(handled, commit, stored.state, (commit.logs or NO_LOGS).entries)

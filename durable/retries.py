@@ -30,6 +30,16 @@ class CannotContinue(UsageError):
     asks_choice = False  # Whether an operator's `Choice` can continue it too.
 
 
+class CannotCompensate(CannotContinue):
+    """A stopped call cannot finish its compensation."""
+
+    asks_choice = True
+
+    def __str__(self) -> str:
+        choice = "Or undo its work by hand, and let it go on with `trilogue handlers retry --anyway`"
+        return f"the stopped call cannot finish its compensation, because {self.args[0]}. {choice}"
+
+
 class Difference(CannotContinue):
     """A replay does not repeat its journal.
 

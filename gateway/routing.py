@@ -57,6 +57,7 @@ from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client import Client
 from trilogue.client.client import parts_of
+from trilogue.client.commits.unfinished_work import check_deletable
 from trilogue.client.direct.read_positions import QueuedPosition
 from trilogue.client.direct.unread_counts import COUNTED_MESSAGES_MAX
 from trilogue.client.outbox.outbox import check_size
@@ -541,6 +542,7 @@ class Gateway:
 
     async def _submit(self, mutation: Mutation, sender: str, producer: str) -> MutationResult:
         if mutation.action == DELETE:
+            await check_deletable(self._parts, mutation.session)
             return await self._parts.grants.delete_with_grants(mutation, sender)
         mutations = self._parts.mutations
         return await (mutations.of_producer(mutation, sender, producer) if producer else mutations.once(mutation, sender))

@@ -40,6 +40,7 @@ from trilogue.durable.handlers.group import Group
 from trilogue.durable.handlers.limit_host import GrantedUse, waiting_thread
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.handlers.tracebacks import stack_of
+from trilogue.durable.replay.children.host import StopOutcome
 from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.workers.awaiting.call_outcomes import CallOutcomes
 from trilogue.durable.workers.calls.call_table import SuspensionPolicy
@@ -168,8 +169,8 @@ class _ProbedOutcomes(CallOutcomes):
     async def ask(self, request: Callable[[Caller], Awaitable[T]]) -> T:
         return await _job(super().ask(request))
 
-    async def stop(self, call: OutgoingCall, seq: int) -> None:
-        await _job(super().stop(call, seq))
+    async def stop(self, call: OutgoingCall, seq: int) -> StopOutcome:
+        return await _job(super().stop(call, seq))
 
 
 class _VirtualDispatcher(Dispatcher):
@@ -217,8 +218,8 @@ class _ProbedSteps(StepWork):
     async def _in_thread(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Any:
         return await _job(super()._in_thread(handled, step, function))
 
-    async def _join(self, leftovers: set[Future[None]], timeout_s: float) -> bool:
-        return await _job(super()._join(leftovers, timeout_s))
+    async def _join(self, leftovers: set[Future[None]]) -> None:
+        await _job(super()._join(leftovers))
 
 
 class ProbedPartition(_PartitionWorker):

@@ -34,7 +34,7 @@ from trilogue.client.commits.failures.notes import FailureNote, NoteKind
 from trilogue.client.commits.failures.resuming import resume_calls
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.commits.record_io import with_timers
-from trilogue.client.commits.signalling import POLL_S_MAX, poll_commit
+from trilogue.client.commits.signalling import poll_commit
 from trilogue.client.commits.signals import PASSING_ON, stop_of
 from trilogue.client.commits.timers import without
 from trilogue.client.commits.trails import with_timer
@@ -42,9 +42,8 @@ from trilogue.client.connection.queries import History
 from trilogue.client.parts import ClientParts
 
 CANCELLED_CALLS_MAX: Final = 4_096
-"""The most cancelled calls that wait in one actor's session. Further calls can be cancelled once the actor has passed these."""
+"""The most cancelled calls that wait in one actor's session. Further calls can be cancelled once they are next."""
 STOP_VERDICT_S_MAX: Final = 10.0
-ROOM_PATIENCE_S: Final = 5.0
 STOP_NOTICE: Final = -1
 NOTICE_S_MAX: Final = 2.0  # A worker that has not confirmed a notice by then still gets it.
 
@@ -89,7 +88,7 @@ async def cancel_calls(
         for seq in waiting:
             if seq <= begun_upto:
                 verdicts[seq] = Verdict.RUNNING
-            elif len(commit.cancelled) + len(added) >= CANCELLED_CALLS_MAX:
+            elif len(commit.cancelled) + len(added) >= CANCELLED_CALLS_MAX and seq > commit.cursor + 1:
                 verdicts[seq] = Verdict.NO_ROOM
             else:
                 added.append(seq)
@@ -107,20 +106,6 @@ async def cancel_calls(
     if stopped and amended.commit.call_seqs and holds_calls(amended.commit):
         await announce_stop(access, names, session)
     return verdicts | dict.fromkeys(added, Verdict.CANCELLED) | dict.fromkeys(stopped, Verdict.STOPPING)
-
-
-async def await_room(access: PartitionAccess, names: GroupSessionNames, session: str) -> bool:
-    """Wait while the actor keeps passing its cancelled calls, and return whether more can be cancelled then."""
-
-    def has_moved(newer: HandlerCommit) -> bool:
-        return newer.cursor > commit.cursor
-
-    await access.wake(names, session, SIGNALLED)
-    _, commit = await access.newest_commit(names, session)
-    while commit.cancelled and (moved := await poll_commit(access.parts, names.group, session, has_moved, ROOM_PATIENCE_S)):
-        commit = moved
-        await asyncio.sleep(POLL_S_MAX)
-    return len(commit.cancelled) < CANCELLED_CALLS_MAX
 
 
 def holds_calls(commit: HandlerCommit) -> bool:

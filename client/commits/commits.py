@@ -109,6 +109,7 @@ class ParkCause(IntEnum):
     MOVING = 4  # An empty commit stands in for a state until an import has placed it.
     IMPORTED = 5  # It is paused before calls that have already run in another system.
     RECURS = 6  # A recorded failure has ended the replay. Only an operator's `Choice` runs its request again.
+    COMPENSATION = 9  # A stopped call cannot finish its compensation. Other code continues it, or an operator's `Choice`.
 
 
 class Parked(NamedTuple):
@@ -134,7 +135,7 @@ class Parked(NamedTuple):
     @property
     def awaits_code(self) -> bool:
         """Whether other code may continue the session, so that each worker that starts tries it again."""
-        return self.cause in (ParkCause.CODE, ParkCause.CHOICE)
+        return self.cause in (ParkCause.CODE, ParkCause.CHOICE, ParkCause.COMPENSATION)
 
     @property
     def may_be_fixed(self) -> bool:
@@ -144,7 +145,7 @@ class Parked(NamedTuple):
     @property
     def needs_choice(self) -> bool:
         """Whether the call asks for an operator's `Choice`."""
-        return self.cause in (ParkCause.CHOICE, ParkCause.RECURS)
+        return self.cause in (ParkCause.CHOICE, ParkCause.RECURS, ParkCause.COMPENSATION)
 
     def with_error(self, type_name: str, message: str) -> Parked:
         """Return a copy that names the exception which has ended the last attempt."""

@@ -14,6 +14,7 @@
 6. A member's grants and read positions have no handlers, but caches, which notice only new messages. So messages first remove
    all entries, and the session is deleted only at a seq at which it has none. A cache that is behind that seq begins again.
 7. The grants of the session end before its messages are deleted, but after the sends of rule 2, which may be grants.
+8. Nothing is changed if the session's work would go on afterwards (``unfinished_work``).
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ from trilogue.client.commits.chunked_log import CHUNKS_AT_ONCE_MAX, states_of
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit, ParkCause, Parked, Send
 from trilogue.client.commits.failures.notes import kept_sessions
 from trilogue.client.commits.partition_io import PartitionAccess, access_to
+from trilogue.client.commits.unfinished_work import check_commit, check_forgettable
 from trilogue.client.commits.value_review import review_for
 from trilogue.client.parts import ClientParts
 
@@ -106,6 +108,7 @@ class _Forgetting:
         if session.startswith(POSITIONS):
             with contextlib.suppress(InvalidSender, SessionClosed):  # It is no member's, or cannot be changed.
                 return await self._delete(session, await access.parts.positions.clear(session.removeprefix(POSITIONS)))
+        await check_forgettable(access, session)
         groups = await access.groups()
         names = {group: access.names_of(group) for group in groups}
         holds = {
@@ -149,6 +152,8 @@ class _Forgetting:
 
         async def change(newest: NumberedCommit) -> HandlerCommit:
             commit = newest.commit.renamed(names)
+            if commit.claim is not None or commit.call_seqs:  # A call may have begun since the first check.
+                await check_commit(access, names, session, commit, "forgotten")
             sends = [*commit.writes(names, session), *(commit.parked.refused if commit.parked is not None else ())]
             sends = [(*numbers, contents) for (*numbers, _), contents in zip(sends, commit.contents_of(sends), strict=True)]
             await asyncio.gather(*(self._send(names.sender(session), send) for send in sends))

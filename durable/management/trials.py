@@ -39,6 +39,7 @@ from trilogue.durable.handlers.limit_host import GrantedUse, limit_host
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.handlers.running_call import UnreadablePart
 from trilogue.durable.replay import loop_hooks
+from trilogue.durable.replay.children.host import StopOutcome
 from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.durable.workers.calls.handler_tasks import note_task
@@ -276,5 +277,6 @@ class Trial:
     def listen_for(self, call: OutgoingCall) -> Listening | None:
         return None
 
-    async def stop(self, call: OutgoingCall, seq: int) -> None:
+    async def stop(self, call: OutgoingCall, seq: int) -> StopOutcome:
         """Leave the call to the worker, which stops it."""
+        return StopOutcome()

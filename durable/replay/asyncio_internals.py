@@ -180,6 +180,26 @@ def is_unwinding(branch: Branch) -> bool:
     return any(isinstance(held, BaseException) for held in gc.get_referents(*coroutines))
 
 
+def errors_held_by(branch: Branch) -> list[Exception]:
+    """Return the errors that a suspended branch is handling, or has in its variables."""
+    return [held for held in gc.get_referents(*_coroutines_of(branch.task)) if isinstance(held, Exception)]
+
+
+def error_of(task: asyncio.Task[Any]) -> BaseException | None:
+    """Return a finished task's exception. Unlike `Task.exception`, this does not count as seeing it."""
+    return getattr(task, "_exception", None)
+
+
+def is_left_by_gather(future: Any) -> bool:
+    """Return whether `gather` has created this task, and has ended without it."""
+    is_own = not isinstance(future, asyncio.Task) or not getattr(future, "_log_destroy_pending", True)
+    for callback, _ in (getattr(future, "_callbacks", None) or ()) if is_own else ():
+        if getattr(callback, "__qualname__", "").startswith("gather.") and callback.__module__ == "asyncio.tasks":
+            outer = dict(zip(callback.__code__.co_freevars, callback.__closure__ or (), strict=True))["outer"].cell_contents
+            return outer is not None and (outer.done() or is_left_by_gather(outer))
+    return False
+
+
 def is_async_work(work: Callable[[], Any]) -> bool:
     """Like `inspect.iscoroutinefunction`, but several times faster for a `partial` of an async function or method."""
     function = work.func if type(work) is partial else work
@@ -261,6 +281,13 @@ def intercept_timers(loop: asyncio.AbstractEventLoop, set_timer: Callable[..., A
         if "call_at" not in (methods := vars(loop)):
             methods["call_at"] = partial(set_timer, loop.call_at, loop.time)
             methods["call_later"] = partial(set_timer, loop.call_later, float)
+
+
+def intercept_threads(loop: asyncio.AbstractEventLoop, run_in_executor: Callable[..., Any]) -> None:
+    """Route the loop's new threads through `run_in_executor`. It first gets the loop's own method."""
+    with contextlib.suppress(TypeError):
+        if "run_in_executor" not in (methods := vars(loop)):
+            methods["run_in_executor"] = partial(run_in_executor, loop.run_in_executor)
 
 
 def intercept_task_factory(loop: asyncio.AbstractEventLoop, wrap: Callable[[Any], Any]) -> None:

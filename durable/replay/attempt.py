@@ -26,10 +26,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextvars import Context
 from functools import cached_property
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeVar
 
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.durable.call_machine import CallMachine, CallPhase
@@ -57,9 +57,12 @@ from trilogue.durable.replay.shared_work import SharedWork
 from trilogue.durable.replay.stalls import PATIENCE_S, Stalls
 from trilogue.durable.replay.step_endings import StepEnding
 from trilogue.durable.replay.step_errors import lineage_in, restore
-from trilogue.durable.replay.step_runs import RetryListener, StepRun, WorkingStep
-from trilogue.durable.retries import CannotContinue
+from trilogue.durable.replay.step_runs import RetryListener, WorkingStep, interrupt
+from trilogue.durable.replay.unwanted_tasks import UnwantedTasks
+from trilogue.durable.retries import CannotCompensate, CannotContinue
 from trilogue.values.class_changes.classes import why_lost
+
+T = TypeVar("T")
 
 UNSAVED_S_MAX: Final = 1.0
 UNRECORDED_PAUSE_S_MAX: Final = 5.0
@@ -95,6 +98,14 @@ class AttemptHost(Protocol):
         """Return what reports the attempt's failing steps."""
 
 
+class Undoing(Protocol):
+    """Orders the work of a handler that has got its stop (``compensation``)."""
+
+    def goes_on(self, branch: Branch) -> None: ...
+    def branch_ended(self, branch: Branch, running: Iterable[Branch]) -> None: ...
+    async def before_work(self, branch: Branch) -> None: ...
+
+
 class _OpenRequest:
     """Ends a request with its `with` block."""
 
@@ -116,7 +127,9 @@ class Attempt:
 
     # These have defaults here, because most attempts never change them.
     ending: StepEnding | None = None  # Set if steps were at work when the attempt closed.
-    before_work: Callable[[Branch], Awaitable[None]] | None = None  # Set once the handler has got its stop.
+    compensation: Undoing | None = None  # Set once the handler has got its stop.
+    on_caught: Callable[[], None] | None = None  # Is called when a request has acted on failures.
+    must_restart = False  # True if the next attempt is due at once, and this one does not count.
     obstacle: CannotContinue | None = None  # rule 10
     compensations: Compensations | None = None  # Set once the handler has gone on after an error.
     _last_caught: tuple[BaseException, JournalEntry] | None = None  # rule 7
@@ -132,7 +145,6 @@ class Attempt:
         """`may_lag` says that an earlier attempt may have begun work that the journal lacks."""
         self.may_lag = may_lag
         self.working: dict[str, WorkingStep] = {}
-        self.threads: set[StepRun] = set()  # The cancelled steps whose threads or Ray work may still run.
         self.machine = host.machine
         self.recorder = recorder
         self.journal = recorder.journal  # What this and earlier attempts have recorded.
@@ -201,6 +213,11 @@ class Attempt:
         """The failures on which no request has acted."""
         return self.build_parts().failures
 
+    @cached_property
+    def unwanted(self) -> UnwantedTasks:
+        """What ends the tasks that a branch has left behind."""
+        return UnwantedTasks(self.journal, self.branches, self.order)
+
     @property
     def is_replaying(self) -> bool:
         """Whether recorded entries have yet to pass. Any thread may ask."""
@@ -232,6 +249,33 @@ class Attempt:
         """Like `cannot_continue`, for a doubt that an operator can settle."""
         self.obstacle = self.obstacle or asking_choice(doubt)
         return self.cannot_continue(doubt)
+
+    def cannot_compensate(self, reason: str) -> None:
+        """Let the stopped event be parked, unless an operator has chosen to go on since its stop."""
+        kinds = [one.kind for one in self.journal.entries if one.kind in (Kind.STOPPED, Kind.CHOSEN)]
+        if kinds[-1:] != [Kind.CHOSEN]:
+            self._mistake = self.obstacle = self.obstacle or CannotCompensate(reason)
+
+    def restart(self) -> Superseded:
+        """End the attempt, so that the next one begins at once. Return the error for the running branch."""
+        self.must_restart = True
+        self.close()
+        if (root := self.branches.root).task is not None and self.branches.current() is not root:
+            interrupt(root.task)
+        return Superseded()
+
+    def is_stopped(self, request: BranchRequest) -> bool:
+        """Return whether the handler has got its stop since this request began."""
+        return self.machine.phase is _STOPPING and not request.follows_stop
+
+    async def outlast(self, wait: Callable[[], Awaitable[T]]) -> T:
+        """Repeat the wait after each cancellation, unless the call is over. The task's count keeps those cancellations."""
+        while True:
+            try:
+                return await wait()
+            except asyncio.CancelledError:
+                if self.machine.is_over:
+                    raise
 
     def check_class(self, lineage: Sequence[str], label: str) -> None:
         """Raise `CannotContinue` if a recorded failure has lost its class, by which the handler may have caught it."""
@@ -298,13 +342,14 @@ class Attempt:
     def release(self) -> None:
         """Note that the closed attempt's handler has ended. Drop the errors and the cycles, so that it is freed at once."""
         if self.ending is not None:
-            self.ending.handler_ended()
+            self.ending.cancel_soon()
         if (root := self.branches.root).last_error is not None:
             release_frames(root.last_error)
         root.last_error = root.expired = self._mistake = self.compensations = None
         if self.is_straight:
             return
-        self._last_caught = self.before_work = self.obstacle = None
+        self.branches.failed.clear()
+        self._last_caught = self.compensation = self.on_caught = self.obstacle = None
         self._by_subject.clear()
         self._timeouts.clear()
         self.failures.clear()
@@ -328,6 +373,10 @@ class Attempt:
             is_new_step = name is not None and name not in self.journal.requested
             if not is_new_step or is_nested or branch.task is None or self._open_requests:
                 self.build_parts()
+        if not is_nested:
+            branch.is_in_step = name is not None
+            if branches.failed or branches.cancelled or self.compensation is not None:
+                self.goes_on(branch)
         if not self.is_straight:
             self._record_earlier_events(branch, name if is_repetition else None)
         request = BranchRequest(branch, branches.now_s(), is_nested, branch.is_inside, self.machine.phase is _STOPPING)
@@ -342,13 +391,27 @@ class Attempt:
             self.order.stir()
         return request
 
+    def goes_on(self, branch: Branch) -> None:
+        """Cancel the tasks that the branch has left behind, because it makes a request or has returned from the handler."""
+        self.branches.passed_cancellation(branch)
+        if self.compensation is None:
+            self.unwanted.goes_on(branch)
+        else:
+            self.compensation.goes_on(branch)
+
     def _record_earlier_events(self, branch: Branch, repeated: str | None) -> None:
         """Record the failures on which a new request acts, and the sleeps that have ended."""
         caught = self.failures.acted_on_by(branch)
         if caught and any(one.subject != repeated for one in caught):
-            self._record_caught(caught)
+            self.record_failures(caught)
+            if self.on_caught is not None:
+                self.on_caught()
         if branch.last_error is not None:
             release_frames(branch.last_error)
+        if self._slept:
+            self._record_sleeps()
+
+    def _record_sleeps(self) -> None:
         while self._slept:
             self.recorder.add(self._slept.pop())
 
@@ -360,14 +423,18 @@ class Attempt:
             branches.excuse(with_tasks=not isinstance(error, asyncio.CancelledError))
             branch.last_error = None if self.is_closed else error
             is_cancelled = isinstance(error, asyncio.CancelledError) and branch.task is not None and branch.task.cancelling()
-            if is_cancelled and not self.is_closed:
-                self._cancelled(request)
+            if is_cancelled and not self.is_closed and not request.is_given_up:
+                self.note_cancellation(request)
         branch.is_inside = request.was_inside
         branch.resumed_s = self._active_s = branches.now_s()
         self._open_requests -= 1
         self._straight_step = None
         if not self.is_straight:
             self.order.drop(request.entry)
+            if not request.is_nested:
+                branches.passed_cancellation(branch)
+                if branch.parent is not None and not self.is_closed:
+                    self.unwanted.request_ended(branch)
         if branches.new_timers:
             self._record_timers()
 
@@ -461,8 +528,10 @@ class Attempt:
         """Wait until the request's work may begin. Raises `CannotContinue` if the replay differs from the journal."""
         if self.order.recorded or self.order.deferred:
             await self.order.defer(request)
-        if self.before_work is not None and not request.is_nested:
-            await self.before_work(request.branch)
+        if self.compensation is not None and not request.is_nested:
+            await self.compensation.before_work(request.branch)
+        elif len(self.branches.by_task) > 1 and not request.is_nested and self.unwanted.has_any:
+            await self.unwanted.await_ends(request.branch)
         self.check()
         self.admit(request)
 
@@ -525,7 +594,7 @@ class Attempt:
         for failure in failures if forgets else ():
             self.failures.discard(failure)
         if failures and not forgets:
-            self._record_caught(sorted(failures, key=lambda one: one.entry.place))
+            self.record_failures(sorted(failures, key=lambda one: one.entry.place))
 
     def revoke(self, error: BaseException) -> bool:
         """Apply rule 7 to the error that has ended the handler. Return whether it applies."""
@@ -535,28 +604,39 @@ class Attempt:
             self.premises.revoke([JournalEntry(Kind.REVOKED, entry.subject, 0, entry.place)])
         return entry is not None and is_raised
 
-    def _cancelled(self, request: BranchRequest) -> None:
+    def note_cancellation(self, request: BranchRequest) -> OpenFailure | None:
+        """Note that the request is cancelled. Return that failure, unless the journal says how the request has ended."""
         subject = request.subject
         if subject is None or request.entry in self.journal.failures.get(subject, ()):
-            return
-        if self.order.recorded and not (request.is_inserted and request.entry is None):
-            return  # The journal already says how this request ended.
+            return None
+        if self.order.recorded and not ((request.is_inserted or request.is_given_up) and request.entry is None):
+            return None
         expired = next((one.expired for one in request.branch.lineage() if one.expired), None)
         kind = Kind.CANCELLED if expired is None else Kind.TIMED_OUT
         is_cancelled_again = not request.is_nested and (task := request.branch.task) is not None and task.cancelling() > 1
         if request.follows_stop and expired is None and is_cancelled_again and not self.machine.is_over:
-            text = f"a task of the stopped call to {self.host.session!r} was cancelled again during its compensation"
-            self.host.warn("cancelled twice", f"{text}: cancel only the tasks whose cancelling() is 0")
+            self.cannot_compensate("its task was cancelled again: cancel only the tasks whose cancelling() is 0")
         entry = JournalEntry(kind, subject, self.order.place_for(request), self.branches.now_s() - request.began_s)
-        self.failed(OpenFailure(entry, subject, follows_stop=request.follows_stop and expired is not None), request.branch)
+        failure = OpenFailure(entry, subject, follows_stop=request.follows_stop and expired is not None)
+        self.failed(failure, request.branch)
         if isinstance(expired, BranchTimer) and expired.branch in self._timeouts:
             timer, timeout = self._timeouts.pop(expired.branch)
             if timer is expired:
                 timeout.entry.value = True
                 timeout.subject = subject
                 self._by_subject[subject].append(timeout)
+        return failure
 
-    def _record_caught(self, caught: list[OpenFailure]) -> None:
+    def note_late_result(self, request: BranchRequest) -> None:
+        """Note that a step has absorbed a cancellation. If a timeout has caused that, a replay need not wait for it."""
+        for one in request.branch.lineage():
+            timer, timeout = self._timeouts.get(one, (None, None))
+            if timeout is not None and timer is one.expired:
+                timeout.entry.value = True
+
+    def record_failures(self, caught: Iterable[OpenFailure]) -> None:
+        """Let these open failures recur in later attempts."""
+        self._record_sleeps()
         for failure in caught:
             try:
                 self.journal.check_room(len(failure.entry.packed()))
@@ -641,6 +721,8 @@ class Attempt:
 
     def branch_ended(self, branch: Branch) -> None:
         self.failures.branch_ended(branch)
+        if self.compensation is not None and branch.running:
+            self.compensation.branch_ended(branch, branch.running)
         self._timeouts.pop(branch, None)
         if self.order.recorded:
             self.stalls.ended.add(branch.id)

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from random import Random
-from typing import Any, Final, Protocol
+from typing import Any, Final, NamedTuple, Protocol
 
 from trilogue.client.calls.unfinished import Expressions
 from trilogue.durable.replay.frames import release_frames
@@ -48,7 +48,9 @@ class Branch:
     is_followed: bool = False  # True if its real parent and all its timers are known.
     is_inside: bool = False  # True during a request, whose tasks and timers are not the handler's.
     is_held: bool = False  # True while its request waits for other branches.
-    is_joining: bool = False  # True while it waits for other branches to compensate.
+    is_in_step: bool = False  # True if its last request is a step.
+    is_joining: bool = False  # True while it waits for other branches to end.
+    is_orphan: bool = False  # See ``unwanted_tasks``.
     handled_error: BaseException | None = None  # What its parent was handling when it created it.
     running: dict[Branch, None] = field(default_factory=dict)  # Its running children, and the orphans of its ended ones.
     timers: list[BranchTimer] = field(default_factory=list)  # The pending ones.
@@ -147,6 +149,20 @@ class BranchTimer:
             self._branches.listener.timer_due(self)
 
 
+class Cancellation(NamedTuple):
+    """When a branch was cancelled, and what is set once it has left the request in which it was then."""
+
+    ticks: int
+    ended: asyncio.Event
+
+
+class TaskFailure(NamedTuple):
+    """When a branch's task has last failed, and with which error, unless it was cancelled."""
+
+    ticks: int
+    error: BaseException | None
+
+
 class Listener(Protocol):
     """Follows the branches of an attempt that has a journal."""
 
@@ -166,6 +182,8 @@ class Branches:
         self.root = Branch(b"", task, resumed_s=began_s, is_followed=True)
         self.by_task: dict[object, Branch] = {task: self.root}
         self.new_timers: dict[BranchTimer, None] = {}  # The pending timers that the listener has not taken from here.
+        self.cancelled: dict[Branch, Cancellation] = {}  # This and the next are for ``unwanted_tasks``.
+        self.failed: dict[Branch, TaskFailure] = {}
         self.listener: Listener | None = None
         self.ticks = 0
         self.expressions = Expressions()
@@ -198,6 +216,23 @@ class Branches:
     def handled_error(self, running: Branch) -> BaseException | None:
         """Return the error that the running branch is handling, as in an `except` block, or in whose handling it began."""
         return running.handled_error if (error := sys.exception()) is None or error is self._outer_error else error
+
+    def note_cancellation(self, task: asyncio.Task[Any]) -> None:
+        """Note that a branch's task is about to be cancelled."""
+        if (branch := self.by_task[task]).parent is not None and branch not in self.cancelled:
+            self.cancelled[branch] = Cancellation(self.ticks, asyncio.Event())
+
+    def passed_cancellation(self, branch: Branch) -> None:
+        """Note that the branch is not in a request in which it was cancelled."""
+        if (cancellation := self.cancelled.pop(branch, None)) is not None:
+            cancellation.ended.set()
+
+    def note_failure(self, ended: Branch, error: BaseException | None) -> None:
+        """Note that a branch has ended with this error, or was cancelled."""
+        guardian = next((one for one in ended.lineage() if one.task in self.by_task), None)
+        if guardian is not None and guardian.running:
+            earlier = self.failed.get(guardian)
+            self.failed[guardian] = TaskFailure(self.ticks, error or (earlier.error if earlier else None))
 
     def nearest(self, id: bytes) -> Branch:
         """Return the running branch with this id, or else its nearest running ancestor."""
@@ -236,11 +271,14 @@ class Branches:
         if not branch.running:
             branch.expired = None  # The timer refers to its branch.
         guardian.running |= branch.running
-        branch.running.clear()
+        self.passed_cancellation(branch)
+        if self.failed.pop(branch, None) is not None:
+            self.note_failure(branch, None)
         if branch.parent is not None:
             branch.parent.resumed_s = max(branch.parent.resumed_s, branch.resumed_s)
         if self.listener is not None:
             self.listener.branch_ended(branch)
+        branch.running.clear()
         if branch.last_error is not None:
             release_frames(branch.last_error)
             branch.last_error = None

@@ -79,6 +79,10 @@ class OpenFailures:
         self._all.clear()
         self._by_holder.clear()
 
+    def held_above(self, branch: Branch) -> list[OpenFailure]:
+        """Return the failures that the branch or its ancestors hold."""
+        return [failure for holder in branch.lineage() for failure in self._by_holder.get(holder, ())]
+
     def after_stop(self) -> list[OpenFailure]:
         """Return the errors since the handler got its stop, and the timeouts of the requests that it has made since."""
         return [one for one in self._all if one.follows_stop]

@@ -1,59 +1,97 @@
 """Orders the work of a handler that has got its stop, so that no compensation is cut short or overtakes what it undoes. Rules:
 
-1. A branch's new work waits for the cancelled branches that it has created. A cancelled `gather` does not wait for them.
-2. New work also waits for the threads and the Ray work of cancelled steps.
-3. The attempt waits for the branches that outlive the handler, and cancels those that the stop has not reached. It leaves alone
-   the background tasks of libraries.
-4. A shielded task is not cancelled. Rules 1 and 3 wait for it while its last request is a step, because a wait may never end.
-5. A task may ignore its cancellation, and a thread may itself wait for the compensation. So both waits have a bound.
+1. The stop does not reach all tasks, as under `asyncio.wait`, and the handler may yet await them. They are cancelled once the
+   branch that has created them makes a request, or ends. The background tasks of libraries are left alone.
+2. A branch's new work waits for the cancelled branches that it has created, and so does the end of the attempt. A branch that
+   is younger than the stop stands for its parent.
+3. A shielded task is not cancelled. Rule 2 waits for it while its last request is a step, because a wait may never end.
+4. If a task neither ends nor makes a request, the compensation cannot finish, and the call is parked.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
-from trilogue.durable.replay.asyncio_internals import Waiting, awaited_by, shielded_by, waiting_of
+from trilogue.durable.replay.asyncio_internals import Waiting, awaited_by, is_shielded, shielded_by, waiting_of
 from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.branches import Branch
 from trilogue.durable.replay.step_runs import interrupt, is_task_cancelled
 
 STOP_MESSAGE: Final = "the call was stopped"
-THREADS_S_MAX: Final = 60.0
 IDLE_BRANCHES_S_MAX: Final = 60.0
-"""Branches are given up once the attempt has had no request for this long."""
+"""Rule 4 applies once the attempt has had no request for this long."""
 LOOK_FIRST_S: Final = 2.0
-"""They are given up at the first idle look if they only wait for queues, whose other ends the stop has cancelled."""
+"""It applies at the first idle look if the tasks only wait for queues, whose other ends the stop has cancelled."""
 
 
 class Compensation:
-    """Follows an attempt from the delivery of its stop on."""
+    """Follows an attempt from its stop on. Create it before the cancellation, which removes the traces of shields."""
 
     def __init__(self, attempt: Attempt) -> None:
         self._attempt = attempt
         self._ticks = attempt.branches.ticks  # The rules apply to the branches that are older than the stop.
-        self._given_up: set[asyncio.Task[Any]] = set()
-        self._shielded = {task for one in attempt.branches.by_task.values() for task in shielded_by(awaited_by(one))}
-        attempt.before_work = self._before_work
+        self._waived: set[asyncio.Task[Any]] = set()  # The operator has chosen to go on without them.
+        self._gone_on: set[Branch] = set()
+        branches = attempt.branches.by_task.values()
+        self._shielded = {task for one in branches for task in shielded_by(awaited_by(one))}
+        self._shielded |= {one.task for one in branches if is_shielded(one.task)}
+        attempt.compensation = self
 
-    async def _before_work(self, branch: Branch) -> None:
-        await self._join(branch, cancels=False)
-        await self.join_threads()
+    def goes_on(self, branch: Branch) -> None:
+        """Apply rule 1 to a branch that makes a request."""
+        if (owner := self._owner_of(branch)) not in self._gone_on and self._has_stop(owner):
+            self._gone_on.add(owner)
+            self._cancel(owner.running)
+
+    def branch_ended(self, branch: Branch, running: Iterable[Branch]) -> None:
+        """Apply rule 1 to the tasks that outlive a branch."""
+        if self._has_stop(branch):
+            self._cancel(running)
+
+    async def before_work(self, branch: Branch) -> None:
+        """Apply rule 2."""
+        await self._join(branch, self._owner_of(branch))
 
     async def await_branches(self) -> None:
-        """Apply rule 3."""
+        """Apply rules 1 and 2 to a handler that has ended."""
         root = self._attempt.branches.root
         assert root.task is not None
         root.task.uncancel()
-        await self._join(root, cancels=True)
+        self._cancel(root.running)
+        await self._join(root, root)
 
-    async def _join(self, branch: Branch, *, cancels: bool) -> None:
+    def _owner_of(self, branch: Branch) -> Branch:
+        return next(one for one in branch.lineage() if one.born <= self._ticks)
+
+    def _has_stop(self, branch: Branch) -> bool:
+        return branch.parent is None or (branch.task is not None and is_task_cancelled(branch.task))
+
+    def _older_tasks(self, branches: Iterable[Branch]) -> Iterator[tuple[Branch, asyncio.Task[Any]]]:
+        for one in branches:
+            if one.task is not None and one.born <= self._ticks and (one.is_own or one.subject != ""):
+                yield one, one.task
+
+    def _cancel(self, branches: Iterable[Branch]) -> None:
+        for _, task in self._older_tasks(branches):
+            if task not in self._shielded and not is_task_cancelled(task):
+                interrupt(task, STOP_MESSAGE)
+
+    def _unfinished(self, owner: Branch) -> list[asyncio.Task[Any]]:
+        return [
+            task
+            for one, task in self._older_tasks(owner.running)
+            if task not in self._waived
+            and (is_task_cancelled(task) or (task in self._shielded and one.subject and isinstance(one.subject, str)))
+        ]
+
+    async def _join(self, branch: Branch, owner: Branch) -> None:
         attempt, was_inside = self._attempt, branch.is_inside
         look_s, idle_s = LOOK_FIRST_S, 0.0
         try:
-            while not attempt.is_closed and (tasks := self._unfinished_children(branch, cancels)):
-                # A suspension would end the looks that rule 4 needs.
+            while not attempt.is_closed and (tasks := self._unfinished(owner)):
+                # A suspension would end the looks that rule 3 needs.
                 branch.is_inside, branch.is_joining = True, self._shielded.isdisjoint(tasks)
                 entries = len(attempt.journal.entries)
                 done, pending = await asyncio.wait(tasks, timeout=look_s)
@@ -62,9 +100,10 @@ class Compensation:
                 look_s = min(2 * look_s, IDLE_BRANCHES_S_MAX / 2)
                 waits = (waiting_of(one, attempt.branches) for one in self._others(branch))
                 if idle_s >= IDLE_BRANCHES_S_MAX or (idle_s and all(one in (Waiting.QUEUE, Waiting.BRANCHES) for one in waits)):
-                    self._given_up |= pending
-                    text = f"a task of the stopped call to {attempt.host.session!r} neither ends nor makes a request"
-                    attempt.host.warn("stopped task", f"{text}, so the call continues without it: let a cancelled task end")
+                    names = ", ".join(sorted({getattr(task.get_coro(), "__qualname__", "?") for task in pending}))
+                    attempt.cannot_compensate(f"its task {names} neither ends nor makes a request: let a cancelled task end")
+                    attempt.check()
+                    self._waived |= pending
         finally:
             branch.is_inside, branch.is_joining = was_inside, False
         if attempt.machine.is_over:
@@ -72,26 +111,3 @@ class Compensation:
 
     def _others(self, branch: Branch) -> Iterator[Branch]:
         return (one for one in self._attempt.branches.by_task.values() if one is not branch and not one.is_joining)
-
-    def _unfinished_children(self, branch: Branch, cancels: bool) -> list[asyncio.Task[Any]]:
-        tasks = []
-        for child in branch.running:
-            task, is_library = child.task, not child.is_own and child.subject == ""
-            if task is None or task in self._given_up or child.born > self._ticks or is_library:
-                continue
-            if cancels and task not in self._shielded and not is_task_cancelled(task):
-                interrupt(task, STOP_MESSAGE)
-            if is_task_cancelled(task) or (task in self._shielded and child.subject and isinstance(child.subject, str)):
-                tasks.append(task)
-        return tasks
-
-    async def join_threads(self) -> None:
-        """Apply rule 2."""
-        attempt = self._attempt
-        end_s = attempt.branches.now_s() + THREADS_S_MAX
-        while attempt.threads:
-            run = next(iter(attempt.threads))
-            if run.join is not None and not await run.join(end_s - attempt.branches.now_s()):
-                text = f"the work of step {run.name!r} of {attempt.host.session!r} has run on for {THREADS_S_MAX:g} s"
-                attempt.host.warn("thread", f"{text}, so the compensation may overtake it: give the step's work a timeout")
-            attempt.threads.discard(run)

@@ -59,7 +59,7 @@ class Kind(IntEnum):
     MESSAGE = KEPT_MESSAGE  # A `KeptMessage`.
     STARTED = 20  # A `CallStart`.
     ABSORBED = 21  # How many cancellations of its branch the step's function has caught without raising them again.
-    REVOKED = 22  # The place of a step's recorded failure that does not recur, because it has ended a compensation.
+    REVOKED = 22  # The place of a step's recorded failure, or of a timeout, that does not recur.
     MATCHED = 23  # Only read (``old_journals``).
     RUN = 24  # The digests of the agent's name and of the prompt. Its subject is an agent run's id.
     HANDED = 25  # The call's seq. Its start has returned its handle.
@@ -71,6 +71,8 @@ class Kind(IntEnum):
     CHOSEN = 31  # An operator's `Choice` about the entries before this one.
     BASIS = 32  # None and `StoredInputs`, if the step's origin has others, or for one of the step's failures.
     ACCEPTED = 33  # None if the operation is gone, or else a digest of its other arguments. For "": whether a choice is open.
+    GIVEN_UP = 40  # The subjects and the places of the failures that have made the handler give up the call (``giving_up``).
+    LATE = 41  # Its task's earlier cancellations. The step's thread has returned its result after the step was cancelled.
 
 
 FAILURES: Final = (Kind.FAILED, Kind.TIMED_OUT, Kind.CANCELLED)
@@ -211,6 +213,7 @@ class CallJournal:
             if failures := [one for one in self.failures.pop(entry.subject, ()) if one.place != entry.value]:
                 self.failures[entry.subject] = failures
             self._revoked.add((entry.subject, entry.value))
+            self._single.pop((Kind.FIRED, entry.subject), None)
         elif kind == Kind.ACCEPTED and entry.subject != "":
             self.accepted.setdefault(entry.subject, []).append(entry.value)
         elif kind in (Kind.ACCEPTED, Kind.CHOSEN, Kind.CHANGED):
@@ -269,7 +272,7 @@ class CallJournal:
             return False
         if self.is_void(entry.subject):  # A replay must come to it, and continue it.
             return entry.kind == REQUESTED and not (entry.subject in self._continued or self.is_repeated_afresh(entry.subject))
-        if entry.kind == Kind.FAILED and (entry.subject, entry.place) in self._revoked:
+        if entry.kind in (Kind.FAILED, Kind.FIRED) and (entry.subject, entry.place) in self._revoked:
             return False
         failures = self.failures.get(entry.subject)
         was_too_late = entry.kind == Kind.RETURNED and failures is not None and failures[-1].place > entry.place

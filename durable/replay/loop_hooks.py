@@ -19,10 +19,12 @@ from trilogue.client.handler_writes import running_handler
 from trilogue.durable.replay.asyncio_internals import (
     SLEEP_MODULE,
     TIMER_MODULES,
+    error_of,
     given_to,
     has_returned,
     intercept_cancel,
     intercept_task_factory,
+    intercept_threads,
     intercept_timers,
     module_of,
     release_error,
@@ -30,7 +32,7 @@ from trilogue.durable.replay.asyncio_internals import (
     task_creator,
 )
 from trilogue.durable.replay.branches import SLEEPS_IN_A_ROW_MAX, Branch, Branches, BranchTimer, current_task
-from trilogue.durable.replay.step_runs import current_run
+from trilogue.durable.replay.step_runs import current_run, follow_thread
 
 _NOTHING: Final[Iterator[Any]] = iter(())
 _scope: Final = cast("ContextVar[Scope | None]", running_handler)
@@ -91,6 +93,7 @@ class Scope:
         """Note that a task of the handler is about to be cancelled."""
         if self.branches is not None and task in self.branches.by_task:
             self.branches.excuse(with_tasks=task is self._task)
+            self.branches.note_cancellation(task)
 
     def time_out(self, expire: Callable[[], object]) -> None:
         """Let a timeout of a branch expire."""
@@ -98,8 +101,10 @@ class Scope:
             self.branches.excuse(with_tasks=True)
         expire()
 
-    def branch_ended(self, task: asyncio.Task[Any]) -> None:
+    def branch_ended(self, branch: Branch, task: asyncio.Task[Any]) -> None:
         """Note that a task of the handler has ended."""
+        if self.branches is not None and not has_returned(task):
+            self.branches.note_failure(branch, error_of(task))
         if self.branches is not None and not task.cancelled() and not has_returned(task):
             self.branches.excuse(with_tasks=True)
         release_error(task)
@@ -156,9 +161,10 @@ def running_context() -> Any:
 
 
 def install(loop: asyncio.AbstractEventLoop) -> None:
-    """Observe the loop's new tasks and timers, and repair its task groups, unless that is already done."""
+    """Observe the loop's new tasks, timers and threads, and repair its task groups, unless that is already done."""
     intercept_task_factory(loop, lambda factory: factory if isinstance(factory, _TaskFactory) else _TaskFactory(factory))
     intercept_timers(loop, _set_timer)
+    intercept_threads(loop, follow_thread)
     repair_task_groups(loop)
 
 
@@ -208,7 +214,7 @@ class _TaskFactory:
             scope.note_task(task)
         if parent is not None:
             branch = scope.own_branches().spawn(parent, task, getattr(work, "__name__", ""))
-            task.add_done_callback(scope.branch_ended)
+            task.add_done_callback(partial(scope.branch_ended, branch))
             intercept_cancel(task, scope.cancelling)
             branch.is_own = is_own
             branch.is_followed = (context := options.get("context")) is None or context.get(_scope) is scope

@@ -7,6 +7,8 @@
 4. A replay skips a step, so what the step does to its context variables does not reach the handler.
 5. A recorded outcome stands only for the inputs that it was recorded with (``premises``).
 6. A step ends with its attempt (``step_endings``). If it is cancelled for that reason, what it returns is not recorded.
+7. A step ends only with its threads and its Ray work. A result that its thread returns after a cancellation is *late*.
+   It is recorded, and the branch gets it, and is cancelled at its next `await` instead. But a stop is raised in its place.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ import asyncio
 import decimal
 import inspect
 from collections.abc import Awaitable, Callable, Container, Hashable, Mapping
+from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache, cached_property, partial
 from typing import TYPE_CHECKING, Any, Final
@@ -40,7 +43,7 @@ from trilogue.durable.replay.journal import (
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.step_errors import describe, thawed
 from trilogue.durable.replay.step_retries import run_with_retries
-from trilogue.durable.replay.step_runs import RunListener, StepRun, WithOwnVariables, WorkingStep, current_run
+from trilogue.durable.replay.step_runs import RunListener, StepRun, WithOwnVariables, WorkingStep, cancel_again, current_run
 from trilogue.durable.retries import RetryPolicy
 from trilogue.values.comparing.surroundings import Surroundings
 from trilogue.values.large.size_bounds import FarTooLarge, pack_primitive
@@ -164,6 +167,8 @@ class Steps:
             if result is _NOT_LOADED:
                 result = self._loaded(name, StepResult(*entry.value))
             use.has_returned = True
+            if not attempt.is_straight and (late := attempt.journal.get(Kind.LATE, name)) and request.branch.task is not None:
+                cancel_again(request.branch.task, late.value)
             if is_new:
                 attempt.step_returned()
         except BaseException as error:
@@ -254,8 +259,12 @@ class Steps:
                 self._work_ended(name, step)
                 inputs = inputs if running is None else running.after_run()
                 self._uses[name].last = getattr(work.func, "__code__", None), inputs
-                if step.cancellations and not request.is_nested and not attempt.is_closed:  # ``attempt``, rule 5
+                is_cut = step.is_late and step.cancellations > 0 and (request.is_nested or attempt.is_stopped(request))
+                if step.cancellations and not (request.is_nested or attempt.is_closed or is_cut):  # ``attempt``, rule 5
                     attempt.recorder.add(JournalEntry(Kind.ABSORBED, name, 0, step.cancellations))
+                    if step.is_late:
+                        attempt.recorder.add(JournalEntry(Kind.LATE, name, 0, step.earlier_cancellations))
+                        attempt.build_parts().note_late_result(request)
         except Exception as error:
             if attempt.is_closed:
                 raise
@@ -264,12 +273,16 @@ class Steps:
             await attempt.deliver(request, entry := attempt.arrive(request, Kind.FAILED, describe(error)))
             attempt.failed(OpenFailure(entry, name, error, inputs), request.branch)
             raise
-        if step.is_cancelled:  # rule 6
+        if step.is_cancelled and not step.is_late:  # rule 6
             raise Superseded
         if inputs != (request.inputs if is_first_run else tuple(attempt.journal.inputs_of(name))):
             attempt.recorder.add(JournalEntry(Kind.BASIS, name, 0, (None, *inputs)))
         stored, loaded = self._stored(name, result)
-        return attempt.arrive(request, RETURNED, stored), loaded
+        entry = attempt.arrive(request, RETURNED, stored)
+        if is_cut:
+            attempt.commit_soon(0)
+            raise asyncio.CancelledError
+        return entry, loaded
 
     def _work_ended(self, name: str, step: WorkingStep) -> None:
         attempt = self.attempt
@@ -289,19 +302,41 @@ class Steps:
         if self.listener is not None:
             self.listener.step_began(run)
         try:
-            return await self._call(run, function)
-        except Exception as error:
-            if (copy := thawed(error)) is None:
+            try:
+                result = await self._call(run, function)
+            finally:
+                run.has_ended = True
+                for wait in run.thread_waits:
+                    wait.cancel()
+                self.runs.discard(run)
+        except (Exception, asyncio.CancelledError) as error:
+            if run.join is not None and (late := await self._await_leftovers(run, step, run.join)):
+                return late[0]
+            if not isinstance(error, Exception) or (copy := thawed(error)) is None:
                 raise
             raise copy from None
-        finally:
-            run.has_ended = True
-            step.run = None
-            for wait in run.thread_waits:
-                wait.cancel()
-            self.runs.discard(run)
+        else:
             if run.join is not None:
-                self.attempt.threads.add(run)
+                await self._await_leftovers(run, step, run.join)
+            return result
+        finally:
+            step.run = run.late_result = None
+
+    async def _await_leftovers(self, run: StepRun, step: WorkingStep, join: Callable[[], Awaitable[None]]) -> tuple[Any, ...]:
+        """Apply rule 7, and return the late result, if there is one. A cancellation meanwhile is raised afterwards."""
+        cancellations = step.cancellations
+        if not self.attempt.machine.is_over:
+            await self.attempt.outlast(join)
+        if run.late_result is not None and not self.attempt.machine.is_over:
+            with suppress(Exception, asyncio.CancelledError):  # The step counts as cancelled, and not as failed.
+                if inspect.iscoroutine(result := run.late_result()):
+                    result.close()
+                elif is_storable(result):  # A reference to cancelled Ray work is not.
+                    step.is_late = True
+                    return (result,)
+        if step.cancellations > cancellations:
+            raise asyncio.CancelledError
+        return ()
 
     def _stored(self, name: str, result: Any) -> tuple[StepResult, Any]:
         """Return the result's stored form, and what that loads as. A large copy is not kept while the commit is written."""

@@ -4,7 +4,7 @@
    run or its own next retry. A step that comes to such a wait later is cancelled then.
 2. The other steps are cancelled once the handler has ended. After a failure, the handler's call first waits for their results.
 3. A step is cancelled through its task. If that is already being cancelled, it is left to clean up.
-4. A handler or a step may ignore its cancellation. So whatever still runs `CLEAN_UP_S_MAX` after the close is cancelled again.
+4. A handler or a step may ignore its cancellation. So whatever still runs `CLEAN_UP_S_MAX` later is cancelled again.
 """
 
 from __future__ import annotations
@@ -32,10 +32,16 @@ class StepEnding:
             if step.is_queued:
                 step.cancel()
 
-    def handler_ended(self) -> None:
-        """Apply rule 2, after the worker has warned of the tasks that outlive the handler."""
+    def let_run(self) -> None:
+        """Note that the handler's call waits for the steps, which are therefore not cancelled for now."""
+        self._last_resort.cancel()
+
+    def cancel_soon(self) -> None:
+        """Cancel the steps soon."""
         if self._working and not self._loop.is_closed():
             self._loop.call_soon(self._cancel, context=Context())
+            if self._last_resort.cancelled():
+                self._last_resort = self._loop.call_later(CLEAN_UP_S_MAX, self._cancel_again, context=Context())
 
     def finish(self) -> None:
         """Note that no step is at work any more."""

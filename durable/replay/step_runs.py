@@ -8,8 +8,9 @@ its task that come from outside. The context variables tell these apart, because
 from __future__ import annotations
 
 import asyncio
+import socket
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Hashable, Iterator
-from concurrent.futures import Future
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
@@ -26,6 +27,7 @@ class WorkingStep:
     is_interrupted = False  # True once trilogue has cancelled its task, for whatever reason.
     cancellations = 0  # The requests from outside to cancel its task. That of its own timeout counts only until the run ends.
     own_cancellations = 0  # The requests that its current run has made from timers, callbacks and other tasks.
+    is_late = False  # True if its thread has returned a result after the step was cancelled.
     run: StepRun | None = None  # None between its retries.
 
     def __init__(self, key: Hashable, task: asyncio.Task[Any] | None, outer: StepRun | None) -> None:
@@ -119,10 +121,45 @@ def interrupt(task: asyncio.Task[Any], message: str | None = None) -> None:
     Context().run(task.cancel, message)
 
 
+def cancel_again(task: asyncio.Task[Any], earlier_cancellations: int) -> None:
+    """Let the running task get an absorbed cancellation at its next `await`, unless that is withdrawn by then."""
+
+    def cancel() -> None:
+        if task.cancelling() > earlier_cancellations and not task.done():
+            task.uncancel()
+            task.cancel()
+
+    task.get_loop().call_soon(cancel, context=Context())
+
+
+def follow_thread(run_in_executor: Callable[..., asyncio.Future[Any]], executor: Any, function: Any, *arguments: Any) -> Any:
+    """Stand in for the loop's `run_in_executor`, and so for `asyncio.to_thread`, so that a step knows its leftovers."""
+    is_thread = executor is None or isinstance(executor, ThreadPoolExecutor)
+    if (run := current_run.get()) is None or not is_thread or function is socket.getaddrinfo:
+        return run_in_executor(executor, function, *arguments)
+    ended: Future[None] = Future()
+
+    def work() -> Any:
+        if not ended.set_running_or_notify_cancel():
+            return None
+        try:
+            return function(*arguments)
+        finally:
+            ended.set_result(None)
+
+    def given_up(future: asyncio.Future[Any]) -> None:
+        if future.cancelled() and not ended.cancel() and run.step is not None and run.step.is_being_cancelled:
+            run.add_leftover(ended)
+
+    (future := run_in_executor(executor, work)).add_done_callback(given_up)
+    return future
+
+
 class StepRun:
     """One execution of a step's work, within the run of the `outer` step, if any."""
 
     has_begun = False  # True once its function has been called.
+    late_result: Callable[[], Any] | None = None  # Takes the outcome of its thread, if that has outlived it.
     limit_waits = 0  # How many of its tasks and threads wait for a named limit.
 
     def __init__(self, name: str, outer: StepRun | None, step: WorkingStep | None = None) -> None:
@@ -134,8 +171,7 @@ class StepRun:
         self.limit_entries = 0  # Directly nested blocks of named limits count as one.
         self.thread_waits: tuple[asyncio.Task[object], ...] = ()  # They wait for named limits on behalf of its threads.
         self.leftovers: set[Future[None]] = set()  # The ends of its thread and its Ray work, while those outlive it.
-        # Set if it has ended with leftovers. It waits for them for some seconds, and says if they have ended.
-        self.join: Callable[[float], Awaitable[bool]] | None = None
+        self.join: Callable[[], Awaitable[None]] | None = None  # Set if it has ended with leftovers. It waits for them.
 
     def add_leftover(self, ended: Future[None]) -> None:
         """Note work that runs on, although the step is cancelled. Any thread may call this."""

@@ -5,7 +5,7 @@
 2. If the handler's task was busy outside of any request, a replay waits until it is at the same position in the code.
 3. A worker may have died in work that the journal lacks. A new stop then waits until no branch is busy, so that each gets it at
    its first request without a record. `CATCH_UP_S_MAX` bounds that wait, because a longer pause ends with a commit.
-4. An awaited call that the stop cancels is stopped too. The attempt ends only once those stops are stored.
+4. An awaited call that the stop cancels is stopped too (``children.giving_up``).
 5. If the handler ends without its new stop, the next attempt gets that earlier: at the latest instead of the last outcome.
    The event counts as stopped at once if it has made no request, or if it has passed the place of a recorded stop.
 
@@ -15,14 +15,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from contextvars import Context
 from typing import Any, Final
 
 from trilogue.durable.replay.asyncio_internals import Waiting, awaited_by, may_proceed, own_frames, waiting_of
 from trilogue.durable.replay.attempt import UNRECORDED_PAUSE_S_MAX, Attempt
 from trilogue.durable.replay.branches import current_task
-from trilogue.durable.replay.bystanders import Bystanders
 from trilogue.durable.replay.code_positions import await_position
 from trilogue.durable.replay.compensation import STOP_MESSAGE, Compensation
 from trilogue.durable.replay.journal import JournalEntry, Kind
@@ -37,13 +36,10 @@ CATCH_UP_S_MAX: Final = 2 * UNRECORDED_PAUSE_S_MAX
 class Stop:
     """The stop of one attempt. Creating it puts it into the line."""
 
-    def __init__(self, attempt: Attempt, on_delivery: Callable[[Stop], None]) -> None:
-        self._on_delivery: Callable[[Stop], None] | None = on_delivery
-        self.bystanders: Bystanders | None = None  # Set once the handler has got the stop, if it has other tasks.
-        self.stop_bystanders: Callable[[], None] | None = None  # Stops their calls.
+    def __init__(self, attempt: Attempt, on_delivery: Callable[[], None]) -> None:
+        self._on_delivery: Callable[[], None] | None = on_delivery
         self.compensation: Compensation | None = None  # Set once the handler has got the stop.
         self._attempt = attempt
-        self._children: set[asyncio.Task[None]] = set()
         recorded = attempt.journal.get(Kind.STOPPED, "")
         self._is_recorded = recorded is not None
         self._precedes_handler = current_task() is attempt.branches.root.task
@@ -52,11 +48,6 @@ class Stop:
         replayed_s = 0 if attempt.order.recorded else attempt.branches.now_s() - attempt.order.replayed_s
         self._catch_up_s = CATCH_UP_S_MAX - replayed_s if attempt.may_lag else 0
         attempt.order.add_gate(self._entry, Gate(self._may_pass, self._deliver, PATIENCE_S if recorded else self._catch_up_s))
-
-    @property
-    def has_children(self) -> bool:
-        """Whether the stops of awaited calls have yet to be stored."""
-        return bool(self._children)
 
     def _may_pass(self) -> bool:
         branches, root = self._attempt.branches, self._attempt.branches.root
@@ -88,11 +79,8 @@ class Stop:
         attempt.machine.stop_delivered()
         self.compensation = Compensation(attempt)
         if self._on_delivery is not None:
-            self._on_delivery(self)
-        self.bystanders = Bystanders(attempt) if root.running else None
+            self._on_delivery()
         interrupt(root.task, STOP_MESSAGE)
-        if self.bystanders is not None:
-            self.bystanders.watch(lambda: self.stop_bystanders() if self.stop_bystanders else None)
 
     # ------------------------------------------------------------------ a handler that has ended without its stop (rule 5)
 
@@ -121,30 +109,6 @@ class Stop:
         self._attempt.recorder.add(self._entry)
         return True
 
-    # ------------------------------------------------------------------ awaited calls
-
-    def pass_on(self, stop_child: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Stop an awaited call (rule 4). The task is no branch, so its time does not change the order of the compensation."""
-        task = Context().run(asyncio.create_task, stop_child())
-        self._children.add(task)
-        task.add_done_callback(self._child_ended)
-
-    def _child_ended(self, task: asyncio.Task[None]) -> None:
-        if task.cancelled() or task.exception() is None:
-            self._children.discard(task)
-
-    async def await_children(self) -> None:
-        """Wait until the stops of the awaited calls are stored. Raises their errors."""
-        while self._children:
-            await self._children.pop()
-
     def release(self) -> None:
         """See `Attempt.release`."""
-        if self.bystanders is not None:
-            self.bystanders.close()
-        self._on_delivery = self.stop_bystanders = self.bystanders = None
-
-    def close(self) -> None:
-        """Give up the remaining stops. The next attempt repeats them."""
-        for task in self._children:
-            task.cancel()
+        self._on_delivery = None

@@ -8,6 +8,7 @@
 4. A started call has the same record as an awaited one, so a deploy may turn one into the other. Its chain is empty, because
    nothing need wait for it.
 5. The handler never gets the error of a lost call (``continuations``). Only the operator lets it make that call again.
+   The same holds for a call that had begun when the handler gave it up (``giving_up``).
 """
 
 from __future__ import annotations
@@ -16,36 +17,36 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from trilogue.actors.protocol.errors import CallTimeout, NoResult
+from trilogue.actors.protocol.errors import CallTimeout, NoResult, UsageError
 from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.cancellations import SKIPPED_OUTCOME, Cancellation, cancelled_outcome, is_cancellation
 from trilogue.client.calls.child_handle import StoredCall
 from trilogue.client.calls.continuations import FailedChild, continuation_in, is_lost, unpack_continuation
 from trilogue.client.calls.large_values import ref_of_outcome
 from trilogue.client.calls.outcomes import ERROR, LARGE, VALUE, Failure, failure_in
-from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.caught import OpenFailure
 from trilogue.durable.replay.children.continuing import as_recorded, note_interruption, voiding
+from trilogue.durable.replay.children.giving_up import STOPPED, GivenUpCalls
 from trilogue.durable.replay.children.host import AwaitingHost
 from trilogue.durable.replay.children.issuing import CallIssuer, check_chain
 from trilogue.durable.replay.children.stops import ChildStops
 from trilogue.durable.replay.children.turns import CallTurns
 from trilogue.durable.replay.journal import JOURNAL_BYTES_MAX, JournalEntry, Kind, Subject
 from trilogue.durable.replay.replay_order import BranchRequest
-from trilogue.durable.replay.stopping import Stop
+from trilogue.durable.replay.step_runs import cancel_again
 from trilogue.durable.retries import CannotContinue
 
-ORPHANED_CALLS_MAX: Final = 32  # A failure that leaves more calls running gives a warning.
 _TIMED_OUT: Final = cancelled_outcome(Cancellation.TIMED_OUT)
 
 
 class AwaitedCalls:
     """Sends and replays awaited calls. `chain` has the actors that wait for this event, including its own."""
 
-    def __init__(self, attempt: Attempt, host: AwaitingHost, chain: Sequence[str], stop: Callable[[], Stop | None]) -> None:
+    def __init__(self, attempt: Attempt, host: AwaitingHost, chain: Sequence[str]) -> None:
         self.turns = CallTurns(attempt, host)
-        self.stops = ChildStops(attempt, host, self.turns, stop)
+        self.stops = ChildStops(attempt, host, self.turns)
+        self.given_up = GivenUpCalls(attempt, host, self.stops)
         self.issuer = CallIssuer(attempt, host, self.turns)
         self._attempt = attempt
         self._journal = attempt.journal
@@ -61,10 +62,18 @@ class AwaitedCalls:
         for entry in self._journal.entries if self._journal.calls else ():
             if entry.kind == Kind.CALLED:
                 lost.pop(self._journal.calls[int(entry.subject)][:2], None)
-            elif entry.kind == Kind.RETURNED and self._journal.is_void(entry.subject) and is_lost(entry.value or b""):
+            elif entry.kind == Kind.RETURNED and self._journal.is_void(entry.subject) and self._loss_of(entry):
                 lost[self._journal.calls[int(entry.subject)][:2]] = entry
         for entry in lost.values():
-            self._attempt.premises.doubt(entry.subject, _message_of(entry.value))
+            self._attempt.premises.doubt(entry.subject, self._loss_of(entry))
+
+    def _loss_of(self, returned: JournalEntry) -> str:
+        """Return why rule 5 applies to the call with this outcome, or ""."""
+        if returned.value == STOPPED and self._journal.get(Kind.GIVEN_UP, returned.subject) is not None:
+            call = self._journal.calls[int(returned.subject)]
+            text = f"the call of {call.method} to {call.session!r} was stopped, because the method had given it up"
+            return f"{text}, and a new call may repeat its work"
+        return _message_of(returned.value) if is_lost(returned.value or b"") else ""
 
     def note_failure(self, failure: OpenFailure, request: BranchRequest, call: OutgoingCall, outcome: bytes) -> None:
         """Note that the request's branch gets a call's new failure."""
@@ -92,23 +101,41 @@ class AwaitedCalls:
         with attempt.request() as request:
             attempt.work_requested(request.branch)
             self.issuer.reserve_name(call)
-            self.stops.request_began(request, call)
+            self._request_began(request, call)
             try:
                 index = await self.issuer.index_of(call, request, self.chain)
                 attempt.order.drop(self._journal.get(Kind.HANDED, index))  # Earlier code has started the call.
                 if index in self._journal.failures:
                     await attempt.replay_failure(request, label_of(call))
-                return self._value(call, request, index, await self._outcome(call, request, index), value_of)
-            except BaseException as error:
-                self._request_failed(call, request, error)
+                outcome = await self._outcome(call, request, index)
+            except asyncio.CancelledError:
+                if (task := request.branch.task) is None or not await self._gives_result(call, request, task):
+                    raise
+                assert isinstance(request.subject, int)
+                outcome = await self._outcome(call, request, index := request.subject)
+            except BaseException:
+                self.issuer.free_name(call)
                 raise
             finally:
-                self.stops.request_ended(request)
+                self.given_up.awaited.pop(request, None)
+            try:
+                return self._value(call, request, index, outcome, value_of)
+            except BaseException:
+                self.issuer.free_name(call)
+                raise
 
-    def _request_failed(self, call: OutgoingCall, request: BranchRequest, error: BaseException) -> None:
+    def _request_began(self, request: BranchRequest, call: OutgoingCall) -> None:
+        if not request.follows_stop:
+            self.given_up.awaited[request] = call
+
+    async def _gives_result(self, call: OutgoingCall, request: BranchRequest, task: asyncio.Task[Any]) -> bool:
+        """Give up a call whose wait is cancelled, and return whether its branch gets its result after all."""
+        earlier_cancellations = task.cancelling() - 1
+        if await self.given_up.wait_cancelled(request, call):
+            cancel_again(task, earlier_cancellations)
+            return True
         self.issuer.free_name(call)
-        if isinstance(error, asyncio.CancelledError):
-            self.stops.give_up(request)
+        return False
 
     async def start(self, call: OutgoingCall) -> StoredCall:
         """Send the call, unless an earlier attempt has, and return it once it is stored (rule 4)."""
@@ -116,7 +143,7 @@ class AwaitedCalls:
         with attempt.request() as request:
             attempt.work_requested(request.branch)
             self.issuer.reserve_name(call)
-            self.stops.request_began(request, call)
+            self._request_began(request, call)
             try:
                 index = await self.issuer.index_of(call, request, ())
                 self.turns.listenings.pop(index, None)
@@ -130,13 +157,16 @@ class AwaitedCalls:
                 if is_new:  # Only now is it certain that the call's later cancellations are those of its result.
                     attempt.recorder.add(entry)
                     attempt.commit_soon()
-                self.stops.call_started(index, request)
+                if not request.follows_stop:
+                    self.stops.call_started(index, call)
                 return StoredCall(as_recorded(self._journal, index, call._replace(arguments={}, send=None)), entry.value, index)
             except BaseException as error:
-                self._request_failed(call, request, error)
+                self.issuer.free_name(call)
+                if isinstance(error, asyncio.CancelledError):
+                    await self.given_up.wait_cancelled(request, call)
                 raise
             finally:
-                self.stops.request_ended(request)
+                self.given_up.awaited.pop(request, None)
 
     async def started_result(self, request: BranchRequest, stored: StoredCall, value_of: Callable[[bytes], Any]) -> Any:
         """Like `result`, for a call that this attempt has started."""
@@ -190,18 +220,25 @@ class AwaitedCalls:
                 raise self._attempt.cannot_continue(f"the result of {label_of(call)} cannot be loaded: {error}") from None
             raise
 
+    def check_none_runs_on(self) -> None:
+        """Raise `UsageError` if a started call would outlive the event, which forgets its session."""
+        for index, call in enumerate(self._journal.calls):
+            if (
+                self._journal.get(Kind.HANDED, index)
+                and not self._journal.get(Kind.RETURNED, index)
+                and not self._journal.is_void(index)
+            ):
+                text = f"after ctx.forget(), the started call of {call.method} to {call.session!r} would go on"
+                raise UsageError(f"{text}: await its `result()`, if need be after stopping it with `cancel(running=True)`")
+
     def fail(self) -> None:
         """Note that the attempt has failed (rule 3)."""
         for index, outcome in self._failed.items():
             if self._journal.get(Kind.CAUGHT, index) is None and index not in self._journal.failures:
                 self._attempt.recorder.add(voiding(self._journal, index, outcome))
+        for entry in [*self.given_up.revocations()]:
+            self._attempt.recorder.add(entry)
         note_interruption(self._attempt.recorder, self.issuer.groups)
-        running = sum(self._journal.get(Kind.RETURNED, index) is None for index in range(len(self._journal.calls)))
-        if self._failed and not self._attempt.overflow and running > ORPHANED_CALLS_MAX:
-            text = f"{self._attempt.host.session!r} has failed, but {running:,} calls that it awaited run on"
-            self._attempt.host.warn(
-                "orphans", f"{text}: gather them with return_exceptions=True, so that a stop can reach them"
-            )
         self._failed.clear()
 
     async def _outcome(self, call: OutgoingCall, request: BranchRequest, index: int) -> bytes:
@@ -218,13 +255,12 @@ class AwaitedCalls:
             )
             attempt.check()
         whole = await self.read_outcome(call, index, outcome) if outcome[:2] == LARGE else outcome
-        if entry is None and is_lost(whole):
-            recorder.add(JournalEntry(Kind.RETURNED, index, 0, whole))
+        is_given_up = self._journal.get(Kind.GIVEN_UP, index) is not None and is_cancellation(whole)
+        if (entry is None and is_lost(whole)) or (is_given_up and not self._journal.get(Kind.STOPPED, "")):
+            entry = entry or recorder.add(JournalEntry(Kind.RETURNED, index, 0, whole))
             recorder.add(JournalEntry(Kind.RETRIED, index))
-            raise attempt.ask_choice(_message_of(whole))
+            raise attempt.ask_choice(loss) if (loss := self._loss_of(entry)) else attempt.restart()
         if entry is None:
-            if attempt.machine.phase is CallPhase.STOPPING:
-                await self.stops.pause_bystander(request)
             fits = self._journal.size_bytes + len(outcome) <= JOURNAL_BYTES_MAX
             entry = attempt.arrive(request, Kind.RETURNED, outcome if fits else None)
             attempt.commit_soon()

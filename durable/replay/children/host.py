@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Protocol, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.caller import Caller
@@ -16,6 +16,13 @@ from trilogue.durable.replay.once import Steps
 T = TypeVar("T")
 
 
+class StopOutcome(NamedTuple):
+    """What has become of a request to stop a call."""
+
+    is_cancelled: bool = False  # True if the call will never begin.
+    room_after: int = 0  # If the request must be repeated, the seq of the actor's call whose end makes room for it.
+
+
 class CalledActors(Protocol):
     """A worker's requests about the actors that its handlers call."""
 
@@ -26,7 +33,7 @@ class CalledActors(Protocol):
     def listen_for(self, call: OutgoingCall) -> Listening | None:
         """Ask for the result of a call that is about to leave (``early_results``)."""
 
-    async def stop(self, call: OutgoingCall, seq: int) -> None:
+    async def stop(self, call: OutgoingCall, seq: int) -> StopOutcome:
         """Cancel a stored call, or store a stop for it if it has begun."""
 
     async def ask(self, request: Callable[[Caller], Awaitable[T]]) -> T:

@@ -1,119 +1,143 @@
-"""Passes the stop of an attempt on to its children. Rules:
+"""Stores the stops of an attempt's children. Rules:
 
-1. The calls that were made before a stop are stopped once the handler gives them up (``stopping``). It also gives up the calls
-   of the tasks that it leaves running while it compensates (``bystanders``).
-2. Until their stops are stored, the commit says that the stop is being *passed on*, and all workers hold them back
-   (``stop_holds``).
-3. A started call is stopped at once, whether anything awaits it or not.
+1. The stops that become due together are stored together. Otherwise the end of one call could let the next call to the same
+   actor begin. The journal is committed first, so no later attempt finds a call stopped without knowing why.
+2. From the attempt's own stop until its children's are stored, the commit says that the stop is being *passed on*, and all
+   workers hold those calls back (``stop_holds``).
+3. That stop reaches a started call at once, whether anything awaits it or not.
+4. An actor remembers a bounded number of cancelled calls. The stops of further ones wait until it has passed some.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Iterable
+from contextlib import suppress
+from contextvars import Context
 
+from trilogue.actors.protocol.errors import NoResult
 from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.outcomes import is_error
 from trilogue.durable.call_machine import CallPhase
-from trilogue.durable.replay.attempt import Attempt
+from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.children.continuing import as_recorded
 from trilogue.durable.replay.children.host import AwaitingHost
 from trilogue.durable.replay.children.turns import CallTurns
 from trilogue.durable.replay.journal import Kind
-from trilogue.durable.replay.replay_order import QUIET_ITERATIONS, BranchRequest
-from trilogue.durable.replay.stopping import Stop
+from trilogue.durable.replay.unwanted_tasks import CANCELLING_ITERATIONS
 
-CANCELLING_ITERATIONS: Final = 4 * QUIET_ITERATIONS  # A cancellation needs some for each level of tasks.
+Batch = asyncio.Task[set[int]]
+"""Stores some stops, and returns the indexes of the calls that will never begin. It is no branch."""
 
 
 class ChildStops:
-    """The calls of one attempt that a stop may reach. `stop` returns the attempt's stop, once it has one."""
+    """The stops of one attempt's children."""
 
-    def __init__(self, attempt: Attempt, host: AwaitingHost, turns: CallTurns, stop: Callable[[], Stop | None]) -> None:
-        self._stop = stop
+    def __init__(self, attempt: Attempt, host: AwaitingHost, turns: CallTurns) -> None:
+        self.started: dict[int, OutgoingCall] = {}  # By their indexes.
         self._attempt = attempt
         self._journal = attempt.journal
         self._host = host
         self._turns = turns
-        self._stoppable: dict[BranchRequest, OutgoingCall] = {}
-        self._unwanted: dict[int, OutgoingCall] = {}  # Those that are about to be stopped, by their indexes.
-        self._started: dict[int, OutgoingCall] = {}
+        self._due: dict[int, OutgoingCall] = {}
+        self._next: Batch | None = None  # It takes those.
+        self._batches: set[Batch] = set()
 
-    def call_started(self, index: int, request: BranchRequest) -> None:
-        """Note that a start has returned its handle (rule 3)."""
-        if (call := self._stoppable.get(request)) is not None:
-            self._started[index] = call
-            self._stop_call(index, call)
+    @property
+    def is_storing(self) -> bool:
+        """Whether any stop has yet to be stored."""
+        return bool(self._batches)
 
-    def request_ended(self, request: BranchRequest) -> None:
-        """Note that nothing awaits the request's call any more."""
-        self._stoppable.pop(request, None)
+    def call_started(self, index: int, call: OutgoingCall) -> None:
+        """Note a call that was started before the attempt's stop (rule 3)."""
+        self.started[index] = call
+        if self._attempt.machine.phase is CallPhase.STOPPING:
+            self.stop_delivered()
 
-    def request_began(self, request: BranchRequest, call: OutgoingCall) -> None:
-        """Note that a branch awaits the call."""
-        if self._attempt.machine.phase is not CallPhase.STOPPING:
-            self._stoppable[request] = call
-        elif (stop := self._stop()) is not None and request.branch in (stop.bystanders or ()):
-            self._stoppable[request] = call
-            stop.stop_bystanders = self._stop_bystanders
+    def stop_delivered(self) -> None:
+        """Apply rules 2 and 3. The calls stay held until it is known which of them the stop cancels."""
+        self._batch()
+        while self.started:
+            if self.is_open((item := self.started.popitem())[0]):
+                self.stop(*item)
 
-    def pass_on_stop(self) -> None:
-        """Stop the calls that branches still await, because the stopped handler has ended."""
-        for request in [*self._stoppable]:
-            self.give_up(request)
-
-    def give_up(self, request: BranchRequest) -> None:
-        """Stop the request's call, if the handler has got its stop."""
-        if (call := self._stoppable.pop(request, None)) is not None and isinstance(request.subject, int):
-            self._stop_call(request.subject, call)
-
-    def _stop_call(self, index: int, call: OutgoingCall) -> None:
-        if (stop := self._stop()) is None or self._attempt.machine.phase is not CallPhase.STOPPING or self._attempt.is_closed:
-            return
-        self._started.pop(index, None)
+    def is_open(self, index: int) -> bool:
+        """Return whether the call is unfinished, or has a failure on which the handler has not acted."""
         returned = self._journal.get(Kind.RETURNED, index)
-        if returned is None or (is_error(returned.value or b"") and self._journal.get(Kind.CAUGHT, index) is None):
-            self._unwanted[index] = as_recorded(self._journal, index, call)
-            self._begin_passing(stop)
+        return returned is None or (is_error(returned.value or b"") and self._journal.get(Kind.CAUGHT, index) is None)
 
-    def stop_delivered(self, stop: Stop) -> None:
-        """Keep the calls held until it is known which of them the stop cancels."""
-        for index, call in [*self._started.items()]:
-            self._stop_call(index, call)
-        if self._stoppable:
-            stop.stop_bystanders = self._stop_bystanders
-            self._begin_passing(stop)
+    def stop(self, index: int, call: OutgoingCall) -> Batch:
+        """Begin to store the call's stop."""
+        self._due[index] = as_recorded(self._journal, index, call)
+        return self._batch()
 
-    def _stop_bystanders(self) -> None:
-        if (stop := self._stop()) is not None and stop.bystanders is not None and stop.bystanders.are_unwanted:
-            for request in [*self._stoppable]:
-                if isinstance(request.subject, int) and request.branch in stop.bystanders:
-                    self.give_up(request)
+    def _batch(self) -> Batch:
+        if (machine := self._attempt.machine).phase is CallPhase.STOPPING and not machine.is_passing_stop:
+            machine.set_passing_stop(True)
+        if self._next is None:
+            self._next = Context().run(asyncio.create_task, self._store())
+            self._next.add_done_callback(self._batch_ended)
+            self._batches.add(self._next)
+        return self._next
 
-    async def pause_bystander(self, request: BranchRequest) -> None:
-        """Wait while the request's branch must not continue beside a compensation."""
-        if (stop := self._stop()) is not None and stop.bystanders is not None:
-            await stop.bystanders.pause(request.branch)
+    def _batch_ended(self, batch: Batch) -> None:
+        if batch.cancelled() or batch.exception() is None:
+            self._batches.discard(batch)
 
-    def _begin_passing(self, stop: Stop) -> None:
-        if not self._attempt.machine.is_passing_stop:
-            self._attempt.machine.set_passing_stop(True)
-            stop.pass_on(self._stop_unwanted)
-
-    async def _stop_unwanted(self) -> None:
-        """Stop the calls together. Otherwise the end of one could let the next call to the same actor begin."""
-        attempt = self._attempt
-        await attempt.host.keep()  # An attempt that lacks the stop must not find a call stopped.
-        self._host.hold_awaited()
+    async def _store(self) -> set[int]:
+        attempt, machine = self._attempt, self._attempt.machine
+        await attempt.host.keep()
+        if machine.is_passing_stop:
+            self._host.hold_awaited()
         for _ in range(CANCELLING_ITERATIONS):
             await asyncio.sleep(0)
-        self._stop_bystanders()
-        while self._unwanted:
-            attempt.check()
-            calls, self._unwanted = self._unwanted, {}
-            stored = [(call, await self._turns.seq_of(index)) for index, call in calls.items()]
-            await asyncio.gather(*(self._host.called.stop(call, seq) for call, seq in stored if seq))
-            self._stop_bystanders()
-        attempt.machine.set_passing_stop(False)
-        await attempt.host.keep()
+        calls, self._due, self._next = self._due, {}, None
+        await attempt.commit()
+        seqs = {index: await self.seq_of(index) for index in calls}
+        cancelled = {index for index, seq in seqs.items() if not seq}
+        left = [index for index, seq in seqs.items() if seq]
+        while left:
+            if machine.is_over:
+                raise Superseded
+            outcomes = await asyncio.gather(*(self._host.called.stop(calls[index], seqs[index]) for index in left))
+            by_index = dict(zip(left, outcomes, strict=True))
+            cancelled |= {index for index, one in by_index.items() if one.is_cancelled}
+            left = [index for index, one in by_index.items() if one.room_after]
+            waits = {calls[index].session: (calls[index], by_index[index].room_after) for index in left}
+            await self._await_room(waits.values())
+        self._batches.discard(asyncio.current_task())  # type: ignore[arg-type]
+        if machine.is_passing_stop and not self._batches:
+            machine.set_passing_stop(False)
+            await attempt.host.keep()
+        return cancelled
+
+    async def _await_room(self, earlier: Iterable[tuple[OutgoingCall, int]]) -> None:
+        """Wait until any of these actors has passed its call (rule 4)."""
+
+        async def passed(call: OutgoingCall, seq: int) -> None:
+            with suppress(NoResult):
+                await self._host.outcome_of(call._replace(is_foreign=True), seq, None)
+
+        if waits := [asyncio.create_task(passed(*one)) for one in earlier]:
+            try:
+                await asyncio.wait(waits, return_when=asyncio.FIRST_COMPLETED)
+            finally:
+                for wait in waits:
+                    wait.cancel()
+
+    async def seq_of(self, index: int) -> int:
+        """Like `CallTurns.seq_of`, but also once the attempt is closed."""
+        while self._attempt.is_closed and self._turns.known_seq(index) is None and not self._attempt.machine.is_over:
+            await self._host.send_calls()
+        return await self._turns.seq_of(index)
+
+    async def await_stored(self) -> None:
+        """Wait until all stops are stored. Raises their errors."""
+        while self._batches:
+            await (batch := next(iter(self._batches)))
+            self._batches.discard(batch)
+
+    def close(self) -> None:
+        """Give up the remaining stops. The next attempt repeats them."""
+        for batch in self._batches:
+            batch.cancel()

@@ -4,7 +4,7 @@
 2. Once a commit shows that a call has begun, it is awaited without a limit, and without further requests. Any cycle of waiting
    actors includes a call that has not begun, so rule 1 ends every deadlock.
 3. An outcome that retention has deleted is read from the ``bookkeeping.kept_outcomes``.
-4. The call of a stopped caller is cancelled, or gets a stop.
+4. A call that is given up is cancelled, or gets a stop.
 5. The default timeout ends only when two *looks* in a row have found the called actor stuck at the same call, without being
    queued (``queued_calls``) in between. Looks are half a timeout apart, or more while the call itself is the queued one.
    An actor that is working, or awaits one that is, is not stuck (``sleeping_calls``, rule 6).
@@ -20,7 +20,7 @@ import contextlib
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextvars import Context
 from functools import partial
-from itertools import filterfalse, islice
+from itertools import count, filterfalse, islice
 from typing import Final, Generic, TypeVar
 
 from trilogue.actors.protocol.errors import NoResult, Unavailable
@@ -36,15 +36,16 @@ from trilogue.client.calls.early_results import Listening
 from trilogue.client.calls.outcomes import is_error
 from trilogue.client.calls.stalls import StallWatchers
 from trilogue.client.commits.amending import CommitConflict
-from trilogue.client.commits.cancelling import Verdict, await_room, call_off, cancel_calls
+from trilogue.client.commits.cancelling import Verdict, call_off, cancel_calls
 from trilogue.client.commits.commit_codec import commit_of
-from trilogue.client.commits.commits import GroupSessionNames
+from trilogue.client.commits.commits import SIGNALLED, GroupSessionNames, HandlerCommit
 from trilogue.client.commits.failures.chains import PresentRun, find_present_run, present_run
 from trilogue.client.commits.partition_io import PartitionAccess, retry_forever, with_partition_for
 from trilogue.client.parts import ClientParts
 from trilogue.durable.bookkeeping.failures.failure_eviction import Warn
 from trilogue.durable.bookkeeping.kept_outcomes import find_kept, of_chain
 from trilogue.durable.catalogue.entries import catalogue_of, owner_of
+from trilogue.durable.replay.children.host import StopOutcome
 from trilogue.durable.workers.awaiting.sleeping_calls import ActorLook, look_at_actors
 
 T = TypeVar("T")
@@ -55,6 +56,7 @@ CANCEL_AGAIN_S: Final = 1.0
 """The interval between attempts to cancel a call. An attempt fails if the called actor commits at the same moment."""
 CANCEL_AGAIN_S_MAX: Final = 60.0
 """The interval doubles up to this if an attempt fails for a reason that may last."""
+PASSING_S: Final = 0.05
 LOOK_AGAIN_S_MAX: Final = 600.0
 CYCLE_LOOK_FIRST_S: Final = 60.0
 CYCLE_LOOK_S_MAX: Final = 86_400.0
@@ -71,6 +73,14 @@ def _may_have_failed(newest: tuple[int, bytes | None], verdicts: Mapping[int, Ve
     _, body = newest
     results = commit_of(body).results if body and Verdict.BEGUN in verdicts.values() else {}
     return [seq for seq, one in verdicts.items() if one is Verdict.BEGUN and not (seq in results and _is_final(results[seq]))]
+
+
+async def _without_room(commit: HandlerCommit, seq: int) -> StopOutcome:
+    """Name the call that keeps the actor from passing its cancelled ones. If there is none, give the actor some time."""
+    first = next(one for one in count(commit.cursor + 1) if one not in commit.cancelled)
+    if first > commit.cursor + 1:
+        await asyncio.sleep(PASSING_S)
+    return StopOutcome(False, first if first < seq else seq - 1)
 
 
 class _Round(Generic[T]):
@@ -325,35 +335,44 @@ class CallOutcomes:
         entry = (await catalogue_of(self._parts)).entries.get(class_of(session))
         return None if entry is None else owner_of(entry)
 
-    async def stop(self, call: OutgoingCall, seq: int) -> None:
-        """Apply rule 4 to the stored call `seq`."""
+    async def stop(self, call: OutgoingCall, seq: int) -> StopOutcome:
+        """See `CalledActors` (rule 4)."""
 
-        async def once(session: str, access: PartitionAccess, names: GroupSessionNames) -> None:
+        async def once(session: str, access: PartitionAccess, names: GroupSessionNames) -> StopOutcome:
             async with self._requests:
-                await call_off(access, names, session, seq, await present_run(access, names, session, seq), stops=True)
+                run = await present_run(access, names, session, seq)
+                run, verdict = await call_off(access, names, session, seq, run, stops=True)
+            if verdict is Verdict.NO_ROOM:
+                return await _without_room(run.commit, run.seq)
+            return StopOutcome(verdict is Verdict.CANCELLED)
 
-        if call.continued is not None or await self._unwanted.answer(call, seq):
-            await retry_forever(partial(with_partition_for, self._parts, call.group, call.session, partial(once, call.session)))
+        if call.continued is None and (outcome := await self._unwanted.answer(call, seq)) is not None:
+            return outcome
+        return await retry_forever(
+            partial(with_partition_for, self._parts, call.group, call.session, partial(once, call.session))
+        )
 
-    async def _stop(self, group: str, session: str, seqs: Collection[int]) -> Mapping[int, bool]:
-        """Stop those of these calls that are unfinished, and return those that may have failed."""
-        left, ended = {*seqs}, set[int]()
+    async def _stop(self, group: str, session: str, seqs: Collection[int]) -> Mapping[int, StopOutcome]:
+        """Stop those of these calls that are unfinished. The result omits those that may have failed."""
+        left, outcomes = {*seqs}, dict[int, StopOutcome]()
 
         async def once(access: PartitionAccess, names: GroupSessionNames) -> None:
-            while left:
-                async with self._requests:
-                    newest = await self._stoppable.newest(access, names, session)
-                    found = await cancel_calls(access, names, session, left, Cancellation.REQUESTED, stops=True, newest=newest)
-                ended.update(_may_have_failed(newest, found))
-                left.difference_update(seq for seq, verdict in found.items() if verdict is not Verdict.NO_ROOM)
-                if left - found.keys():
-                    await access.wake(names, session)  # This pauses a busy worker briefly, so that the next attempt wins.
-                    raise CommitConflict(f"a worker kept changing {session!r} concurrently")
-                if left and not await await_room(access, names, session):
-                    return
+            async with self._requests:
+                newest = await self._stoppable.newest(access, names, session)
+                found = await cancel_calls(access, names, session, left, Cancellation.REQUESTED, stops=True, newest=newest)
+            for seq in found.keys() - _may_have_failed(newest, found):
+                outcomes[seq] = StopOutcome(found[seq] is Verdict.CANCELLED)
+            if refused := [seq for seq, verdict in found.items() if verdict is Verdict.NO_ROOM]:
+                await access.wake(names, session, SIGNALLED)  # A call that is on hold does not notice its cancellation.
+                _, commit = await access.newest_commit(names, session)
+                outcomes.update(dict.fromkeys(refused, await _without_room(commit, min(refused))))
+            left.difference_update(found)
+            if left:
+                await access.wake(names, session)  # This pauses a busy worker briefly, so that the next attempt wins.
+                raise CommitConflict(f"a worker kept changing {session!r} concurrently")
 
         await retry_forever(partial(with_partition_for, self._parts, group, session, once))
-        return dict.fromkeys(ended, True)
+        return outcomes
 
     async def _find_kept(self, group: str, session: str, seqs: Collection[int]) -> Mapping[int, bytes]:
         find = partial(find_kept, session=session, seqs=seqs)

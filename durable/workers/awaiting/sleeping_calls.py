@@ -280,6 +280,8 @@ def open_requests(commit: HandlerCommit, entries: Sequence[bytes], now_us: int) 
     for subject in dict.fromkeys(one.subject for one in journal.entries if one.kind in (Kind.REQUESTED, Kind.CALLED)):
         joined = journal.get(Kind.JOINED, subject)  # A handle's result may be awaited again after a timeout.
         is_given_up = not joined and (subject in journal.failures or journal.get(Kind.HANDED, subject))
+        if (mark := journal.get(Kind.GIVEN_UP, subject)) is not None:  # The event waits for the end of its stopped call.
+            is_given_up = bool(mark.place)
         if is_given_up or journal.get(Kind.RETURNED, subject) or journal.get(Kind.WOKEN, subject):
             continue
         if joined and isinstance(subject, str):

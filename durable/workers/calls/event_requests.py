@@ -86,7 +86,7 @@ class EventRequests:
         """Return the awaited calls. `chain` has the actors that wait for this event, including its own."""
         if self.awaited is None:
             self._record_start()
-            self.awaited = AwaitedCalls(self.attempt, self._host, chain, lambda: self._stop)
+            self.awaited = AwaitedCalls(self.attempt, self._host, chain)
         return self.awaited
 
     def own_waits(self) -> WaitRunner:
@@ -117,10 +117,10 @@ class EventRequests:
     def close(self, *, has_failed: bool) -> None:
         """End the attempt, whose event is unfinished."""
         self.attempt.close()
-        if self._stop is not None:
-            self._stop.close()
-        if has_failed and self.awaited is not None:
-            self.awaited.fail()
+        if self.awaited is not None:
+            self.awaited.stops.close()
+            if has_failed:
+                self.awaited.fail()
 
     def release(self) -> None:
         """See `Attempt.release`."""
@@ -189,19 +189,21 @@ class EventRequests:
             self._stop = Stop(self.attempt, self._stop_delivered)
             if self.attempt.journal.calls:
                 self._host.hold_awaited()
+            if self.attempt.ending is not None:  # The handler has failed, and only its last steps are awaited.
+                self.attempt.ending.cancel_soon()
         if self.waits is not None:
             self.waits.wake()
 
-    def _stop_delivered(self, stop: Stop) -> None:
+    def _stop_delivered(self) -> None:
         if self.awaited is not None:
-            self.awaited.stops.stop_delivered(stop)
+            self.awaited.stops.stop_delivered()
 
     def suspend(self, brief_us: int) -> bool:
         """Suspend the machine if the event only waits, and is not due within `brief_us`."""
         machine, now_us = self.attempt.machine, self._host.now_us()
         if self.waits is None or machine.is_over:
             return False
-        is_idle = self.waits.only_waits and (self._stop is None or not self._stop.has_children)
+        is_idle = self.waits.only_waits and (self.awaited is None or not self.awaited.stops.is_storing)
         return is_idle and not self.waits.refuse_held_send() and machine.suspend(now_us, brief_us)
 
     @property
@@ -214,37 +216,54 @@ class EventRequests:
         if self._stop is None:
             return self.attempt.branches.root.task is not None  # The stop has only just arrived.
         if self._stop.is_recorded:
-            text = f"a stopped call to {self._host.session!r} has returned before the place of its stop"
-            self._host.warn("overtaken stop", f"{text}, so it did not compensate: do all I/O in steps")
+            self.attempt.cannot_compensate("its method has ended before the place of its stop: do all I/O in steps")
         return self._stop.move_earlier()
 
-    async def finish_stop(self, *, has_sends: bool = False) -> None:
+    async def finish_stop(self) -> None:
         """Wait for what the stop has begun, because the handler has ended."""
         assert self._stop is not None
         assert self._stop.compensation is not None
         await self._stop.compensation.await_branches()
-        if has_sends:
-            await self._stop.compensation.join_threads()
+        await self.end_children()
+
+    @property
+    def has_left_work(self) -> bool:
+        """Whether a handler that has returned may have left tasks or children behind."""
+        return len(self.attempt.branches.by_task) > 1 or self.attempt.on_caught is not None
+
+    async def end_left_work(self) -> None:
+        """End those tasks and children. Raises `Superseded` if the attempt must restart for that."""
+        attempt, root = self.attempt, self.attempt.branches.root
+        attempt.check()
+        attempt.goes_on(root)
+        root.is_inside = True  # The replay must not take this for the handler's own waits.
+        await attempt.unwanted.await_ends(root)
         if self.awaited is not None:
-            self.awaited.stops.pass_on_stop()
-        await self._stop.await_children()
+            self.awaited.given_up.restart_if_left()
+        await self.end_children()
+
+    async def end_children(self) -> None:
+        """Stop the children that are still awaited, and wait for their ends."""
+        if self.awaited is not None:
+            await self.awaited.given_up.end_remaining()
+            await self.awaited.stops.await_stored()
 
     def failure_after_stop(self, error: BaseException) -> tuple[BaseException, bool] | None:
         """Return None if the handler's error ends the event as stopped. Otherwise return why it fails, and if a request has."""
-        host, failures = self._host, self.attempt.failures.after_stop()
+        failures = self.attempt.failures.after_stop()
         if not isinstance(error, asyncio.CancelledError):
             return error, self.attempt.revoke(error) or bool(failures)
         for failure in failures:
             if failure.error is not None and failure.is_unawaited:
                 return failure.error, True
         for name in [one.subject for one in failures if one.error is None and isinstance(one.subject, str)][:1]:
-            text = f"step {name!r} of {host.session!r} has timed out after the call's stop, and is not retried"
-            host.warn(f"cut step {name}", f"{text}: let no timeout cover both the work and its compensation")
-        self._warn_of_unentered_steps()
+            advice = "let no timeout cover both the work and its compensation"
+            self.attempt.cannot_compensate(f"its step {name!r} has timed out after the stop: {advice}")
+        self._check_unentered_steps()
         return None
 
-    def _warn_of_unentered_steps(self) -> None:
-        """Name a step that an earlier attempt has begun within an unfinished one, whose function has not got the stop."""
+    def _check_unentered_steps(self) -> None:
+        """Look for a step that an earlier attempt has begun within an unfinished one, whose function has not got the stop."""
         journal, requested = self.attempt.journal, () if self.steps is None else self.steps.requested
         outer: dict[bytes, Subject] = {}  # The last step of each branch that is not within another.
         for entry in (one for one in journal.entries if one.kind == Kind.REQUESTED and isinstance(one.subject, str)):
@@ -252,7 +271,6 @@ class EventRequests:
             if entry.place:
                 outer[branch] = entry.subject
             elif branch in outer and entry.subject not in requested and journal.get(Kind.RETURNED, outer[branch]) is None:
-                text = f"a stopped call to {self._host.session!r} has not entered step {outer[branch]!r} again"
-                advice = "compensate in the method, and not in a step's function"
-                self._host.warn("unentered step", f"{text}, so nothing in it has undone step {entry.subject!r}: {advice}")
+                text = f"it cannot enter step {outer[branch]!r} again, so nothing in that has undone step {entry.subject!r}"
+                self.attempt.cannot_compensate(f"{text}: compensate in the method, and not in a step's function")
                 return

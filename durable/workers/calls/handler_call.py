@@ -12,11 +12,12 @@ A *call* runs a handler on one timer, or on the pending messages in order. It do
    that has sends or results. It also ends before a message that was stored after a timer was due, when the session is
    forgotten, and after an event that has changed a context variable (``call_variables``). A continuation or a message with
    large arguments begins a new call. An event that has used a large value or has left a task ends its call.
-6. The running steps of a failed event get `LAST_STEPS_S_MAX` to end, so that a retry or a resumption does not repeat them.
+6. An event fails only once its running steps have ended, so that a retry or a resumption does not repeat them. Unless a retry
+   will await them again, its awaited calls are stopped, and must end too.
 7. An event is *stopped* if its handler has got a stop, and raises `CancelledError`. It may also return, or fail as usual. It
    fails too if a branch has ended with the error of a request after the stop, and nothing has awaited that branch.
-8. If this code cannot continue an event that has begun, the event is parked with its journal, whoever waits for it. A stop that
-   finds it parked gives it one more attempt to compensate, and ends it in any case.
+8. If this code cannot continue an event that has begun, the event is parked with its journal, whoever waits for it. So is a
+   stopped event that cannot finish its compensation.
 9. An event that has not begun waits for other code too, if this code cannot read it or its state. But a client that waits, or
    that is restricted, gets the error instead, because it must not be able to park the session.
 10. An event fails with `UsageError` if its end would lose work that its handler has asked for (``lost_work``).
@@ -55,7 +56,7 @@ from trilogue.durable.replay.compensation import STOP_MESSAGE
 from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.replay.half_done import has_done_work
 from trilogue.durable.replay.journal import Kind
-from trilogue.durable.retries import AWAITS_CODE, CannotContinue, attempts_allowed_by, is_expected, is_refusal
+from trilogue.durable.retries import AWAITS_CODE, CannotCompensate, CannotContinue, attempts_allowed_by, is_expected, is_refusal
 from trilogue.durable.states import StateCodec, constant_new_state, dump_new_state
 from trilogue.durable.workers.awaiting.left_children import LeftChildren
 from trilogue.durable.workers.awaiting.stop_holds import StopHolds, chain_of
@@ -73,7 +74,6 @@ from trilogue.values.value_format import has_unexpected_field
 
 # A call with more messages than this always gets an asyncio task. That is cheaper than checking each for an async method.
 BODIES_CHECKED_MAX: Final = 16
-LAST_STEPS_S_MAX: Final = 5
 _BEGINS_CALL: Final = b": upgrade trilogue>"  # Both `LARGE_ARGUMENTS` and `CONTINUED` end like this.
 _new = tuple.__new__
 
@@ -143,6 +143,8 @@ class HandlerCall(CallServices):
                     await returned  # type: ignore[misc]  # `is_async` says that it is awaitable
                 elif returned is not None and inspect.isawaitable(returned):
                     raise UsageError("the handler returned an awaitable: write it as `async def`")
+                if self._requests is not None and machine.phase is RUNNING and self._requests.has_left_work:
+                    await self._requests.end_left_work()
                 if machine.phase is not RUNNING:
                     await self._returned_with_stop()
                 has_recorded = self._requests is not None
@@ -253,11 +255,14 @@ class HandlerCall(CallServices):
         if self.machine.phase is CallPhase.STOP_DUE:
             raise _StopMissed
         if self.machine.phase is CallPhase.STOPPING:
-            await self.own_requests().finish_stop(has_sends=bool(self.sends))
+            await self.own_requests().finish_stop()
 
     async def _raised(self, error: BaseException, outer_error: BaseException | None) -> CallResult:
         """Return the result of a call whose current event has raised this error. `outer_error` is older than the event."""
         requests, is_undoing = self._requests, False
+        if requests is not None and requests.attempt.must_restart:
+            await self._await_last_steps(requests.attempt)
+            return replace(self.end(), is_restart=True)
         if requests is not None and self.machine.phase is CallPhase.STOPPING and not isinstance(error, GeneratorExit):
             try:
                 await requests.finish_stop()
@@ -267,17 +272,20 @@ class HandlerCall(CallServices):
                 )
             if self._obstacle(error := self._lost_undoing(error, outer_error) or error) is None:
                 if (failure := requests.failure_after_stop(error)) is None:
-                    return self._stopped()
+                    return self._stopped(error)
                 error, is_undoing = failure
         else:
             error = self._lost_undoing(error, outer_error) or error
         if requests is not None and requests.attempt.working and isinstance(error, Exception):
             await self._await_last_steps(requests.attempt)
+        if requests is not None and requests.awaited is not None and self._gives_up_children(error):
+            with suppress(Superseded, asyncio.CancelledError):
+                await requests.end_children()
         if self.machine.phase is CallPhase.STOP_DUE and self._obstacle(error) is None:
             may_retry = bool(self.stored_steps) if requests is None else requests.may_reach_stop
             child = failure_behind(error)  # The stop may have closed a child, whose error would end each retry.
             if isinstance(error, _StopMissed) or not may_retry or (child is not None and child.type_name == CANCELLED_TYPE):
-                return self.end() if requests is not None and requests.move_stop() else self._stopped()
+                return self.end() if requests is not None and requests.move_stop() else self._stopped(error)
         return replace(self.result_of_failure(error), is_undoing=is_undoing)
 
     async def _await_last_steps(self, attempt: Attempt) -> None:
@@ -285,11 +293,25 @@ class HandlerCall(CallServices):
         attempt.close()
         if attempt.ending is None or self.is_over or self._effect.claiming is Claiming.NEVER:
             return
-        with suppress(TimeoutError, asyncio.CancelledError):
-            async with asyncio.timeout(LAST_STEPS_S_MAX):
-                await attempt.ending.finished.wait()
+        attempt.ending.let_run()
+        with suppress(asyncio.CancelledError):
+            await attempt.outlast(attempt.ending.finished.wait)
 
-    def _stopped(self) -> CallResult:
+    def _gives_up_children(self, error: BaseException) -> bool:
+        """Return whether the handler has raised this error on purpose, or the method's own policy ends the call (rule 6)."""
+        if not isinstance(error, Exception) or self.machine.phase is not RUNNING or self._obstacle(error) is not None:
+            return False
+        if not self._is_accident(error):
+            return True
+        if self.runner is None or not self.runner.has_own_policy(event := self._stored_event()):
+            return False
+        policy = self.runner.retry_of(event)
+        is_last = any(most is not None and self.attempt >= most for most in (policy.attempts, attempts_allowed_by(error)))
+        return is_last and (self.is_answered or policy.dead_letter is not None)
+
+    def _stopped(self, error: BaseException) -> CallResult:
+        if self._requests is not None and self._requests.attempt.obstacle is not None:
+            return self.result_of_failure(error)
         return replace(self.end(STOP_MESSAGE), is_stopped=True)
 
     def _stored_event(self) -> StoredEvent:
@@ -352,12 +374,8 @@ class HandlerCall(CallServices):
         return None
 
     def _blocked(self, obstacle: BaseException) -> CallResult:
-        parked = self._effect.commit.parked
-        if self.machine.phase is not RUNNING and parked is not None and parked.awaits_code:
-            text = f"the parked call {self.cursor + 1} to {self.session!r} was stopped, but this code cannot continue it"
-            self.warn(f"uncompensated {self.session}", f"{text}, so it did not compensate: undo its steps and calls by hand")
-            return self._stopped()
         cause = ParkCause.CHOICE if isinstance(obstacle, CannotContinue) and obstacle.asks_choice else ParkCause.CODE
+        cause = ParkCause.COMPENSATION if isinstance(obstacle, CannotCompensate) else cause
         is_half_done = self._requests is not None and has_done_work(self._requests.attempt.journal)
         failed = self.end(f"{traceback_of(obstacle)}. {AWAITS_CODE}", 1, voids_calls=False, error=obstacle, cause=cause)
         return replace(failed, must_park=True, is_half_done=is_half_done)
@@ -386,6 +404,8 @@ class HandlerCall(CallServices):
                 self._recount_sends()
         if (requests := self._requests) is not None:
             requests.attempt.finish()
+            if self.forgets and requests.awaited is not None:
+                requests.awaited.check_none_runs_on()
             if requests.awaited is not None or requests.attempt.journal.left:
                 self.awaited_calls().issuer.finish()
                 self._recount_sends()

@@ -94,7 +94,7 @@ class StepWork:
             while (earlier := self._unended.by_step.get(key)) is not None:
                 if earlier.join is not None and earlier.leftovers:
                     step.join = earlier.join  # A compensation must not overtake that run either.
-                    await earlier.join(EARLIER_RUN_WARNING_S)
+                    await earlier.join()
                     step.join = None
                 else:
                     await self._unended.change_of(key)
@@ -158,15 +158,13 @@ class StepWork:
                 await asyncio.wrap_future(job.ended)
             except asyncio.CancelledError:
                 step.add_leftover(job.ended)
+                step.late_result = job.take
                 raise
         finally:
             places.release(self._tickets.pop(step))
         return job.take()
 
-    async def _join(self, leftovers: set[Future[None]], timeout_s: float) -> bool:
-        loop = asyncio.get_running_loop()
-        end_s = loop.time() + timeout_s
-        while leftovers and (left_s := end_s - loop.time()) > 0:  # A thread may start further work before it ends.
+    async def _join(self, leftovers: set[Future[None]]) -> None:
+        while leftovers:  # A thread may start further work before it ends.
             for ended in [*leftovers][:1]:
-                await asyncio.wait([asyncio.wrap_future(ended)], timeout=left_s)
-        return not leftovers
+                await asyncio.wait([asyncio.wrap_future(ended)])

@@ -608,7 +608,7 @@ class Dispatcher:
             if handled.handler.runner is not None and not handled.number and last_gone > max(commit.cursor, deleted_upto):
                 text = f"the calls to {handled.session!r} up to seq {last_gone} were trimmed before they ran"
                 self.effects.append(WarnEffect("trimmed calls", f"{text}: keep them longer, or add workers"))
-        elif last_gone > commit.cursor and (kept := kept_message(commit)) is not None:
+        elif last_gone > commit.cursor >= deleted_upto and (kept := kept_message(commit)) is not None:
             handled.waiting, handled.waiting_bytes = [], 0
             times = [] if kept.sent_at_us is None else [kept.sent_at_us]
             run = Run(RUN, handled.session, kept.sender_id, 0, commit.cursor + 1, kept.stored_at_us, times, [kept.body])

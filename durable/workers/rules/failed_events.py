@@ -81,7 +81,7 @@ class Failures:
         handled.tries += 1
         failure = failure._replace(since_us=handled.failed_us, attempts=handled.tries)
         if any(most is not None and handled.tries >= most for most in (policy.attempts, result.attempts_max)):
-            if result.must_park:
+            if result.must_park or (result.is_undoing and result.attempts_max != 1):
                 handled.tries = 0
                 return NextCommit(commit._replace(parked=failure), result.sends)
             return self._give_up(handled, commit, failure, result.sends, now_us, result)

@@ -1,0 +1,144 @@
+"""After `forget` or `delete`, nothing of an actor's calls acts again, or else the command is refused."""
+
+import asyncio
+import threading
+from dataclasses import dataclass
+from datetime import timedelta
+
+import pytest
+
+from trilogue import App, Context, TerminalError
+from trilogue.client import UsageError
+from trilogue.client import client as client_module
+from trilogue.durable.replay import recorder
+from trilogue.testing import TestSystem
+
+app = App("forgetting-work")
+charges = []
+has_begun, may_end = threading.Event(), threading.Event()
+pytestmark = pytest.mark.real_clock
+
+
+def block():
+    has_begun.set()
+    may_end.wait(60)
+
+
+@app.actor
+@dataclass
+class Plan:
+    async def renew(self, ctx: Context) -> None:
+        await ctx.sleep("month", timedelta(days=30))
+        await ctx.once("charge", charges.append, "plan")
+
+    def price(self) -> int:
+        return 5
+
+
+@app.actor
+@dataclass
+class User:
+    async def subscribe(self, ctx: Context, how: str) -> None:
+        plan = ctx.actor(Plan, "1")
+        await plan.price()
+        if how == "awaits":
+            await plan.renew()
+        elif how != "alone":
+            handle = await plan.renew.start()
+        if how == "fails":
+            raise TerminalError("no")
+        if how == "stops and forgets":
+            await handle.cancel(running=True)
+            await asyncio.gather(handle.result(), return_exceptions=True)
+        if how.endswith("forgets"):
+            ctx.forget()
+            return
+        await ctx.sleep("trial", timedelta(days=7))
+        await ctx.once("charge", charges.append, "user")
+
+    async def work(self, ctx: Context) -> None:
+        await ctx.once("work", block)
+
+    def tick(self) -> None:
+        charges.append("tick")
+
+
+@pytest.fixture
+def system():
+    for one in (charges, has_begun, may_end):
+        one.clear()
+    with TestSystem(app) as system:
+        system.allow_failures()
+        yield system
+        may_end.set()
+
+
+@pytest.fixture
+def user(system):
+    return system.client.actor(User, "ann")
+
+
+@pytest.mark.parametrize("command", ["forget", "delete"])
+@pytest.mark.parametrize("how", ["awaits", "starts", "fails", "long journal"])
+def test_an_unfinished_child_must_be_stopped_first(system, user, command, how, monkeypatch):
+    if how == "long journal":
+        monkeypatch.setattr(recorder, "INLINE_ENTRIES_MAX", 0)
+    handle = user.subscribe.start(how)
+    system.settle()
+    with pytest.raises(UsageError, match=r"'Plan/1' would go on.*cancel\(running=True\)"):
+        getattr(system.client, command)("User/ann")
+    assert handle.cancel(running=True)
+    system.settle()
+    assert getattr(system.client, command)("User/ann")
+    system.advance(days=60)
+    assert charges == []
+
+
+@pytest.mark.parametrize("command", ["forget", "delete"])
+def test_so_must_a_running_call(system, user, command):
+    user.work.start()
+    assert has_begun.wait(60)
+    with pytest.raises(UsageError, match="trilogue handlers skip --stop forgetting-work User/ann"):
+        getattr(system.client, command)("User/ann")
+
+
+def test_forget_ends_a_suspended_call_which_delete_refuses(system, user):
+    user.subscribe.start("alone")
+    system.settle()
+    with pytest.raises(UsageError, match="has begun: stop the call"):
+        system.client.delete("User/ann")
+    system.client.forget("User/ann")
+    system.advance(days=60)
+    assert charges == []
+
+
+def test_a_worker_ends_a_suspended_call_that_was_deleted_unchecked(system, user, monkeypatch):
+    monkeypatch.setattr(client_module, "check_deletable", lambda *_: asyncio.sleep(0))  # As with a restricted token.
+    user.subscribe.start("alone")
+    system.settle()
+    system.client.delete("User/ann")
+    system.advance(days=60)
+    assert (charges, system.failures) == ([], [])
+
+
+def test_forget_ends_the_schedules_that_delete_refuses(system, user):
+    user.tick.schedule(every=timedelta(days=7), name="weekly")()
+    system.settle()
+    with pytest.raises(UsageError, match="schedules would go on"):
+        system.client.delete("User/ann")
+    system.client.forget("User/ann")
+    system.advance(days=60)
+    assert charges == []
+
+
+def test_an_actor_cannot_forget_itself_while_its_child_runs(system, user):
+    user.subscribe.send("forgets")
+    system.advance(hours=1)
+    [parked] = system.failures
+    assert "after ctx.forget(), the started call of renew to 'Plan/1' would go on" in parked.error
+
+
+def test_it_can_once_it_has_stopped_the_child(system, user):
+    user.subscribe("stops and forgets")
+    system.advance(days=60)
+    assert charges == []

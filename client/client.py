@@ -61,6 +61,7 @@ from trilogue.client.connection.state import ClientState, ClientStateTracker, St
 from trilogue.client.direct.batches import bodies_of
 from trilogue.client.direct.erasing_senders import erase_sent_by
 from trilogue.client.direct.unread_counts import UnreadCount
+from trilogue.client.handler_writes import check_write, running_handler
 from trilogue.client.outbox.bulk_input import Keys, read_messages
 from trilogue.client.outbox.deadlines import Deadlines, check_deadline
 from trilogue.client.outbox.failures import AnyFuture, error_in, is_seen, mark_seen
@@ -197,6 +198,8 @@ class Client:
         Raises `InvalidSession`, `InvalidSender`, `InvalidRange`, `InvalidKey`, `InvalidHeaders`, `MessageTooLarge`, `TypeError`
         (for a str body) or `Overloaded` (the outbox is full: await `drain`). In all these cases nothing was enqueued.
         """
+        if (handler := running_handler.get()) is not None:
+            handler.check_write("post")
         owner = self._owner
         if not owner.is_open or owner.pid != ownership.pid or owner.thread != get_ident() or not self._loop.is_running():
             owner.check_open()
@@ -228,6 +231,8 @@ class Client:
         headers: Headers | None = None,
     ) -> Ack:
         """Enqueue a message as `post` does, and wait for its `Ack`. If the call is cancelled, the message is still sent."""
+        if (handler := running_handler.get()) is not None:
+            handler.check_write("send")
         owner = self._owner
         if not owner.is_open or owner.pid != ownership.pid or owner.thread != get_ident() or not self._loop.is_running():
             owner.check_open()
@@ -272,6 +277,7 @@ class Client:
         list if the outbox may be full. The event loop does nothing else during the call, so prefer calls of about a thousand
         messages.
         """
+        check_write("post_many")
         self._owner.check_open()
         if deadline_s is not None:
             deadline_s = check_deadline(deadline_s)
@@ -300,6 +306,7 @@ class Client:
         call on this client within 24 hours, with the same arguments: `Ack.duplicate` is then true if it was. The client
         remembers its last 1,024 calls that got no response. Invalid names, bodies and headers raise the errors of `post`.
         """
+        check_write("write")
         self._owner.check_open()
         content = with_headers(self._outbox.check(session, body, sender), headers)
         check_size(len(content), self._limits)
@@ -339,6 +346,7 @@ class Client:
         Raises `InvalidBatch`, `SessionClosed`, and the errors of
         `post` for invalid arguments. In these cases the call stored nothing.
         """
+        check_write("send_batch")
         self._owner.check_open()
         name = self._outbox.writer(session, sender)
         return await parts_of(self).batches.send(session, bodies_of(bodies), name, expected_seq, key, headers)
@@ -505,6 +513,7 @@ class Client:
         Raises `InvalidSession`, or `InvalidRange` if `before` exceeds the last seq + 1; nothing was changed. After
         `Unavailable` the trim may still take effect. It is safe to repeat the call.
         """
+        check_write("trim")
         return await parts_of(self).history.trim(check_writable(session), before)
 
     async def retention(self) -> RetentionPolicy:
@@ -603,6 +612,7 @@ class Client:
         session, it may replace any message. Raises `SessionClosed`, or `InvalidRange` if the message is missing or erased.
         After `Unavailable` the edit may still take effect.
         """
+        check_write("replace")
         self._owner.check_open()
         body = as_bytes(body)
         check_size(len(body), self._limits)
@@ -614,6 +624,7 @@ class Client:
         The stores remove the headers and all versions of the body from their files within about `erase_every_ms`. If the
         message is a failed call, its kept journal is erased too, so it cannot be resumed.
         """
+        check_write("erase")
         self._owner.check_open()
         await self._edit(session, seq, None, sender)
 
@@ -624,6 +635,7 @@ class Client:
         and exports. It needs the rights to read and to trim. After `Unavailable`, repeat the call to finish. Raises
         `VersionMismatch` until all stores are upgraded.
         """
+        check_write("erase_all")
         self._owner.check_open()
         parts, name = parts_of(self), self._outbox.name(sender)
         session, author = check_writable(session), check_sender(sent_by)
@@ -643,6 +655,7 @@ class Client:
         Raises `UnexpectedSeq` if `expected_seq` is not the last seq; nothing was deleted. After `Unavailable` the deletion may
         still take effect. A repeated call also deletes the messages that have arrived since, unless it has `expected_seq`.
         """
+        check_write("delete")
         self._owner.check_open()
         if sender is None and self._sender is None:
             sender = rights.name if (rights := self._outbox.rights()) is not None else "operator"
@@ -664,6 +677,7 @@ class Client:
 
         After `Unavailable` or a crash, the session may be partly forgotten and paused. Repeat the call to finish.
         """
+        check_write("forget")
         parts = parts_of(self)
         try:
             return await forget(parts, session)
@@ -699,6 +713,7 @@ class Client:
         member has read stays read if it is added again. Raises `InvalidRange` if `seq` is beyond the session's last
         message. After `Unavailable` the position may still be recorded.
         """
+        check_write("read")
         await parts_of(self).positions.read(self._outbox.name(member), {check_session(session): plain_number(seq)})
 
     async def unread_counts(
@@ -727,6 +742,7 @@ class Client:
         system's own token. Raises `InvalidSender` or `InvalidSession`. After `Unavailable` the grant may still take effect. It
         is safe to repeat the call.
         """
+        check_write("grant")
         await parts_of(self).grants.change(member, {check_grantable(session): level_of(write)})
 
     async def revoke(self, member: str, session: str) -> None:
@@ -735,6 +751,7 @@ class Client:
         At most 5 seconds after this returns, every gateway refuses the member's new requests for the session, and has ended its
         open reads. Rights and errors are as for `grant`.
         """
+        check_write("revoke")
         await parts_of(self).grants.change(member, {check_grantable(session): None})
 
     async def grants(self, member: str) -> dict[str, str]:

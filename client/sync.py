@@ -43,6 +43,7 @@ from trilogue.client.connection.queries import START, Since
 from trilogue.client.connection.state import ClientState
 from trilogue.client.direct.batches import bodies_of
 from trilogue.client.direct.unread_counts import UnreadCount
+from trilogue.client.handler_writes import check_write, running_handler
 from trilogue.client.outbox.bulk_input import Keys, read_messages
 from trilogue.client.outbox.deadlines import check_deadline
 from trilogue.client.outbox.failures import PostFuture
@@ -131,6 +132,8 @@ class SyncClient:
         headers: Headers | None = None,
     ) -> Future[Ack]:
         """Enqueue a message and return a future for its `Ack` immediately. See `Client.post`."""
+        if (handler := running_handler.get()) is not None:
+            handler.check_write("send")
         loop = self._running()
         if deadline_s is not None:
             deadline_s = check_deadline(deadline_s)
@@ -156,6 +159,7 @@ class SyncClient:
         headers: BatchHeaders = None,
     ) -> Future[Sequence[Ack]]:
         """Enqueue pairs of a session and a body, and return one future for their acks immediately. See `Client.post_many`."""
+        check_write("post_many")
         loop = self._running()
         if deadline_s is not None:
             deadline_s = check_deadline(deadline_s)

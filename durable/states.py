@@ -48,12 +48,13 @@ _unpack = msgpack.unpackb
 class StateCodec:
     """Loads and saves the state of one session. Each handler call has its own instance.
 
-    `warn` receives a key and a text for each probable mistake in the state's classes. Unless `splits` is set, `save` writes
-    the durable collections in full, as lists and dicts.
+    With `is_strict`, `save` raises `UsageError` if an attribute would be lost. Unless `splits` is set, it writes the durable
+    collections in full, as lists and dicts.
     """
 
     __slots__ = (
         "_base",
+        "_is_strict",
         "_kind",
         "_loaded",
         "_memory",
@@ -61,16 +62,15 @@ class StateCodec:
         "_splits",
         "_unknown",
         "_views",
-        "_warn",
         "_watch",
         "has_drawn",
     )
 
-    def __init__(self, kind: type, warn: Callable[[str, str], None] | None = None, splits: bool = False) -> None:
+    def __init__(self, kind: type, is_strict: bool = False, splits: bool = False) -> None:
         self.has_drawn = False  # True once a loaded state has lacked a field whose default may differ at the next load.
         self._splits = splits
         self._base: SplitState | None = None  # The last loaded or saved state, if it has collections.
-        self._warn = warn
+        self._is_strict = is_strict and kind is not dict
         self._kind = kind
         self._loaded = b""  # A root that the full codec has loaded.
         self._memory: Memory | None = None
@@ -103,9 +103,10 @@ class StateCodec:
             except BadValue as error:
                 raise UsageError(f"the state cannot be loaded: {error}") from error.__cause__
             self.has_drawn = self._memory is not None and self._memory.draws > 0
-        if self._warn is not None and kind is not dict and (self._memory is not None or _watch_of(kind).is_needed):
-            has_attributes = self._memory.has_attributes if self._memory else not packed and _watch_of(kind).has_initializers
-            self._watching(len(root_of(packed))).loaded(state, has_attributes)
+        if self._is_strict and (self._memory is not None or _watch_of(kind).is_needed):
+            watch = self._watching()
+            if self._memory.has_attributes if self._memory else not packed and _watch_of(kind).has_initializers:
+                watch.loaded(state)
         return state
 
     def save(self, state: Any, *, is_last: bool = False) -> tuple[State, Any]:
@@ -115,6 +116,7 @@ class StateCodec:
         """
         saved: tuple[State, Any] | None = None
         packed: State
+        views = self._views
         try:
             if self._base is not None:
                 saved = self._save_quickly(state) if self._splits and not self._unknown else None
@@ -137,10 +139,17 @@ class StateCodec:
             pass  # Fall back to the full codec, which also reports errors.
         packed, following = saved or self._save(state, is_last)
         self._base = None if isinstance(packed, bytes) else _within_limit(packed)
-        has_attributes = saved is None and self._memory is not None and self._memory.has_attributes
-        if self._warn is not None and (has_attributes or self._watch is not None):
-            load_again = partial(StateCodec(self._kind).load, packed)
-            self._watching(len(root_of(packed))).saved(state, following, has_attributes, load_again)
+        if self._watch is not None:
+            self._watch.check_classes()
+        if self._is_strict and saved is None and self._memory is not None and self._memory.has_attributes:
+            self._watching().check_instances(state, following, partial(StateCodec(self._kind).load, packed))
+            if not is_last:
+                self._watching().loaded(following)
+        for view in views:
+            if view._memory.has_attributes and self._is_strict:
+                self._watching().check_items(view)
+        if saved is None and self._is_strict and self._views is not views and self._views:
+            self._watching().check_new_collections(state, following)
         return packed, following
 
     def _load_quickly(self, state: State) -> Any:
@@ -231,10 +240,9 @@ class StateCodec:
             self._owners = owners_in(state, memory)
         return state
 
-    def _watching(self, size_bytes: int) -> CallWatch:
+    def _watching(self) -> CallWatch:
         if self._watch is None:
-            assert self._warn is not None
-            self._watch = _watch_of(self._kind).call(self._warn, size_bytes)
+            self._watch = _watch_of(self._kind).call()
         return self._watch
 
 
@@ -354,18 +362,17 @@ def has_changed(kind: type, state: Any, committed: State) -> bool:
     return are_equal(first, StateCodec(kind).load(committed))  # Two loads differ if a default is new each time, such as a UUID.
 
 
-def check_state_class(kind: type, warn: Callable[[str], None] | None = None) -> None:
-    """Raise `UsageError` if states of this class cannot be stored. `warn` receives each probable mistake in its classes."""
+def check_state_class(kind: type) -> None:
+    """Raise `UsageError` if states of this class cannot be stored, or would lose an attribute."""
     try:
         packed, following = StateCodec(kind).save(state := kind())
     except Exception as error:
         text = "use dict, a dataclass or a pydantic model, with a default for each field"
         raise UsageError(f"state={kind!r} cannot be kept ({str(error).splitlines()[0]}): {text}") from None
-    if warn is not None and kind is not dict:
-        from trilogue.durable.lost_attributes.state_watch import mistakes_in_definition
+    if kind is not dict:
+        from trilogue.durable.lost_attributes.state_watch import check_definition
 
-        for text in mistakes_in_definition(kind, state, following, partial(StateCodec(kind).load, packed)):
-            warn(text)
+        check_definition(kind, state, following, partial(StateCodec(kind).load, packed))
 
 
 @cache

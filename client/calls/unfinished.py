@@ -1,11 +1,13 @@
 """Finds the expressions that do nothing because their second half is missing: an `await`, or the arguments after `schedule(…)`.
 
-In a handler, such an expression is a mistake once it is discarded, or when the handler returns. But a failure or a cancellation
-*excuses* the expressions that are open at that moment, because it may be what keeps the handler from finishing them.
+In a handler, such an expression is a mistake once it is discarded, or when the handler returns. But a failure, a timeout or a
+stop *excuses* the expressions that are open at that moment, because it may be what keeps the handler from finishing them. The
+cancellation of one task excuses only those that it has made itself, or that are older than it.
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import sys
 import warnings
@@ -65,30 +67,43 @@ class ClientExpression:
 class _Entry(ref["OpenExpression"]):
     """Describes an open expression, also once that is gone."""
 
-    __slots__ = ("coroutine", "label", "text")
+    __slots__ = ("coroutine", "label", "task", "text", "ticks")
     coroutine: ref[Any] | None
     label: str
+    task: int  # The `id` of the task that has made it, once there are several.
     text: str
+    ticks: int
 
 
 class Expressions:
     """The expressions of one attempt at an event."""
 
-    __slots__ = ("calls", "discarded", "open")
+    __slots__ = ("_cancelled", "_excused_ticks", "calls", "discarded", "open", "ticks")
 
     def __init__(self) -> None:
         self.open: dict[_Entry, bool] = {}
         self.discarded: list[tuple[str, BaseException | None]] = []  # Each mistake, and the error that was being handled.
         self.calls: dict[int, object] = {}  # The sends of the calls that nothing has awaited, by `id`. They must not leave.
+        self.ticks = 0  # It grows with each task that begins or is cancelled.
+        self._excused_ticks = 0
+        self._cancelled: dict[int, int] = {}  # When each task was cancelled, by its `id`.
 
     def discard(self, entry: _Entry) -> None:
         """Note that an expression is gone, which can happen in any thread. If its coroutine still exists, that was closed."""
-        if self.open.pop(entry, False) and (entry.coroutine is None or entry.coroutine() is None):
+        if self.open.pop(entry, False) and (entry.coroutine is None or entry.coroutine() is None) and self._counts(entry):
             self.discarded.append((entry.text.format(entry.label), sys.exception()))
 
     def excuse(self) -> None:
-        """Note a failure or a cancellation."""
+        """Note a failure, a timeout or a stop."""
         self.open.clear()
+
+    def cancelled(self, task: object, born_ticks: int) -> None:
+        """Note the cancellation of a task that began at these `ticks`."""
+        self._cancelled[id(task)] = self.ticks
+        self._excused_ticks = max(self._excused_ticks, born_ticks)
+
+    def _counts(self, entry: _Entry) -> bool:
+        return entry.ticks >= self._excused_ticks and entry.ticks >= self._cancelled.get(entry.task, 0)
 
     def release(self) -> None:
         """Drop the errors and the cycles, because the handler has ended."""
@@ -98,7 +113,7 @@ class Expressions:
         """Raise `UsageError` if an expression is discarded or open."""
         if self.discarded:
             raise UsageError(self.discarded[0][0])
-        for entry in [*self.open]:
+        for entry in filter(self._counts, [*self.open]):
             raise UsageError(entry.text.format(entry.label))
 
 
@@ -111,6 +126,7 @@ class OpenExpression:
         self._expressions = expressions
         self.entry = entry = _Entry(self, expressions.discard)
         entry.text, entry.label, entry.coroutine = text, label, None
+        entry.ticks, entry.task = expressions.ticks, expressions.ticks and _running_task()
         expressions.open[entry] = True
 
     @property
@@ -135,6 +151,13 @@ class OpenExpression:
         """Return the coroutine that has this expression as an argument, and will `begin` it. Closing that is no mistake."""
         self.entry.coroutine = ref(operation)
         return operation
+
+
+def _running_task() -> int:
+    try:
+        return id(asyncio.current_task())
+    except RuntimeError:  # A step's thread has no event loop.
+        return 0
 
 
 class Scheduler(Generic[P, R]):

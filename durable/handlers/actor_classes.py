@@ -15,8 +15,7 @@ from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.client.calls.call_messages import check_name
 from trilogue.client.calls.interface import INTERFACE, ActorInterface, MethodInterface, static_advice
 from trilogue.client.connection.queries import check_count
-from trilogue.durable.handlers.context import Context
-from trilogue.durable.handlers.context_parameter import is_context, is_named_context
+from trilogue.durable.handlers.context_parameter import is_context
 from trilogue.durable.handlers.group import Group, Handler, is_async_function
 from trilogue.durable.handlers.method_runner import ActorRunner
 from trilogue.durable.retries import RetryPolicy
@@ -89,7 +88,7 @@ def add_actor_class(
     name = _check_class(cls, name, group)
     if not isinstance(retry, RetryPolicy):
         raise UsageError(f"retry={retry!r}: pass a RetryPolicy, such as RetryPolicy(attempts=5)")
-    methods = {key: _method(group, cls, key, function) for key, function in _public_functions(cls).items()}
+    methods = {key: _method(cls, key, function) for key, function in _public_functions(cls).items()}
     if not methods:
         raise UsageError(f"{cls.__name__} has no public method, so nothing could call it{static_advice(cls, vars(cls))}")
     policies = {key: getattr(one.function, _RETRY) for key, one in methods.items() if hasattr(one.function, _RETRY)}
@@ -128,7 +127,7 @@ def _check_class(cls: Any, name: str | None, group: Group) -> str:
     name = cls.__name__ if name is None else name
     if not isinstance(name, str) or not re.fullmatch(r"\w[\w.-]{0,63}", name):
         raise UsageError(f"{name!r} cannot name an actor class: use up to 64 letters, digits, '-', '_' and '.'")
-    check_state_class(cls, group.warn)
+    check_state_class(cls)
     return name
 
 
@@ -145,13 +144,13 @@ def _public_functions(cls: type) -> dict[str, Callable[..., Any]]:
     return {key: one for key, one in members.items() if inspect.isfunction(one) and key[0] != "_" and key not in excluded}
 
 
-def _method(group: Group, cls: type, name: str, function: Callable[..., Any]) -> MethodInterface:
+def _method(cls: type, name: str, function: Callable[..., Any]) -> MethodInterface:
     label, parameters = f"{cls.__name__}.{name}", [*signature_of(function).parameters.values()]
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise UsageError(f"{label} has a `yield`, but a call has one result: stream with ctx.send")
     if not parameters:
         raise UsageError(f"{label} has no `self` parameter")
-    takes_context = _takes_context(group, cls, label, function, parameters)
+    takes_context = _takes_context(cls, label, function, parameters)
     is_read_only, policy = hasattr(function, _READ_ONLY), getattr(function, _RETRY, None)
     if policy is not None and is_read_only:
         raise UsageError(f"{label} is read-only, so it is never retried: remove @retried")
@@ -167,22 +166,9 @@ def _method(group: Group, cls: type, name: str, function: Callable[..., Any]) ->
     return method
 
 
-def _takes_context(
-    group: Group, cls: type, label: str, function: Callable[..., Any], parameters: list[inspect.Parameter]
-) -> bool:
-    """Return whether a method's first parameter is its context. A context in another place is refused, or warned about.
-
-    The warning is for hints such as `Context | None`, which can also be those of an ordinary argument.
-    """
-    takes_context = False
-    for at, one in enumerate(parameters):
-        if not at or not is_context(cls, function, one):
-            continue
-        text = f"the context of {label} must be its first parameter after `self`"
-        if at == 1 and one.kind is not inspect.Parameter.KEYWORD_ONLY:
-            takes_context = True
-        elif is_named_context(one) or one.annotation in (Context, inspect.Parameter.empty, Any):
-            raise UsageError(text)
-        else:
-            group.warn(f"{text}: `{one.name}` is treated as an argument")
-    return takes_context
+def _takes_context(cls: type, label: str, function: Callable[..., Any], parameters: list[inspect.Parameter]) -> bool:
+    """Return whether a method's first parameter is its context. A context in another place is refused."""
+    is_first = len(parameters) > 1 and parameters[1].kind is not inspect.Parameter.KEYWORD_ONLY
+    if any(is_context(cls, function, one) for one in parameters[1 + is_first :]):
+        raise UsageError(f"the context of {label} must be its first parameter after `self`")
+    return is_first and is_context(cls, function, parameters[1]) is not False

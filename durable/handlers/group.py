@@ -3,25 +3,23 @@
 from __future__ import annotations
 
 import inspect
-import logging
+import sys
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.globs import matches
 from trilogue.actors.protocol.pattern_relations import covers
-from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
 from trilogue.client.commits.commits import check_group
 from trilogue.durable.handlers.context import Context
+from trilogue.durable.handlers.context_parameter import check_context
 from trilogue.durable.handlers.event import Event
 from trilogue.durable.handlers.resources import SetUp, check_set_up
 from trilogue.durable.handlers.running_call import MethodRunner
 from trilogue.durable.retries import DEFAULT_RETRY, RetryPolicy
 from trilogue.durable.states import check_state_class
-from trilogue.values.class_changes.classes import note_handler_in
-from trilogue.values.type_hints.annotations import adopt_hints
-
-logger = logging.getLogger(f"{HANDLER_LOGS}.calls")
+from trilogue.values.class_changes.classes import is_own_package, note_handler_in
+from trilogue.values.type_hints.annotations import adopt_hints, check_resolved
 
 Function = Callable[[Event, Context], Awaitable[None] | None]
 
@@ -48,7 +46,6 @@ class Group:
 
     repeats_past = False  # Whether it may handle any past message (``renames``).
     retired: tuple[str, ...] = ()  # The names of its former actor classes.
-    warnings: tuple[str, ...] = ()
     resources: tuple[SetUp, ...] = ()
 
     def __init__(self, name: str, *, begins_now: bool = False) -> None:
@@ -82,10 +79,10 @@ class Group:
         return declared_classes([*(one.state for one in self.handlers), *hints])
 
     def add(self, pattern: str, state: type, function: Function, retry: RetryPolicy = DEFAULT_RETRY) -> None:
-        """Add a handler, replacing any with the same pattern. Raises `UsageError` if its state cannot be stored."""
+        """Add a handler, like `put`. Raises `UsageError` if its state cannot be stored."""
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise UsageError(f"the handler of {pattern!r} has a `yield`, and so would never run: use ctx.send")
-        check_state_class(state, self.warn)
+        check_state_class(state)
         is_async = is_async_function(function)
         if not isinstance(retry, RetryPolicy):
             raise UsageError(f"retry={retry!r}: pass a RetryPolicy, such as RetryPolicy(attempts=5)")
@@ -94,10 +91,10 @@ class Group:
         self.put(Handler(pattern, state, function, is_async, retry))
 
     def put(self, handler: Handler) -> None:
-        """Add a validated handler, replacing any with the same pattern."""
+        """Add a validated handler, or replace its earlier definition. Raises `UsageError` if one would never be called."""
         note_handler_in(handler.module)
         if (mistake := self._unreachable(handler)) is not None:
-            self.warn(mistake)
+            raise UsageError(mistake)
         by_pattern = {one.pattern: one for one in (*self.handlers, handler)}
         self.handlers = [*by_pattern.values()]
 
@@ -106,12 +103,6 @@ class Group:
         check_set_up(set_up)
         self.resources = (*(one for one in self.resources if not _is_redefinition(one, set_up)), set_up)
 
-    def warn(self, text: str) -> None:
-        """Report a probable mistake in a definition. The group's workers publish it for `trilogue handlers status`."""
-        if text not in self.warnings:
-            self.warnings = (*self.warnings, text)
-            logger.warning("%s: %s", self.name, text)
-
     def prepare(self) -> None:
         """Build the codecs of the actors' methods now, so that no call is delayed.
 
@@ -119,18 +110,24 @@ class Group:
         """
         for handler in self.handlers:
             if handler.runner is not None:
+                for method in handler.runner.interface.methods.values():
+                    check_context(method)
                 handler.runner.prepare()
+        if any(one.runner is not None or one.state is not dict for one in self.handlers):
+            for cls in self.declared_classes():
+                if is_own_package(getattr(sys.modules.get(cls.__module__), "__package__", None)):
+                    check_resolved(cls)
 
     def _unreachable(self, new: Handler) -> str | None:
-        """Return a warning if adding this handler would make any handler unreachable, and otherwise None."""
+        """Describe the mistake if adding this handler would make any handler unreachable."""
         pattern = new.pattern
         for one in self.handlers:
             if one.pattern == pattern:
                 if _label(one) == _label(new) if new.runner else _is_redefinition(one.function, new.function):
                     return None
-                return f"two handlers have the pattern {pattern!r}: {_label(new)} replaces {_label(one)}"
+                return f"two handlers have the pattern {pattern!r}, {_label(one)} and {_label(new)}: only one can be called"
             if covers(one.pattern, pattern):
-                return f"the handler of {pattern!r} is never called, because {one.pattern!r} matches first: swap the two"
+                return f"the handler of {pattern!r} would never be called, because {one.pattern!r} matches first: swap the two"
         return None
 
     @property

@@ -1,1 +1,1 @@
-"""Warns about attributes of a state that are not stored. ``state_watch`` is the entry point."""
+"""Refuses changes to a state that would not be stored. ``state_watch`` is the entry point."""

@@ -1,29 +1,33 @@
-"""Watches the states of one class for changes that are not stored, at its definition and while its handler runs."""
+"""Checks the states of one class for changes that are not stored, at its definition and after each event."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
-from typing import Any, Final
+from collections.abc import Callable, Iterator
+from typing import Any
 
-from trilogue.durable.lost_attributes.class_attributes import SharedAttributes, declared_classes, mistakes_in
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.durable.lost_attributes.class_attributes import SharedAttributes, declared_classes
 from trilogue.durable.lost_attributes.instance_attributes import AttributeSnapshot
-
-SMALL_STATE_BYTES_MAX: Final = 4_096
-"""A check costs about as much as a load. So larger states are checked in the first calls, and then only in some."""
-_FIRST_CALLS_COUNT: Final = 256
-_CALLS_PER_CHECK: Final = 16
+from trilogue.values.collections.base import DurableCollection
 
 
-def mistakes_in_definition(kind: type, state: Any, copy: Any, load_again: Callable[[], Any]) -> list[str]:
-    """Return the warnings about a state class. `state` is a new instance; the rest is as in `AttributeSnapshot.mistakes`."""
-    texts: list[str] = []
-    for cls in declared_classes(kind):
-        with _never_failing():
-            texts += mistakes_in(cls)
+def check_definition(kind: type, state: Any, copy: Any, load_again: Callable[[], Any]) -> None:
+    """Raise `UsageError` if a state class would lose data. `state` is a new instance; see `AttributeSnapshot.mistakes`."""
+
+    def mistakes() -> Iterator[str]:
+        yield from SharedAttributes(kind, declared_classes(kind)).mistakes_in_definition()
+        yield from AttributeSnapshot(kind, state).mistakes(state, copy, load_again)
+
+    _refuse(mistakes())
+
+
+def _refuse(mistakes: Iterator[str]) -> None:
+    text = None
     with _never_failing():
-        texts += AttributeSnapshot(state).mistakes(state, copy, load_again)
-    return texts
+        text = next(mistakes, None)
+    if text is not None:
+        raise UsageError(text)
 
 
 def _never_failing() -> contextlib.suppress:
@@ -40,43 +44,45 @@ class StateWatch:
 
     def __init__(self, kind: type) -> None:
         classes = declared_classes(kind)
-        self._shared = SharedAttributes(classes)
+        self.kind = kind
+        self.shared = SharedAttributes(kind, classes)
         self.has_initializers = any(
             hasattr(cls, "__post_init__") or getattr(cls, "__pydantic_post_init__", None) for cls in classes
         )
-        self.is_needed = self.has_initializers or bool(self._shared)
-        self._large_states = 0
+        self.is_needed = self.has_initializers or bool(self.shared)
 
-    def call(self, warn: Callable[[str, str], None], size_bytes: int) -> CallWatch:
-        """Return the watch of a call whose state has this size. `warn` receives each warning's key and text."""
-        is_large = size_bytes > SMALL_STATE_BYTES_MAX
-        self._large_states += is_large
-        is_due = not is_large or self._large_states <= _FIRST_CALLS_COUNT or not self._large_states % _CALLS_PER_CHECK
-        return CallWatch(self._shared, warn, is_due)
+    def call(self) -> CallWatch:
+        """Return the watch of a call that begins now."""
+        return CallWatch(self)
 
 
 class CallWatch:
-    """Watches the state during the events of one call. Its instances are checked only if `is_due`."""
+    """Watches the state during the events of one call."""
 
-    def __init__(self, shared: SharedAttributes, warn: Callable[[str, str], None], is_due: bool) -> None:
-        self._shared = shared
-        self._warn = warn
-        self._is_due = is_due
-        self._snapshot = AttributeSnapshot()
+    def __init__(self, watch: StateWatch) -> None:
+        self._kind = watch.kind
+        self._shared = watch.shared
+        self._baseline = watch.shared.baseline()
+        self._snapshot: AttributeSnapshot | None = None
 
-    def loaded(self, state: Any, has_attributes: bool) -> None:
-        """Note the state before the first event. Class attributes that something else has changed are not reported."""
-        self._shared.changed()
-        if has_attributes and self._is_due:
-            with _never_failing():
-                self._snapshot = AttributeSnapshot(state)
+    def loaded(self, state: Any) -> None:
+        """Note the attributes of the state that the next event sees."""
+        with _never_failing():
+            self._snapshot = AttributeSnapshot(self._kind, state)
 
-    def saved(self, state: Any, copy: Any, has_attributes: bool, load_again: Callable[[], Any]) -> None:
-        """Report what an event's changes have lost. `copy` is the state that the next event sees."""
-        texts = self._shared.changed()
-        if has_attributes and self._is_due:
-            with _never_failing():
-                texts += self._snapshot.mistakes(state, copy, load_again)
-                self._snapshot = AttributeSnapshot(copy)
-        for text in texts:
-            self._warn(text, text)  # With the text as its key, a warning that the definition has shown is not repeated.
+    def check_classes(self) -> None:
+        """Raise `UsageError` if the event has changed a class attribute."""
+        if (text := self._shared.undo_changes(self._baseline)) is not None:
+            raise UsageError(text)
+
+    def check_instances(self, state: Any, copy: Any, load_again: Callable[[], Any]) -> None:
+        """Raise `UsageError` if the state has lost an attribute. `copy` is what the next event sees."""
+        _refuse((self._snapshot or AttributeSnapshot(self._kind)).mistakes(state, copy, load_again))
+
+    def check_items(self, view: DurableCollection) -> None:
+        """Raise `UsageError` if an item of this collection has lost an attribute."""
+        _refuse(AttributeSnapshot(self._kind).mistakes_in_items(view._decoded(), view))
+
+    def check_new_collections(self, state: Any, copy: Any) -> None:
+        """Like `check_items`, for the collections that the event has created."""
+        _refuse(AttributeSnapshot(self._kind).mistakes_in_new_collections(state, copy))

@@ -1,5 +1,6 @@
 """The type hints of a main script work in a process that has only its shipped code."""
 
+import re
 import subprocess
 import sys
 
@@ -88,8 +89,10 @@ def test_a_value_has_its_declared_types_where_ray_s_own_pickler_has_sent_its_cla
     assert (used.stderr.decode(), used.stdout) == ("", b"True\n")
 
 
-def test_a_class_that_has_lost_its_hints_causes_a_warning():
-    assert b"the type hint of Invoice.status cannot be resolved in this process" in load_elsewhere("None").stderr
+def test_a_class_that_has_lost_its_hints_is_refused():
+    used = load_elsewhere("None")
+    assert used.stdout == b""
+    assert re.search(rb"UsageError: .*the type hint of \w+\.\w+ cannot be resolved in this process", used.stderr)
 
 
 LATER = """

@@ -13,12 +13,12 @@ from soak import failures_of, play_seeds, play_until_covered
 
 from trilogue.durable.handlers.limit_blocks import LimitBlock
 from trilogue.durable.replay.attempt_timeouts import TimeoutHold
-from trilogue.durable.replay.unstarted_calls import UnstartedCalls
 from trilogue.durable.workers.awaiting.stop_holds import StopHolds
 from trilogue.durable.workers.calls.call_places import CallPlaces
 from trilogue.durable.workers.calls.call_table import SupervisedCall
 from trilogue.durable.workers.calls.call_tasks import RunningCalls
 from trilogue.durable.workers.calls.hand_overs import HandOvers
+from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.durable.workers.calls.lending import Lending
 from trilogue.durable.workers.calls.limit_waits import LimitWaits
 from trilogue.durable.workers.calls.suspensions import Suspensions
@@ -39,7 +39,7 @@ BUGS = {
     ),
     "no turn: all jobs share one turn": Bug(2, RunningCalls, "path_of", "if one is None else", "if True else"),
     "not stopped: a job's calls are not held": Bug(0, StopHolds, "holder_of", "in chain if", "in () if"),
-    "not stopped: a cancelled call leaves one-way": Bug(12, UnstartedCalls, "is_withdrawn", "return ", "return False  # "),
+    "not stopped: a cancelled call leaves one-way": Bug(12, HandlerCall, "_check_event", "if expressions.calls:", "if False:"),
     "repeated: a leaving worker begins steps": Bug(18, HandOvers, "leave", "self.is_leaving = True", "return"),
 }
 """Each name begins with the check that must detect the bug."""

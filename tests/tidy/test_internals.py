@@ -48,11 +48,8 @@ ALLOWED = {
     "values/type_hints/hints.py": {PRIVATE},
     "values/tables/pandas_layout.py": {PRIVATE},  # Without pandas' blocks, it reads column by column.
     "cluster/app.py": {FRAMES},
-    "durable/handlers/context_parameter.py": {CODE},
-    "durable/lost_attributes/class_attributes.py": {CODE},
     "durable/states.py": {CODE},
     # Comparing and shipping functions
-    "values/comparing/fingerprints.py": {CODE, BYTECODE, GC},
     "durable/replay/inputs.py": {CODE},
     "values/comparing/step_inputs.py": {CODE},
     "values/comparing/surroundings.py": {CODE},
@@ -76,9 +73,6 @@ ALLOWED = {
     "durable/replay/code_positions.py": {FRAMES, CODE, BYTECODE},
     "durable/replay/old_journals.py": {FRAMES, CODE},
     # Calls that are neither awaited nor sent explicitly
-    "durable/replay/call_holders.py": {FRAMES, CODE},
-    "durable/replay/call_sites.py": {BYTECODE},
-    "durable/replay/unstarted_calls.py": {FRAMES, CODE, BYTECODE},
     # OpenAI's packages, whose minor versions are pinned
     "durable/agents/openai.py": {PRIVATE},
     "durable/agents/openai_descriptions.py": {PRIVATE},

@@ -6,16 +6,16 @@ Python 3.14 evaluates a hint when it is first read. A hint that cannot be evalua
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import inspect
-import logging
 import sys
 import typing
 from collections.abc import Callable, Container, Mapping
 from dataclasses import InitVar
 from typing import Annotated, Any, Final, TypeVar, get_args, get_origin
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary
 
-logger = logging.getLogger(__name__)
+from trilogue.actors.protocol.errors import UsageError
 
 TAGGED: Final = "stored with its types"
 """Marks a hint whose values are stored as those of `Any` are. They are checked everywhere but in a state."""
@@ -23,7 +23,6 @@ TYPE_ARGUMENT_CHARACTERS_MAX: Final = 1_000  # This ends a recursion such as tha
 UNRESOLVED: Final = (NameError, TypeError, AttributeError)
 Variables = Mapping[Any, Any]
 _carried: Final = WeakKeyDictionary[type, dict[str, Any]]()
-_warned: Final = WeakSet[type]()
 
 
 def written_hints(owner: Any) -> dict[str, Any]:
@@ -65,6 +64,15 @@ def unresolved_in(cls: type) -> set[str]:
     return {name for hints in own for name, hint in hints.items() if hint is None}
 
 
+def check_resolved(cls: type) -> None:
+    """Raise `UsageError` if the hint of a field cannot be resolved. A function's class may name that function's variables."""
+    fields = [one.name for one in dataclasses.fields(cls)] if dataclasses.is_dataclass(cls) else []
+    fields += written_hints(cls) if issubclass(cls, tuple | dict) else ()
+    if fields and "<locals>" not in cls.__qualname__ and (names := unresolved_in(cls) & {*fields} & {*written_hints(cls)}):
+        text = f"the type hint of {cls.__qualname__}.{min(names)} cannot be resolved, so its values could arrive as plain data"
+        raise UsageError(f"{text}: import or define its types at the top level of the module, and not under TYPE_CHECKING")
+
+
 def _own_hints(cls: type, default: Any = Any) -> dict[str, Any]:
     found, module = dict[str, Any](), globals_of(cls.__module__)
     classes = {cls.__name__: cls, **{name: one for name, one in vars(cls).items() if isinstance(one, type)}}
@@ -76,18 +84,17 @@ def _own_hints(cls: type, default: Any = Any) -> dict[str, Any]:
                 found[name] = resolved
         if name not in found:
             found[name] = default
-            _warn_if_lost(cls, name)
+            _refuse_if_lost(cls, name)
     return found
 
 
-def _warn_if_lost(cls: type, name: str) -> None:
-    """Warn about an unresolved hint if the class has left its module, because other processes may then resolve that hint."""
+def _refuse_if_lost(cls: type, name: str) -> None:
+    """Refuse an unresolved hint if the class has left its module, because other processes may then resolve that hint."""
     functions = (one for one in vars(cls).values() if inspect.isfunction(one))
     is_at_home = is_importable(cls) or any(one.__globals__ is globals_of(cls.__module__) for one in functions)
-    if not is_at_home and "<locals>" not in cls.__qualname__ and cls not in _warned:
-        _warned.add(cls)
-        text = "the type hint of %s.%s cannot be resolved in this process, so its stored values may arrive as plain data"
-        logger.warning(f"{text}: define the class in a module that each process imports", cls.__qualname__, name)
+    if not is_at_home and "<locals>" not in cls.__qualname__:
+        text = f"the type hint of {cls.__qualname__}.{name} cannot be resolved in this process"
+        raise UsageError(f"{text}, so its values would be plain data: define the class in a module that each process imports")
 
 
 def adopt_hints(carried: Mapping[type, dict[str, Any]]) -> None:

@@ -70,8 +70,8 @@ class Notices:
     def __init__(self, group: Group, worker: str) -> None:
         self._group = group
         self._worker = worker
-        self._warnings = {text: text for text in group.warnings[:WARNINGS_MAX]}
-        self._logged = {*self._warnings}
+        self._warnings: dict[str, str] = {}
+        self._logged: set[str] = set()
         self._held_back: list[str] = []
         self._changed = asyncio.Event()
 

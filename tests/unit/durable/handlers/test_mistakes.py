@@ -50,7 +50,7 @@ class Seat:
 
     def finished(self, ctx: Context) -> None:
         ctx.actor(self).take.options(timeout_s=1).schedule(after=1)("x")
-        ctx.actor(Seat, 2).take.options(reply_to=ctx.actor(self).take)("y")
+        ctx.actor(Seat, 2).take.options(reply_to=ctx.actor(self).take).send("y")
 
     async def uses(self, ctx: Context, use: str) -> object:
         return USES[use](ctx.actor(Seat, "other").take("x"))
@@ -82,11 +82,9 @@ def seat(system):
 
 
 @pytest.mark.parametrize("word", ["schedule", "options"])
-def test_an_unfinished_expression_in_a_method_is_a_warning_in_the_log_and_in_the_test(system, seat, word, caplog):
-    seat.unfinished(word)
-    with pytest.warns(RuntimeWarning, match=rf"Seat.take.{word}\(…\) does nothing"):
-        system.settle()
-    assert f"Seat.take.{word}" in caplog.text
+def test_an_unfinished_expression_in_a_method_fails_its_call(seat, word):
+    with pytest.raises(UsageError, match=rf"Seat.take.{word}\(…\) does nothing"):
+        seat.unfinished(word)
 
 
 @pytest.mark.parametrize("unfinished", [lambda take: take.schedule(after=1), lambda take: take.options(key="k")])
@@ -111,16 +109,15 @@ def test_finished_expressions_give_no_warning(system, seat):
 
 
 @pytest.mark.parametrize("use", USES)
-def test_a_one_way_call_that_is_used_as_a_value_fails_and_is_not_sent(system, seat, use):
-    with pytest.raises(UsageError, match=r"Seat\.take is one-way, and has no value"):
+def test_an_unawaited_call_that_is_used_as_a_value_fails_and_is_not_sent(system, seat, use):
+    with pytest.raises(UsageError, match=r"Seat\.take has no value until it is awaited"):
         seat.uses(use)
     assert system.client.history("Seat/other") == []
 
 
-def test_a_one_way_call_that_is_formatted_as_text_is_a_warning(system, seat):
-    seat.formats()
-    with pytest.warns(RuntimeWarning, match="is one-way"):
-        system.settle()
+def test_a_call_that_is_formatted_as_text_fails(seat):
+    with pytest.raises(UsageError, match="has no value"):
+        seat.formats()
 
 
 def test_the_result_of_a_call_to_another_method_is_refused(seat):

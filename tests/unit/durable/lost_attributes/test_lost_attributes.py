@@ -1,8 +1,7 @@
-"""A change that is not stored is reported: at the definition if it can be seen there, and otherwise when it happens."""
+"""A change that would not be stored is refused: at the definition if it can be seen there, and otherwise when it happens."""
 
 import logging
 import re
-import sqlite3
 import threading
 from dataclasses import InitVar, dataclass, field
 from functools import cached_property
@@ -12,6 +11,8 @@ from uuid import uuid4
 import pydantic
 import pytest
 
+from trilogue import DurableDict, DurableList
+from trilogue.client import UsageError
 from trilogue.cluster import App
 from trilogue.durable.states import StateCodec
 
@@ -20,89 +21,103 @@ pytestmark = pytest.mark.environments("pythons")
 SHARED_CLIENT = object()
 
 
-def at_definition(cls):
-    app = App("app")
-    app.actor(cls)
-    return [*app.group.warnings]
+def define(cls):
+    App("app").actor(cls)
 
 
-def at_run_time(cls, change=None):
-    """Run three calls, each on the committed state, and return their warnings."""
-    warnings, packed = {}, b""
-    for _ in range(3):
-        codec = StateCodec(cls, warnings.setdefault)
+def run_calls(cls, change=None, calls=3):
+    """Run calls, each on the committed state."""
+    packed = b""
+    for _ in range(calls):
+        codec = StateCodec(cls, is_strict=True, splits=True)
         state = codec.load(packed)
         (change or cls.call)(state)
-        packed, _ = codec.save(state)
-    return [*warnings.values()]
+        packed, _ = codec.save(state, is_last=True)
 
 
-def subjects(warnings):
-    return sorted(text.split()[0] for text in warnings)
+def refused(subject):
+    return pytest.raises(UsageError, match=rf"^{re.escape(subject)} ")
 
 
-def test_an_attribute_that_a_method_assigns_is_reported_at_the_definition():
-    @dataclass
-    class Counter:
-        count = 0
-        total: ClassVar[int] = 0
+@dataclass
+class Counter:
+    count = 0
+    total: ClassVar[int] = 0
 
-        def __post_init__(self):
-            self.hits = 0
-
-        def call(self):
-            self.count += 1
-            self.total += 1
-            self.hits += 1
-            self._helper()
-            setattr(self, "named", 1)  # noqa: B010
-
-        def _helper(self):
-            self.first, self.second = 1, 2
-
-    expected = [f"Counter.{name}" for name in ("count", "first", "hits", "named", "second", "total")]
-    assert subjects(at_definition(Counter)) == expected
-    assert sorted(at_run_time(Counter)) == sorted(at_definition(Counter))  # Equal texts are published only once.
+    def __post_init__(self):
+        self.hits = 0
+        self._seen = set()
 
 
-def test_a_class_attribute_that_a_method_changes_is_reported_at_the_definition():
+@pytest.mark.parametrize("name", ["count", "total", "hits", "new", "_scratch"])
+def test_assigning_an_attribute_that_is_not_a_field_fails_the_first_call(name):
+    with refused(f"Counter.{name}"):
+        run_calls(Counter, lambda counter: setattr(counter, name, 1), calls=1)
+
+
+def test_changing_a_private_attribute_fails_the_first_call():
+    with refused("Counter._seen"):
+        run_calls(Counter, lambda counter: counter._seen.add(1), calls=1)
+
+
+@pytest.mark.parametrize("name", ["items", "_items"])
+@pytest.mark.parametrize("empty", [[], {}, set()])
+def test_an_empty_container_without_a_hint_is_refused_at_the_definition(name, empty):
+    with refused(f"Cart.{name}"):
+        define(dataclass(type("Cart", (), {name: empty, "call": lambda self: None})))
+
+
+@pytest.mark.parametrize(
+    ("change", "name"),
+    [
+        (lambda cart: cart.items.append("ann's"), "items"),
+        (lambda cart: cart.by_id["a"].update(ann=1), "by_id"),
+        (lambda cart: cart._notes.append("ann's"), "_notes"),
+        (lambda cart: setattr(type(cart), "calls", 1), "calls"),
+    ],
+)
+def test_a_change_of_a_class_attribute_fails_its_call_and_reaches_no_other_actor(change, name):
     @dataclass
     class Cart:
-        items = []  # noqa: RUF012
+        items = ["gift"]  # noqa: RUF012
         by_id = {"a": {}}  # noqa: RUF012
+        _notes = ["welcome"]  # noqa: RUF012
         calls = 0
 
-        def call(self):
-            self.items.append(1)
-            self.by_id["a"][uuid4()] = 1
-            type(self).calls += 1
-
-    assert subjects(at_definition(Cart)) == subjects(at_run_time(Cart)) == ["Cart.by_id", "Cart.calls", "Cart.items"]
+    for _ in range(2):
+        with refused(f"Cart.{name}"):
+            run_calls(Cart, change, calls=1)
+        assert (Cart.items, Cart.by_id, Cart._notes, Cart.calls) == (["gift"], {"a": {}}, ["welcome"], 0)
 
 
-def test_the_classes_within_a_state_are_checked_at_the_definition():
+def test_a_program_may_change_a_class_attribute_between_calls():
     @dataclass
-    class Line:
-        def discount(self):
-            self.percent = 10
-
-    class Gift(Line):
-        note: str = ""
-        KIND: str = "gift"
-
-    @dataclass
-    class Cart:
-        lines: dict[str, list[Line | None]] = field(default_factory=dict)
-        gift: Gift | None = None
+    class Shop:
+        LIMIT = 1
+        PRICES = {}  # noqa: RUF012
 
         def call(self): ...
 
-    warnings = at_definition(Cart)
-    assert subjects(warnings) == ["Gift.note", "Gift.percent", "Line.percent"]
-    assert any(text.endswith("put @dataclass above Gift") for text in warnings)
+    define(Shop)
+    run_calls(Shop)
+    Shop.LIMIT = Shop.PRICES["tea"] = 2
+    run_calls(Shop)
+    assert (Shop.LIMIT, Shop.PRICES) == (2, {"tea": 2})
 
 
-def test_an_attribute_that_loading_does_not_restore_is_reported_at_the_definition():
+def test_a_subclass_without_its_decorator_is_named():
+    class Gift(Item):
+        note: str = ""
+
+    @dataclass
+    class Cart:
+        gift: Gift = field(default_factory=Gift)
+
+    with pytest.raises(UsageError, match=r"Gift\.note .* put @dataclass above Gift"):
+        run_calls(Cart, lambda cart: setattr(cart.gift, "note", "for ann"))
+
+
+def test_an_attribute_that_loading_does_not_restore_is_refused_at_the_definition():
     @dataclass
     class Ticket:
         def __post_init__(self):
@@ -117,7 +132,10 @@ def test_an_attribute_that_loading_does_not_restore_is_reported_at_the_definitio
 
         def call(self): ...
 
-    assert subjects(at_definition(Ticket) + at_definition(Manual)) == ["Manual.items", "Ticket.code"]
+    with refused("Ticket.code"):
+        define(Ticket)
+    with refused("Manual.items"):
+        define(Manual)
 
 
 @dataclass
@@ -152,13 +170,29 @@ class Stamped:
         self.id = uuid4()
 
 
+class Login(pydantic.BaseModel):
+    password: str = pydantic.Field("", exclude=True)
+    _tries: int = 0
+
+
+@dataclass
+class Turn:
+    text: str = ""
+
+
 @dataclass
 class Shelf:
     item: Item = field(default_factory=Item)
     plain: Slotted = field(default_factory=Slotted)
     open: Unslotted | None = None
-    others: list[Seeded | Stamped] = field(default_factory=list)
-    seen = set()  # noqa: RUF012
+    login: Login = field(default_factory=Login)
+    others: list[Seeded | Stamped | Item | Login] = field(default_factory=list)
+    turns: DurableList[Turn] = field(default_factory=DurableList)
+    logins: DurableDict[str, Login] = field(default_factory=DurableDict)
+
+
+def with_new(item, change):
+    return lambda shelf: shelf.others.append(new := item()) or change(new)
 
 
 @pytest.mark.parametrize(
@@ -169,21 +203,31 @@ class Shelf:
         (lambda shelf: setattr(shelf.item, "colour", "red"), "Item.colour"),
         (lambda shelf: setattr(shelf.item, "double", 7), "Item.double"),
         (lambda shelf: shelf.item.notes.append(1), "Item.notes"),
+        (with_new(Item, lambda item: item.notes.append(1)), "Item.notes"),
         (lambda shelf: setattr(shelf, "plain", Unslotted()) or setattr(shelf.plain, "more", 1), "Unslotted.more"),
         (lambda shelf: shelf.others.append(Seeded(1)), "Seeded.value"),
         (lambda shelf: shelf.others.append(Stamped()), "Stamped.id"),
-        (lambda shelf: shelf.seen.add(uuid4()), "Shelf.seen"),
+        (lambda shelf: setattr(shelf.login, "password", "secret"), "Login.password"),
+        (lambda shelf: shelf.others.append(Login(password="secret")), "Login.password"),
+        (lambda shelf: setattr(shelf.login, "_tries", 1), "Login._tries"),
+        (with_new(Login, lambda login: setattr(login, "_tries", 1)), "Login._tries"),
+        (lambda shelf: shelf.turns.append(Turn()) or setattr(shelf.turns[0], "is_read", True), "Turn.is_read"),
+        (lambda shelf: shelf.logins.update(ann=Login(password="secret")), "Login.password"),
     ],
 )
-def test_a_change_that_the_classes_do_not_show_is_reported_when_it_happens(change, subject):
-    assert subjects(at_run_time(Shelf, change)) == [subject]
+def test_a_change_within_a_state_is_refused_at_its_first_call(change, subject):
+    with refused(subject):
+        run_calls(Shelf, change, calls=1)
 
 
 def test_the_fast_path_notices_an_attribute_beside_slots():
-    assert subjects(at_run_time(Unslotted, lambda state: setattr(state, "more", 1))) == ["Unslotted.more"]
+    with refused("Unslotted.more"):
+        run_calls(Unslotted, lambda state: setattr(state, "more", 1))
 
 
-def test_nothing_is_reported_if_nothing_is_lost():
+def test_nothing_is_refused_if_nothing_is_lost():
+    library = type("Reply", (pydantic.BaseModel,), {"__module__": "json.decoder", "__annotations__": {"_id": str}, "_id": ""})
+
     @dataclass
     class Shop:
         LIMIT = 10
@@ -191,6 +235,8 @@ def test_nothing_is_reported_if_nothing_is_lost():
         currency: Final = "EUR"
         registry: ClassVar[list[int]] = []
         items: list[Item] = field(default_factory=list)
+        logins: DurableList[Login] = field(default_factory=DurableList)
+        reply: library | None = None
         anything: Any = None
 
         def __post_init__(self):
@@ -199,6 +245,7 @@ def test_nothing_is_reported_if_nothing_is_lost():
             self._refresh()
             self._pattern = re.compile("a" * len(self.items))
             self._client = SHARED_CLIENT
+            self._lock = threading.Lock()
             self.log = logging.getLogger("shop")
 
         def _refresh(self):
@@ -224,39 +271,19 @@ def test_nothing_is_reported_if_nothing_is_lost():
             self.items[-1].size += 1  # This leaves a derived attribute out of date.
             self.first = Item(1)
             self.size += 1
-            self.registry.append(1)
-            self._scratch = self.summary
+            self.registry.append(self.summary.int)
+            self.logins.append(Login())
             self._refresh()
+            self.reply = library()
+            self.reply._id = "a library's own"
             self.anything = Item()
             self.anything.stored = 1  # An undeclared instance keeps all its attributes.
 
     class Open(pydantic.BaseModel, extra="allow"):
-        _cache: dict = pydantic.PrivateAttr(default_factory=dict)
-
         def call(self):
-            self.extra = self._cache["a"] = 1
+            self.extra = 1
 
-    assert [*at_definition(Shop), *at_run_time(Shop), *at_definition(Open), *at_run_time(Open)] == []
-
-
-@pytest.mark.parametrize("create", [object, threading.Lock, lambda: {"main": sqlite3.connect(":memory:")}])
-def test_a_resource_that_is_created_at_every_call_is_reported(create):
-    @dataclass
-    class Scorer:
-        def __post_init__(self):
-            self._model = create()
-
-        def call(self): ...
-
-    class Validated(pydantic.BaseModel):
-        _model: Any = None
-
-        def model_post_init(self, context):
-            self._model = create()
-
-        def call(self): ...
-
-    for cls in (Scorer, Validated):
-        [text] = at_definition(cls)
-        assert at_run_time(cls) == [text]
-        assert re.match(rf"{cls.__name__}\._model .*post_init.*@app\.resource.*ctx\.resource\(…\)", text)
+    for cls in (Shop, Open):
+        define(cls)
+        run_calls(cls)
+    assert len(Shop.registry) == 3

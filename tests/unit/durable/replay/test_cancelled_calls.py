@@ -74,15 +74,14 @@ WAYS = [cancelled_task, cancelled_wrappers, cancelled_closure, no_time, timed_ou
 @dataclass
 class Host:
     async def cancel(self, ctx: Context, way: int, awaits: bool) -> None:
-        ctx.actor(Guest, "one-way").invite()
+        ctx.actor(Guest, "one-way").invite.send()
         with contextlib.suppress(TimeoutError, ExceptionGroup):
             await WAYS[way](ctx.actor(Guest, "a").invite)
         if awaits:
             await ctx.actor(Guest, "a").invite()
 
     async def invite_all(self, ctx: Context, at_once: bool) -> None:
-        ctx.actor(Guest, "before").invite()
-        _ = ctx.actor(Guest, "ignored").invite()
+        ctx.actor(Guest, "before").invite.send()
         farewell = ctx.actor(Guest, "farewell").invite()
         gate, calls = asyncio.Semaphore(1), [ctx.actor(Guest, k).invite(True) for k in range(4)]
         try:
@@ -90,7 +89,7 @@ class Host:
                 await call
         except asyncio.CancelledError:
             await farewell
-            ctx.actor(Guest, "after").invite()
+            ctx.actor(Guest, "after").invite.send()
 
     @retried(RetryPolicy(attempts=5))
     async def exceed(self, ctx: Context, kind: str) -> None:
@@ -110,7 +109,7 @@ def system():
         yield system
 
 
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited", "ignore:.*is dropped")
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize("way", WAYS)
 def test_a_call_that_is_cancelled_before_its_start_is_not_sent(system, way):
     for awaits in (False, True):
@@ -119,7 +118,6 @@ def test_a_call_that_is_cancelled_before_its_start_is_not_sent(system, way):
     assert sorted(seen) == ["a", "one-way", "one-way"]
 
 
-@pytest.mark.filterwarnings("ignore:.*is dropped")
 @pytest.mark.parametrize("at_once", [False, True])
 def test_a_stopped_method_that_returns_sends_only_its_one_way_calls(system, at_once):
     handle = system.client.actor(Host, "h").invite_all.start(at_once)
@@ -127,7 +125,7 @@ def test_a_stopped_method_that_returns_sends_only_its_one_way_calls(system, at_o
     assert handle.cancel(running=True)
     handle.result()
     system.settle()
-    assert sorted(seen) == ["0", "after", "before", "farewell", "ignored"]
+    assert sorted(seen) == ["0", "after", "before", "farewell"]
 
 
 def test_the_parent_of_a_stopped_call_does_not_look_stopped(system):

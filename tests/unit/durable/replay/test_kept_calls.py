@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import pytest
 
 from trilogue import App, Context
+from trilogue.client import CallStalled, UsageError
 from trilogue.testing import TestSystem
 
 pytestmark = [pytest.mark.environments("replay", "pythons"), pytest.mark.real_clock]
@@ -50,20 +51,6 @@ class Courier:
             await ctx.sleep("rest", 100)
         except asyncio.CancelledError:
             _call = ctx.actor(Door, "a").ring()
-
-    async def before_an_awaited_call(self, ctx: Context) -> None:
-        _call = ctx.actor(Door, "a").ring()
-        await ctx.actor(Door, "a").ring()
-        with contextlib.suppress(asyncio.CancelledError):
-            await ctx.sleep("rest", 100)
-
-    async def with_a_reply(self, ctx: Context) -> None:
-        _call = ctx.actor(Door, "a").ring.options(on_error=self.declined)()
-        with contextlib.suppress(asyncio.CancelledError):
-            await ctx.sleep("rest", 100)
-
-    def declined(self, error: str) -> None:
-        pass
 
     async def paced(self, ctx: Context) -> None:
         with contextlib.suppress(TimeoutError):
@@ -114,39 +101,23 @@ def run(method, *arguments):
     return " ".join(sorted(rung))
 
 
-@pytest.mark.parametrize(
-    ("method", "doors", "fate"),
-    [
-        ("paced", "a", "is dropped"),
-        ("raced", "a", "is dropped"),
-        ("queued", "a depot", "is dropped"),
-        ("beside_a_heartbeat", "a b", "leaves one-way"),
-        ("in_the_compensation", "a", "leaves one-way"),
-        ("before_an_awaited_call", "a a", "leaves one-way"),
-    ],
-)
-def test_a_cancellation_drops_only_the_calls_that_it_concerns(method, doors, fate):
-    with pytest.warns(RuntimeWarning, match=f"never awaited, and {fate}"):
-        assert run(method) == doors
+@pytest.mark.parametrize(("method", "doors"), [("paced", "a"), ("raced", "a"), ("queued", "a depot")])
+def test_a_call_that_a_cancellation_keeps_from_being_awaited_is_dropped(method, doors):
+    assert run(method) == doors
 
 
-@pytest.mark.filterwarnings("error:.*was kept")
-def test_a_call_that_cannot_be_awaited_is_always_one_way():
-    assert run("with_a_reply") == "a"
-
-
-@pytest.mark.filterwarnings("ignore:.*was kept")
-def test_a_worker_logs_each_site_once_however_many_there_are(caplog):
-    many = App("many")
-    source = "def keep(ctx):\n" + "    [ctx.actor(Door, 'a').ring()]\n" * 50
-    namespace = {"Door": Door}
-    exec(compile(source, "many.py", "exec"), namespace)
-    many.on("keep")(lambda event, ctx: namespace["keep"](ctx))
-    with TestSystem(app, many) as system:
-        for _ in range(2):
-            system.client.send("keep", b"")
-            system.settle()
-    assert [text.split(": ")[1] for text in caplog.messages if "was kept" in text] == [f"many.py:{k}" for k in range(2, 52)]
+@pytest.mark.parametrize(("method", "doors"), [("beside_a_heartbeat", ["a"]), ("in_the_compensation", [])])
+def test_a_cancellation_excuses_only_the_calls_that_it_may_concern(method, doors):
+    rung.clear()
+    with TestSystem(app) as system:
+        system.allow_failures()
+        handle = getattr(system.client.actor(Courier, "c"), method).start()
+        system.settle()
+        if not doors:
+            handle.cancel(running=True)
+        with pytest.raises((UsageError, CallStalled), match=r"a call of Door\.ring was never awaited"):
+            handle.result()
+        assert rung == doors
 
 
 @pytest.mark.parametrize("shape", ["wait", "as_completed", "loop"])

@@ -109,7 +109,7 @@ class WorkerRunner:
         Raises `NotSettled` if the start is stuck (rule 7).
         """
         await self.stop(group.name)
-        ready = self._loop.create_future()
+        ready, earlier_errors = self._loop.create_future(), len(self.errors)
         task = self._running[group.name] = self._tasks.spawn(
             self._keep_running(group, resources, ready), f"the worker of {group.name}"
         )
@@ -120,6 +120,8 @@ class WorkerRunner:
             self._starts.pop(group.name, None)
         if ready.done():
             ready.result()
+        elif len(self.errors) > earlier_errors:  # The worker was refused, so the test may start other code.
+            raise HandlerFailed(self.errors.pop())
         self._raise_errors()
 
     def note_wait(self, waited_s: float) -> None:

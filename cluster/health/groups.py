@@ -199,8 +199,13 @@ def _of_failed_calls(group: str, counts: FailedCounts | None, named: Sequence[ob
     remedy = f"`{calls}` lists them, and says how to resume them"
     if counts["errors"]:
         yield kinds.CALLS_FAILED.problem(f"{group} has {_failed_in_words(counts)}", remedy, group)
+    if uncollected := counts.get("uncollected"):
+        sentence = (
+            f"{group} has {counted(uncollected, 'refusal')} of started children whose parents have not asked for the result"
+        )
+        yield kinds.CALLS_FAILED.problem(sentence, f"`{calls}` lists them; let the parents await `result()`", group)
     if dropped := counts.get("dropped"):
-        sentence = f"{group} has dropped {counted(dropped, 'failed call')} in the last day for lack of room"
+        sentence = f"{group} has dropped {counted(dropped, 'failed call')} in the last day, for age or for lack of room"
         yield kinds.FAILED_CALLS_DROPPED.problem(sentence, subject=group)
     if expires_ms := counts.get("expires_ms"):
         sentence = f"the oldest failed calls of {group} can be resumed only until {utc_minute(expires_ms / 1000)}"

@@ -1,6 +1,7 @@
 """A call that has done work does not fail by accident, and those who wait for it learn of its error."""
 
 import asyncio
+import contextlib
 import copy
 from dataclasses import dataclass
 
@@ -8,6 +9,8 @@ import pytest
 
 from trilogue import App, CallFailed, CallStalled, Context, RetryPolicy, TerminalError, retried
 from trilogue.client.calls import caller
+from trilogue.cluster.health.groups import problems_of_group
+from trilogue.durable.management.failures.failure_counts import status_with_failures
 from trilogue.durable.retries import DeadLetter
 from trilogue.testing import TestSystem
 
@@ -81,6 +84,14 @@ class Order:
         except Exception:
             await ctx.once("undo", do, "undo")
             raise
+
+    async def start_refused(self, ctx: Context, then: str) -> None:
+        child = await ctx.actor(Order, "child").act.start("refused")
+        if then == "waits":
+            await ctx.receive("never", str)
+        if then != "returns":
+            with contextlib.suppress(TerminalError if then == "catches" else ()):
+                await child.result()
 
     async def after_child(self, ctx: Context, starts: bool) -> str:
         charge = ctx.actor(Order, "child").act
@@ -327,3 +338,40 @@ def test_a_stop_ends_a_stalled_call(system, method, hours):
         handle.result()
     assert not system.failures
     assert done == ["charge", "refund"][: 1 + (method != "pay")]
+
+
+def failed_calls(system):
+    async def counts():
+        async with system.async_client() as client:
+            return await status_with_failures(client, "shop")
+
+    system.settle()
+    status = asyncio.run(counts())
+    return status["failed"], [one.kind.name for one in problems_of_group(status) if "failed" in one.kind.name]
+
+
+@pytest.mark.parametrize("then", ["catches", "raises", "waits"])
+def test_the_refusal_of_a_started_child_is_no_problem_if_its_parent_asks_or_still_may(system, then):
+    system.client.actor(Order, "1").start_refused.start(then)
+    for days in 0, 8:
+        system.advance(days=days)
+        assert failed_calls(system)[1] == []
+
+
+def test_a_refusal_that_nobody_collects_is_a_problem_and_so_is_its_expiry(system, caplog):
+    system.client.actor(Order, "1").start_refused("returns")
+    system.advance(days=8)
+    counts, problems = failed_calls(system)
+    assert (counts["uncollected"], problems) == (1, ["calls_failed"])
+    system.advance(days=16)
+    assert failed_calls(system)[1] == ["calls_failed", "failed_calls_expiring"]
+    system.advance(days=7)
+    assert failed_calls(system)[1] == ["failed_calls_dropped"]
+    assert "have expired, such as one to 'Order/child'" in caplog.text
+
+
+def test_only_a_failed_call_with_work_is_reported_when_it_expires(system):
+    for method, arguments in ("pay_twice_at_most", ()), ("act", ("mail",)), ("end", ("terminal",)):
+        getattr(system.client.actor(Order, method), method).start(*arguments)
+    system.advance(days=31)
+    assert failed_calls(system)[0]["dropped"] == 1

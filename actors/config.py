@@ -119,6 +119,7 @@ class SessionConfig:
     restore_id: str = ""
     ray_moves: int = 0
     setbacks: tuple[int, ...] = ()  # `Setbacks` as a plain tuple
+    salt: int = 0  # Sets the draws of a system apart whose clock is virtual.
     encrypts: bool = False
     __reduce__ = by_name
 

@@ -62,12 +62,14 @@ class InProcessActors:
         host: str = in_memory.HOST,
         directory: Path | None = None,
         generation: int = 0,
+        salt: int = 0,
     ) -> None:
         self.store_address = ""
         self.addresses: list[str] = []  # The SessionActors' addresses, by partition.
         self.layouts = Layouts(generation, Layout(partitions, generation), None, generation)
         self._token = token
         self._cluster = cluster
+        self._salt = salt
         self._listen, self._directory = f"{host}:0", directory
         self._actors: list[StoreActor | SessionActor] = []
 
@@ -82,7 +84,8 @@ class InProcessActors:
     async def start_writer(self, log: int) -> SessionActor:
         """Start a SessionActor, and have it take over the log."""
         name = f"session-{len(self._actors) - 1}"
-        actor = SessionActor(SessionConfig(name, stores=(STORE,), copies=1, min_copies=1, **self._shared_config()), self)
+        config = SessionConfig(name, stores=(STORE,), copies=1, min_copies=1, salt=self._salt, **self._shared_config())
+        actor = SessionActor(config, self)
         self._actors.append(actor)
         with closing(await connect(await actor.ready(), self._token)) as connection:
             await connection.request(MessageType.TAKE, log, 0)
@@ -114,7 +117,7 @@ class MemoryBackend:
     If an actor must exit, its reason is added to `errors`. Raises `NotSettled` if the actors do not start within `timeout_s`.
     """
 
-    def __init__(self, partitions: int, now_us: Callable[[], int], errors: list[str], timeout_s: float) -> None:
+    def __init__(self, partitions: int, now_us: Callable[[], int], errors: list[str], timeout_s: float, salt: int = 0) -> None:
         def end(reason: str) -> NoReturn:
             errors.append(reason)
             raise SystemExit(reason)
@@ -124,7 +127,7 @@ class MemoryBackend:
             embed(end)
 
         self.token = uuid.uuid4().hex
-        self._actors = InProcessActors(partitions, self.token, cluster=uuid.uuid4().hex)
+        self._actors = InProcessActors(partitions, self.token, cluster=uuid.uuid4().hex, salt=salt)
         self._thread = LoopThread("trilogue-test-actors", ActorLoop(), prepare)
         try:
             starting = self._thread.submit(self._actors.start())

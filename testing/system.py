@@ -36,6 +36,7 @@ from trilogue.testing.crashes import CrashPlan, CrashPoint, Moment, Order
 from trilogue.testing.failures import Failure, HandlerFailed, NotSettled
 from trilogue.testing.in_process import MemoryBackend
 from trilogue.testing.loops import WorkerLoop
+from trilogue.testing.salts import new_salt
 from trilogue.testing.workers import VirtualClock, WorkerRunner
 
 if TYPE_CHECKING:
@@ -73,6 +74,8 @@ class TestSystem:
 
     __test__ = False  # Stops pytest from collecting this class.
 
+    _salt = 0  # A twin has that of its original.
+
     def __init__(
         self,
         *apps: App,
@@ -98,6 +101,7 @@ class TestSystem:
         self._timeout_s = timeout_s
         self._clock = VirtualClock(None if now is None else (now - EPOCH) // MICROSECOND)
         self._start = self.now
+        self._salt = self._salt or new_salt()
         self._resources: dict[Callable[[], Any], Any] = {}
         self._warned: set[str] = set()
         self._apps: dict[str, App] = {}
@@ -129,7 +133,9 @@ class TestSystem:
 
             self._backend, self._workers.seen.virtual_us = on_ray.RayBackend(self._partitions), {}
         else:
-            self._backend = MemoryBackend(self._partitions, self._clock, self._workers.errors, self._workers.start_s_max)
+            self._backend = MemoryBackend(
+                self._partitions, self._clock, self._workers.errors, self._workers.start_s_max, self._salt
+            )
         cleanup.callback(self._backend.close)
         found = discovery.DiscoveredSystem(self._backend.addresses, self.token, "trilogue.testing")
         discovery.test_systems.append(found)
@@ -389,8 +395,10 @@ class TestSystem:
 
     def _twin(self, apps: list[App], order: int) -> TestSystem:
         """Return a new, empty system with the same settings. Unless `order` is 0, it seeds the order of concurrent work."""
-        twin = TestSystem(
-            real=self._real, partitions=self._partitions, timeout_s=self._timeout_s, now=self._start, rates=self._rates
+        twin = TestSystem.__new__(TestSystem)
+        twin._salt = self._salt
+        TestSystem.__init__(
+            twin, real=self._real, partitions=self._partitions, timeout_s=self._timeout_s, now=self._start, rates=self._rates
         )
         twin.replays = False  # The first run has had its replays, and this one has its crash.
         twin._allows_failures = self._allows_failures

@@ -112,7 +112,7 @@ class CallKeys:
                 return SEQ_END
             if not (commits := self._commits(session)):
                 return 0
-            late = (first - 1 for first, _, ended_us in late_calls_in(commits.newest.body) if ended_us > over_us)
+            late = (first - 1 for first, _, ended_us in late_calls_in(*commits.newest) if ended_us > over_us)
             return min([_cursor_at(commits, over_us), *late])
         except (Corrupt, Unavailable):
             return 0
@@ -173,7 +173,7 @@ def _ended_us(commits: _AvailableMessages, call: KnownKey, limits: Limits) -> in
     at = bisect_left(commits, call.seq, hi=len(commits) - 1, key=lambda commit: commit.cursor)
     if at or call.seq > _trimmed_cursor(commits):
         return commits[at].stored_at_us
-    late = (ended_us for first, last, ended_us in late_calls_in(commits.newest.body) if first <= call.seq <= last)
+    late = (ended_us for first, last, ended_us in late_calls_in(*commits.newest) if first <= call.seq <= last)
     return min(commits[0].stored_at_us, max([call.stored_at_us, *late]) + limits.late_call_us)
 
 

@@ -90,7 +90,7 @@ class SessionActor:
             },
         )
         info = {"role": "session", "name": config.name, "cluster": config.cluster_id, "pid": os.getpid()}
-        self._info = {**info, "restore": config.restore_id, "setbacks": config.setbacks}
+        self._info = {**info, "restore": config.restore_id, "setbacks": config.setbacks, "salt": config.salt}
         self._server = Server(
             trust_of(config),
             self._info,

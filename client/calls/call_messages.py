@@ -10,6 +10,8 @@ depends on the kind:
     SCHEDULE    a `Schedule` (``schedules``)
     UNSCHEDULE  the schedule's name, or None for all schedules of the method
 
+A call that a handler has made has a sixth item, its *cause*: a number from which its key derives (``handlers.keys``).
+
 A *comparison* asks a worker whether two bodies are the same call (see ``repeats``). It is the array ``[COMPARE, body, body]``,
 is sent like a read-only call, and is never stored.
 """
@@ -59,6 +61,7 @@ class CallMessage(NamedTuple):
     arguments: Arguments
     is_json: bool = False
     detail: Any = None
+    cause: int = 0
 
     @property
     def chain(self) -> list[str]:
@@ -81,12 +84,15 @@ class OutgoingCall(NamedTuple):
     continued: bytes | None = None  # Its packed `Continuation`, once it is known to continue a failed call.
 
 
-_FIELDS: Final = len(CallMessage._fields)
+CALL_ITEMS_MIN: Final = CallMessage._fields.index("cause")
+_WITH_CAUSE: Final = bytes(_pack([0] * (CALL_ITEMS_MIN + 1))[:1])
 
 
-def pack_call(kind: int, method: str, arguments: Arguments, is_json: bool = False, detail: Any = None) -> bytes:
+def pack_call(kind: int, method: str, arguments: Arguments, is_json: bool = False, detail: Any = None, cause: int = 0) -> bytes:
     """Encode a call as a message body."""
-    body: bytes = _pack((kind, method, arguments, is_json, detail))
+    body: bytes = _pack(
+        (kind, method, arguments, is_json, detail, cause) if cause else (kind, method, arguments, is_json, detail)
+    )
     return body
 
 
@@ -96,19 +102,20 @@ def unpack_call(body: bytes) -> CallMessage | None:
         items = msgpack.unpackb(body)
     except (ValueError, TypeError, msgpack.UnpackException):
         return None
-    if type(items) is not list or (count := len(items)) < _FIELDS:
+    if type(items) is not list or (count := len(items)) < CALL_ITEMS_MIN:
         return None
-    if count > _FIELDS:
-        del items[_FIELDS:]
-    kind, method, arguments, is_json, _ = items
+    has_cause = count > CALL_ITEMS_MIN and type(items[CALL_ITEMS_MIN]) is int  # A timer has other items here.
+    items[CALL_ITEMS_MIN + has_cause :] = () if has_cause else (0,)
+    kind, method, arguments, is_json, _, _ = items
     if type(kind) is not int or type(method) is not str or type(arguments) is not dict or type(is_json) is not bool:
         return None
     return _new(CallMessage, items) if CALL <= kind <= UNSCHEDULE else None
 
 
-def start_of_call(kind: int, method: str) -> bytes:
-    """Return the bytes with which `pack_call` begins every call of this kind and method."""
-    return pack_call(kind, method, {}).removesuffix(_pack({}) + _pack(False) + _pack(None))
+def starts_of_call(kind: int, method: str) -> tuple[bytes, bytes]:
+    """Return the bytes with which `pack_call` begins a call of this kind and method, without and with a cause."""
+    start = pack_call(kind, method, {}).removesuffix(_pack({}) + _pack(False) + _pack(None))
+    return start, _WITH_CAUSE + start[1:]
 
 
 def kind_and_method(body: bytes) -> bytes:

@@ -63,6 +63,7 @@ BURST_PAUSE_S_MAX: Final = 5.0
 """Rule 6 postpones timeouts by `BURST_PAUSE_FACTOR` times as long as the last burst has taken, up to this duration."""
 AWAIT_CALLS_MAX: Final = 2_000
 """The maximum number of calls in one AWAIT message."""
+CAUSES_VERSION: Final = 16  # Under an earlier wire version, a SessionActor does not see that a call with a cause is awaited.
 QUERY_MS_MAX: Final = 86_400_000
 ADVICE: Final = "is a worker running, or is the actor blocked? See `trilogue handlers status`"
 
@@ -95,6 +96,9 @@ class StoredCalls(Protocol):
 
     def events(self, group: str, session: str, seq: int, after: int) -> EventSource:
         """Implement `CallHandle.events`."""
+
+    async def check_schedule(self, group: str, session: str, body: bytes, method: MethodInterface) -> None:
+        """Raise `UsageError` if the actor would refuse this SCHEDULE message, as far as that can be found out at once."""
 
     async def schedules(self, group: str, session: str, method: str, timeout_s: float | None) -> list[PendingSchedule]:
         """Implement `ActorMethod.schedules`."""
@@ -267,7 +271,7 @@ class Caller:
         if self._links.routes.layout is None or self._outbox.rights() is not None:
             return None
         connection = self._links.link_of(session).connection
-        if connection is None:
+        if connection is None or connection.version < CAUSES_VERSION:
             return None
         self._early = self._early or EarlyResults()
         self._declare(group, session)
@@ -303,7 +307,7 @@ class Caller:
         """Run a read-only call without storing it, and return its outcome. Also raises `MessageTooLarge`."""
         value = None
         if type(body) is not bytes or len(body) > self._bytes_max:
-            body = self.large.fit(session, body, self._is_restricted)
+            body = self.large.fit(session, body, self.is_restricted)
             value = body.value if isinstance(body, DetachedBody) else None
         if (spans := tracer.spans) is not None:
             span, body = spans.begin_query(session, body, self._bytes_max)
@@ -421,7 +425,8 @@ class Caller:
     # ------------------------------------------------------------------ internals
 
     @property
-    def _is_restricted(self) -> bool:
+    def is_restricted(self) -> bool:
+        """Whether this client's calls are those of a restricted caller."""
         return self.acts_for_members or self._outbox.rights() is not None
 
     def _original(
@@ -434,13 +439,13 @@ class Caller:
         method: MethodInterface | None,
     ) -> Awaitable[bytes]:
         def compare(comparison: bytes) -> Awaitable[bytes]:
-            if self._is_restricted:
+            if self.is_restricted:
                 check_size(len(comparison), self._links.limits)
             return self._query(
                 group, session, large_value(comparison) if len(comparison) > self._bytes_max else comparison, None
             )
 
-        large = None if self._is_restricted else self.large
+        large = None if self.is_restricted else self.large
         return original_body(conflict, History(self._links), session, body, method or compare, timeout_s, large)
 
     def _run(self, *call: Any) -> Awaitable[Any]:
@@ -461,8 +466,8 @@ class Caller:
         spans, bytes_max = tracer.spans, self._outbox.limits.body_bytes_max
         assert spans is not None
         if type(body) is not bytes or len(body) > bytes_max:
-            body = self.large.fit(session, body, self._is_restricted)
-        if self._is_restricted:
+            body = self.large.fit(session, body, self.is_restricted)
+        if self.is_restricted:
             bytes_max -= len(marked(b""))  # The mark of a restricted call is added later.
         span, content = spans.begin_call(session, body, bytes_max)
 
@@ -503,7 +508,7 @@ class Caller:
             sender = DEFAULT_SENDER if rights is None else rights.name
         attachment = None
         if type(body) is not bytes or len(body) > self._bytes_max:
-            body, attachment = self.large.split(group, session, body, self._is_restricted)
+            body, attachment = self.large.split(group, session, body, self.is_restricted)
         if self.acts_for_members:
             body = HeadedBody(body_in(body), marked(body.headers if isinstance(body, HeadedBody) else b""))
         wait = _Wait(self, group, session, timeout_s, waits)

@@ -42,7 +42,7 @@ class Continuation(NamedTuple):
     failed_seq: int
     failed_us: int
     has_journal: bool
-    stamp_us: int = 0  # That of a scheduled origin's timer.
+    stamp_or_cause: int = 0  # The origin's cause, negated. Without one, the stamp of a scheduled origin's timer.
 
     @property
     def origin(self) -> int | tuple[str, int]:

@@ -12,6 +12,7 @@ from trilogue.actors.protocol.ids import check_key
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.plain_numbers import plain_number
+from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage, check_name, pack_call
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.choices import choice_of
@@ -20,7 +21,7 @@ from trilogue.client.calls.events import CallEvents, SyncCallEvents
 from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.calls.large_calls import detached
 from trilogue.client.calls.pending_schedules import ScheduledCall, listed_arguments
-from trilogue.client.calls.schedules import Duration, check_schedule_name, new_schedule
+from trilogue.client.calls.schedules import UNSET, Duration, Schedule, check_schedule_name, new_schedule
 from trilogue.client.calls.unfinished import ClientExpression, Expression, Scheduler
 from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.values.large.size_bounds import FarTooLarge
@@ -162,12 +163,15 @@ class ActorMethod(Generic[P, R]):
             cron: Call at the times of this cron expression, such as "0 9 * * MON-FRI".
             timezone: The IANA time zone of `cron`.
             name: The schedule's name. The new schedule replaces this method's schedule of the same name. Without a name, a
-                method can have only one repeating schedule, but any number of one-time schedules.
+                method can have any number of one-time schedules, but only one repeating schedule: a different one raises
+                `UsageError`. Setting the same repeating schedule again, or the same named one with `at`, changes nothing.
         """
         self._use()
         schedule = new_schedule(after, at, every, cron, timezone, name)
         expression = ClientExpression(self._method.label, "schedule")
-        return Scheduler(expression, lambda *args, **kwargs: self._store(self._body(SCHEDULE, args, kwargs, schedule)))
+        return Scheduler(
+            expression, lambda *args, **kwargs: self._schedule(self._body(SCHEDULE, args, kwargs, schedule), schedule)
+        )
 
     def unschedule(self, name: str | None = None) -> Coroutine[Any, Any, Ack]:
         """Cancel this method's schedule of that name, or by default all its schedules.
@@ -235,6 +239,13 @@ class ActorMethod(Generic[P, R]):
 
     async def _start(self, body: bytes) -> CallHandle[R]:
         return CallHandle(self, (await self._store(body)).seq)
+
+    async def _schedule(self, body: bytes, schedule: Schedule) -> Ack:
+        may_replace = schedule.repeats and not schedule.name
+        may_repeat = schedule.name and not schedule.repeats and UNSET < schedule.at_us < wall_us()
+        if may_replace or may_repeat:
+            await self._caller().stored.check_schedule(self._group, self._session, body, self._method)
+        return await self._store(body)
 
     async def _store(self, body: bytes) -> Ack:
         if self._method.is_internal:

@@ -27,7 +27,9 @@ _SENT: Final = "is one-way, and leaves when the method that sends it has returne
 class OneWaySender(HandleOwner, Protocol):
     """The running handler that makes the calls."""
 
-    def _send_call(self, session: str, kind: int, method: str, arguments: Arguments, detail: Any) -> tuple[object, Arguments]:
+    def _send_call(
+        self, session: str, kind: int, method: str, arguments: Arguments, detail: Any, is_one_way: bool
+    ) -> tuple[object, Arguments]:
         """Add a call to the current event's commit. Return what identifies it there, and its arguments as they are stored."""
 
     def _await_call(self, call: OutgoingCall, value_of: Callable[[bytes], Any]) -> Awaitable[Any]:
@@ -270,10 +272,10 @@ class OneWayMethod(Generic[P, R]):
             self._sender._expressions().excuse()  # Such as the earlier arguments of a `gather`.
             raise
 
-    def _outgoing(self, kind: int, arguments: Arguments, detail: Any) -> OutgoingCall:
+    def _outgoing(self, kind: int, arguments: Arguments, detail: Any, is_one_way: bool = False) -> OutgoingCall:
         self._use()
         name = self._method.name
-        send, arguments = self._sender._send_call(self._session, kind, name, arguments, detail)
+        send, arguments = self._sender._send_call(self._session, kind, name, arguments, detail, is_one_way)
         return OutgoingCall(
             self._group, self._session, name, arguments, self._timeout_s, send, self._name, self._has_default_timeout
         )
@@ -282,7 +284,7 @@ class OneWayMethod(Generic[P, R]):
         return arguments_too_large(self._session, self._method.name, size_bytes)
 
     def _send(self, kind: int, arguments: Arguments, detail: Any, no_result: str) -> ActorCall[R]:
-        return ActorCall(self._sender, self._method, self._outgoing(kind, arguments, detail), no_result)
+        return ActorCall(self._sender, self._method, self._outgoing(kind, arguments, detail, no_result != ""), no_result)
 
     def _target(self, receiver: Callable[..., Any] | None) -> ReplyTarget | None:
         if receiver is None:

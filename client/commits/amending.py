@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.handler_sessions import may_be_actor
-from trilogue.actors.protocol.format.late_calls import with_late_calls
+from trilogue.actors.protocol.format.late_calls import with_amended_calls
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.commits.commit_codec import commit_of, pack_commit
 from trilogue.client.commits.commits import AT_ONCE, SIGNALLED, GroupSessionNames, HandlerCommit
@@ -76,7 +76,7 @@ async def amend_commit(
         return Amendment(number, commit, has_changed=False)
     # A commit that was deleted has an unknown cursor.
     ended = range(commit.cursor + 1, changed.cursor + 1) if may_be_actor(session) and (body or not number) else range(0)
-    changed = changed._replace(late=with_late_calls(changed.late or commit.late, ended, wall_us(), access.limits))
+    changed = changed._replace(late=with_amended_calls(changed.late or commit.late, ended))
     if has_signalled := signals and changed.signals is not commit.signals:
         await access.wake(names, session, wall_us() + BACKSTOP_US)
     if changed.logs is not None and (

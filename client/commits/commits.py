@@ -55,6 +55,7 @@ from trilogue.actors.protocol.ids import RESERVED, partition_of, sender_id_of
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.client.commits.failing_steps import failing_steps_of
 from trilogue.client.commits.moves import Moved
+from trilogue.client.commits.schedule_rules import PastRuns, with_run
 from trilogue.client.commits.signals import CallSignal, Suspension, Taken, remaining
 from trilogue.client.commits.timers import TimerIndex, Timers, first_of, without
 from trilogue.client.commits.trails import with_skipped, with_timer
@@ -218,7 +219,7 @@ class HandlerCommit(NamedTuple):
     failure_note: bytes | None = None  # A packed `FailureNote` that may not be published yet (``failures.notes``).
     moved: Moved | None = None
     late: LateCalls = ()
-    past_runs: Mapping[int, Sequence[int]] = {}  # The `PastRuns` of the actor's named schedules.
+    past_runs: PastRuns = {}  # noqa: RUF012
     signals: Sequence[CallSignal] = ()
     suspension: Suspension | None = None  # Set if the unfinished event only waits.
 
@@ -422,9 +423,13 @@ class HandlerCommit(NamedTuple):
         timers = without(self.timers, parked.timer) if parked.timer else self.timers
         steps = self.steps if parked.refused else {}
         trail = with_skipped(self.trail, self.cursor + 1, parked.seq)
+        past_runs = self.past_runs
         if parked.timer:
             trail = with_timer(trail, self.cursor, parked.timer, 0)
+            if parked.timer in self.timers:
+                past_runs = with_run(past_runs, parked.timer, *self.timers[parked.timer])
         return self._replace(
+            past_runs=past_runs,
             parked=None,
             claim=None,
             alarm_us=0,

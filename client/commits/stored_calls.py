@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import secrets
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from itertools import starmap
 from typing import Final
 
 from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.errors import CallTimeout, Forbidden, NoResult, UsageError
-from trilogue.client.calls.call_messages import SCHEDULE, unpack_call
+from trilogue.actors.protocol.errors import CallTimeout, Forbidden, NoResult, Unavailable, UsageError
+from trilogue.actors.protocol.format.headers import pack_headers
+from trilogue.actors.protocol.messages import Message
+from trilogue.actors.protocol.sequencing.restricted_calls import is_restricted
+from trilogue.client.calls.call_messages import SCHEDULE, UNSCHEDULE, CallMessage, unpack_call
 from trilogue.client.calls.choices import Choice
+from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.calls.pending_schedules import PendingSchedule, by_due_time, method_of, pending_schedule
+from trilogue.client.calls.schedules import schedule_of
 from trilogue.client.commits.cancelling import cancel_call, check_call_exists
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.commits.event_reader import EventReader
@@ -21,6 +27,7 @@ from trilogue.client.commits.failures.chains import find_present_run
 from trilogue.client.commits.failures.resuming import check_not_parked, find_continuations, resume_calls
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.commits.record_io import with_timers
+from trilogue.client.commits.schedule_rules import has_run, is_same_schedule, replacing_error
 from trilogue.client.commits.signalling import SignalRequest, signal_call
 from trilogue.client.commits.timers import UnreadTimers
 from trilogue.client.commits.unfinished_call import first_unfinished
@@ -112,11 +119,47 @@ class CommittedCalls:
             found.append(schedule._replace(call=whole or schedule.call._replace(arguments={})))
         return found
 
+    async def check_schedule(self, group: str, session: str, body: bytes, method: MethodInterface) -> None:
+        """See `StoredCalls`."""
+        call, links = unpack_call(body), self._parts.links
+        assert call is not None
+        with contextlib.suppress(Unavailable, Forbidden, TimeoutError):  # The worker checks it in any case.
+            async with asyncio.timeout(links.limits.answer_s):
+                await links.layout()
+                if self._parts.caller.is_restricted:  # Its schedules have names of their own, and it cannot park the actor.
+                    return
+                if not (schedule := schedule_of(call.detail)).repeats:
+                    past_runs = (await self._commit(group, session)).past_runs
+                    has_run(past_runs, f"{call.method}:{schedule.name}", call, max(schedule.at_us, 1))
+                    return
+                head = (await self._parts.history.heads([session]))[session]
+                commit = await with_partition_for(self._parts, group, session, partial(_newest_with_timers, session))
+                if head - commit.cursor <= WAITING_MESSAGES_MAX:
+                    waiting = await self._parts.history.left(session, commit.cursor, head)
+                    old = _unnamed_repeating(call.method, commit, waiting)
+                    if old is not None and not is_same_schedule(old, call, method.has_equal_arguments):
+                        raise replacing_error(session, call.method)
+
     async def _commit(self, group: str, session: str) -> HandlerCommit:
         _, commit = await with_partition_for(
             self._parts, group, session, lambda access, names: access.newest_commit(names, session)
         )
         return commit
+
+
+def _unnamed_repeating(method: str, commit: HandlerCommit, waiting: Sequence[Message]) -> CallMessage | None:
+    """Return the method's repeating schedule without a name, as it will be after the waiting messages."""
+    found = unpack_call(commit.timer_body(f"{method}:")) if f"{method}:" in commit.timers else None
+    for message in waiting:
+        call = unpack_call(message.body)
+        if call is None or call.method != method or is_restricted(message.sender_id, pack_headers(message.headers)):
+            continue
+        if call.kind == UNSCHEDULE and call.detail is None:
+            found = None
+        elif call.kind == SCHEDULE and found is None:
+            with contextlib.suppress(UsageError):
+                found = call if (schedule := schedule_of(call.detail)).repeats and not schedule.name else None
+    return found
 
 
 async def _newest_with_timers(session: str, access: PartitionAccess, names: GroupSessionNames) -> HandlerCommit:

@@ -27,6 +27,7 @@ class Trail(NamedTuple):
     # [cursor, name, due_us] for each past timer, in order. `due_us` is 0 for a skipped timer. The field is None if there were
     # too many timers.
     timers: Sequence[Sequence[Any]] | None = ()
+    causes: Sequence[Any] = ()  # [index in `timers`, cause] for each scheduled call that has had a cause.
 
 
 def trail_of(stored: Sequence[Any]) -> Trail:
@@ -49,7 +50,7 @@ def with_skipped(stored: Sequence[Any] | None, first: int, last: int) -> Sequenc
     return trail._replace(more_skipped=digest_with(trail.more_skipped, first, last))
 
 
-def with_timer(stored: Sequence[Any] | None, cursor: int, name: str, due_us: int) -> Sequence[Any] | None:
+def with_timer(stored: Sequence[Any] | None, cursor: int, name: str, due_us: int, cause: int = 0) -> Sequence[Any] | None:
     """Return the trail with a timer added that fired after message `cursor`.
 
     A `due_us` of 0 means that the timer was skipped.
@@ -59,7 +60,7 @@ def with_timer(stored: Sequence[Any] | None, cursor: int, name: str, due_us: int
     timers = [*earlier, (cursor, name, due_us)]
     if len(timers) > TIMERS_MAX and _count_runs(timers) > TIMERS_MAX:
         return Trail(trail.after, timers=None)
-    return trail._replace(timers=timers)
+    return trail._replace(timers=timers, causes=[*trail.causes, (len(earlier), cause)] if cause else trail.causes)
 
 
 def _count_runs(timers: Sequence[Sequence[Any]]) -> int:

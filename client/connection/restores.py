@@ -28,6 +28,7 @@ class RestoreWatch:
         self.restore_id: str | None = None  # None until an actor has been reached, and "" if the system was never restored.
         self.has_noticed = False
         self.setbacks = NO_SETBACKS  # As far as the writers have reported them.
+        self.salt = 0  # `SessionConfig.salt`, likewise.
         self.listeners: list[Callable[[], object]] = []  # Called once, when a restore is noticed.
 
     def admits(self, connection: Connection, cluster: str | None) -> bool:
@@ -42,6 +43,7 @@ class RestoreWatch:
                     notify()
             if not self.has_noticed:
                 self.learn(connection.peer_info.get("setbacks"))
+                self.salt = self.salt or connection.peer_info.get("salt", 0)
         return not self.has_noticed
 
     def learn(self, setbacks: object) -> None:

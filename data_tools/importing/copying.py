@@ -50,6 +50,7 @@ from trilogue.data_tools.export.formats import DAMAGED, read_ranges
 from trilogue.data_tools.export.keys import read_keys
 from trilogue.data_tools.export.large_calls import split_exported
 from trilogue.data_tools.export.manifest import DataFile, ExportManifest, per_row, rows_of
+from trilogue.data_tools.export.sessions import ExportedSession
 from trilogue.data_tools.export.target import ExportTarget
 from trilogue.data_tools.importing import old_exports
 from trilogue.data_tools.importing.descriptions import Descriptions
@@ -111,6 +112,11 @@ class Copier:
         """Return the body of an edited message, or None if it is erased or has no row."""
         found = self._database.execute("SELECT body FROM rows WHERE session = ? AND seq = ?", (session, seq)).fetchone()
         return bytes(found[0]) if found and found[0] is not None else None
+
+    def has_deleted_calls(self, described: ExportedSession) -> bool:
+        """Return whether the session gets the keys of deleted calls in this round."""
+        query = "SELECT 1 FROM keys WHERE session = ? AND seq <= ?"
+        return self._database.execute(query, (described.name, described.properties.after)).fetchone() is not None
 
     def actors(self) -> Iterator[str]:
         """Yield the sessions that get calls in this round which count as imported."""
@@ -212,7 +218,7 @@ class Copier:
                 continue
             self._database.execute("INSERT OR REPLACE INTO keys VALUES (?, ?, ?)", (session, seq, key))
             described = self._descriptions.of(session)
-            if described is not None and described.properties.after < seq < described.first_seq:
+            if described is not None and seq < described.first_seq:
                 row = partition_of(session, self._layout.partitions), stored_at_us, session, seq, digest
                 self._database.execute("INSERT INTO rows VALUES (?, ?, ?, ?, '', 0, 0, NULL, x'', ?, 1)", row)
 

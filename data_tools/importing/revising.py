@@ -1,6 +1,7 @@
 """Gives the sessions in the target of a move the deletions, trims, edits and properties that the export describes. Rules:
 
-1. Deletions precede the rows, because the rows after a deletion belong to the session's next life.
+1. Deletions precede the rows, because the rows after a deletion belong to the session's next life. Only a deletion of calls
+   whose keys still hold follows the rows, which have those keys.
 2. Only the last round skips the trimmed seqs at a session's end, and closes sessions. Until then, rows and keys may follow.
 3. Each replacement is made under a marker of its body, numbered by its original revision, so it is made once.
 4. If a row is older than its edit, the edit waits for the next round.
@@ -39,7 +40,7 @@ class Reviser:
 
     async def delete(self, described: ExportedSession) -> None:
         """Apply rule 1."""
-        if described.properties.was_deleted:
+        if described.properties.was_deleted and not self._copier.has_deleted_calls(described):
             origin = Origin(described.properties._replace(closed=False), [])
             await self._place(described.name, await self._requests.look(described.name), described.properties.after, origin)
 

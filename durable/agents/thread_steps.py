@@ -73,7 +73,7 @@ class SteppedThread:
         if ctx.attempt > progress.read_attempt and not view.exact:
             view = view._replace(n=None)
         name = self._next_name(progress, "replace" if replaces else "append")
-        key = AppendKey(digest(ctx.key, ctx._call.event.at_us, name), progress.n or 0)
+        key = AppendKey(digest(ctx._call.position_key(), ctx._call.event.at_us, name), progress.n or 0)
         n: int = await step(ctx, name, partial(self._append, value, view, replaces, key))
         progress.n = n
         return n

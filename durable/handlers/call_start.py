@@ -6,7 +6,7 @@ runs, because the method may change it. Everything else is added only with that 
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from typing import Any, Final, NamedTuple
@@ -19,12 +19,32 @@ METHODS_CACHED_MAX: Final = 4_096
 
 
 class CallStart(NamedTuple):
-    """The order of the fields is the stored format."""
+    """What all attempts at a call share."""
 
     state: bytes = b""  # Set only if no commit had a state.
     arguments: Mapping[str, bytes] = {}  # Those that the message alone does not determine (`Parameter.dump_seen`).
     afresh_us: int = 0  # When an operator last let the call start afresh (``continued_journals``).
     stamp_us: int = 0  # `RunningCall.stamp_us`.
+    cause: int = 0  # This and `salt` are as in ``keys``.
+    salt: int = 0
+    has_used_cause: bool = False  # True once the method has read a key or drawn a value that derives from its cause.
+
+    def stored(self) -> Sequence[Any]:
+        """Return the value of its journal entry.
+
+        If the cause is used, the arguments move to the end. A worker that knows no causes then parks the call, which it would
+        otherwise continue under another key.
+        """
+        state, arguments, afresh_us, stamp_us, cause, salt, has_used_cause = self
+        if has_used_cause:
+            return state, None, afresh_us, stamp_us, cause, salt, arguments
+        return self[:6] if cause or salt else self[:4]
+
+
+def start_of(stored: Sequence[Any]) -> CallStart:
+    """Decode `CallStart.stored`, ignoring items from later versions."""
+    start = CallStart(*stored[:6])
+    return start._replace(arguments=stored[6], has_used_cause=True) if stored[1] is None else start
 
 
 NO_START: Final = CallStart()

@@ -8,11 +8,9 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterator
 from datetime import date, datetime, timedelta
 from functools import partial
-from hashlib import sha256
 from random import Random
 from types import FunctionType
 from typing import Any, Final, TypeVar, overload
-from urllib.parse import quote
 from uuid import UUID
 
 from trilogue.actors.protocol.errors import InvalidRange, UsageError
@@ -41,9 +39,12 @@ from trilogue.client.calls.unfinished import Expressions
 from trilogue.client.connection.queries import LIMIT_MAX, check_count
 from trilogue.client.outbox.outbox import as_bytes, with_headers
 from trilogue.durable.handlers.emitting import as_event
+from trilogue.durable.handlers.keys import step_key
 from trilogue.durable.handlers.resources import resource_in
 from trilogue.durable.handlers.running_call import RunningCall
+from trilogue.durable.handlers.step_keys import PLACEHOLDER, with_step_keys
 from trilogue.durable.replay.once import in_step
+from trilogue.durable.replay.step_runs import current_run
 from trilogue.durable.replay.waits import WaitRunner, codec_for
 from trilogue.durable.retries import RetryPolicy
 from trilogue.values.type_hints.annotations import signature_of
@@ -52,7 +53,6 @@ A = TypeVar("A")
 T = TypeVar("T")
 
 SEND_OVERHEAD_BYTES: Final = 32
-QUOTED_KEY_CHARACTERS_MAX: Final = 255  # Services such as Stripe accept no longer idempotency key.
 LATER_S_MAX: Final = 100 * 365 * 86_400
 
 
@@ -89,23 +89,25 @@ class Context:
 
     @property
     def key(self) -> str:
-        """A unique id of this event that is the same on every attempt. Use it as an idempotency key for other systems.
+        """A unique id of this event that is the same on every attempt. All its steps share it: see `step_key`.
 
-        A call that is resumed keeps its key, unless it starts afresh. After a restore, a new call never gets the key of a lost
-        one. The key is printable ASCII, so it is valid in an HTTP header.
+        A call that is resumed keeps its key, unless it starts afresh. After a restore, a child or a scheduled call that is made
+        again gets its former key, and no other call gets the key of a lost one. The key is printable ASCII.
         """
-        event = self._call.origin or self._call.event
-        position = f"{event.timer}@{event.at_us}" if event.timer else event.seq
-        key = f"{self._call.own_sender.removeprefix('@')}/{position}"
-        if stamp_us := self._call.stamp_us():
-            key = f"{key}.{stamp_us}"
-        if afresh_us := self._call.start.afresh_us:
-            key = f"{key}!{afresh_us}"
-        if key.isascii() and key.isprintable():
-            return key
-        # No other key begins with a tilde, so this cannot equal the key of an id that contains percent signs.
-        quoted = quote(key, safe="/@:!", errors="surrogatepass")
-        return "~" + (quoted if len(quoted) < QUOTED_KEY_CHARACTERS_MAX else sha256(quoted.encode()).hexdigest())
+        return self._call.key()
+
+    @property
+    def step_key(self) -> str:
+        """A step's idempotency key for other systems: ``await ctx.once("charge", pay, amount, ctx.step_key)``.
+
+        It is a UUID as text, which derives from `key` and the step's name. So it is equal in every run of the step, and no
+        other step has it. Pass it unchanged as an argument of `once`, also inside a small dict, list or tuple, or read it
+        within the step's function. Any other use raises `UsageError`.
+        """
+        self._call.has_read_step_key = True
+        if in_step.get() and (run := current_run.get()) is not None:
+            return step_key(self._call.key(), run.name)
+        return PLACEHOLDER  # type: ignore[no-any-return]
 
     @property
     def now(self) -> datetime:
@@ -120,8 +122,8 @@ class Context:
     def random(self) -> Random:
         """A random generator that yields the same numbers in every attempt at this event, and in a rebuild.
 
-        Each task has its own generator, so do not pass it to other tasks. Whoever knows `key` and `now` can compute the
-        numbers, so make secrets with the module `secrets`, in a step.
+        Each task has its own generator, so do not pass it to other tasks. The numbers differ between systems, but they can
+        be predicted, so make secrets with the module `secrets`, in a step.
         """
         return self._series("random", "numbers")
 
@@ -253,7 +255,7 @@ class Context:
         return self._call.timers.drop(name)
 
     def once(self, name: str, work: Callable[..., Any], /, *arguments: Any, **options: Any) -> Awaitable[Any]:
-        """Run a durable step: ``await ctx.once("charge", pay, ctx.key)`` stores the result of ``pay(ctx.key)`` and returns it.
+        """Run a durable step: ``await ctx.once("charge", pay, ctx.step_key)`` stores the result of `pay`, and returns it.
 
         The work runs at least once. After its result is stored, it never runs again. Later attempts at this event get the
         stored result for this name. If the work raises, no result is stored. A plain function runs in a thread.
@@ -265,7 +267,10 @@ class Context:
         """
         self._check_async("once")
         retry = options.pop("retry") if "retry" in options and _is_step_policy(options["retry"], work) else None
-        return self._call.steps().run(check_name("step", name), work, arguments, options, retry)
+        check_name("step", name)
+        if self._call.has_read_step_key:
+            work, arguments, options = with_step_keys(self._call.key, name, work, arguments, options)
+        return self._call.steps().run(name, work, arguments, options, retry)
 
     def emit(self, value: Any) -> None:
         """Show a value to the readers of this call (`CallHandle.events`) at once, also from a step or its thread.
@@ -334,17 +339,20 @@ class Context:
         self._check_async("history")
         return self._call.history(None if last is None else check_count("last", last, 1, LIMIT_MAX))
 
-    def _send_call(self, session: str, kind: int, method: str, arguments: Arguments, detail: Any) -> tuple[object, Arguments]:
+    def _send_call(
+        self, session: str, kind: int, method: str, arguments: Arguments, detail: Any, is_one_way: bool
+    ) -> tuple[object, Arguments]:
         """See `OneWaySender`."""
         self._check_committable("actor")
+        cause = self._call.cause_of_send(kind, session, method, arguments) if is_one_way else 0
         if kind != SEND and session == self.session and (runner := self._call.runner) is not None:
-            runner.schedule_own(self._call, CallMessage(kind, method, arguments, False, detail))
+            runner.schedule_own(self._call, CallMessage(kind, method, arguments, False, detail, cause))
             if kind == SCHEDULE:
                 self._note_timer(f"the schedule of {method}")
             return None, arguments
         if sum(map(len, arguments.values())) > self._call.limits.commit_bytes_max:
             arguments = self._call.large_values().detached(session, method, arguments)
-        return self._send(session, pack_call(kind, method, arguments, False, detail), None, is_call=True), arguments
+        return self._send(session, pack_call(kind, method, arguments, False, detail, cause), None, is_call=True), arguments
 
     def _await_call(self, call: OutgoingCall, value_of: Callable[[bytes], Any]) -> Awaitable[Any]:
         """See `OneWaySender`."""
@@ -360,7 +368,7 @@ class Context:
         self._check_committable(f"actor(…).METHOD.{verb}" if verb in ("start", "handle") else f"actor's handle.{verb}")
         if not self._call.is_async or self._call.scope is None:
             raise UsageError(f"{verb}(…) has to be awaited: write the method as `async def`, or use `send` for a one-way call")
-        return self._call.handles(self.key)
+        return self._call.handles(self._call.position_key())
 
     def _expressions(self) -> Expressions:
         """See `HandleOwner`."""
@@ -375,7 +383,7 @@ class Context:
         branch = self._call.drawing_branch()
         if name not in branch.series:
             # Python promises that a text seed gives the same `random()` numbers in all its versions.
-            branch.series[name] = Random(f"{name} {self.key} {self._call.event.at_us} {branch.id.hex()}".rstrip())
+            branch.series[name] = Random(f"{name} {self._call.seed(is_drawn_from=True)} {branch.id.hex()}".rstrip())
         return branch.series[name]
 
     def _own_actor(self) -> tuple[ActorInterface, str] | None:

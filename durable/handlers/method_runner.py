@@ -43,10 +43,11 @@ from trilogue.client.calls.call_messages import (
     CallMessage,
     ReplyTarget,
     pack_call,
-    start_of_call,
+    starts_of_call,
     unpack_call,
     unpack_comparison,
 )
+from trilogue.client.calls.causes import cause_of
 from trilogue.client.calls.continuations import (
     CONTINUED,
     Continuation,
@@ -168,7 +169,7 @@ class ActorRunner:
 
     @cached_property
     def _async_starts(self) -> tuple[bytes, ...]:
-        return (*(start_of_call(kind, name) for name in self.async_methods for kind in (CALL, SEND)),)
+        return (*(start for name in self.async_methods for kind in (CALL, SEND) for start in starts_of_call(kind, name)),)
 
     def may_wait(self, body: bytes) -> bool:
         """Return whether the event with this body calls an async method."""
@@ -222,7 +223,10 @@ class ActorRunner:
             self._decode(running, call, party.is_restricted)
         running.is_refused = party.is_restricted
         before_count, before_bytes = len(timers), timers.size_bytes
-        scheduled_calls.apply(timers, call, party, scheduled_calls.SetAt(at_us, at_us, at_us, running.stamp_us()))
+        stamp_us, _, _ = running.key_parts()
+        actor, set_at = self._scheduling(running, call.method), scheduled_calls.SetAt(at_us, at_us, at_us, stamp_us)
+        call = call._replace(cause=cause_of(running.seed(), "schedule"))
+        scheduled_calls.apply(actor._replace(has_happened=running.is_rebuilt), call, party, set_at)
         # The other half is kept free, so that the calls of all other parties still succeed.
         count_max, bytes_max = timers.restricted_limits
         if party.is_restricted and len(timers) > max(count_max, before_count):
@@ -285,7 +289,7 @@ class ActorRunner:
                 reply = method.reply_of(value)
             except FarTooLarge as error:
                 raise arguments_too_large(receiver.session, receiver.method, error.size_bytes) from None
-            context.send(receiver.session, _reply(receiver, reply, running))
+            context.send(receiver.session, _reply(receiver, reply, cause_of(running.seed(), "reply"), running))
 
     async def _within_timeout(self, method: MethodInterface, running: Awaitable[Any], scope: Scope | None = None) -> Any:
         if (timeout_s := self._policies.get(method.name, self._retry).timeout_s) is None:
@@ -305,8 +309,17 @@ class ActorRunner:
             call = call._replace(detail=unpack(pack(call.detail)))  # It must compare equal to a stored one.
         event_us, now_us = running.event_us, running.now_us()
         # A scheduled call that keeps scheduling itself for a past time must let the waiting calls run.
-        set_at = scheduled_calls.SetAt(event_us, now_us, now_us if running.event.timer else event_us, running.stamp_us())
-        scheduled_calls.apply(running.timers, call, OWN, set_at)
+        stamp_us, _, _ = running.key_parts()
+        set_at = scheduled_calls.SetAt(event_us, now_us, now_us if running.event.timer else event_us, stamp_us)
+        scheduled_calls.apply(self._scheduling(running, call.method), call, OWN, set_at)
+
+    def _scheduling(self, running: RunningCall, method: str) -> scheduled_calls.Scheduling:
+        def have_same_arguments(old: CallMessage, new: CallMessage) -> bool:
+            return self.interface.methods[method].has_equal_arguments(old, new)
+
+        return scheduled_calls.Scheduling(
+            running.session, running.timers, running.past_runs, have_same_arguments, running.event.timer
+        )
 
     # ------------------------------------------------------------------ failures, for the dispatcher
 
@@ -360,7 +373,8 @@ class ActorRunner:
         """Return the send that reports a failed outcome to the call's `on_error` method, if it has one."""
         if (call := unpack_call(event.body)) is None or (receiver := _receivers_of(event, call).on_error) is None:
             return []
-        return [(receiver.session, _reply(receiver, pack(str(failure_in(outcome)))))]
+        cause = call.cause if continuation_of(event) is None else 0  # Each failure of a chain has a reply of its own.
+        return [(receiver.session, _reply(receiver, pack(str(failure_in(outcome))), cause and cause_of(cause, "error")))]
 
     # ------------------------------------------------------------------ read-only calls
 
@@ -491,11 +505,11 @@ def _receiver(stored: Any) -> ReplyTarget | None:
     return None
 
 
-def _reply(receiver: ReplyTarget, value: bytes, running: RunningCall | None = None) -> bytes:
+def _reply(receiver: ReplyTarget, value: bytes, cause: int, running: RunningCall | None = None) -> bytes:
     arguments: Arguments = {receiver.parameter: value} if receiver.parameter else {}
     if running is not None and arguments and len(value) > running.limits.commit_bytes_max:
         arguments = running.large_values().detached(receiver.session, receiver.method, arguments)
-    return pack_call(SEND, receiver.method, arguments)
+    return pack_call(SEND, receiver.method, arguments, cause=cause)
 
 
 def _failure(error: BaseException | None, reason: str) -> Failure:

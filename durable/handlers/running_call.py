@@ -10,13 +10,14 @@ from trilogue.actors.protocol.format.handler_sessions import Results
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Message
-from trilogue.client.calls.call_messages import CallMessage
+from trilogue.client.calls.call_messages import Arguments, CallMessage
 from trilogue.client.calls.child_handle import HandleRequests
 from trilogue.client.calls.continuations import Continuation
 from trilogue.client.calls.interface import ActorInterface, MethodInterface
 from trilogue.client.calls.parties import Party, StoredEvent
 from trilogue.client.calls.unfinished import Expressions
 from trilogue.client.commits.commits import Parked
+from trilogue.client.commits.schedule_rules import PastRuns
 from trilogue.durable.handlers.call_start import CallStart
 from trilogue.durable.handlers.emitting import Emitter
 from trilogue.durable.handlers.event import Event
@@ -80,6 +81,7 @@ class RunningCall(Protocol):
     own_sender: str  # The sender name of the handler's messages.
     runner: MethodRunner | None  # None for a plain handler.
     is_async: bool
+    has_read_step_key: bool  # False spares the steps a search of their arguments.
     limits: Limits
     event: Event  # The current event.
     message: CallMessage | None  # Its decoded body, once a `MethodRunner` has found that to be a call.
@@ -108,8 +110,28 @@ class RunningCall(Protocol):
     def committed_state(self) -> State:
         """The serialized state before the current event."""
 
-    def stamp_us(self) -> int:
-        """Return the stamp of the current event's key (``protocol.format.setbacks``), or 0 if it has none."""
+    def key_parts(self) -> tuple[int, int, int]:
+        """Return the current event's stamp (``protocol.format.setbacks``), its cause and its salt (``keys``). Each may be 0."""
+
+    def key(self) -> str:
+        """Return `Context.key`, for the handler."""
+
+    def position_key(self) -> str:
+        """Return a key that ignores the event's cause. Every worker finds it, so it serves for repeats within the system."""
+
+    def seed(self, *, is_drawn_from: bool = False) -> str:
+        """Return the current event's seed (``keys``)."""
+
+    def cause_of_send(self, kind: int, session: str, method: str, arguments: Arguments) -> int:
+        """Return the cause of the current event's next such one-way call or schedule."""
+
+    @property
+    def past_runs(self) -> PastRuns:
+        """The runs of the actor's named schedules."""
+
+    @property
+    def is_rebuilt(self) -> bool:
+        """Whether a rebuild repeats the current event."""
 
     def now_us(self) -> int:
         """Return the Unix time in microseconds."""

@@ -9,6 +9,8 @@ Each body also names the party that has set the schedule. The timers of a restri
 it can replace and cancel only its own schedules, and cannot occupy another party's name. All other parties share their names,
 and also replace and cancel the schedules that restricted parties have under the same name.
 
+``schedule_rules`` keeps a new schedule from replacing or repeating another.
+
 A time (`at`, `cron`) is compared with the time of the event that sets it, so it does not depend on when a worker gets there. A
 delay (`after`, `every`) counts from the moment at which it is set. Otherwise a late actor would not wait at all.
 """
@@ -20,8 +22,10 @@ from typing import NamedTuple
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.calls.call_messages import SEND, UNSCHEDULE, CallMessage, unpack_call
-from trilogue.client.calls.parties import OWN, Party, pack_timer, party_of_timer, stamp_of_timer
+from trilogue.client.calls.causes import cause_of
+from trilogue.client.calls.parties import OWN, Party, Setting, pack_timer, party_of_timer, setting_of_timer
 from trilogue.client.calls.schedules import UNSET, Schedule, check_schedule_name, schedule_of
+from trilogue.client.commits.schedule_rules import PastRuns, SameArguments, has_run, is_same_schedule, replacing_error
 from trilogue.durable.handlers.timer_table import VARIANT, TimerTable
 
 
@@ -31,15 +35,27 @@ class SetAt(NamedTuple):
     event_us: int  # The time of the current event.
     now_us: int  # Delays count from here.
     soonest_us: int  # When a call is due whose time had passed by `event_us`.
-    stamp_us: int = 0  # That of the current event. A lost schedule may have had the same name and due times.
+    stamp_us: int  # That of the current event. A lost schedule may have had the same name and due times.
 
 
-def apply(timers: TimerTable, call: CallMessage, party: Party, set_at: SetAt) -> None:
-    """Apply a party's SCHEDULE or UNSCHEDULE message. Raises `UsageError` if the message is invalid.
+class Scheduling(NamedTuple):
+    """The actor whose schedules change."""
+
+    session: str
+    timers: TimerTable
+    past_runs: PastRuns
+    have_same_arguments: SameArguments
+    running_timer: str = ""
+    has_happened: bool = False  # True in a rebuild, which repeats only messages that have taken effect.
+
+
+def apply(actor: Scheduling, call: CallMessage, party: Party, set_at: SetAt) -> None:
+    """Apply a party's SCHEDULE message, which has its cause, or an UNSCHEDULE. Raises `UsageError` if it is invalid.
 
     If the scheduled call has no name, its timer's name is derived from the event's time, so that a replay of the event produces
     the same name.
     """
+    timers = actor.timers
     if call.kind == UNSCHEDULE:
         _unschedule(timers, call, party)
         return
@@ -50,18 +66,19 @@ def apply(timers: TimerTable, call: CallMessage, party: Party, set_at: SetAt) ->
     if not schedule.repeats and not schedule.name:  # The tab avoids collisions, because a user's name cannot contain one.
         names = (f"{name}\t{set_at.event_us}.{k}" for k in count(len(timers)))
         name = next(unused for unused in names if timers.get(_name_for(party, unused)) is None)
-    elif not party.is_restricted:
+    elif schedule.name and not party.is_restricted:
         timers.drop_variants(name)
     if not schedule.repeats:
-        due_us = due_us if due_us > set_at.event_us else set_at.soonest_us
-        timers.set(_name_for(party, name), due_us, _occurrence(call, party, set_at.stamp_us))
+        _set_single(actor, _name_for(party, name), call, party, schedule, due_us, set_at)
     elif not (party.is_restricted and _is_set_by_earlier_release(timers, name, call)):
-        _set_repeating(timers, _name_for(party, name), call, party, schedule, due_us, set_at)
+        _set_repeating(actor, _name_for(party, name), call, party, schedule, due_us, set_at)
 
 
 def split_occurrence(timers: TimerTable, name: str, call: CallMessage, body: bytes, due_us: int, now_us: int) -> None:
     """Replace a repeating call's timer, which has fired, by one for this occurrence and one for the next due time."""
-    timers.set(f"!{name}", due_us, _occurrence(call, party_of_timer(body) or OWN, stamp_of_timer(body)), is_limited=False)
+    stamp_us, cause, start_us = setting_of_timer(body)
+    setting = Setting(stamp_us, cause and cause_of(cause, due_us - start_us))
+    timers.set(f"!{name}", due_us, _occurrence(call, party_of_timer(body) or OWN, setting), is_limited=False)
     if (next_us := schedule_of(call.detail).next_us(due_us, now_us)) is not None:
         timers.set(name, next_us, body, keeps_place=True, is_limited=False)
 
@@ -78,8 +95,8 @@ def _name_for(party: Party, name: str) -> str:
     return f"{name}{VARIANT}{party.sender}" if party.is_restricted else name
 
 
-def _occurrence(call: CallMessage, party: Party, stamp_us: int) -> bytes:
-    return pack_timer(CallMessage(SEND, call.method, call.arguments, call.is_json), party, stamp_us)
+def _occurrence(call: CallMessage, party: Party, setting: Setting) -> bytes:
+    return pack_timer(CallMessage(SEND, call.method, call.arguments, call.is_json), party, setting)
 
 
 def _is_set_by_earlier_release(timers: TimerTable, name: str, call: CallMessage) -> bool:
@@ -87,22 +104,44 @@ def _is_set_by_earlier_release(timers: TimerTable, name: str, call: CallMessage)
     if (timer := timers.get(name)) is None:
         return False
     _, body = timer
-    return party_of_timer(body) is None and unpack_call(body) == call
+    return party_of_timer(body) is None and unpack_call(body) == call._replace(cause=0)
+
+
+def _set_single(
+    actor: Scheduling, name: str, call: CallMessage, party: Party, schedule: Schedule, due_us: int, set_at: SetAt
+) -> None:
+    at_us = max(schedule.at_us, 1) if schedule.name and schedule.at_us != UNSET else 0
+    setting = Setting(set_at.stamp_us, call.cause, at_us)
+    if at_us and (replaced := actor.timers.get(name)) is not None:
+        _, body = replaced
+        if setting_of_timer(body).time_us == at_us and _occurrence(call, party, setting_of_timer(body)) == body:
+            setting = setting_of_timer(body)  # Setting the same schedule again must not change its key.
+    # A call that sets its own schedule again means to run again.
+    if 0 < at_us < set_at.event_us and name != actor.running_timer and has_run(actor.past_runs, name, call, at_us):
+        actor.timers.drop(name)
+    else:
+        actor.timers.set(name, due_us if due_us > set_at.event_us else set_at.soonest_us, _occurrence(call, party, setting))
 
 
 def _set_repeating(
-    timers: TimerTable, name: str, call: CallMessage, party: Party, schedule: Schedule, due_us: int, set_at: SetAt
+    actor: Scheduling, name: str, call: CallMessage, party: Party, schedule: Schedule, due_us: int, set_at: SetAt
 ) -> None:
+    timers = actor.timers
     if (replaced := timers.get(name)) is not None:
         replaced_us, replaced_body = replaced
-        if unpack_call(replaced_body) == call:  # Setting the same schedule again must not postpone it, or change its keys.
-            if replaced_body != (body := pack_timer(call, party, stamp_of_timer(replaced_body))):
+        if (old := unpack_call(replaced_body)) is not None and is_same_schedule(old, call, actor.have_same_arguments):
+            # Setting the same schedule again must not postpone it, or change its keys.
+            if replaced_body != (body := pack_timer(call, party, setting_of_timer(replaced_body))):
                 timers.set(name, replaced_us, body, keeps_place=True)
             return
+        if not schedule.name and not actor.has_happened:
+            raise replacing_error(actor.session, call.method)
         # The times that have passed belong to the replaced schedule, except for one that it has not run yet.
         if due_us <= (passed_us := min(set_at.soonest_us, replaced_us - 1)) and (schedule.at_us != UNSET or schedule.cron):
             due_us = schedule.next_us(due_us, passed_us) or due_us
-    timers.set(name, max(due_us, 1), pack_timer(call, party, set_at.stamp_us))
+    # After a restore, a delay begins again. Its occurrences are counted from there, so that they keep their keys.
+    start_us = 0 if schedule.cron or schedule.at_us != UNSET else set_at.now_us
+    timers.set(name, max(due_us, 1), pack_timer(call, party, Setting(set_at.stamp_us, call.cause, start_us)))
 
 
 def _unschedule(timers: TimerTable, call: CallMessage, party: Party) -> None:

@@ -24,6 +24,7 @@ from trilogue.actors.protocol.provenance import original_times_us
 from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.early_results import Listening
+from trilogue.client.calls.parties import with_cause
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import HandlerCommit
 from trilogue.client.commits.partition_io import PartitionAccess
@@ -92,9 +93,10 @@ class Replay:
             raise Refusal(f"more than {TIMERS_MAX} of its timers have fired, and no record of them is kept")
         if self._answers is not None:
             await self._answers.follow(commit)
+        causes = dict[int, int](trail.causes)
         for at, name, due_us in fired[self._timers_done :]:
             await self._replay_messages(at, trail)
-            await self._replay_timer(name, due_us)
+            await self._replay_timer(name, due_us, causes.get(self._timers_done, 0))
             self._timers_done += 1
         await self._replay_messages(commit.cursor, trail)
         if self._digest != trail.more_skipped:
@@ -102,14 +104,16 @@ class Replay:
             raise Refusal(f"the messages that {now} are not the ones that failed or were skipped originally")
         return self._state
 
-    async def _replay_timer(self, name: str, due_us: int) -> None:
+    async def _replay_timer(self, name: str, due_us: int, cause: int) -> None:
         timers = self._done.timers
         if not due_us:  # The timer was skipped.
             self._done = self._done._replace(timers=without(timers, name))
             return
         if name not in timers:
             raise Refusal(f"its timer {name!r} fired after message {self._done.cursor}, but the replay has not set that timer")
-        self._done = self._done._replace(timers={**timers, name: (due_us, self._done.timer_body(name))})
+        body = self._done.timer_body(name)
+        body = body if self._handled.handler.runner is None else with_cause(body, cause)
+        self._done = self._done._replace(timers={**timers, name: (due_us, body)})
         if (failure := await self._call(name, due_us, None)) is not None:
             raise Refusal(f"its timer {name!r} fails now: {failure}")
 
@@ -223,6 +227,10 @@ class Replay:
     @property
     def setbacks(self) -> Setbacks:
         return self._access.links.routes.restores.setbacks
+
+    @property
+    def salt(self) -> int:
+        return self._access.links.routes.restores.salt
 
     def now_us(self) -> int:
         return self._now_us

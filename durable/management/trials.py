@@ -257,6 +257,10 @@ class Trial:
     def setbacks(self) -> Setbacks:
         return self._access.links.routes.restores.setbacks
 
+    @property
+    def salt(self) -> int:
+        return self._access.links.routes.restores.salt
+
     def now_us(self) -> int:
         return wall_us()
 

@@ -955,6 +955,10 @@ class _PartitionWorker:
     def setbacks(self) -> Setbacks:
         return self._routes.restores.setbacks
 
+    @property
+    def salt(self) -> int:
+        return self._routes.restores.salt
+
     def now_us(self) -> int:
         return wall_us()
 

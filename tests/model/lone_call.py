@@ -68,6 +68,7 @@ class LoneCall:
 
     limits = DEFAULT_LIMITS
     setbacks = NO_SETBACKS
+    salt = 0
 
     def __init__(self, group, session, resources, signals, crash_at=0, on_point=lambda: None):
         self.resources = resources

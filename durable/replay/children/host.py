@@ -49,6 +49,9 @@ class AwaitingHost(Protocol):
     sends: list[Send]  # The current event's sends that have not left.
     called: CalledActors
 
+    def seed(self) -> str:
+        """Return what stands for the event in the causes of its calls."""
+
     def check_new_call(self, call: OutgoingCall) -> None:
         """Raise `CannotContinue` if the event has already made its calls in another system."""
 

@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, body_in
 from trilogue.client.calls.call_messages import CALL, OutgoingCall, pack_call, unpack_call
+from trilogue.client.calls.causes import cause_of
 from trilogue.client.calls.continuations import continuing
 from trilogue.client.calls.early_results import Listening
 from trilogue.client.commits.commits import listed_seqs, pack
@@ -71,6 +72,9 @@ class CallTurns:
         self.seqs_logged, seqs = listed_seqs(attempt.machine.call_seqs)  # The journal has the seqs of this many calls.
         self._has_seqs = self.seqs_logged + len(seqs) == len(self._journal.calls)  # A commit may have lost them.
         self._sending = SharedWork()
+        self._seed = ""
+        self._counts: dict[tuple[str, str, str | bytes], int] = {}  # Of the first `_counted` calls, by what identifies them.
+        self._counted = 0
 
     def add(self, sends: Iterable[Leaving], calls: int) -> None:
         """Queue these sends, of which this many are awaited calls, and fill the next commit."""
@@ -138,7 +142,7 @@ class CallTurns:
                 continue
             session, content = send
             record = record_of(send) if wait is None else wait.record
-            send = send if wait is None else (session, _as_awaited(self._journal, wait, content))
+            send = send if wait is None else (session, _as_awaited(self._journal, wait, content, self._cause_of(record)))
             size = bytes_of_send(send) + len(session.encode()) + CALL_SEQ_BYTES
             record_bytes = len(pack(record))
             if size > room_bytes and (sends or not is_commit_empty):
@@ -163,6 +167,19 @@ class CallTurns:
             sends.append(send)
             room_bytes -= size
         self._host.send_early(sends, positions)
+
+    def _cause_of(self, record: CallRecord) -> int:
+        """Return the cause of the call that leaves next. Equal calls are numbered as they leave, so no two get the same."""
+        journal, counts = self._journal, self._counts
+        self._seed = self._seed or self._host.seed()
+        for earlier in journal.calls[self._counted :]:
+            void = journal.get(Kind.CONTINUES, self._counted)
+            if void is None or not argument_of(journal, void.value):  # A continuation has the cause of its origin.
+                identity = earlier.session, earlier.method, earlier.name or earlier.canonical or earlier.digest
+                counts[identity] = counts.get(identity, 0) + 1
+            self._counted += 1
+        identity = record.session, record.method, record.name or record.canonical or record.digest
+        return cause_of(self._seed, *identity, counts.get(identity, 0))
 
     def _record(self, record: CallRecord, wait: PendingCall | None) -> None:
         attempt, index = self._attempt, len(self._journal.calls)
@@ -194,8 +211,8 @@ def record_of(send: Send) -> CallRecord:
     return record._replace(branch=None)
 
 
-def _as_awaited(journal: CallJournal, wait: PendingCall, content: Content) -> Content:
-    body = pack_call(CALL, wait.call.method, wait.call.arguments, False, [*wait.chain])
+def _as_awaited(journal: CallJournal, wait: PendingCall, content: Content, cause: int) -> Content:
+    body = pack_call(CALL, wait.call.method, wait.call.arguments, False, [*wait.chain], cause)
     if wait.continues is not None and (continued := argument_of(journal, wait.continues)) and (call := unpack_call(body)):
         body = pack_call(*continuing(call, continued))
     return HeadedBody(body, content.headers) if isinstance(content, HeadedBody) else body

@@ -9,16 +9,14 @@ from contextlib import nullcontext
 from typing import Any, Final
 
 from trilogue.actors.protocol.format.headers import Content
-from trilogue.actors.protocol.format.setbacks import NO_SETBACKS, Setbacks
 from trilogue.actors.protocol.ids import is_imported_id, sender_of
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.calls import tracer
-from trilogue.client.calls.call_messages import CallMessage, OutgoingCall
-from trilogue.client.calls.continuations import Continuation
+from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.early_results import Listening
 from trilogue.client.calls.large_values import ValueRef
-from trilogue.client.calls.parties import stamp_of_timer
 from trilogue.client.calls.unfinished import Expressions
+from trilogue.client.commits.schedule_rules import PastRuns
 from trilogue.client.direct.value_store import ValueStore
 from trilogue.durable.call_machine import RUNNING, CallPhase
 from trilogue.durable.handlers.call_start import NO_START, CallStart
@@ -36,7 +34,7 @@ from trilogue.durable.replay.step_runs import RetryListener, StepRun
 from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.states import constant_new_state
 from trilogue.durable.workers.awaiting.stop_holds import StopHolds
-from trilogue.durable.workers.calls.commit_draft import CommitDraft
+from trilogue.durable.workers.calls.event_keys import EventKeys
 from trilogue.durable.workers.calls.event_requests import EventRequests
 from trilogue.durable.workers.calls.event_writers import EventWriters
 from trilogue.durable.workers.calls.lost_work import Undoing
@@ -51,29 +49,25 @@ STOP_LOOK_S: Final = 0.02
 STOP_LOOKS_MAX: Final = 100
 
 
-class CallServices(CommitDraft):
+class CallServices(EventKeys):
     """Implements `RunningCall`, which documents the public attributes, and the hosts of the replay."""
 
     __slots__ = (
         "_emitter",
         "_holds",
         "_recorder",
-        "_requests",
         "_stalls",
         "_writers",
         "called",
         "chain",
+        "has_read_step_key",
         "is_answered",
         "is_async",
         "is_refused",
         "machine",
-        "message",
         "now_us",
-        "origin",
-        "own_sender",
         "resources",
         "scope",
-        "start",
         "step_work",
         "stored_steps",
         "undoings",
@@ -86,10 +80,11 @@ class CallServices(CommitDraft):
         self._writers = writers
         self._holds = holds
         self._emitter: Emitter | None = None
-        self._requests: EventRequests | None = None
+        self._requests = self._cause_user = self._send_causes = None
+        self._is_use_new = self.has_read_step_key = False
         self._stalls: ChildStalls | None = None
         self._recorder: Recorder | None = None  # Set if the first event's journal was needed before its attempt.
-        self.origin: Continuation | None = None
+        self.origin = None
         self.own_sender = effect.handled.sender
         self.is_async: bool = effect.handled.handler.is_async
         self.is_answered = False
@@ -98,7 +93,7 @@ class CallServices(CommitDraft):
         self.chain: Sequence[str] = ()
         self.undoings: list[Undoing] = []
         self.machine = effect.machine
-        self.message: CallMessage | None = None
+        self.message = None
         self.now_us = host.now_us
         self.warn = host.warn
         self.resources = host.resources
@@ -113,20 +108,15 @@ class CallServices(CommitDraft):
         """See `RunningCall`."""
         return self.machine.is_over
 
-    def stamp_us(self) -> int:
-        """See `RunningCall`. An event keeps the stamp of its first request, even if that has none."""
-        if self.start.stamp_us or (self._requests is not None and self._requests.attempt.journal.requests):
-            return self.start.stamp_us
-        event, origin, setbacks, moved = self.event, self.origin, self.host.setbacks, self._effect.commit.moved
-        if moved is not None and 0 < (event if origin is None else origin).seq <= moved.upto:
-            setbacks = Setbacks.of(moved.setbacks)
-        if setbacks == NO_SETBACKS:
-            return 0
-        if origin is not None and origin.timer:
-            return origin.stamp_us
-        if event.timer:  # A plain handler's timer is never due in the past, so its time is as good as a stamp.
-            return 0 if self.runner is None else stamp_of_timer(event.body)
-        return setbacks.stamp_of(event.at_us, is_imported=is_imported_id(self.sender_id))
+    @property
+    def past_runs(self) -> PastRuns:
+        """See `RunningCall`."""
+        return self._effect.commit.past_runs
+
+    @property
+    def is_rebuilt(self) -> bool:
+        """See `RunningCall`."""
+        return self._effect.claiming is Claiming.NEVER
 
     def has_newer(self) -> bool:
         """See `RunningCall`."""
@@ -153,10 +143,12 @@ class CallServices(CommitDraft):
 
     def whole_start(self) -> CallStart:
         """See `RequestsHost`."""
-        state, arguments, afresh_us, stamp_us = self.start
+        state, arguments, afresh_us, _, _, _, has_used_cause = self.start
         if not (self._done_state or state):
             state = constant_new_state(self.handled.handler.state) or b""
-        start = CallStart(state, arguments, afresh_us, self.stamp_us() or stamp_us)
+        stamp_us, cause, salt = self.key_parts()
+        has_used_cause = cause > 0 and (has_used_cause or self._cause_user is self.event)
+        start = CallStart(state, arguments, afresh_us, stamp_us, cause, salt, has_used_cause)
         loaded = () if self._values is None else self._values.argument_names
         return start if self.runner is None or self.message is None else self.runner.with_defaults(start, self.message, loaded)
 
@@ -195,6 +187,8 @@ class CallServices(CommitDraft):
         """See `RunningCall`."""
         requests = self._requests or self.own_requests()
         steps = requests.steps or requests.own_steps()
+        if self._is_use_new:
+            self._record_use()
         if self._emitter is not None:
             self._emitter.follow(steps)
         return steps
@@ -366,6 +360,8 @@ class CallServices(CommitDraft):
         if self.machine.waits is not None:
             result.waits = self.machine.report()
         if (requests := self._requests) is not None:
+            if self._is_use_new:
+                self._record_use()
             result.steps, result.journal = requests.attempt.recorder.report()
             if requests.failing is not None:
                 result.failing = requests.failing.report()

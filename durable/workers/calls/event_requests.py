@@ -14,7 +14,7 @@ from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.client.calls.continuations import Continuation
 from trilogue.client.commits.commits import pack
 from trilogue.durable.call_machine import CallPhase
-from trilogue.durable.handlers.call_start import NO_START, CallStart
+from trilogue.durable.handlers.call_start import NO_START, CallStart, start_of
 from trilogue.durable.handlers.event import Event, EventWithHeaders
 from trilogue.durable.replay.attempt import Attempt, AttemptHost
 from trilogue.durable.replay.call_values import Send
@@ -76,7 +76,7 @@ class EventRequests:
     def own_steps(self) -> Steps:
         """Return the steps."""
         if self.steps is None:
-            self._record_start()
+            self.record_start()
             first = self._host.origin or self._host.event
             event = self._host.session, first.seq or (first.timer, first.at_us)
             self.steps = Steps(self.attempt, self._host.work, event, self._host.surroundings)
@@ -85,14 +85,14 @@ class EventRequests:
     def own_awaited(self, chain: Sequence[str]) -> AwaitedCalls:
         """Return the awaited calls. `chain` has the actors that wait for this event, including its own."""
         if self.awaited is None:
-            self._record_start()
+            self.record_start()
             self.awaited = AwaitedCalls(self.attempt, self._host, chain)
         return self.awaited
 
     def own_waits(self) -> WaitRunner:
         """Return the sleeps and signals."""
         if self.waits is None:
-            self._record_start()
+            self.record_start()
             self.waits = WaitRunner(self.attempt, self._host.wait, self._held_target)
             self.copy_message()
         return self.waits
@@ -143,9 +143,10 @@ class EventRequests:
     def recorded_start(self) -> CallStart:
         """What the journal has of the event's start (``call_start``)."""
         entry = self.attempt.journal.get(Kind.STARTED, "")
-        return NO_START if entry is None else CallStart(*entry.value[: len(CallStart._fields)])
+        return NO_START if entry is None else start_of(entry.value)
 
-    def _record_start(self) -> None:
+    def record_start(self) -> None:
+        """Add the event's start to the journal, if it has changed."""
         host, recorded = self._host, self.recorded_start if self.attempt.journal.entries else NO_START
         if (start := host.whole_start()) != recorded:
             arguments = start.arguments
@@ -153,19 +154,20 @@ class EventRequests:
             try:
                 self.attempt.journal.check_room(len(start.state) + arguments_bytes)
             except MessageTooLarge:
-                if start.stamp_us != recorded.stamp_us:  # The key depends on it.
-                    self.attempt.recorder.add(JournalEntry(Kind.STARTED, "", 0, recorded._replace(stamp_us=start.stamp_us)))
-                    host.start = host.start._replace(stamp_us=start.stamp_us)
+                start = start._replace(state=recorded.state, arguments=recorded.arguments)  # The key depends on the rest.
+                host.start, is_decisive = start._replace(state=host.start.state, arguments=host.start.arguments), True
             else:
-                self.attempt.recorder.add(JournalEntry(Kind.STARTED, "", 0, start), is_decisive=host.start != recorded)
+                is_decisive = host.start != recorded or (start.has_used_cause and recorded.cause > 0)
                 host.start = start
+            if start != recorded:
+                self.attempt.recorder.add(JournalEntry(Kind.STARTED, "", 0, start.stored()), is_decisive=is_decisive)
 
     def refuse_unless_chosen(self, reason: str) -> None:
         """Park the event with this reason, unless an operator has let it go on anyway."""
         journal = self.attempt.journal
         if journal.get(Kind.CHOSEN, "") is None:
             if not journal.entries:  # The operator's choice needs a journal to join.
-                self.attempt.recorder.add(JournalEntry(Kind.STARTED, "", 0, NO_START))
+                self.attempt.recorder.add(JournalEntry(Kind.STARTED, "", 0, NO_START.stored()))
             raise self.attempt.ask_choice(reason)
 
     def copy_message(self) -> bool:

@@ -46,6 +46,10 @@ class Host(Protocol):
         """The worker's requests about called actors."""
 
     @property
+    def salt(self) -> int:
+        """What sets the system's draws apart if its clock is virtual (``handlers.keys``), or 0."""
+
+    @property
     def setbacks(self) -> Setbacks:
         """When the system went back in time."""
 

@@ -59,6 +59,7 @@ from trilogue.actors.protocol.delivery.shares import ALL_SHARES, share_of
 from trilogue.actors.protocol.errors import TerminalError
 from trilogue.actors.protocol.format.handler_sessions import LogKind
 from trilogue.actors.protocol.format.headers import Content
+from trilogue.actors.protocol.format.late_calls import with_late_calls
 from trilogue.actors.protocol.format.records import ERASED, RUN, RUN_FIELDS, Run, headers_of
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.ids import HIDDEN, OUTBOX_ID_HEX_DIGITS, is_imported_id, sender_id_of, sender_of
@@ -213,6 +214,7 @@ class Dispatcher:
         self._names = names
         self._handler_of = handler_of
         self._limits = limits
+        self._late_us = limits.late_call_us
         self._unseen_after = NEVER  # No worker has seen the frames after this one (rule 7).
         self.scheduler = CallScheduler(limits)
         self.backlog = self.scheduler.backlog
@@ -1075,6 +1077,12 @@ class Dispatcher:
         self._write_commit(handled, commit, waiter)
 
     def _write_commit(self, handled: HandledSession, commit: HandlerCommit, waiter: CommitWaiter | None) -> None:
+        last, runs = handled.commit, handled.waiting
+        if last is not None and (last.late or commit.cursor > last.cursor) and handled.handler.runner is not None:
+            is_prompt = runs and runs[0].first_seq <= last.cursor + 1 and runs[0].stored_at_us > self.now_us - self._late_us
+            if last.late or not is_prompt:
+                seqs = range(0) if is_prompt else range(last.cursor + 1, commit.cursor + 1)
+                commit = commit._replace(late=with_late_calls(last.late, seqs, self.now_us, self._limits))
         handled.enter(COMMITTING)
         self.effects.append(_new(WriteCommitEffect, (handled, handled.number + 1, pack_commit(commit), commit, waiter)))
 

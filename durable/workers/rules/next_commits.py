@@ -7,6 +7,7 @@ from dataclasses import MISSING, fields
 from operator import attrgetter
 
 from trilogue.actors.protocol.ids import is_handler_id, sender_of
+from trilogue.client.calls.parties import cause_of_timer
 from trilogue.client.commits.commit_codec import COMMON_FIELDS, RARE_DEFAULTS
 from trilogue.client.commits.commits import (
     NO_LOGS,
@@ -15,6 +16,7 @@ from trilogue.client.commits.commits import (
     Parked,
     listed_seqs,
 )
+from trilogue.client.commits.schedule_rules import with_run
 from trilogue.client.commits.signals import remaining
 from trilogue.client.commits.state_log import INLINE_BYTES_MAX
 from trilogue.client.commits.trails import with_timer
@@ -37,8 +39,11 @@ def commit_after(
     """Build commit `number` from the one before it, a call's result and its stored `state`. It has no sends yet."""
     cursor, timers, steps, steps_timer = result.cursor, result.timers, result.steps, result.steps_timer
     trail = last.trail if last.state else (last.cursor,)
+    past_runs = last.past_runs
     if steps_timer and timers is not last.timers:  # The timer's event has finished.
-        trail = with_timer(trail, cursor, steps_timer, last.timer_due_us(steps_timer))
+        due_us, body = last.timers[steps_timer]
+        trail = with_timer(trail, cursor, steps_timer, due_us, cause_of_timer(body))
+        past_runs = with_run(past_runs, steps_timer, due_us, body)
     if result.forgets:
         last = last._replace(results={})
     results, archive = last.next_results(result.results, number) if result.results or last.archive else ({}, ())
@@ -54,10 +59,10 @@ def commit_after(
         commit = commit.awaiting(call_seqs, result.sends, result.awaited_positions, number)
     if result.waits is not None or last.signals or last.taken:
         commit = with_signals(commit, last, result.waits)
-    if last.moved is not None:
-        commit = commit._replace(moved=last.moved)
+    if last.moved is not None or past_runs:
+        commit = commit._replace(moved=last.moved, past_runs=past_runs)
     if result.forgets:
-        commit = commit._replace(state=b"", timers={}, trail=None, is_forgotten=True)
+        commit = commit._replace(state=b"", timers={}, trail=None, past_runs={}, is_forgotten=True)
     return commit
 
 

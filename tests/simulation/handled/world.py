@@ -397,6 +397,7 @@ class Shell:
                 self.happen(dispatcher.progress.alarms_loaded, effect, *found, upto)
 
     setbacks = NO_SETBACKS
+    salt = 0
 
     def now_us(self) -> int:
         return self._world.now_us + self._worker.wrong_us

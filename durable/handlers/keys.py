@@ -1,0 +1,60 @@
+"""The keys of calls and steps. Other systems remember them, so no result of these functions may ever change. Pure. Rules:
+
+1. The key of a message or of a plain handler's timer is its *position*: its seq, or its timer and due time (``setbacks``).
+2. A call that a handler has made, and a scheduled call, have a *cause* instead. That number derives from the event that has
+   made the call, and from what identifies the call there. A restored system that makes the call again finds that number.
+3. An event's *seed* stands for it in the causes of its calls, and in its draws. Seeds differ between systems: that of a
+   position has the microsecond at which the event was stored, and the *salt* of a system whose clock is virtual.
+4. An event keeps the cause and the salt of its first request, even if that has none (``call_start``).
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from hashlib import sha256
+from typing import Final
+from urllib.parse import quote
+from uuid import UUID
+
+from trilogue.client.calls.call_messages import Arguments
+from trilogue.client.calls.causes import cause_of, digest_of_arguments
+from trilogue.client.calls.continuations import Continuation
+from trilogue.durable.handlers.event import Event
+
+QUOTED_KEY_CHARACTERS_MAX: Final = 255  # Services such as Stripe accept no longer idempotency key.
+
+
+def position_of(event: Event | Continuation, stamp_us: int) -> str:
+    """Return what follows the actor's name in a key under rule 1."""
+    position = f"{event.timer}@{event.at_us}" if event.timer else str(event.seq)
+    return f"{position}.{stamp_us}" if stamp_us else position
+
+
+def call_key(own_sender: str, place: str, afresh_us: int) -> str:
+    """Return `Context.key`. `place` is a position, or a cause in hex."""
+    key = f"{own_sender[1:]}/{place}!{afresh_us}" if afresh_us else f"{own_sender[1:]}/{place}"
+    if key.isascii() and key.isprintable():
+        return key
+    # No other key begins with a tilde, so this cannot equal the key of an id that contains percent signs.
+    quoted = quote(key, safe="/@:!", errors="surrogatepass")
+    return "~" + (quoted if len(quoted) < QUOTED_KEY_CHARACTERS_MAX else sha256(quoted.encode()).hexdigest())
+
+
+def step_key(key: str, step: str) -> str:
+    """Return `Context.step_key`. It is a UUID, because some services accept nothing else."""
+    return str(UUID(bytes=sha256(f"{key}\n{step}".encode(errors="surrogatepass")).digest()[:16], version=4))
+
+
+class SendCauses:
+    """Gives the one-way calls and the schedules of one attempt their causes. Equal ones are numbered."""
+
+    def __init__(self, event: Event, seed: str) -> None:
+        self.event = event
+        self._seed = seed
+        self._counts = Counter[tuple[int, str, str, str]]()
+
+    def next(self, kind: int, session: str, method: str, arguments: Arguments) -> int:
+        """Return the cause of one more such call."""
+        call = kind, session, method, digest_of_arguments(arguments).hex()
+        self._counts[call] += 1
+        return cause_of(self._seed, *call, self._counts[call])

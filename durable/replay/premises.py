@@ -15,7 +15,7 @@ Otherwise the call is parked with a `Difference`. The same check precedes a wait
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.format.handler_sessions import class_of
@@ -52,7 +52,8 @@ class Premises:
         self._recorder = recorder
         self._key = session.partition("/")[2]
         self._found: dict[Subject, _Found] = {}
-        self._replaced: list[Record] = []
+        self._replaced: dict[Hashable, Record] = {}  # By their targets and keys.
+        self._misplaced: Difference | None = None
         self._doubt = ""
         self._furthest = 0  # The last place of an operation that has been reached.
         self._recurred: list[tuple[BaseException, JournalEntry | None]] = []
@@ -66,10 +67,11 @@ class Premises:
 
     def take(self, wanted: Wanted, record: Record) -> None:
         """Give a request this record."""
+        self._note_misplaced(wanted)
         wanted.record, record.taker = record, wanted
         is_operation = record.subject in self.unreached or record.is_one_way or self._is_gone(record.subject)
         if is_operation and not record.equals(wanted) and not self._is_changed(record.subject):
-            self._replaced.append(record)
+            self._replaced |= {(record.target, key): record for key in record.keys if not record.call.name}
             if record.differs_from(wanted):
                 self.differs(record.subject, label_of(record.call), label_of(wanted.call), wanted.keys[0])
 
@@ -92,9 +94,9 @@ class Premises:
         if is_complete and self.lookup.sends and (self.match_sends is None or self.match_sends() or request is None):
             self.lookup.sends = [one for one in self.lookup.sends if one.taker is None and not self._is_gone(one.subject)]
             missing += [one.subject for one in self.lookup.sends]
-        if (misplaced := self._misplaced(request)) is not None:
-            return misplaced
-        if self._journal.is_choice_open and not self._doubt:
+        if request is not None and request.wanted is not None and request.wanted.record is None:
+            self._note_misplaced(request.wanted)
+        if self._journal.is_choice_open and not (self._doubt or self._misplaced):
             self._accept(missing if request is None or not request.is_inserted else [], is_complete)
             return None
         if missing:
@@ -103,6 +105,8 @@ class Premises:
 
     def obstacle(self) -> CannotContinue | None:
         """Return what has been found so far."""
+        if self._misplaced is not None:
+            return self._misplaced
         if self._found and not self._journal.is_choice_open:
             first, *_ = self._found.values()
             reasons = [*dict.fromkeys(one.reason for one in self._found.values())]
@@ -119,16 +123,13 @@ class Premises:
         origins = ((one, journal.origin_of(one)) for one in self.unreached)
         return [one for one, origin in origins if origin.handles_error and origin.branch == request.branch.id]
 
-    def _misplaced(self, request: BranchRequest | None) -> CannotContinue | None:
-        """Refuse a new call that has the arguments of a replaced record. One call would be skipped, and the other repeated."""
-        if request is None or (wanted := request.wanted) is None or wanted.record is not None:
-            return None
-        for record in self._replaced:
-            if record.taker is not None and not record.call.name and record.equals(wanted):
-                reason = f"{self._kind_of(record.subject)} is recorded, but another such call now comes first"
-                present = f"{label_of(record.taker.call)}, which needs a name of its own before the call can go on anyway"
-                return Difference(reason, label_of(record.call), present)
-        return None
+    def _note_misplaced(self, wanted: Wanted) -> None:
+        """Refuse a request with the arguments of a replaced record. To go on would skip one call, and repeat the other."""
+        for key in wanted.keys if self._replaced and self._misplaced is None else ():
+            if (record := self._replaced.get((wanted.target, key))) is not None and record.taker is not None:
+                reason = f"{self._kind_of(record.subject)} is recorded, but another one without a name now comes first"
+                present = f"{label_of(record.taker.call)}, which needs a name before the call can go on anyway"
+                self._misplaced = Difference(reason, label_of(record.call), present)
 
     def _note_missing(self, missing: list[Subject], request: BranchRequest | None, ending: str) -> None:
         is_new = request is not None and request.subject not in self._journal.requested
@@ -221,7 +222,7 @@ class Premises:
     def release(self) -> None:
         """See `Attempt.release`."""
         self._recurred.clear()
-        self.match_sends = None
+        self.match_sends = self._misplaced = None
         for record in self.lookup.records.values():
             record.taker = None
 

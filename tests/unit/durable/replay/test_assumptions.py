@@ -9,6 +9,7 @@ from uvloop import Loop  # The fixtures replace it with a virtual loop, but only
 
 from in_process_system import in_system
 from trilogue import App
+from trilogue.client import UsageError
 from trilogue.durable.replay import assumptions, loop_hooks
 
 pytestmark = pytest.mark.environments("replay", "pythons")
@@ -80,7 +81,7 @@ def test_another_collector_fails_its_assumption(monkeypatch, is_tracked):
 
 
 @in_system
-async def test_each_worker_names_the_failed_assumption_of_its_process_and_still_works(system, caplog):
+async def test_no_worker_starts_in_a_process_whose_assumption_has_failed(system):
     app = App("job")
 
     @app.actor
@@ -95,7 +96,6 @@ async def test_each_worker_names_the_failed_assumption_of_its_process_and_still_
             with pytest.MonkeyPatch.context() as monkeypatch:
                 if is_first:
                     rename(monkeypatch, asyncio.Queue.join)
-                async with system.working(app):
-                    assert await system.client.actor(Echo, 1).say("hello") == "hello"
-                    await asyncio.sleep(1)
-    assert caplog.text.count("a replay cannot see a wait for a Queue") == 2
+                with pytest.raises(UsageError, match="a replay cannot see a wait for a Queue"):
+                    async with system.working(app):
+                        pass

@@ -1,18 +1,15 @@
-"""A call that two releases of a method both make takes effect once. In doubt, the call is parked before any new work (G12)."""
+"""A replay repeats its journal, or the call is parked before any new work. An operator can accept the difference (G12)."""
 
 import textwrap
-from contextlib import nullcontext
 
 import pytest
 
-pytestmark = [
-    pytest.mark.guarantee("G12"),
-    pytest.mark.filterwarnings("ignore:.* (had already passed|counts as)"),
-    pytest.mark.environments("pythons"),
-    pytest.mark.real_clock,
-]
+pytestmark = [pytest.mark.guarantee("G12"), pytest.mark.environments("pythons"), pytest.mark.real_clock]
 
 ORDER = """
+def pay(amount):
+    paid.extend([amount] * bool(amount))
+
 @app.actor
 @dataclass
 class Order:
@@ -25,8 +22,8 @@ class Order:
         def send(amount):
             ctx.actor(Wallet, "a").charge.send(amount)
 
-        async def step(name):
-            await ctx.once(name, int)
+        async def step(name, amount=0):
+            await ctx.once(name, pay, amount)
 
         async def day():
             await ctx.sleep("day", timedelta(days=1))
@@ -59,79 +56,169 @@ def loop(*amounts):
     return f"for amount in {amounts}: await call(amount); await day()"
 
 
+def accepted_daily(shop, *bodies):
+    """Like `deployed_daily`, but let the call go on anyway whenever it is parked. Return it, and how often that was."""
+    shop.deploy(method(bodies[0]))
+    handle, choices = shop.order().run.start(), 0
+    shop.system.advance(hours=12)
+    for day in range(len(bodies) + 10):
+        if day + 1 < len(bodies):
+            shop.deploy(method(bodies[day + 1]))
+        shop.system.advance(days=1)
+        if shop.system.failures:
+            shop.system.retry("Order/1", anyway=True)
+            choices += 1
+    return handle, choices
+
+
+CHARGE = "a call of charge to Wallet"
+GONE = "is recorded, but the method no longer gets there"
+DIFFERENCES = {  # The former code, the new code, the reason, and the payments if the call goes on anyway.
+    "a step's argument": ("await step('a 1', 10)", "await step('a 1', 25)", "step 'a #' has other arguments", [10]),
+    "a call's argument": ("await call(1)", "await call(2)", f"{CHARGE} has other arguments", [1]),
+    "a named call's": ("await call(1, name='n')", "await call(2, name='n')", f"{CHARGE} has other arguments", [1]),
+    "a call that gains a name": ("await call(1)", "await call(2, name='n')", f"{CHARGE} has other arguments", [1]),
+    "a send's argument": ("send(1); await call(2)", "send(5); await call(2)", f"{CHARGE} has other arguments", [1, 2]),
+    "calls in a gather": (
+        "await asyncio.gather(call(1), call(2), call(3))",
+        "await asyncio.gather(call(4), call(2), call(5))",
+        f"{CHARGE} has other arguments",
+        [1, 2, 3],
+    ),
+    "two kinds": (
+        "await step('a', 1); await call(2)",
+        "await step('a', 3); await call(4)",
+        f"step 'a' has other arguments; {CHARGE} has other arguments",
+        [1, 2],
+    ),
+    "a removed step": ("await step('a', 1); await call(2)", "await call(2)", f"step 'a' {GONE}", [1, 2]),
+    "a removed call": ("await call(1); await call(2)", "await call(2)", f"{CHARGE} {GONE}", [1, 2]),
+    "a removed send": ("send(1); await call(2)", "await call(2)", f"{CHARGE} {GONE}", [1, 2]),
+    "a renamed step": (
+        "await step('a', 1)",
+        "await step('b', 2)",
+        "is recorded, but step 'b' now comes first",
+        [1, 2],
+    ),
+    "a renamed call": ("await call(1, name='n')", "await call(1, name='m')", f"but {CHARGE} now comes first", [1, 1]),
+    "another actor": ("await call(1)", "await call(1, 'b')", f"but {CHARGE} now comes first", [1, 1]),
+    "an added step": ("await call(1)", "await step('a', 9); await call(1)", "but step 'a' now comes first", [1, 9]),
+    "many added steps": (
+        "await call(1)",
+        "[await step(f'new {k}', 9) for k in range(50)]; await call(1)",
+        "but step 'new #' now comes first",
+        [1, *[9] * 50],
+    ),
+    "an added call": ("await step('a', 1)", "await call(9); await step('a', 1)", f"but {CHARGE} now comes first", [1, 9]),
+    "an added call with a name": (
+        "await call(1, name='n')",
+        "await call(9, name='m'); await call(1, name='n')",
+        f"but {CHARGE} now comes first",
+        [1, 9],
+    ),
+    "an added wait": ("await call(1)", "await ctx.sleep('new', 1); await call(1)", "but the sleep 'new' now comes first", [1]),
+    "a shifted list": (
+        "[await call(k) for k in (1, 2, 3)]",
+        "[await call(k) for k in (2, 3, 4)]",
+        f"{CHARGE} {GONE}",
+        [1, 2, 3, 4],
+    ),
+}
+
+
+@pytest.mark.parametrize("edit", DIFFERENCES)
+def test_a_difference_parks_the_call_before_new_work_until_a_rollback(shop, edit):
+    old, new, reason, _ = DIFFERENCES[edit]
+    shop.deploy(method(f"{old}; await day(); await step('next', 7)"))
+    handle = shop.order().run.start()
+    shop.system.settle()
+    before = [*shop.paid]
+    for _ in range(2):  # The next worker finds the same.
+        shop.deploy(method(f"{new}; await day(); await step('next', 7)"))
+        shop.system.advance(days=2)
+        assert f"{reason}. Recorded: " in shop.reason()
+        assert shop.paid == before
+    shop.deploy(method(f"{old}; await day(); await step('next', 7)"))
+    handle.result()
+    assert shop.paid == [*before, 7]
+
+
+@pytest.mark.parametrize("edit", DIFFERENCES)
+def test_one_choice_accepts_a_difference_for_all_later_replays(shop, edit):
+    old, new, _, paid = DIFFERENCES[edit]
+    handle, choices = accepted_daily(shop, *(f"{one}; await day(); await day(); await day()" for one in (old, new)))
+    assert (handle.done(), choices, shop.paid) == (True, 1, paid)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "recorded", "present"),
+    [
+        ("await step('a', 10)", "await step('a', 25)", "step 'a' with (10)", "step 'a' with (25)"),
+        ("await call(1)", "await call(2)", *(f"the call charge(amount={k}) to 'Wallet/a'" for k in (1, 2))),
+        ("await step('a')", "await step('b')", "step 'a'", "step 'b'"),
+        ("await step('a')", "return got", "step 'a'", "the method returns"),
+        ("await step('a')", "raise TerminalError('no')", "step 'a'", "the method raises TerminalError('no')"),
+    ],
+)
+def test_the_reason_shows_the_recorded_and_the_present_request(shop, old, new, recorded, present):
+    deployed_daily(shop, f"{old}; await day()", f"{new}; await day()")
+    assert f"Recorded: {recorded}. Now: {present}. " in shop.reason()
+
+
+def test_calls_that_differ_alike_have_one_reason(shop):
+    body = "for k in range(9): await step(f'pay {ctx.id} {ctx.uuid()} {k}', PRICE); await day()"
+    shop.deploy(method(body.replace("PRICE", "10")))
+    for person in ("ann", "bob"):
+        shop.order(person).run.start()
+        shop.system.advance(days=2)
+    shop.deploy(method(body.replace("PRICE", "25")))
+    shop.system.advance(days=1)
+    reasons = [one.error.splitlines()[-1].split("journal: ")[1].split(". Recorded")[0] for one in shop.system.failures]
+    assert reasons == 2 * ["step 'pay # # #' has other arguments"]
+
+
+def test_a_choice_accepts_no_later_difference(shop):
+    body = "await step('a', {}); await step('b', {}); await day(); await day(); await day()"
+    bodies = body.format(1, 2), body.format(3, 2), body.format(3, 4)
+    _, choices = accepted_daily(shop, *bodies)
+    assert (choices, shop.paid) == (2, [1, 2])
+
+
+def test_the_former_code_fits_a_call_whose_difference_was_accepted(shop):
+    body = "await step('a', {}); await call({}); await day(); await day(); await day()"
+    bodies = body.format(1, 2), body.format(5, 3)
+    handle, choices = accepted_daily(shop, *bodies, bodies[0])
+    assert (handle.result(), choices, shop.paid) == ([2], 1, [1, 2])
+
+
 @pytest.mark.parametrize(
     ("bodies", "paid"),
     [
         ([loop(10, 10, 10, 10)] * 2 + [loop(12, 12, 12, 12)], [10, 10, 12, 12]),
         ([loop(*[price] * 5) for price in (10, 12, 10, 12)], [10, 12, 10, 12, 12]),
         ([loop(*[price] * 11) for price in range(10)], [*range(10), 9]),
-        ([loop(10, 20, 30)] * 2 + [loop(20, 30, 40)], [10, 20, 40]),
-        ([loop(10, 10, 10, 10)] * 2 + [loop(5, 5, 5, 10)], [10, 10, 5, 10]),
         ([loop(1, 2, 3)] * 2 + [f"await day()\n{loop(1, 2, 3)}"], [1, 2, 3]),
         ([f"await day()\n{loop(1, 2, 3)}"] * 3 + [loop(1, 2, 3)], [1, 2, 3]),
         (["await call(1); await call(1); await day()", "await call(2); await call(2); await day(); await call(2)"], [1, 1, 2]),
-        (["await call(1); await day(); await call(9)", "await day(); await call(9)"], [1, 9]),
         (["await call(1); await race(); await call(9)", "await race(); await call(9)"], [1, 9]),
-        (["await step('a'); await call(1); await day()", "await call(2); await day()"], [1]),
-        (["await step('a'); await call(1); await day()", "await step('b'); await call(2); await day()"], [1]),
-        (["await call(1); await day()", "await step('new'); await call(2); await day()"], [1]),
-        (["await call(1); await day()", "[await step(f'new {k}') for k in range(50)]; await call(2); await day()"], [1]),
-        (["await call(1); await day()", "await asyncio.wait_for(call(2), 60); await day()"], [1]),
-        (["await asyncio.wait_for(call(1), 60); await day()", "await call(2); await day()"], [1]),
-        (["await call(1); await day()", "await call(2, name='named'); await day()"], [1]),
-        (["await call(1, name='named'); await day()", "await call(2); await day()"], [1]),
-        (
-            ["await asyncio.gather(call(1), call(2)); await day()", "await asyncio.gather(call(3), call(4)); await day()"],
-            [1, 2],
-        ),
-        (
-            [
-                "await call(1); await step('a'); await day(); await day()",
-                *(f"await step('a'); await call({n}); await day(); await day()" for n in (1, 2)),
-            ],
-            [1],
-        ),
     ],
-    ids=[
-        "a price rises",
-        "a price returns",
-        "a price changes ten times",
-        "new prices equal later ones",
-        "a later price equals an earlier one",
-        "a wait of the loop's name is added",
-        "a wait of the loop's name is removed",
-        "calls without a wait between them",
-        "a call before the wait is removed",
-        "a call before a wait in a task is removed",
-        "a step is removed",
-        "a step is renamed",
-        "a step is added",
-        "many steps are added",
-        "a call moves into a task",
-        "a call leaves its task",
-        "a call gains a name",
-        "a call loses its name",
-        "calls in a gather",
-        "a call moves, and changes later",
-    ],
+    ids=["rises", "returns", "changes ten times", "added wait", "removed wait", "no wait between", "wait in a task"],
 )
-def test_a_call_whose_arguments_change_takes_effect_once(shop, bodies, paid):
-    got = deployed_daily(shop, *bodies).result()
+def test_each_pass_of_a_loop_takes_effect_once_if_the_operator_accepts_all(shop, bodies, paid):
+    handle, _ = accepted_daily(shop, *bodies)
+    got = handle.result()
     assert shop.paid == paid
     assert got == paid[-len(got) :]
 
 
-def test_calls_without_waits_between_them_stay_matched_through_later_attempts(shop):
-    body = "for k in range(6):\n    await call({})\n    assert k != {}"
-    policy = lambda source: source.replace("    async def run", "    @retried(RetryPolicy(attempts=None))\n    async def run")  # noqa: E731
-    shop.deploy(policy(method(body.format(10, 2))))
-    handle = shop.order().run.start()
-    for failing in (3, 4, None):
-        shop.system.advance(minutes=5)
-        with pytest.warns(RuntimeWarning, match="counts as made") if failing == 3 else nullcontext():
-            shop.deploy(policy(method(body.format(12, failing))))
-            shop.system.advance(minutes=5)
-    assert handle.result() == shop.paid == [10, 10, 10, 12, 12, 12]
+@pytest.mark.parametrize("old", ["await call(1); await day()", loop(1, 1, 1)])
+def test_no_choice_lets_an_added_call_take_the_record_of_the_next_one(shop, old):
+    handle, _ = accepted_daily(shop, old, old.replace("await call(", "await call(9); await call("))
+    assert "needs a name" in shop.reason()
+    assert shop.paid == [1]
+    shop.deploy(method(old))
+    shop.system.advance(days=3)
+    assert handle.result() == shop.paid
 
 
 @pytest.mark.parametrize(
@@ -139,100 +226,114 @@ def test_calls_without_waits_between_them_stay_matched_through_later_attempts(sh
     [
         ("await step('a'); await call(1)", "await call(1); await step('a')", [1], [1]),
         ("await call(1); await step('a')", "await step('a'); await call(1)", [1], [1]),
+        ("await step('a', 1); await step('b', 2)", "await step('b', 2); await step('a', 1)", [1, 2], []),
         ("await call(1); await call(2)", "await call(2); await call(1)", [1, 2], [2, 1]),
-        ("await call(1); await call(2)", "await call(2)", [1, 2], [2]),
-        ("await call(1)", "await call(9); await call(1)", [1, 9], [9, 1]),
-        ("await step('a'); await call(1)", "await call(9); await step('a'); await call(1)", [1, 9], [9, 1]),
-        ("await step('a'); await call(1)", "await call(1); await step('a'); await call(1)", [1, 1], [1, 1]),
-        ("await call(1, name='named')", "await call(9); await call(2, name='named')", [1, 9], [9, 1]),
-        ("await call(1, name='named')", "await call(1, name='other')", [1, 1], [1]),
-        ("await call(1)", "send(1)", [1], []),
-        ("send(1); await call(2)", "send(5); await call(2)", [1, 2], [2]),
-        ("send(1); await call(2)", "send(9); send(1); await call(2)", [1, 2, 9], [2]),
-        ("send(1); await call(2); send(3)", "await call(2); send(3)", [1, 2, 3], [2]),
+        ("await call(1)", "await asyncio.wait_for(call(1), 60)", [1], [1]),
+        ("await asyncio.wait_for(call(1), 60)", "await call(1)", [1], [1]),
+        ("await call(1)", "await call(1, name='named')", [1], [1]),
+        ("await call(1, name='named')", "await call(1)", [1], [1]),
+        ("send(1); send(2); await call(3)", "send(2); send(1); await call(3)", [1, 2, 3], [3]),
     ],
 )
-def test_calls_keep_their_records_if_others_are_added_moved_or_removed(shop, old, new, paid, got):
+def test_a_replay_that_reaches_all_its_records_in_another_way_goes_on(shop, old, new, paid, got):
     handle = deployed_daily(shop, f"{old}; await day()", f"{new}; await day()")
     assert (handle.result(), shop.paid) == (got, paid)
 
 
 @pytest.mark.parametrize(
-    ("old", "new", "got"),
+    "body",
     [
-        ("await call(1); await call(2); await day()", "await call(5); await day()", [1, 2]),
-        ("await call(1); await day()", "await call(9); await call(5); await day()", [1]),
-        ("await call(1); await call(2); await day()", "await call(5); await call(1); await day()", [1, 2]),
-        ("await call(1); await day(); await call(1)", "await day(); await call(1)", [1, 1]),
-        ("await call(1); await race(); await call(1)", "await race(); await call(1)", [1, 1]),
-        ("await call(1); await step('a'); await day()", "await step('a'); await call(5); await day()", [1]),
-        ("await step('a'); await call(1); await day()", "await call(5); await step('a'); await day()", [1]),
-        ("send(1); await call(2); await day()", "await call(1); await call(2); await day()", [2]),
-        ("await call(1); await day()", "send(5); await day()", [1]),
-        ("await call(1); await day(); await call(2)", "await call(2); await day(); await call(1)", [1, 2]),
-        ("await call(1); await day()", "await call(9); assert got == [9]; await call(1); await day()", [1]),
-    ],
-    ids=[
-        "removed and changed",
-        "added and changed",
-        "swapped and changed",
-        "one of two equal calls is removed",
-        "the same around a task",
-        "moved back and changed",
-        "moved forward and changed",
-        "a send is now awaited",
-        "no longer awaited and changed",
-        "reversed around a wait",
-        "a failure over another call's outcome",
+        "for _ in range(6): await step('charge', 10); await day()",
+        "await step('charge', 10); await step('charge', 10)",
+        "await asyncio.gather(step('charge', 10), step('charge', 10))",
+        "for k in range(6): await ctx.once(f'month {k}', step, 'charge', 10); await day()",
+        "await ctx.once('month', step, 'charge', 10); await day(); await step('charge', 10)",
     ],
 )
-def test_a_doubt_parks_the_call_before_new_work_until_a_rollback(shop, old, new, got):
-    shop.deploy(method(old))
+def test_the_name_of_a_step_is_used_once(shop, body):
+    deployed_daily(shop, body)
+    assert "the step name 'charge' was already used" in shop.reason()
+    assert shop.paid in ([], [10])
+
+
+def test_a_step_that_runs_again_gets_the_results_of_the_steps_within_it(shop):
+    body = """
+        async def outer():
+            await step('charge', 10)
+            paid.append(0)
+            assert len(paid) == 3
+        await ctx.once('outer', outer, retry=RetryPolicy(attempts=2))
+    """
+    assert (deployed_daily(shop, body).result(), shop.paid) == ([], [10, 0, 0])
+
+
+def test_a_failure_that_the_method_has_acted_on_holds_only_for_its_arguments(shop):
+    body = "try: await ctx.once('split', divmod, 1, {})\nexcept ZeroDivisionError: await day()"
+    deployed_daily(shop, body.format(0), body.format(1))
+    assert "step 'split' has other arguments" in shop.reason()
+
+
+@pytest.mark.parametrize("fix", ["await ctx.once('split', divmod, 1, 1)", "await step('other')", "pass"])
+def test_a_fix_may_change_or_remove_the_step_that_has_failed(shop, fix):
+    shop.deploy(method("await call(1); await ctx.once('split', divmod, 1, 0)"))
     handle = shop.order().run.start()
-    shop.system.settle()
-    before = [*shop.paid]
-    for _ in range(2):  # The next worker has the same doubt.
-        shop.deploy(method(f"{new}; await step('next'); paid.append('next')" if "send(5)" not in new else new))
-        shop.system.advance(days=2)
-        assert "'Wallet/a'" in (reason := shop.reason())
-        assert "ctx.now" in reason
-        assert shop.paid == before
-    shop.deploy(method(old))
-    assert handle.result() == got
+    shop.system.advance(hours=2)
+    shop.deploy(method(f"await call(1); {fix}; await day()"))
+    shop.system.advance(days=2)
+    assert handle.result() == shop.paid == [1]
 
 
-@pytest.mark.parametrize(
-    ("old", "new", "paid", "got"),
-    [
-        ("await call(1); await call(2)", "await call(5)", [1, 2], [1]),
-        ("await call(1)", "await call(9); await call(5)", [1, 5], [1, 5]),
-        ("send(1); await call(2)", "await call(1); await call(2)", [1, 2, 1], [1, 2]),
-    ],
-)
-def test_a_call_that_goes_on_anyway_takes_the_records_in_their_order(shop, old, new, paid, got):
-    handle = deployed_daily(shop, f"{old}; await day()", f"{new}; await day()")
-    assert "--anyway" in shop.reason()
-    shop.system.retry("Order/1", anyway=True)
-    shop.system.advance(days=1)
-    assert (handle.result(), shop.paid) == (got, paid)
+def test_a_replay_counts_the_failures_before_a_repetition_has_succeeded(shop):
+    body = """
+        def flaky():
+            paid.append(0)
+            assert len(paid) == 3
+        for tries in range(1, 9):
+            try:
+                await ctx.once('flaky', flaky)
+                break
+            except AssertionError:
+                await asyncio.sleep(0.01)
+        await call(tries); await day(); await day()
+    """
+    assert (deployed_daily(shop, body).result(), shop.paid) == ([3], [0, 0, 0, 3])
 
 
-def test_a_call_in_the_place_of_one_that_an_earlier_deploy_has_removed_does_not_get_its_outcome(shop):
-    days = "await day(); await day(); await day()"
-    deployed_daily(shop, f"await call(1); {days}", days, f"await call(5); {days}")
-    assert "may be new" in shop.reason()
+def test_a_retry_that_holds_a_semaphore_goes_on_before_the_tasks_that_wait_for_it(shop):
+    body = """
+        permit = asyncio.Semaphore()
+        async def one(k):
+            async with permit:
+                await ctx.once(f'flaky {k}', lambda: 1 // (k + ctx.attempt - 1))
+                await step(f'pay {k}', k + 1)
+        tasks = [asyncio.create_task(one(k)) for k in range(3)]
+        await asyncio.wait(tasks)
+        for task in tasks: task.result()
+    """.replace("ctx.attempt - 1", "len(paid)")
+    assert (deployed_daily(shop, body).result(), shop.paid) == ([], [2, 3, 1])
 
 
-def test_a_call_beyond_the_wait_is_new_but_warns_of_the_one_that_is_gone(shop):
-    with pytest.warns(RuntimeWarning, match=r"charge\(amount=9\).* counts as new, .* charge\(amount=1\)"):
-        deployed_daily(shop, "await call(1); await day(); await call(9)", "await day(); await call(9)")
-    assert shop.paid == [1, 9]
-
-
-def test_calls_that_get_the_arguments_of_later_ones_keep_their_places_with_a_warning(shop):
-    with pytest.warns(RuntimeWarning, match=r"charge\(amount=2\).* counts as the call that was made there"):
-        deployed_daily(shop, loop(1, 2, 3), loop(1, 2, 3), loop(2, 3, 4))
-    assert shop.paid == [1, 2, 4]
+def test_a_failure_recurs_once_the_task_that_it_has_cancelled_has_undone_its_work(shop):
+    body = """
+        async def booking():
+            try:
+                await step('book', 1)
+                await day()
+            except asyncio.CancelledError:
+                await step('unbook', -1)
+                raise
+        async def paying():
+            await ctx.sleep('pause', 60)
+            await ctx.once('pay', lambda: 1 // (len(paid) - 1))
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(booking())
+                group.create_task(paying())
+        except* ZeroDivisionError:
+            assert ctx.attempt > 1
+        await call(5)
+    """
+    assert (deployed_daily(shop, body).result(), shop.paid) == ([5], [1, -1, 5])
 
 
 def plans(*firsts):
@@ -259,22 +360,12 @@ def test_edited_tasks_repeat_no_call_and_finish_at_the_latest_after_a_rollback(s
     assert len(shop.paid) == len({*shop.paid}) and {*shop.paid} >= {*handle.result()}  # noqa: PT018
 
 
-def test_a_retry_that_gets_further_keeps_the_call_of_its_finally_block(shop, recwarn):
-    body = "try:\n    assert ctx.attempt > 1\n    await step('work')\nfinally:\n    await call(ctx.attempt)"
-    shop.deploy(method(body).replace("    async def run", "    @retried(RetryPolicy(attempts=2))\n    async def run"))
-    handle = shop.order().run.start()
-    shop.system.advance(minutes=1)
-    assert "handled an error" in shop.reason()
-    shop.system.retry("Order/1", anyway=True)
-    assert handle.result() == shop.paid == [1]
-
-
-def test_a_loop_may_visit_its_actors_in_another_order(shop):
+def test_a_loop_may_visit_the_actors_that_it_has_visited_in_another_order(shop):
     def visiting(order):
         return f"for wallet in {order!r}: await call(ord(wallet), wallet); await day()"
 
-    handle = deployed_daily(shop, visiting("abcd"), visiting("abcd"), visiting("cadb"), visiting("dcba"))
-    assert (handle.result(), sorted(shop.paid)) == ([*b"dcba"], [*b"abcd"])
+    handle = deployed_daily(shop, visiting("abcd"), visiting("abcd"), visiting("bacd"), visiting("cbad"))
+    assert (handle.result(), shop.paid) == ([*b"cbad"], [*b"abcd"])
 
 
 def test_an_edit_under_ctx_now_applies_only_to_the_days_that_follow(shop):
@@ -287,21 +378,7 @@ def test_an_edit_under_ctx_now_applies_only_to_the_days_that_follow(shop):
     assert handle.result() == shop.paid == [1, 1, 9, 1]
 
 
-@pytest.mark.parametrize(
-    ("work", "text"), [("step('new')", "runs the new step 'new'"), ("call(1)", "makes a new call of charge")]
-)
-def test_new_work_warns_only_where_the_call_has_already_been(shop, recwarn, work, text):
-    deployed_daily(shop, "await day()", f"await day(); await {work}")
-    deployed_daily(shop, "await day()", f"await {work}")
-    assert [one.message for one in recwarn if one.category is RuntimeWarning] == []
-    shop.deploy(method("await day()"))
-    shop.order("2").run.start()
-    shop.deploy(method(f"await {work}; await day()"))
-    with pytest.warns(RuntimeWarning, match=f"'Order/2' {text} .*in a part .* already passed"):
-        shop.system.advance(days=1)
-
-
-def test_a_child_that_was_continued_in_a_task_keeps_its_record_when_the_task_and_an_argument_change(shop):
+def test_a_child_that_was_continued_in_a_task_keeps_its_record_when_it_leaves_that_task(shop):
     def release(call, bug=""):
         till = (
             f"@app.actor\n@dataclass\nclass Till:\n    def pay(self, amount: int) -> None:\n        {bug}paid.append(amount)\n"
@@ -313,6 +390,6 @@ def test_a_child_that_was_continued_in_a_task_keeps_its_record_when_the_task_and
     shop.system.settle()
     shop.deploy(release("asyncio.ensure_future(pay(10))"))
     shop.system.advance(hours=1)
-    shop.deploy(release("pay(12)"))
+    shop.deploy(release("pay(10)"))
     shop.system.advance(days=2)
     assert (shop.paid, shop.module.app.calls(shop.system.client)) == ([10], [])

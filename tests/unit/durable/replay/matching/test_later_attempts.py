@@ -15,7 +15,6 @@ from trilogue.testing import HandlerFailed, TestSystem
 app = App("attempts")
 versions = []
 pytestmark = [
-    pytest.mark.filterwarnings("ignore:.* (had already passed|counts as made)"),
     pytest.mark.environments("pythons"),
     pytest.mark.real_clock,
 ]
@@ -71,16 +70,16 @@ def in_turn(people, clock=int, is_named=False):
     return version
 
 
-@pytest.mark.parametrize(("first", "second"), [("abc", "cab"), ("a", "ba"), ("ab", "cba"), ("ab", "bca"), ("ab", "cadbe")])
+@pytest.mark.parametrize(("first", "second"), [("abc", "cab"), ("ab", "bac"), ("abc", "cbaed")])
 def test_a_loop_in_another_order_pays_each_person_once(first, second):
     assert run(in_turn(first), in_turn(second)) == ([*second], sorted(second))
 
 
-@pytest.mark.parametrize(("first", "second"), [("abc", "cab"), ("a", "ba"), ("ab", "ba"), ("abc", "bcd")])
-def test_a_loop_with_times_in_another_order_parks_and_asks_for_names(first, second):
-    with pytest.raises(HandlerFailed, match=r"may be new, or may be .* options\(name="):
-        run(in_turn(first, time.time), in_turn(second, time.time))
-    assert run(in_turn(first, time.time, True), in_turn(second, time.time, True)) == ([*second], sorted({*first, *second}))
+@pytest.mark.parametrize("is_named", [False, True])
+@pytest.mark.parametrize(("first", "second"), [("a", "ba"), ("ab", "bca"), ("abc", "bcd"), ("ab", "c")])
+def test_a_loop_over_other_people_parks_before_it_pays_any_of_them(first, second, is_named):
+    with pytest.raises(HandlerFailed, match=r"Recorded: the call pay\(person='a'.*Now: the call pay\(person='[bcd]'"):
+        run(in_turn(first, int, is_named), in_turn(second, int, is_named))
 
 
 def at_once(people, clock, permits=1000):
@@ -96,33 +95,22 @@ def at_once(people, clock, permits=1000):
 
 @pytest.mark.parametrize("form", [in_turn, at_once, lambda *both: at_once(*both, permits=2)], ids=["loop", "gather", "limited"])
 @pytest.mark.parametrize("clock", [time.time, lambda: str(uuid.uuid4())], ids=["time", "uuid"])
-def test_calls_whose_arguments_vary_keep_their_positions(form, clock):
-    assert run(form("abc", clock), form("abcde", clock), form("abcdef", clock)) == ([*"abcdef"], [*"abcdef"])
+def test_calls_whose_arguments_vary_park(form, clock):
+    with pytest.raises(HandlerFailed, match="a call of pay to Till has other arguments"):
+        run(form("abc", clock), form("abcde", clock))
 
 
-@pytest.mark.parametrize(
-    "people", [["ann", "bob", "eve"], [f"212555010{k}" for k in range(3)], [f"48.85661{k}" for k in range(3)]]
-)
-def test_a_call_in_the_place_of_two_others_parks_whatever_its_arguments_look_like(people):
-    with pytest.raises(HandlerFailed, match=f"{people[2]}.* may be .*{people[0]}.* or .*{people[1]}"):
-        run(in_turn(people[:2]), in_turn(people[2:]))
+@pytest.mark.parametrize("form", [in_turn, at_once, lambda *both: at_once(*both, permits=2)], ids=["loop", "gather", "limited"])
+def test_equal_calls_are_told_apart_by_their_occurrence(form):
+    assert run(form("aa", int), form("aaa", int), form("aaaa", int)) == ([*"aaaa"], [*"aaaa"])
 
 
-def test_an_attempt_that_fails_between_calls_with_times_is_retried():
+def test_an_attempt_that_fails_before_it_has_reached_its_records_is_retried():
     async def failing(ctx):
-        await pay(ctx, "a", time.time())
+        await pay(ctx, "a")
         raise ConnectionError("a look-up has failed")
 
-    assert run(in_turn("abc", time.time), failing, in_turn("abcd", time.time)) == ([*"abcd"], [*"abcd"])
-
-
-def test_a_wrong_record_that_new_work_has_followed_parks_the_call_and_names_both():
-    with pytest.raises(HandlerFailed, match=r"pay\(person='b'.*pay\(person='a'"):
-        run(in_turn("a"), in_turn("bca"))
-
-
-def test_names_identify_calls_whose_order_and_arguments_vary():
-    assert run(in_turn("a", int, True), in_turn("bca", lambda: 7, True)) == ([*"bca"], [*"abc"])
+    assert run(in_turn("abc"), failing, in_turn("abcd")) == ([*"abcd"], [*"abcd"])
 
 
 @pytest.mark.parametrize("name", ["", 7, "x" * 256])
@@ -134,15 +122,6 @@ def test_a_bad_name_is_refused(name):
 def test_calls_keep_their_records_when_a_loop_becomes_a_gather():
     assert run(in_turn("ab"), at_once("cba", int)) == ([*"cba"], [*"abc"])
     assert run(at_once("cba", int), in_turn("abcd")) == ([*"abcd"], [*"abcd"])
-
-
-def test_a_call_keeps_its_record_when_it_gains_a_timeout_and_an_argument():
-    assert run(in_turn("a"), lambda ctx: asyncio.wait_for(pay(ctx, "a", 7), 60)) == ("a", ["a"])
-
-
-def test_a_call_that_may_be_new_or_may_own_a_passed_record_parks_the_call():
-    with pytest.raises(HandlerFailed, match=r"pay\(person='d'.*may be new, or may be .*pay\(person='a'"):
-        run(in_turn("abc"), in_turn("bcd"))
 
 
 def test_a_name_serves_one_call():
@@ -169,12 +148,6 @@ def test_a_pool_may_give_its_work_to_other_branches():
     assert run(pool("abc", int, 0, 0.2), pool("abcde", int, 0.2, 0)) == ({one: one for one in "abcde"}, [*"abcde"])
 
 
-def test_a_pool_with_times_parks_only_if_its_work_goes_to_other_branches():
-    assert run(pool("abc", time.time, 0, 0), pool("abcde", time.time, 0, 0)) == ({one: one for one in "abcde"}, [*"abcde"])
-    with pytest.raises(HandlerFailed, match=r"options\(name="):
-        run(pool("abc", time.time, 0, 0.2), pool("abcde", time.time, 0.2, 0))
-
-
 def test_branches_may_reach_a_semaphore_in_another_order():
     def limited(**delays_s):
         async def version(ctx):
@@ -190,9 +163,9 @@ def test_branches_may_reach_a_semaphore_in_another_order():
     assert run(limited(a=0, b=0.05), limited(a=0.1, b=0.05, c=0)) == ([*"abc"], [*"abc"])
 
 
-@pytest.mark.parametrize("steps", [["old", "new"], ["new", "old"], ["renamed"], []])
+@pytest.mark.parametrize("steps", [["old", "other"], ["other", "old"]])
 @pytest.mark.parametrize("has_heartbeat", [False, True])
-def test_a_race_keeps_its_winner_when_the_steps_before_it_change(steps, has_heartbeat):
+def test_a_race_keeps_its_winner_when_the_steps_before_it_are_swapped(steps, has_heartbeat):
     async def beat():
         while has_heartbeat:  # noqa: ASYNC110
             await asyncio.sleep(0.3)
@@ -209,7 +182,7 @@ def test_a_race_keeps_its_winner_when_the_steps_before_it_change(steps, has_hear
 
         return version
 
-    assert run(racing(["old"]), racing(steps), racing(steps)) == ([0, 0.2, 0.4], [])
+    assert run(racing(["old", "other"]), racing(steps), racing(steps)) == ([0, 0.2, 0.4], [])
 
 
 def test_a_timeout_does_not_take_an_outcome_that_waits_for_a_slower_branch():
@@ -254,12 +227,12 @@ def test_one_way_calls_that_have_left_are_recognized_in_another_order():
     def sending(people):
         async def version(ctx):
             for one in people:
-                pay(ctx, one)
+                ctx.actor(Till, "t").pay.send(one)
                 await pay(ctx, one.upper(), name=one)
 
         return version
 
-    assert run(sending("a"), sending("ba")) == (None, [*"ABab"])
+    assert run(sending("ab"), sending("bac")) == (None, [*"ABCabc"])
 
 
 def test_a_step_that_outlasts_a_failed_gather_is_not_repeated():

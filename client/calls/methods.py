@@ -24,6 +24,7 @@ from trilogue.client.calls.pending_schedules import ScheduledCall, listed_argume
 from trilogue.client.calls.schedules import UNSET, Duration, Schedule, check_schedule_name, new_schedule
 from trilogue.client.calls.unfinished import ClientExpression, Expression, Scheduler
 from trilogue.client.connection.queries import SEQ_MAX, check_count
+from trilogue.client.handler_writes import check_write, running_handler
 from trilogue.values.large.size_bounds import FarTooLarge
 from trilogue.values.value_format import over_limit_text
 
@@ -219,6 +220,8 @@ class ActorMethod(Generic[P, R]):
         if self._method.is_read_only:
             outcome = await self._caller().query(self._group, self._session, body, self._timeout_s)
         else:
+            if (handler := running_handler.get()) is not None:
+                handler.check_write("call")
             outcome = await self._caller().call(
                 self._group, self._session, body, self._key, self._timeout_s, None, self._method
             )
@@ -248,6 +251,7 @@ class ActorMethod(Generic[P, R]):
         return await self._store(body)
 
     async def _store(self, body: bytes) -> Ack:
+        check_write("call")
         if self._method.is_internal:
             self._caller().check_unrestricted(self._method)
         return await self._caller().store(self._group, self._session, body, self._key, self._timeout_s, None, self._method)
@@ -301,6 +305,7 @@ class CallHandle(Generic[R]):
         Either form closes a call that has failed, so that nothing continues it automatically. If that call has begun, only a
         stop returns True, and lets it compensate.
         """
+        check_write("cancel")
         method = self._method
         return await method._caller().stored.cancel(method._group, method._session, self.seq, running)
 
@@ -313,6 +318,7 @@ class CallHandle(Generic[R]):
         Raises `InvalidArguments` if the call is suspended for this signal, and refuses the value's type within 2 s. Raises
         `MessageTooLarge` above 64 KiB, `Overloaded` if too many signals wait, and otherwise the errors of `cancel`.
         """
+        check_write("signal")
         method, name = self._method, check_name("signal", name)
         packed = pack_signal(name, value)
         key = None if key is None else check_key(key)
@@ -332,6 +338,7 @@ class CallHandle(Generic[R]):
             anyway: Let the call go on, although its recorded past may no longer hold.
             afresh: Run the call from its first line under a new `Context.key`, which repeats its finished steps.
         """
+        check_write("resume")
         method, choice = self._method, choice_of(anyway=anyway, afresh=afresh)
         return CallHandle(method, await method._caller().stored.resume(method._group, method._session, self.seq, choice))
 

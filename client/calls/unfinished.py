@@ -78,7 +78,7 @@ class _Entry(ref["OpenExpression"]):
 class Expressions:
     """The expressions of one attempt at an event."""
 
-    __slots__ = ("_cancelled", "_excused_ticks", "calls", "discarded", "open", "ticks")
+    __slots__ = ("_born", "_cancelled", "_excused_ticks", "calls", "discarded", "open", "ticks")
 
     def __init__(self) -> None:
         self.open: dict[_Entry, bool] = {}
@@ -86,7 +86,8 @@ class Expressions:
         self.calls: dict[int, object] = {}  # The sends of the calls that nothing has awaited, by `id`. They must not leave.
         self.ticks = 0  # It grows with each task that begins or is cancelled.
         self._excused_ticks = 0
-        self._cancelled: dict[int, int] = {}  # When each task was cancelled, by its `id`.
+        self._born: dict[int, int] = {}  # When each task began, by its `id`.
+        self._cancelled: dict[int, int] = {}
 
     def discard(self, entry: _Entry) -> None:
         """Note that an expression is gone, which can happen in any thread. If its coroutine still exists, that was closed."""
@@ -97,10 +98,14 @@ class Expressions:
         """Note a failure, a timeout or a stop."""
         self.open.clear()
 
-    def cancelled(self, task: object, born_ticks: int) -> None:
-        """Note the cancellation of a task that began at these `ticks`."""
-        self._cancelled[id(task)] = self.ticks
-        self._excused_ticks = max(self._excused_ticks, born_ticks)
+    def task_began(self, task: object) -> None:
+        """Note a new task."""
+        self.ticks = self._born[id(task)] = self.ticks + 1
+
+    def task_cancelled(self, task: object) -> None:
+        """Note the cancellation of a task other than the handler's own."""
+        self.ticks = self._cancelled[id(task)] = self.ticks + 1
+        self._excused_ticks = max(self._excused_ticks, self._born.get(id(task), 0))
 
     def _counts(self, entry: _Entry) -> bool:
         return entry.ticks >= self._excused_ticks and entry.ticks >= self._cancelled.get(entry.task, 0)

@@ -420,12 +420,14 @@ class Attempt:
         branches, branch = self.branches, request.branch
         if error is not None:
             self.build_parts()
-            branches.excuse(with_tasks=not isinstance(error, asyncio.CancelledError))
+            if not isinstance(error, asyncio.CancelledError):
+                branches.excuse()
             branch.last_error = None if self.is_closed else error
             is_cancelled = isinstance(error, asyncio.CancelledError) and branch.task is not None and branch.task.cancelling()
             if is_cancelled and not self.is_closed and not request.is_given_up:
                 self.note_cancellation(request)
         branch.is_inside = request.was_inside
+        branch.outcomes += not request.was_inside
         branch.resumed_s = self._active_s = branches.now_s()
         self._open_requests -= 1
         self._straight_step = None

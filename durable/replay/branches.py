@@ -44,6 +44,7 @@ class Branch:
     parent: Branch | None = None
     born: int = 0  # The value of `Branches.ticks` at its creation.
     resumed_s: float = 0  # When it got its last outcome, or its parent did.
+    outcomes: int = 0  # How many of its requests have ended, apart from those within steps.
     is_own: bool = False  # True if the handler's own code has created it, and not a library.
     is_followed: bool = False  # True if its real parent and all its timers are known.
     is_inside: bool = False  # True during a request, whose tasks and timers are not the handler's.
@@ -203,11 +204,10 @@ class Branches:
             return self.root
         return self.by_task.get(task) or self.spawn(self.root, task, "")
 
-    def excuse(self, *, with_tasks: bool) -> None:
-        """Note a failure or a cancellation, which may keep the handler from awaiting its open expressions, or its tasks."""
+    def excuse(self) -> None:
+        """Note a failure, a timeout or a stop, which may keep the handler from awaiting its open expressions and its tasks."""
         self.expressions.excuse()
-        if with_tasks:
-            self.excused_ticks = self.ticks
+        self.excused_ticks = self.ticks
 
     def handles_error(self, running: Branch) -> bool:
         """Return whether the running branch is handling an error, as in an `except` block, or was created in one."""
@@ -245,6 +245,7 @@ class Branches:
         parent.children = parent.children or Counter()
         parent.children[name] += 1
         self.ticks += 1
+        self.expressions.task_began(task)
         id = parent.id[: ID_ANCESTORS_MAX * ID_PART_BYTES] + _digest(parent.id, name, parent.children[name])
         branch = self.by_task[task] = self._by_id[id] = Branch(id, task, parent, self.ticks, parent.resumed_s)
         branch.handled_error = self.handled_error(parent)

@@ -73,6 +73,7 @@ class Kind(IntEnum):
     ACCEPTED = 33  # None if the operation is gone, or else a digest of its other arguments. For "": whether a choice is open.
     GIVEN_UP = 40  # The subjects and the places of the failures that have made the handler give up the call (``giving_up``).
     LATE = 41  # Its task's earlier cancellations. The step's thread has returned its result after the step was cancelled.
+    ALTERED = 50  # None. The step has changed the state (``step_changes``).
 
 
 FAILURES: Final = (Kind.FAILED, Kind.TIMED_OUT, Kind.CANCELLED)

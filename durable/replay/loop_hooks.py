@@ -92,13 +92,16 @@ class Scope:
     def cancelling(self, task: asyncio.Task[Any]) -> None:
         """Note that a task of the handler is about to be cancelled."""
         if self.branches is not None and task in self.branches.by_task:
-            self.branches.excuse(with_tasks=task is self._task)
+            if task is self._task:
+                self.branches.excuse()
+            else:
+                self.branches.expressions.task_cancelled(task)
             self.branches.note_cancellation(task)
 
     def time_out(self, expire: Callable[[], object]) -> None:
         """Let a timeout of a branch expire."""
         if self.branches is not None:
-            self.branches.excuse(with_tasks=True)
+            self.branches.excuse()
         expire()
 
     def branch_ended(self, branch: Branch, task: asyncio.Task[Any]) -> None:
@@ -106,7 +109,7 @@ class Scope:
         if self.branches is not None and not has_returned(task):
             self.branches.note_failure(branch, error_of(task))
         if self.branches is not None and not task.cancelled() and not has_returned(task):
-            self.branches.excuse(with_tasks=True)
+            self.branches.excuse()
         release_error(task)
 
     @property
@@ -158,6 +161,12 @@ def running_context() -> Any:
     """Return the `Context` of the async handler whose own code is running. Return None within a step, and elsewhere."""
     scope = _scope.get()
     return None if scope is None or scope.running_branch() is None else scope.context
+
+
+def running_state() -> Any:
+    """Return the state of the async handler to which the running code belongs, or None."""
+    scope = _scope.get()
+    return None if scope is None or scope.context is None else scope.context.state
 
 
 def install(loop: asyncio.AbstractEventLoop) -> None:

@@ -41,6 +41,7 @@ from trilogue.durable.replay.journal import (
     StepResult,
 )
 from trilogue.durable.replay.replay_order import BranchRequest
+from trilogue.durable.replay.step_changes import StepChanges, changed_text, is_refused, may_reach_state
 from trilogue.durable.replay.step_errors import describe, thawed
 from trilogue.durable.replay.step_retries import run_with_retries
 from trilogue.durable.replay.step_runs import RunListener, StepRun, WithOwnVariables, WorkingStep, cancel_again, current_run
@@ -115,6 +116,10 @@ class Steps:
     @cached_property
     def _memory(self) -> Memory:
         return Memory(may_import=True)
+
+    @cached_property
+    def _changes(self) -> StepChanges:
+        return StepChanges(self.attempt.branches)
 
     def run(
         self,
@@ -221,6 +226,8 @@ class Steps:
     def _reused(self, name: str, work: partial[Any], recorded: JournalEntry) -> JournalEntry:
         if self._is_within_another(name):
             raise self._used_again(name)
+        if is_refused(self.attempt.journal, name):
+            raise self.attempt.mistake(changed_text(name))
         self._compare(name, work, name)
         if self.listener is not None and (outer := current_run.get()) is not None:
             self.listener.step_reused(StepRun(name, outer))
@@ -244,6 +251,7 @@ class Steps:
         if (task := request.branch.task) is not None and type(task.cancel) is not partial:  # It is not intercepted yet.
             intercept_cancel(task)
         step = attempt.working[name] = WorkingStep((self._event, name), task, current_run.get())
+        before = self._changes.before() if work.func is not perform and may_reach_state(work) else None
         try:
             try:
                 if retry is None:
@@ -268,6 +276,8 @@ class Steps:
         except Exception as error:
             if attempt.is_closed:
                 raise
+            if before is not None and self._changes.has_changed(before):
+                raise attempt.mistake(changed_text(name)) from error
             if attempt.journal.get(Kind.RETRIED, name) is None:
                 attempt.recorder.add(JournalEntry(Kind.RETRIED, name))
             await attempt.deliver(request, entry := attempt.arrive(request, Kind.FAILED, describe(error)))
@@ -277,6 +287,9 @@ class Steps:
             raise Superseded
         if inputs != (request.inputs if is_first_run else tuple(attempt.journal.inputs_of(name))):
             attempt.recorder.add(JournalEntry(Kind.BASIS, name, 0, (None, *inputs)))
+        if before is not None and not attempt.is_closed and self._changes.has_changed(before):
+            attempt.recorder.add(JournalEntry(Kind.ALTERED, name))
+            attempt.mistake(changed_text(name))  # The handler gets it in place of the result.
         stored, loaded = self._stored(name, result)
         entry = attempt.arrive(request, RETURNED, stored)
         if is_cut:

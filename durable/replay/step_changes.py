@@ -7,7 +7,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import cache, partial
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -15,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from trilogue.durable.replay.asyncio_internals import Waiting, awaited_by, waiting_of
 from trilogue.durable.replay.branches import Branch, Branches
 from trilogue.durable.replay.journal import CallJournal, Kind
+from trilogue.durable.replay.loop_hooks import running_state
 from trilogue.values.value_format import PRIMITIVES
 
 if TYPE_CHECKING:
@@ -31,21 +31,25 @@ class StateBefore(NamedTuple):
     places: dict[Branch, object]
 
 
+def may_reach_state(work: partial[Any]) -> bool:
+    """Return False if a step's function gets only plain values."""
+    function = work.func
+    is_closed = type(function) is FunctionType and not (function.__closure__ or function.__defaults__ or work.keywords)
+    return not (is_closed and PRIMITIVES.issuperset(map(type, work.args)))
+
+
 class StepChanges:
-    """Watches the state of one attempt. `state` returns it."""
+    """Watches the state during the steps of one attempt."""
 
-    def __init__(self, branches: Branches, state: Callable[[], Any]) -> None:
+    def __init__(self, branches: Branches) -> None:
         self._branches = branches
-        self._state = state
-        self._latest: StateBefore | None = None  # When the last steps of a `gather` begin, all its branches have started.
+        self._latest: StateBefore | None = None  # When the last step of a `gather` begins, all its branches have started.
 
-    def before(self, work: partial[Any]) -> StateBefore | None:
-        """Note the state as a step begins, or return None if it need not be compared."""
-        function = work.func
-        is_closed = type(function) is FunctionType and not (function.__closure__ or function.__defaults__ or work.keywords)
-        if (is_closed and PRIMITIVES.issuperset(map(type, work.args))) or len(self._branches.by_task) > BRANCHES_MAX:
+    def before(self) -> StateBefore | None:
+        """Note the state as a step begins, or return None if it cannot be compared."""
+        if len(self._branches.by_task) > BRANCHES_MAX:
             return None
-        self._latest = StateBefore(state := self._state(), _snapshot_class()(state), self._places())
+        self._latest = StateBefore(state := running_state(), _snapshot_class()(state), self._places())
         return self._latest
 
     def has_changed(self, before: StateBefore) -> bool:
@@ -55,7 +59,7 @@ class StepChanges:
         )
 
     def _differs(self, before: StateBefore) -> bool:
-        if self._state() is before.state and not before.snapshot.has_changed():
+        if running_state() is before.state and not before.snapshot.has_changed():
             return False
         if None in before.places.values() or before.places != self._places():
             return False

@@ -115,7 +115,7 @@ class HandlerCall(CallServices):
         now_us, machine = self.host.now_us, self.machine
         function = handler.function
         context = Context(self)
-        codec = StateCodec(handler.state, self.host.warn, splits=True)
+        codec = StateCodec(handler.state, is_strict=True, splits=True)
         spans, span = tracer.spans, None
         may_discard = self.runner is not None and may_have_stale_events(self._effect)
         arithmetic = decimal.getcontext()

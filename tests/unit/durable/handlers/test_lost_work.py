@@ -379,7 +379,7 @@ def test_the_change_of_a_step_parks_its_call_without_repeating_the_step_until_an
     [failure] = system.failures
     assert ("has changed the state" in failure.error, handle.done(), effects) == (True, False, ["charge"])
     effects.append("fixed")
-    app.resume(system.client, "Order/1", anyway=True)
+    app.resume(system.client, app.calls(system.client, status="parked"), anyway=True)
     assert (handle.result(), effects) == (True, ["charge", "fixed"])
 
 

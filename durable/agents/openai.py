@@ -51,7 +51,7 @@ async def run_agent(
     is stored, no crash repeats it. A tool that has `with_context` is not a step, and can wait.
 
     With `stream`, the text of the responses is emitted as call events ``{"text": …}``. Plain handlers and agents that are
-    tools emit nothing.
+    tools emit nothing. Text that a guardrail may block is emitted only once that has passed.
 
     A later attempt recognizes the run by its input, or else by its place in the method, so its prompt may change. If runs can
     change their order, pass a `name` that is unique within the call.

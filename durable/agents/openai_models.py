@@ -1,5 +1,8 @@
 """Makes each call of an OpenAI Agents SDK model a step, which emits the response's text as it arrives.
 
+Events cannot be taken back, so text is *held* while a guardrail may block it. If that lasts until the response is complete, its
+record has `is_held`, and the run emits the text outside of the step, once the guardrails have passed.
+
 A response is recorded as JSON data, so that it can be loaded by other versions of the SDK, and may have unknown fields.
 The record may also have `failures`, the usage of the SDK's failed tries before it, and a run's first has the run's `setup`.
 """
@@ -17,7 +20,7 @@ from agents.usage import _attach_normalized_usage, deserialize_usage, serialize_
 from openai.types.responses import Response, ResponseCompletedEvent, ResponseUsage
 from pydantic import BaseModel
 
-from trilogue.durable.agents.openai_streams import StreamedCall
+from trilogue.durable.agents.openai_streams import StreamedCall, emit_whole
 from trilogue.durable.agents.runs import AgentRun, current_part
 
 _OPTIONAL_FIELDS: Final = ("response_id", "request_id", "raw_usage", "checkpoint_reason", "end_turn")
@@ -51,6 +54,8 @@ class StepModel(Model):
         if (part := current_part()) is None:
             return await self._model.get_response(*arguments, **options)
         run = part.run
+        if not run.holds_text:
+            run.emit_held()
         try:
             record = await self._step(run, arguments, options)
         except BaseException as error:  # The SDK's timeout arrives as a cancellation.
@@ -60,6 +65,8 @@ class StepModel(Model):
         if "setup" in record:
             run.claim.is_edited = record["setup"] != run.claim.setup
         response = _loaded(record, counted_failures=len(run.failures))
+        if record.get("is_held"):
+            emit_whole(response, run.held.append)
         run.turn += 1
         run.failures = []
         return response
@@ -76,8 +83,23 @@ class StepModel(Model):
         label = f"model {run.turn + 1}"
         if not run.streams:
             return run.step(label, partial(_record, run, partial(self._model.get_response, *arguments, **options)))
-        call = StreamedCall(self._model, arguments, options, lambda text: run.ctx.emit({"text": text}))
-        return run.step(label, partial(_record, run, call.respond), call.retry)
+        unsent: list[str] = []
+
+        def emit(*texts: str) -> None:
+            unsent.extend(texts)
+            if unsent and not run.holds_text:
+                for text in unsent:
+                    run.ctx.emit({"text": text})
+                unsent.clear()
+
+        async def record() -> dict[str, Any]:
+            unsent.clear()  # The text of a failed try.
+            recorded = await _record(run, call.respond)
+            emit()
+            return {**recorded, "is_held": True} if unsent else recorded
+
+        call = StreamedCall(self._model, arguments, options, emit)
+        return run.step(label, record, call.retry)
 
 
 class StepProvider(ModelProvider):

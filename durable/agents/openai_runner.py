@@ -46,7 +46,10 @@ async def run(
     error: BaseException
     try:
         with RunPart(begun).entered():
-            return await Runner.run(_Begun(agent), input, **options)  # type: ignore[arg-type]  # Our runner unwraps it.
+            result = await Runner.run(_Begun(agent), input, **options)  # type: ignore[arg-type]  # Our runner unwraps it.
+        if begun.streams:
+            begun.emit_held()
+        return result
     except Mistake as mistake:
         error = mistake.error
     except (Exception, asyncio.CancelledError) as raised:
@@ -72,7 +75,11 @@ def _begin(
     parent = _parent_name()
     prompt = text_of([parent, agent.name, input])
     inputs = RunInputs(agent.name, prompt, details_of(agent, options), setup_of(agent, options), text_of(input))
-    return AgentRun.begin(ctx, inputs, None if name is None else parent + name, streams=streams)
+    # What a guardrail blocks in the outer run may be this run's text.
+    is_guarded = (outer := current_part()) is not None and (outer.is_guarded or outer.run.holds_text)
+    begun = AgentRun.begin(ctx, inputs, None if name is None else parent + name, streams=streams and not is_guarded)
+    begun.is_guarded = is_guarded
+    return begun
 
 
 def _parent_name() -> str:
@@ -94,7 +101,10 @@ class _DurableRunner(AgentRunner):
             part = _nested(outer, starting_agent, input, options)
         config, is_own = _durable_config(input, options)
         options["run_config"] = config
-        copies = _Copies()
+        copies = _Copies(part.run)
+        part.run.is_guarded |= bool(config.output_guardrails)
+        guardrails = *starting_agent.input_guardrails, *(config.input_guardrails or ())
+        part.run.unchecked_inputs = sum(one.run_in_parallel for one in guardrails)
         try:
             with part.entered():
                 result = await self._runner.run(copies.of(starting_agent), input, **options)
@@ -108,8 +118,8 @@ class _DurableRunner(AgentRunner):
         if (outer := current_part()) is None:
             return self._runner.run_streamed(starting_agent, input, **options)
         options["run_config"], _ = _durable_config(input, options)
-        with _nested(outer, starting_agent, input, options).entered():  # The run's task inherits this.
-            return self._runner.run_streamed(_Copies().of(starting_agent), input, **options)
+        with (part := _nested(outer, starting_agent, input, options)).entered():  # The run's task inherits this.
+            return self._runner.run_streamed(_Copies(part.run).of(starting_agent), input, **options)
 
     def run_sync(self, starting_agent: Any, input: Any, **options: Any) -> RunResult:
         return self._runner.run_sync(starting_agent, input, **options)
@@ -154,7 +164,8 @@ def _original(agent: Agent[Any]) -> Agent[Any]:
 class _Copies:
     """The durable copies of one run's agents. Handoffs may form cycles."""
 
-    def __init__(self) -> None:
+    def __init__(self, run: AgentRun) -> None:
+        self._run = run
         self._by_id: dict[int, Agent[Any]] = {}
 
     def of(self, agent: Agent[Any]) -> Agent[Any]:
@@ -167,6 +178,7 @@ class _Copies:
             return [*map(durable_tool, await type(agent).get_all_tools(agent, context))]
 
         vars(agent).update(_trilogue_original=original, get_all_tools=get_all_tools)
+        self._run.is_guarded |= bool(agent.output_guardrails)
         agent.model = in_steps(agent.model)
         agent.input_guardrails = durable_guardrails(agent.input_guardrails, "input")
         agent.output_guardrails = durable_guardrails(agent.output_guardrails, "output")

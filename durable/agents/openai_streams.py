@@ -58,7 +58,7 @@ class StreamedCall:
         if self._streams and (response := await self._streamed()) is not None:
             return response
         response = await self._model.get_response(*self._arguments, **self._options)
-        _emit_whole(response, self._emit)
+        emit_whole(response, self._emit)
         return response
 
     async def _streamed(self) -> ModelResponse | None:
@@ -97,7 +97,7 @@ def _refuses_to_stream(error: Exception) -> bool:
     return isinstance(error, NotImplementedError)
 
 
-def _emit_whole(response: ModelResponse, emit: Callable[[str], None]) -> None:
+def emit_whole(response: ModelResponse, emit: Callable[[str], None]) -> None:
     parts = [part for item in response.output if item.type == "message" for part in item.content]
     if text := "".join(one.text for one in parts if one.type == "output_text"):
         emit(text)
@@ -130,7 +130,7 @@ class _Stream:
                 _reading.reset(outside)
         response = self._response()
         if not self._has_emitted:
-            _emit_whole(response, self._emit)
+            emit_whole(response, self._emit)
         return response
 
     def is_broken_by(self, error: Exception) -> bool:

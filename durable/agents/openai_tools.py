@@ -38,25 +38,28 @@ def durable_tool(tool: Tool) -> Tool:
     is_step = not (is_agent or takes_context(getattr(tool, "__wrapped__", None)))
     original, tool = tool, copy.copy(tool)
     invoker: Any = tool.on_invoke_tool
+    is_guarded = isinstance(tool, FunctionTool) and bool(tool.tool_output_guardrails)
     is_copied = invoker is not original.on_invoke_tool
     if isinstance(tool, FunctionTool) and is_copied and isinstance(invoker, _FailureHandlingFunctionToolInvoker):
         # The invoker turns exceptions into messages for the model, so the step goes inside it.
         is_reported = partial(resolve_function_tool_failure_error_function, tool)
-        invoker._invoke_tool_impl = _durable_call(invoker._invoke_tool_impl, is_step, is_reported)
+        invoker._invoke_tool_impl = _durable_call(invoker._invoke_tool_impl, is_step, is_guarded, is_reported)
     else:
-        tool.on_invoke_tool = _durable_call(invoker, is_step, lambda _: isinstance(tool, CustomTool))
+        tool.on_invoke_tool = _durable_call(invoker, is_step, is_guarded, lambda _: isinstance(tool, CustomTool))
     if isinstance(tool, FunctionTool):
         tool.tool_input_guardrails = durable_guardrails(tool.tool_input_guardrails, "input") or None
         tool.tool_output_guardrails = durable_guardrails(tool.tool_output_guardrails, "output") or None
     return tool
 
 
-def _durable_call(invoke: Callable[..., Any], is_step: bool, is_reported: Callable[[Any], object]) -> Callable[..., Any]:
+def _durable_call(
+    invoke: Callable[..., Any], is_step: bool, is_guarded: bool, is_reported: Callable[[Any], object]
+) -> Callable[..., Any]:
     async def call(context: Any, arguments: str) -> Any:
         if (outer := current_part()) is None:
             return await result_of(invoke(context, arguments))
         # Some providers use the same call ids in each response.
-        part = RunPart(outer.run, f"tool {context.tool_call_id} of model {outer.run.turn}")
+        part = RunPart(outer.run, f"tool {context.tool_call_id} of model {outer.run.turn}", is_guarded)
         work = partial(invoke, context, arguments)
         return await _own_code(part, partial(_tool_step, part, work, bool(is_reported(context))) if is_step else work)
 
@@ -131,10 +134,18 @@ def _durable_guardrail(guardrail: Any, kind: str) -> Any:
             return await result_of(function(*arguments))
         run = outer.run
         of_tool = f" of {arguments[0].context.tool_call_id}" if len(arguments) == 1 else ""
-        part = RunPart(run, run.numbered(f"{kind} guardrail {name}{of_tool}"))
-        if takes_context(function):
-            return await _own_code(part, partial(function, *arguments))
-        return await _own_code(part, partial(run.step, part.label, partial(record, arguments)))
+        part = RunPart(run, run.numbered(f"{kind} guardrail {name}{of_tool}"), is_guarded=True)
+        work = (
+            partial(function, *arguments)
+            if takes_context(function)
+            else partial(run.step, part.label, partial(record, arguments))
+        )
+        verdict = await _own_code(part, work)
+        if getattr(verdict, "tripwire_triggered", False):
+            run.has_tripped = True
+        elif getattr(guardrail, "run_in_parallel", False):
+            run.unchecked_inputs -= 1
+        return verdict
 
     vars(check)["_trilogue_check"] = True
     return dataclasses.replace(guardrail, guardrail_function=check, name=name)

@@ -56,6 +56,10 @@ class AgentRun:
     ctx: Context
     claim: RunClaim
     streams: bool
+    is_guarded: bool = False  # Whether an output guardrail may still block what its models say.
+    unchecked_inputs: int = 0  # The input guardrails that run beside its first response, and have not passed.
+    has_tripped: bool = False
+    held: list[str] = field(default_factory=list)  # The texts of responses that wait for those guardrails.
     turn: int = 0  # The number of its model's responses.
     failures: list[Any] = field(default_factory=list)  # The usage, or None, of each failed try at the next response.
     calls: set[asyncio.Task[Any]] = field(default_factory=set)  # The tasks in its tools and guardrails, and in nested runs'.
@@ -81,6 +85,17 @@ class AgentRun:
         await self.claim.settle()
         return await step(self.ctx, self.id.step_name(label), work, retry)
 
+    @property
+    def holds_text(self) -> bool:
+        """Whether a guardrail may block the text of the response that is arriving."""
+        return self.is_guarded or self.unchecked_inputs > 0
+
+    def emit_held(self) -> None:
+        """Emit the held texts, which no guardrail can block any more."""
+        texts, self.held = self.held, []
+        for text in () if self.has_tripped else texts:
+            self.ctx.emit({"text": text})
+
     def numbered(self, label: str) -> str:
         """Return the label with the number of its use."""
         self._counts[label] += 1
@@ -92,6 +107,7 @@ class RunPart(NamedTuple):
 
     run: AgentRun
     label: str = ""
+    is_guarded: bool = False  # Whether it is a guardrail, or a tool whose output a guardrail checks.
 
     @contextmanager
     def entered(self) -> Iterator[None]:

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import Callable, Iterator
 from typing import Any
 
 from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.runtime.log_repeats import HANDLER_LOGS
 from trilogue.durable.lost_attributes.class_attributes import SharedAttributes, declared_classes
+from trilogue.durable.lost_attributes.costly_attributes import costly_attributes
 from trilogue.durable.lost_attributes.instance_attributes import AttributeSnapshot
 from trilogue.values.collections.base import DurableCollection
+
+logger = logging.getLogger(f"{HANDLER_LOGS}.calls")
 
 
 def check_definition(kind: type, state: Any, copy: Any, load_again: Callable[[], Any]) -> None:
@@ -20,6 +25,9 @@ def check_definition(kind: type, state: Any, copy: Any, load_again: Callable[[],
         yield from AttributeSnapshot(kind, state).mistakes(state, copy, load_again)
 
     _refuse(mistakes())
+    with _never_failing():
+        for text in costly_attributes(state, copy):
+            logger.warning("%s", text)
 
 
 def _refuse(mistakes: Iterator[str]) -> None:

@@ -89,4 +89,4 @@ def changed_text(name: str) -> str:
     """Describe the mistake."""
     text = f"step {name!r}, or a step beside it, has changed the state, which a replay would lose"
     advice = "let its function return a value, and assign that in the method"
-    return f"{text}: {advice}. A call whose step has finished then goes on with `trilogue handlers retry --anyway`"
+    return f"{text}: {advice}. If the step has finished, then continue the call with `trilogue handlers retry --anyway`"

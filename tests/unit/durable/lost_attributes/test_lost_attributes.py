@@ -2,6 +2,7 @@
 
 import logging
 import re
+import sqlite3
 import threading
 from dataclasses import InitVar, dataclass, field
 from functools import cached_property
@@ -287,3 +288,28 @@ def test_nothing_is_refused_if_nothing_is_lost():
         define(cls)
         run_calls(cls)
     assert len(Shop.registry) == 3
+
+
+@pytest.mark.parametrize("create", [object, threading.Lock, lambda: {"main": sqlite3.connect(":memory:")}])
+def test_a_resource_that_is_created_at_every_call_is_a_warning(create, caplog):
+    @dataclass
+    class Scorer:
+        def __post_init__(self):
+            self._model = create()
+
+        def call(self): ...
+
+    class Validated(pydantic.BaseModel):
+        _model: Any = None
+
+        def model_post_init(self, context):
+            self._model = create()
+
+        def call(self): ...
+
+    for cls in (Scorer, Validated):
+        caplog.clear()
+        define(cls)
+        run_calls(cls)
+        [text] = caplog.messages
+        assert re.match(rf"{cls.__name__}\._model .*post_init.*@app\.resource.*ctx\.resource\(…\)", text)

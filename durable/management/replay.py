@@ -13,6 +13,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from contextvars import Context
+from functools import partial
 from typing import Any, NoReturn, TypeVar
 
 from trilogue.actors.protocol.delivery.named_limits import LimitSettings
@@ -39,6 +40,7 @@ from trilogue.durable.management.replayed_answers import ReplayedAnswers
 from trilogue.durable.replay import loop_hooks
 from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.workers.calls.handler_call import HandlerCall
+from trilogue.durable.workers.calls.handler_tasks import note_task
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming, HandledSession, PendingRun
 from trilogue.durable.workers.values.value_transfers import ValueRead, first_read_of
 from trilogue.values.collections.references import SplitState, State
@@ -196,7 +198,7 @@ class Replay:
 
     async def _run(self, call: HandlerCall) -> CallResult:
         limit_host.set(self)
-        call.scope = loop_hooks.Scope(asyncio.current_task()).enter()
+        call.scope = loop_hooks.Scope(asyncio.current_task(), partial(note_task, call.handled)).enter()
         return await call.run()
 
     async def _with_steps(self, stored: HandlerCommit | None) -> tuple[HandlerCommit, Sequence[bytes]]:

@@ -262,6 +262,23 @@ def test_a_wait_with_a_held_send_fails_the_call(system, send, is_parallel):
     assert effects == []
 
 
+def test_a_call_that_has_already_waited_with_a_held_send_continues(system):
+    sends = []
+
+    async def body(order, ctx):
+        for month in range(3):
+            for _ in sends:
+                stock(ctx).add.send(f"month {month}")
+            await ctx.sleep("month", 86_400)
+
+    handle = system.client.actor(Order, "1").run.start(program(body).__name__)
+    system.settle()
+    sends.append("deployed")  # A held send has no record, so this is the journal of a call that has always made it.
+    system.advance(days=4)
+    handle.result()
+    assert effects == ["month 0", "month 1", "month 2"]
+
+
 def test_a_send_may_follow_the_last_wait_or_leave_with_a_call_before_it(system):
     async def body(order, ctx):
         stock(ctx).add.send("first")

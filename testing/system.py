@@ -359,8 +359,10 @@ class TestSystem:
             raise UsageError(f'no app of this system handles session {session!r}: pass a name such as "Order/17"')
 
         async def operate() -> bool:  # In the workers' loop, which has the virtual clock.
+            differences = [self._workers.seen.replays.differences.pop((name, session), None) for name in names]
             async with self._new_client() as client:
-                return any([await operator_commands.order(client, name, session, what, choice=choice) for name in names])
+                changes = [await operator_commands.order(client, name, session, what, choice=choice) for name in names]
+            return any([*differences, *changes])
 
         return self._wait(operate())
 

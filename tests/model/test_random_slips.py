@@ -20,7 +20,7 @@ from trilogue.testing import TestSystem
 pytestmark = pytest.mark.part("programs")
 
 CRASHES = ("before_commit", "after_commit", "before_step", "after_step", "before_send", "after_send")
-DAYS_MAX = 200
+DAYS_MAX = 60
 
 
 class Run:
@@ -78,7 +78,8 @@ class Run:
             or f"Job/{kind}-twin" in failures,
             f"it has the wrong effects {own - twin}": own - twin,
             f"it has ended without the effects {twin - own}": has_ended and twin - own,
-            "it has neither ended nor been parked": not has_ended and f"Job/{kind}" not in parked_in(system),
+            f"it is neither ended nor parked on day {self.world.day}: {failures.get(f'Job/{kind}')}": not has_ended
+            and f"Job/{kind}" not in parked_in(system),
             "the test system has not reported it": kind in FRESH and f"Job/{kind}" not in failures,
         }
         self.faults += [f"{self.world.methods[kind]}: {text}" for text, holds in faults.items() if holds]

@@ -152,6 +152,8 @@ def test_allowed_differences_are_listed_and_change_nothing(system):
     assert system.client.actor(Shop, "1").order("id", "argument") == "done"
     system.settle()
     assert [(one.session, one.attempts, one.is_parked) for one in system.failures] == [("Shop/1", 0, False)]
+    system.skip("Shop/1")
+    assert system.failures == []
 
 
 def test_a_difference_that_the_test_has_accepted_is_no_failure(system):

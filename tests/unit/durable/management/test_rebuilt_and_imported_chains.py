@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 import pyarrow.parquet as pq
 import pytest
 
-from trilogue import App, Context
+from trilogue import App, Context, RetryPolicy, retried
 from trilogue.client.sync import with_client
 from trilogue.cluster import import_messages
 from trilogue.durable.management.operator_commands import order as give_order
@@ -43,6 +43,7 @@ class Order:
             raise KeyError("trackng")
         self.paid.append((ctx.key, ctx.now.isoformat(), world.factor))
 
+    @retried(RetryPolicy(attempts=1))
     async def pay(self, ctx: Context) -> None:
         await ctx.once("charge", world.charges.append, ctx.key)
         self.add(ctx)

@@ -51,6 +51,7 @@ class Shop:
                 self.notes.append(await ctx.once("wake", shop.step, "wake"))
                 return "rested"
 
+            @retried(RetryPolicy(attempts=1))
             async def delegate(self, ctx: Context, depth: int = 1, work_s: float = 0, padding: int = 0) -> str:
                 await ctx.once("pad", bytes, padding)
                 child = ctx.actor(Order, f"{ctx.id}+")

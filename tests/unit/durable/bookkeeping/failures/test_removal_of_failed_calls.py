@@ -66,6 +66,7 @@ def bug(actor) -> None:
 class Order:
     sizes: list[int] = field(default_factory=list)
 
+    @retried(RetryPolicy(attempts=1))
     async def pay(self, ctx: Context, card: bytes, receipt_bytes: int = 0) -> int:
         async def charge() -> bytes:
             world.charges.append(ctx.key)
@@ -114,12 +115,14 @@ class Shop:
     async def sell(self, ctx: Context, method: str, size_bytes: int = 0) -> int:
         return await getattr(ctx.actor(Order, "1"), method)(LARGE[:size_bytes] or SECRET)
 
+    @retried(RetryPolicy(attempts=1))
     async def fetch(self, ctx: Context) -> bool:
         data = await ctx.actor(Order, "1").download()
         await ctx.once("note", lambda: None)
         bug(self)
         return data == LARGE
 
+    @retried(RetryPolicy(attempts=1))
     async def deliver(self, ctx: Context, is_large: bool) -> int:
         parcel = await ctx.actor(Order, "1").ship.start(is_large)
         await ctx.sleep("label", 1)

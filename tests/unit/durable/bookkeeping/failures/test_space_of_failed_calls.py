@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from trilogue import App, Context, NoResult, TerminalError
+from trilogue import App, Context, NoResult, RetryPolicy, TerminalError, retried
 from trilogue.client.client import parts_of
 from trilogue.client.commits.failures.kept import keep_work
 from trilogue.client.commits.failures.notes import all_kept, all_lists
@@ -36,6 +36,7 @@ def _new_world():
 @app.actor
 @dataclass
 class Order:
+    @retried(RetryPolicy(attempts=1))
     async def pay(self, ctx: Context, data: bytes = b"") -> str:
         await ctx.once("charge", world.charges.append, ctx.key)
         if world.is_broken:
@@ -48,6 +49,7 @@ class Order:
             raise TerminalError("no money")
         return ctx.key
 
+    @retried(RetryPolicy(attempts=1))
     async def worsen(self, ctx: Context) -> None:
         await ctx.once("look", world.charges.append, ctx.key)
         raise TerminalError("no money") if world.is_broken else KeyError("trackng")

@@ -34,6 +34,7 @@ def serve(what: str) -> None:
 @depot.actor
 @dataclass
 class Parcel:
+    @retried(RetryPolicy(attempts=1))
     async def ship(self, ctx: Context, waits: bool = False) -> list[str]:
         try:
             await ctx.once("hold", serve, f"hold {ctx.id}")
@@ -88,6 +89,7 @@ class Order:
     async def begin(self, ctx: Context) -> None:
         self.seq = (await parcel(ctx).ship.start(True)).seq
 
+    @retried(RetryPolicy(attempts=1))
     async def use(self, ctx: Context) -> object:
         return await scenarios[-1](await parcel(ctx).ship.handle(self.seq))
 

@@ -43,6 +43,7 @@ def bug():
 class Order:
     paid: list[int] = field(default_factory=list)
 
+    @retried(RetryPolicy(attempts=1))
     async def pay(self, ctx: Context, cents: int) -> int:
         world.seen.append((ctx.key, ctx.now, ctx.sender, ctx.uuid(), ctx.random.random()))
         await ctx.once("charge", world.charges.append, ctx.key)
@@ -69,6 +70,7 @@ class Order:
     def refuse(self) -> None:
         raise TerminalError("no money")
 
+    @retried(RetryPolicy(attempts=1))
     async def fall_back(self, ctx: Context) -> str:
         def first():
             world.charges.append("first")
@@ -87,6 +89,7 @@ class Order:
         bug()
         return [first, await ctx.receive("vote", str)]
 
+    @retried(RetryPolicy(attempts=1))
     async def many_steps(self, ctx: Context, count: int) -> int:
         for number in range(count):
             await ctx.once(f"step {number}", lambda number=number: world.charges.append(number) or "x" * 1000)
@@ -94,6 +97,7 @@ class Order:
         bug()
         return count
 
+    @retried(RetryPolicy(attempts=1))
     async def compensate(self, ctx: Context) -> None:
         await ctx.once("charge", world.charges.append, "charge")
         try:

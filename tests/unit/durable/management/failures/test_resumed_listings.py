@@ -30,6 +30,7 @@ def _new_world(system):
 @app.actor
 @dataclass
 class Order:
+    @retried(RetryPolicy(attempts=1))
     async def pay(self, ctx: Context) -> None:
         await ctx.once("charge", world.effects.append, ("charge", ctx.key))
         if world.error:

@@ -64,6 +64,7 @@ class Parent:
     def hear(self) -> None:
         self.heard += 1
 
+    @retried(RetryPolicy(attempts=1))
     async def run(self, ctx: Context, scenario: str) -> object:
         return await SCENARIOS[scenario](ctx)
 

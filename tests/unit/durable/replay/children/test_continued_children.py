@@ -29,6 +29,7 @@ def _new_world():
 class Paying:
     paid: list[int] = field(default_factory=list)
 
+    @retried(RetryPolicy(attempts=1))
     async def collect(self, ctx: Context, cents: int, delay_s: float = 0, blob: bytes = b"") -> int:
         await ctx.once("charge", charges.append, ctx.key)
         if delay_s:
@@ -42,10 +43,12 @@ class Paying:
 @app.actor
 @dataclass
 class Payment(Paying):
+    @retried(RetryPolicy(attempts=1))
     async def collect_and_leave(self, ctx: Context, cents: int) -> int:
         ctx.forget()
         return await self.collect(ctx, cents)
 
+    @retried(RetryPolicy(attempts=1))
     async def delegate(self, ctx: Context, cents: int) -> int:
         await ctx.once("note", charges.append, ctx.key)
         return await ctx.actor(Payment, "a").collect(cents)
@@ -79,6 +82,7 @@ class Transfer(Paying):
 class Order:
     result: object = None
 
+    @retried(RetryPolicy(attempts=1))
     async def place(self, ctx: Context) -> object:
         self.result = await scenarios[-1](ctx)
         return self.result

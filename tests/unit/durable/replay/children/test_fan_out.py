@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from trilogue import App, CallFailed, Context
+from trilogue import App, CallFailed, Context, RetryPolicy, retried
 from trilogue.testing import TestSystem, at_every_crash_point
 
 pytestmark = pytest.mark.real_clock
@@ -29,6 +29,7 @@ class Shelf:
 @app.actor
 @dataclass
 class Job:
+    @retried(RetryPolicy(attempts=1))
     async def run(self, ctx: Context, sizes: list[int], shelves: int, every: int = 1) -> list[int | str]:
         calls = [ctx.actor(Shelf, k % shelves).add(k, "x" * size) for k, size in enumerate(sizes)]
         outcomes = await asyncio.gather(*calls[::every], return_exceptions=True)

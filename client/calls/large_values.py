@@ -80,6 +80,17 @@ def large_value(*parts: bytes) -> LargeValue:
     return LargeValue(ValueRef(digest.digest(), sum(map(len, parts))), parts)
 
 
+class DetachedArguments(dict[str, bytes | str]):
+    """What a handler's call has in the place of its large arguments. It keeps them until a record has described them."""
+
+    whole: Arguments | None = None
+
+    def take_whole(self) -> Arguments:
+        """Return the arguments for which this stands, once."""
+        whole, self.whole = self.whole, None
+        return whole or self
+
+
 def detach_arguments(arguments: Arguments) -> tuple[Arguments, LargeValue]:
     """Return what a call has in the place of these arguments, and the value to which that refers."""
     parts = [msgpack.Packer().pack_map_header(len(arguments))]

@@ -20,6 +20,7 @@ from trilogue.client.calls.call_messages import Arguments, CallMessage, pack_cal
 from trilogue.client.calls.continuations import CONTINUED, continuing, without_continuation
 from trilogue.client.calls.large_values import (
     LARGE_ARGUMENTS,
+    DetachedArguments,
     LargeValue,
     ValueRef,
     detach_arguments,
@@ -76,7 +77,9 @@ class CallValues:
     def detached(self, session: str, method: str, arguments: Arguments) -> Arguments:
         """Return a reference to the arguments. Raises `MessageTooLarge`."""
         check_arguments(session, method, arguments)
-        return self._detach_arguments(arguments)
+        reference = DetachedArguments(self._detach_arguments(arguments))
+        reference.whole = arguments
+        return reference
 
     def detached_send(self, send: Send) -> Send:
         """Return the send with a reference to its arguments, or unchanged if it is no call. Raises `MessageTooLarge`."""

@@ -8,6 +8,7 @@ from typing import Final
 from msgpack import unpackb
 
 from trilogue.client.calls.call_messages import Arguments
+from trilogue.client.calls.large_values import DetachedArguments
 from trilogue.client.commits.commits import pack
 from trilogue.durable.replay.journal import CallRecord
 from trilogue.values.class_changes.names import without_names
@@ -31,7 +32,7 @@ def call_record(session: str, method: str, arguments: Arguments, branch: bytes, 
         if len(value) > _NUMBER_BYTES_MAX or value[:1] not in _NUMBER_STARTS:
             from trilogue.values.comparing.call_arguments import describe  # It imports pydantic, which is slow to load.
 
-            canonical, text = describe(arguments)
+            canonical, text = describe(arguments.take_whole() if type(arguments) is DetachedArguments else arguments)
             arguments = {key: without_names(one) if isinstance(one, bytes) else one for key, one in arguments.items()}
             break
         text += f"{', ' if text else ''}{parameter}={unpackb(value)}"

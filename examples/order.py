@@ -39,17 +39,17 @@ class Order:
 
     async def place(self, ctx: Context, item: str, price: Decimal) -> str:
         # A step. When the method runs again, after a wait or a crash, it gets the stored result instead of calling `reserve`.
-        await ctx.once("reserve", reserve, item, ctx.key)
+        await ctx.once("reserve", reserve, item, ctx.step_key)
 
         # An event for the call's followers, and a wait for a signal. The call needs no running program while it waits.
         # The signal's name says what is approved, so that the answer to one question never counts for another.
         approval = f"Approve {price} EUR for the {item}"
         ctx.emit(approval)
         if not await ctx.receive(approval, bool, timeout=timedelta(days=3)):  # None after the timeout
-            await ctx.once("release", release, item, ctx.key)
+            await ctx.once("release", release, item, ctx.step_key)
             return "refused"
 
-        self.receipt = await ctx.once("charge", charge, price, ctx.key, retry=RetryPolicy(attempts=5, timeout_s=30))
+        self.receipt = await ctx.once("charge", charge, price, ctx.step_key, retry=RetryPolicy(attempts=5, timeout_s=30))
         return "paid"
 
 

@@ -99,8 +99,9 @@ class ActorMethod(Generic[P, R]):
         """Return this method with other options: ``await account.deposit.options(key="payment-7")(amount)``.
 
         Args:
-            key: An idempotency key. If any process calls this actor with the same key within 24 hours, or while the first call
-                is unfinished, that call does not run, and gets the first call's result. It raises `ConflictingKey` if its
+            key: An idempotency key. Until 24 hours after the first call has ended, a call to this actor with the same key
+                does not run, and gets the first call's result, or `NoResult` if that is gone.
+                It raises `ConflictingKey` if its
                 method or arguments differ. The key of a token with rights applies only to calls under the same sender name.
             timeout_s: How long to wait, or None for no limit. The default is 60 s.
         """

@@ -26,8 +26,8 @@ from trilogue.data_tools.backups.repeating import Repetition
 
 ITEMS_NAMED_MAX: Final = 20
 MAY_RUN_TWICE: Final = (
-    "the backup's unfinished calls and its schedules run with their former ctx.key, so other systems can recognize them",
-    "a call or message that they make again, or that a client sends again, has a new ctx.key: its effect may happen twice",
+    "the backup's unfinished calls, its schedules and their children keep their keys, so other systems can recognize them",
+    "a message that they send again, or a call that a client makes again, has a new key: its effect may happen twice",
 )
 
 

@@ -50,6 +50,7 @@ from trilogue.client.calls.call_messages import ActorId
 from trilogue.client.calls.references import ActorRef, new_reference
 from trilogue.client.commits.forgetting import forget
 from trilogue.client.commits.stored_calls import CommittedCalls
+from trilogue.client.commits.unfinished_work import check_deletable
 from trilogue.client.commits.value_review import freeing_values
 from trilogue.client.connection.discovery import DiscoveredSystem, find
 from trilogue.client.connection.links import Links
@@ -652,8 +653,11 @@ class Client:
         deleted messages and keep their states; use `forget` to delete those too. The deletion needs the right to trim. It takes
         effect after the messages that this client has already posted to the session under the same sender.
 
-        Raises `UnexpectedSeq` if `expected_seq` is not the last seq; nothing was deleted. After `Unavailable` the deletion may
-        still take effect. A repeated call also deletes the messages that have arrived since, unless it has `expected_seq`.
+        Raises `UsageError` if the session is an actor with a schedule or a call that has begun, or if its handler has an
+        unfinished child, and `UnexpectedSeq` if `expected_seq` is not the last seq. Nothing was deleted then.
+
+        After `Unavailable` the deletion may still take effect. A repeated call also deletes the messages that have arrived
+        since, unless it has `expected_seq`.
         """
         check_write("delete")
         self._owner.check_open()
@@ -661,6 +665,7 @@ class Client:
             sender = rights.name if (rights := self._outbox.rights()) is not None else "operator"
         parts = parts_of(self)
         try:
+            await check_deletable(parts, check_writable(session))
             async with freeing_values(parts, session):
                 return await parts.batches.delete(session, self._outbox.name(sender), expected_seq)
         finally:
@@ -670,8 +675,12 @@ class Client:
         """Permanently delete the session's messages, and its states, timers, results and old commits in every handler group.
 
         Returns the last deleted seq, or 0 if the session never had a message. Later messages get later seqs and start from a
-        new state. A running handler is cancelled; sends that were already committed are still delivered. The stores remove the
-        bodies from their files within about `erase_every_ms`. No worker is needed, but the token must be unrestricted.
+        new state. A running handler and a suspended call are cancelled; sends that were already committed are still delivered.
+        The stores remove the bodies from their files within about `erase_every_ms`. No worker is needed, but the token must be
+        unrestricted.
+
+        Raises `UsageError`, and changes nothing, if an actor is running a call, or if a call has an unfinished child. Stop that
+        call first.
 
         The session may also be a member's read positions, `~read/NAME`, or its grants, `$trilogue/grants/NAME~`.
 

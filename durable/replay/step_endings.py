@@ -26,15 +26,18 @@ class StepEnding:
         self.finished = asyncio.Event()
         self._working = working
         self._loop = loop
+        self._timeout: asyncio.TimerHandle | None = None
         self._last_resort = loop.call_later(CLEAN_UP_S_MAX, self._cancel_again, context=Context())
         for step in self._newest_first():
             step.is_closed = True
             if step.is_queued:
                 step.cancel()
 
-    def let_run(self) -> None:
-        """Note that the handler's call waits for the steps, which are therefore not cancelled for now."""
+    def let_run(self, timeout_s: float | None) -> None:
+        """Note that the handler's call waits for the steps, so that they are cancelled only after this timeout."""
         self._last_resort.cancel()
+        if timeout_s is not None:
+            self._timeout = self._loop.call_later(timeout_s, self.cancel_soon, context=Context())
 
     def cancel_soon(self) -> None:
         """Cancel the steps soon."""
@@ -46,6 +49,8 @@ class StepEnding:
     def finish(self) -> None:
         """Note that no step is at work any more."""
         self._last_resort.cancel()
+        if self._timeout is not None:
+            self._timeout.cancel()
         if not self._loop.is_closed():
             self.finished.set()
 

@@ -159,7 +159,7 @@ class StepRun:
     """One execution of a step's work, within the run of the `outer` step, if any."""
 
     has_begun = False  # True once its function has been called.
-    late_result: Callable[[], Any] | None = None  # Takes the outcome of its thread, if that has outlived it.
+    late_result: Callable[[], Any] | None = None  # Takes the outcome of its thread, until the step has done that.
     limit_waits = 0  # How many of its tasks and threads wait for a named limit.
 
     def __init__(self, name: str, outer: StepRun | None, step: WorkingStep | None = None) -> None:

@@ -17,7 +17,6 @@ from ray.experimental import internal_kv
 from local_system.waiting import eventually
 from trilogue import App, CallFailed, Context, RetryPolicy, SyncClient, launch, retried
 from trilogue.cluster.steps import actor_subtasks, ray_steps
-from trilogue.durable.workers.calls import handler_call
 
 pytestmark = [pytest.mark.part("programs"), pytest.mark.environments("lowest")]
 
@@ -268,7 +267,11 @@ class Job:
             eventually(lambda: Path(path).read_text().count("begin") == attempt, DEADLINE_S, "the work has begun")
             raise ConnectionError
 
-        await asyncio.gather(ctx.once("work", STEPS[step], path), ctx.once("fail", fail, ctx.attempt))
+        work = asyncio.ensure_future(ctx.once("work", STEPS[step], path))
+        try:
+            await ctx.once("fail", fail, ctx.attempt)
+        finally:
+            work.cancel()
 
     async def repeat(self, ctx: Context, path: str, other: str) -> None:
         for name, function in REPEATED.items():
@@ -486,8 +489,7 @@ def test_so_does_a_timeout_within_the_step(job, trace):
 
 
 @pytest.mark.parametrize("step", ["task", "in a thread"])
-def test_each_failed_attempt_cancels_its_work_and_the_retry_waits_for_that_end(job, step, trace, monkeypatch):
-    monkeypatch.setattr(handler_call, "LAST_STEPS_S_MAX", 0)
+def test_each_failed_attempt_cancels_its_work_and_the_retry_waits_for_that_end(job, step, trace):
     with pytest.raises(ConnectionError):
         job.fail_beside.options(timeout_s=DEADLINE_S)(step, str(trace))
     eventually(lambda: trace.read_text().count("end") == 2, DEADLINE_S, trace.read_text)

@@ -12,6 +12,7 @@ from trilogue.client.commits.forgetting import running_session
 from trilogue.durable.handlers.tracebacks import stack_of
 from trilogue.durable.replay.attempt_timeouts import AttemptTimeout
 from trilogue.durable.replay.loop_hooks import Scope
+from trilogue.durable.replay.step_runs import interrupt
 from trilogue.durable.task_machine import Suspicion, TaskInput
 from trilogue.durable.workers.awaiting.stop_holds import first_chain_of, is_settled
 from trilogue.durable.workers.calls.call_places import CallPlaces
@@ -198,7 +199,10 @@ class RunningCalls:
         where = stack_of(one.task)
         error = TimeoutError(f"the attempt took longer than {timeout_s:g} s")
         text = f"Traceback (most recent call last):\n{where}TimeoutError: {error}"
-        self._table.interrupt(one, one.call.end(text, error=error))
+        if (result := one.call.time_out(text, error)) is None:
+            interrupt(one.task)
+        else:
+            self._table.interrupt(one, result)
 
     def _sweep(self) -> None:
         """Claim the sessions of slow calls.

@@ -12,8 +12,8 @@ A *call* runs a handler on one timer, or on the pending messages in order. It do
    that has sends or results. It also ends before a message that was stored after a timer was due, when the session is
    forgotten, and after an event that has changed a context variable (``call_variables``). A continuation or a message with
    large arguments begins a new call. An event that has used a large value or has left a task ends its call.
-6. An event fails only once its running steps have ended, so that a retry or a resumption does not repeat them. Unless a retry
-   will await them again, its awaited calls are stopped, and must end too.
+6. An event fails only once its running steps have ended, so that a retry or a resumption does not repeat them. Only a stop
+   or the attempt's timeout cancels them. Unless a retry will await its calls again, those are stopped, and must end too.
 7. An event is *stopped* if its handler has got a stop, and raises `CancelledError`. It may also return, or fail as usual. It
    fails too if a branch has ended with the error of a request after the stop, and nothing has awaited that branch.
 8. If this code cannot continue an event that has begun, the event is parked with its journal, whoever waits for it. So is a
@@ -85,7 +85,7 @@ class _StopMissed(asyncio.CancelledError):
 class HandlerCall(CallServices):
     """One call of a handler."""
 
-    __slots__ = ("_may_begin", "outcome")
+    __slots__ = ("_may_begin", "_timeout", "outcome")
 
     def __init__(
         self,
@@ -98,6 +98,7 @@ class HandlerCall(CallServices):
         """`may_begin` is asked before each message except the first. Without `writers`, what the call emits is dropped."""
         super().__init__(effect, host, writers, holds)
         self._may_begin = may_begin
+        self._timeout: tuple[str, TimeoutError] | None = None
         self.outcome: CallResult | None = None  # The return value of `run`.
 
     async def load_arguments(self, wanted: ValueRead[Arguments]) -> None:
@@ -260,8 +261,10 @@ class HandlerCall(CallServices):
     async def _raised(self, error: BaseException, outer_error: BaseException | None) -> CallResult:
         """Return the result of a call whose current event has raised this error. `outer_error` is older than the event."""
         requests, is_undoing = self._requests, False
-        if requests is not None and requests.attempt.must_restart:
+        if requests is not None and (requests.attempt.must_restart or self._timeout):
             await self._await_last_steps(requests.attempt)
+            if self._timeout is not None:
+                return self.end(self._timeout[0], error=self._timeout[1])
             return replace(self.end(), is_restart=True)
         if requests is not None and self.machine.phase is CallPhase.STOPPING and not isinstance(error, GeneratorExit):
             try:
@@ -293,9 +296,20 @@ class HandlerCall(CallServices):
         attempt.close()
         if attempt.ending is None or self.is_over or self._effect.claiming is Claiming.NEVER:
             return
-        attempt.ending.let_run()
+        policy = self.handled.handler.retry if self.runner is None else self.runner.retry_of(self._stored_event())
+        is_due = self.machine.phase is CallPhase.STOP_DUE or isinstance(attempt.branches.root.expired, asyncio.Timeout)
+        attempt.ending.let_run(0 if is_due or self._timeout else policy.timeout_s)
         with suppress(asyncio.CancelledError):
             await attempt.outlast(attempt.ending.finished.wait)
+
+    def time_out(self, text: str, error: TimeoutError) -> CallResult | None:
+        """End the call, whose attempt has timed out. Return None if that must wait for the thread of a step (rule 6)."""
+        steps = () if self._requests is None else self._requests.attempt.working.values()
+        if self._requests is None or not any(one.run is not None and one.run.late_result is not None for one in steps):
+            return self.end(text, error=error)
+        self._timeout = text, error
+        self._requests.attempt.close()
+        return None
 
     def _gives_up_children(self, error: BaseException) -> bool:
         """Return whether the handler has raised this error on purpose, or the method's own policy ends the call (rule 6)."""

@@ -152,16 +152,16 @@ class StepWork:
                             places.release(ticket)
                             await held.await_hold()
                             await places.take(ticket)
-            step.has_begun = True
+            step.has_begun, step.late_result = True, job.take
             self._threads[handled.handler.pattern].start(job)
             try:
                 await asyncio.wrap_future(job.ended)
             except asyncio.CancelledError:
                 step.add_leftover(job.ended)
-                step.late_result = job.take
                 raise
         finally:
             places.release(self._tickets.pop(step))
+        step.late_result = None
         return job.take()
 
     async def _join(self, leftovers: set[Future[None]]) -> None:

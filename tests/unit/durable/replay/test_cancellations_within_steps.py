@@ -12,7 +12,6 @@ import pytest
 
 from trilogue import App, Context, RetryPolicy, read_only, retried
 from trilogue.client import CallFailed
-from trilogue.durable.workers.calls import handler_call
 from trilogue.testing import TestSystem
 
 DEADLINE_S = 20
@@ -148,7 +147,7 @@ class Job:
 
         await ctx.once("outer", outer, retry=THRICE)
 
-    @retried(ONCE)
+    @retried(RetryPolicy(attempts=1, timeout_s=1))
     async def fail_beside(self, ctx: Context, mishap: str) -> None:
         work = (hang_after, mishap) if mishap in MISHAPS else (hang_in_expired_scope,)
         tasks.append(asyncio.create_task(ctx.once("work", *work)))
@@ -249,11 +248,10 @@ def test_the_timeout_of_an_inner_step_does_not_cancel_the_outer_one(job):
 
 
 @pytest.mark.parametrize("mishap", [*MISHAPS, "in an expired scope"])
-def test_the_step_does_not_outlive_its_failed_call(job, monkeypatch, mishap):
-    monkeypatch.setattr(handler_call, "LAST_STEPS_S_MAX", 0.01)
+def test_the_step_does_not_outlive_its_failed_call(job, mishap):
     with pytest.raises(LookupError):
         job.fail_beside(mishap)
-    assert has_ended.wait(DEADLINE_S / 4)
+    assert has_ended.is_set()
 
 
 @pytest.mark.parametrize(("mishap", "place"), [*((one, "step") for one in MISHAPS), ("group", "method")])

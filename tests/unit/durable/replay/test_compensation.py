@@ -17,7 +17,6 @@ from trilogue.durable.replay.compensation import Compensation
 from trilogue.durable.replay.stopping import Stop
 from trilogue.durable.replay.waits import WaitRunner
 from trilogue.durable.workers.calls import call_table, call_tasks
-from trilogue.durable.workers.calls.event_requests import EventRequests
 from trilogue.durable.workers.calls.step_work import StepWork
 from trilogue.durable.workers.rules import dispatcher
 from trilogue.durable.workers.rules.failed_events import Failures
@@ -108,6 +107,10 @@ class Trip:
         return "given up"
 
     async def book_one(self, ctx: Context) -> None:
+        await hold(ctx, "hotel")
+
+    @retried(RetryPolicy(attempts=1))
+    async def book_once(self, ctx: Context) -> None:
         await hold(ctx, "hotel")
 
     async def pay(self, ctx: Context, how: str) -> None:
@@ -290,7 +293,7 @@ def stop_after_crash(system, handle):
     may_start.set()
 
 
-@fails_without(Compensation, "await_branches", "await self._join(root, cancels=True)", "pass")
+@fails_without(Compensation, "await_branches", "await self._join(root, root)", "pass")
 @pytest.mark.parametrize("how", ["gather", "wait", "nested"])
 def test_a_call_ends_only_when_all_its_branches_have_compensated(system, how):
     handle = start(system, "book", how)
@@ -302,7 +305,7 @@ def test_a_call_ends_only_when_all_its_branches_have_compensated(system, how):
     assert ran == ["reserve hotel", "reserve flight", "release hotel", "release flight"]
 
 
-@fails_without(Compensation, "_before_work", "await self._join(branch, cancels=False)", "pass")
+@fails_without(Compensation, "before_work", "await self._join(branch, self._owner_of(branch))", "pass")
 def test_the_method_compensates_after_its_branches(system):
     handle = start(system, "book_and_tell", True)
     system.settle()
@@ -360,7 +363,7 @@ def test_a_stop_that_a_step_has_absorbed_does_not_recur(system, how):
     assert (ending(system, handle), ran) == (["partial", "good"], ["stream"])
 
 
-@fails_without(Compensation, "join_threads", "while attempt.threads:", "while False:")
+@fails_without(once.Steps, "_await_leftovers", "await self.attempt.outlast(join)", "return ()")
 def test_a_compensation_waits_for_the_thread_whose_work_it_undoes(system, monkeypatch):
     join = StepWork._join
     monkeypatch.setattr(StepWork, "_join", lambda *arguments: may_continue.set() or join(*arguments))
@@ -370,16 +373,6 @@ def test_a_compensation_waits_for_the_thread_whose_work_it_undoes(system, monkey
     assert (ending(system, handle), ran) == ("CallCancelled", ["reserve", "release"])
 
 
-def test_a_thread_that_hangs_delays_the_compensation_for_a_bounded_time(system, monkeypatch):
-    monkeypatch.setattr(compensation, "THREADS_S_MAX", 0)
-    handle = start(system, "reserve_in_thread")
-    assert has_begun.wait(60)
-    assert handle.cancel(running=True)
-    with pytest.warns(RuntimeWarning, match="may overtake it"):
-        assert (ending(system, handle), ran) == ("CallCancelled", ["release"])
-
-
-@fails_without(Failures, "after_failure", "result.is_undoing and", "False and")
 @pytest.mark.parametrize("call", [("book_one",), ("book", "gather"), ("book", "gather all"), ("book", "wait")], ids=str)
 def test_a_compensation_that_fails_is_retried(system, call):
     handle = start(system, *call)
@@ -390,13 +383,38 @@ def test_a_compensation_that_fails_is_retried(system, call):
     assert [one.replace("reserve", "release") for one in ran if "reserve" in one] == sorted(ran[len(ran) // 2 :], reverse=True)
 
 
-@pytest.mark.parametrize(("error", "attempts"), [(ConnectionError, 10), (TerminalError, 1)])
-def test_a_compensation_that_keeps_failing_ends_the_call_with_its_error(system, error, attempts):
-    handle = start(system, "book_one")
-    system.settle()
-    failures.extend(error("down") for _ in range(20))
-    assert handle.cancel(running=True)
-    assert (ending(system, handle), 20 - len(failures)) == (error.__name__, attempts)
+def test_a_compensation_that_keeps_failing_parks_the_call_until_it_works(system):
+    failures.extend(ConnectionError("down") for _ in range(1000))
+    handle = stop_while_waiting(system, "book_one")
+    system.advance(hours=3)
+    [parked] = system.failures
+    failures.clear()
+    system.retry(parked.session)
+    assert (ending(system, handle), ran) == ("CallCancelled", ["reserve hotel", "release hotel"])
+
+
+@fails_without(Failures, "after_failure", "result.is_undoing and result.attempts_max != 1", "False")
+def test_so_it_does_whatever_the_method_s_own_policy_says(system):
+    failures.extend(ConnectionError("down") for _ in range(20))
+    handle = stop_while_waiting(system, "book_once")
+    system.advance(hours=3)
+    assert (handle.done(), len(failures), len(system.failures)) == (False, 10, 1)
+
+
+def test_a_compensation_that_refuses_ends_the_call_with_its_error(system):
+    failures.append(TerminalError("too late"))
+    assert ending(system, stop_while_waiting(system, "book_one")) == "TerminalError"
+
+
+def check_parked(system, handle, reason):
+    """The call waits for an operator, who lets it end."""
+    system.advance(hours=1)
+    [parked] = system.failures
+    assert not handle.done()
+    assert "cannot finish its compensation" in parked.error
+    assert reason in parked.error
+    system.retry(parked.session, anyway=True)
+    assert ending(system, handle) == "CallCancelled"
 
 
 @fails_without(dispatcher.Dispatcher, "rebase", " or overtakes_stop(added, lost.cursor, lost.parked)", "")
@@ -417,15 +435,14 @@ def check_late_stop(system, has_step, steps):
     assert system.client.actor(Trip, "1").entries() == []
 
 
-def test_a_task_that_ignores_its_cancellation_does_not_keep_the_call_forever(system):
+def test_a_task_that_ignores_its_cancellation_parks_the_call(system):
     handle = start(system, "linger", "deaf")
     assert has_begun.wait(60)
     assert handle.cancel(running=True)
-    with pytest.warns(RuntimeWarning, match="continues without it"):
-        assert ending(system, handle) == "CallCancelled"
+    check_parked(system, handle, "deaf neither ends nor makes a request")
 
 
-@fails_without(Compensation, "_unfinished_children", " and task not in self._shielded", "")
+@fails_without(Compensation, "_cancel", "task not in self._shielded and ", "")
 def test_a_shielded_task_is_not_cancelled(system):
     handle = start(system, "linger", "shielded")
     assert has_begun.wait(60)
@@ -433,16 +450,17 @@ def test_a_shielded_task_is_not_cancelled(system):
     assert (ending(system, handle), ran) == ("CallCancelled", [])
 
 
-@fails_without(EventRequests, "failure_after_stop", "self._warn_of_unreached_steps()", "pass")
-def test_a_step_that_a_deploy_has_put_out_of_the_stop_s_reach_is_named(system):
+def test_a_call_that_a_deploy_keeps_from_compensating_stays_parked_until_the_rollback(system):
     handle = start(system, "changed")
     system.settle()
     may_continue.set()
-    assert handle.cancel(running=True)
-    system.settle()
-    [parked] = system.failures
-    with pytest.warns(RuntimeWarning, match="finished step 'reserve hotel'"):
-        assert (system.retry(parked.session, anyway=True), ending(system, handle)) == (None, "CallCancelled")
+    for _ in range(2):
+        handle.cancel(running=True)
+        system.settle()
+        [parked] = system.failures
+    may_continue.clear()
+    system.retry(parked.session)
+    assert (ending(system, handle), ran) == ("CallCancelled", ["reserve hotel", "release hotel"])
 
 
 @fails_without(WaitRunner, "unwind", "branch not in self._pending", "False")
@@ -473,13 +491,13 @@ def test_a_shielded_task_finishes_its_steps_before_the_compensation(system):
     assert (ending(system, stop_in_step(system, "transfer")), ran) == ("CallCancelled", ["debit", "credit", "release"])
 
 
-def test_a_task_that_is_blocked_on_a_queue_does_not_hold_back_the_compensation(system, monkeypatch):
+def test_a_task_that_is_blocked_on_a_queue_parks_the_call_at_once(system, monkeypatch):
     monkeypatch.setattr(compensation, "IDLE_BRANCHES_S_MAX", float("inf"))
-    with pytest.warns(RuntimeWarning, match="continues without it"):
-        assert (ending(system, stop_in_step(system, "stream")), ran) == ("CallCancelled", ["produce", "release"])
+    check_parked(system, stop_in_step(system, "stream"), "produce neither ends")
+    assert ran == ["produce", "release"]
 
 
-@fails_without(Attempt, "revoke", "self.recorder.add(", "(")
+@fails_without(Attempt, "revoke", "self.premises.revoke(", "(")
 def test_a_compensation_is_retried_although_an_outer_finally_block_has_run(system):
     failures.append(ConnectionError())
     assert ending(system, stop_while_waiting(system, "locked")) == "CallCancelled"
@@ -496,12 +514,10 @@ def test_the_retry_policy_of_a_step_does_not_swallow_the_stop(system):
     assert (ending(system, stop_in_step(system, "untidy")), ran) == ("CallCancelled", ["reserve", "release"])
 
 
-def test_a_compensation_that_is_cancelled_again_is_named(system):
-    with pytest.warns(RuntimeWarning, match="cancelled again during its compensation"):
-        assert ending(system, stop_while_waiting(system, "impatient")) == "CallCancelled"
+def test_a_compensation_that_is_cancelled_again_parks_the_call(system):
+    check_parked(system, stop_while_waiting(system, "impatient"), "was cancelled again")
 
 
-def test_a_step_within_one_that_a_crash_has_interrupted_is_named(system):
-    handle = start(system, "nested")
-    with pytest.warns(RuntimeWarning, match="nothing in it has undone step 'reserve'"):
-        assert (stop_after_crash(system, handle), ending(system, handle)) == (None, "CallCancelled")
+def test_so_does_a_step_within_one_that_a_crash_has_interrupted(system):
+    stop_after_crash(system, handle := start(system, "nested"))
+    check_parked(system, handle, "nothing in that has undone step 'reserve'")

@@ -4,13 +4,17 @@ import asyncio
 import contextlib
 import threading
 from dataclasses import dataclass
+from functools import partial
 
 import pytest
 
+from local_system.waiting import eventually
 from trilogue import App, Context, RetryPolicy, retried
 from trilogue.client import CallFailed
+from trilogue.client.sync import with_client
+from trilogue.durable.management.operator_commands import order
 from trilogue.durable.replay import step_endings
-from trilogue.durable.workers.calls import handler_call, step_work
+from trilogue.durable.workers.calls import step_work
 from trilogue.durable.workers.calls.step_work import StepWork
 from trilogue.testing import TestSystem
 
@@ -21,7 +25,7 @@ THREADS = 256
 app = App("endings")
 service = app.limit("service", concurrency=1)
 ran, tasks = [], []
-EVENTS = has_begun, may_end, has_ended, is_stopped = [threading.Event() for _ in range(4)]
+EVENTS = has_begun, may_end, has_ended = [threading.Event() for _ in range(3)]
 pytestmark = [
     pytest.mark.filterwarnings("ignore:.*(has blocked its worker|outlives the handler|cannot run again)"),
     pytest.mark.real_clock,
@@ -111,6 +115,7 @@ RUNNING = {"async": hang, "plain": block, "stubborn": stubborn}
 @app.actor
 @dataclass
 class Job:
+    @retried(RetryPolicy(attempts=1, timeout_s=0.3))
     async def fail_once(self, ctx: Context, step: str) -> None:
         await asyncio.gather(ctx.once("work", RUNNING[step]), fail(ctx))
 
@@ -125,7 +130,7 @@ class Job:
         finally:
             may_end.set()
 
-    @retried(AT_ONCE)
+    @retried(RetryPolicy(attempts=2, first_delay_s=0.001, timeout_s=0.3))
     async def fail_and_retry(self, ctx: Context, step: str) -> None:
         await asyncio.gather(ctx.once("work", RUNNING[step]), fail(ctx))
 
@@ -135,18 +140,21 @@ class Job:
         await asyncio.to_thread(has_begun.wait, DEADLINE_S)
         await (asyncio.sleep(3600) if ctx.attempt == 1 else task)
 
+    @retried(AT_ONCE)
+    async def fail_beside_long_step(self, ctx: Context) -> None:
+        async def charge():
+            has_begun.set()
+            await asyncio.sleep(3600)
+            ran.append("charged")
+
+        await asyncio.gather(ctx.once("work", charge), fail(ctx))
+
     async def leave(self, ctx: Context) -> None:
         tasks.append(asyncio.ensure_future(ctx.once("work", hang)))
         await asyncio.to_thread(has_begun.wait, DEADLINE_S)
 
     async def retry_thread(self, ctx: Context, timeout_s: float) -> None:
         await ctx.once("work", block, retry=RetryPolicy(attempts=2, first_delay_s=0.001, timeout_s=timeout_s))
-
-    async def repeat_thread(self, ctx: Context) -> None:
-        first = asyncio.ensure_future(ctx.once("work", block))
-        await asyncio.to_thread(has_begun.wait, DEADLINE_S)
-        first.cancel()
-        await ctx.once("work", block)
 
     @retried(AT_ONCE)
     async def queue(self, ctx: Context, step: str) -> str | None:
@@ -181,8 +189,11 @@ class Job:
     async def compensate(self, ctx: Context) -> None:
         try:
             await asyncio.gather(ctx.once("work", block), fail(ctx))
+            await ctx.receive("never")
+        except ConnectionError:
+            has_ended.set()
+            raise
         except asyncio.CancelledError:
-            is_stopped.set()
             await ctx.once("undo", note, "undo")
             raise
 
@@ -224,10 +235,11 @@ class Capped:
         await asyncio.to_thread(may_end.wait, DEADLINE_S)
 
 
-@app.on("timed/*", retry=AT_ONCE)
+@app.on("timed/*", retry=RetryPolicy(attempts=2, first_delay_s=0.001, timeout_s=0.3))
 async def timed(event, ctx):
     if event.timer:
-        await asyncio.gather(ctx.once("work", block), fail(ctx))
+        await ctx.once("work", block)
+        await ctx.once("after", note, f"attempt {ctx.attempt}")
     else:
         ctx.later(1, name="soon")
 
@@ -270,11 +282,15 @@ def test_a_resumed_call_does_not_repeat_a_step_that_was_running_when_it_failed(j
     assert ran == ["begin", "end"]
 
 
-def test_a_call_that_fails_cancels_its_running_step(job, monkeypatch):
-    monkeypatch.setattr(handler_call, "LAST_STEPS_S_MAX", 0)
+def test_a_call_that_fails_cancels_its_running_step_after_its_timeout(job):
     with pytest.raises(ConnectionError):
         job.fail_once("async")
-    assert has_ended.wait(DEADLINE_S)
+    assert has_ended.is_set()
+
+
+def test_without_a_timeout_the_step_may_take_any_time_and_does_not_run_again(system, job):
+    result_of(system, job.fail_beside_long_step.start())
+    assert ran == ["charged"]
 
 
 def test_so_does_a_call_that_returns_and_the_worker_warns(job, caplog):
@@ -284,42 +300,33 @@ def test_so_does_a_call_that_returns_and_the_worker_warns(job, caplog):
 
 
 @pytest.mark.usefixtures("threads_end_when_awaited")
-@pytest.mark.parametrize("step", ["async", "plain"])
-def test_a_retry_runs_a_step_only_after_its_earlier_run_has_ended(system, job, step, monkeypatch):
-    monkeypatch.setattr(handler_call, "LAST_STEPS_S_MAX", 0)
+@pytest.mark.parametrize(("step", "runs"), [("async", 2), ("plain", 1)])
+def test_a_retry_runs_a_cancelled_step_only_after_its_end_and_if_it_has_no_result(system, job, step, runs):
     result_of(system, job.fail_and_retry.start(step))
-    assert ran == ["begin", "end"] * 2
+    assert ran == ["begin", "end"] * runs
 
 
-def test_so_does_the_retry_after_a_timeout_that_has_not_reached_the_step(system, job, monkeypatch):
-    monkeypatch.setattr(handler_call, "LAST_STEPS_S_MAX", 0)
+def test_so_does_the_retry_after_a_timeout_that_has_not_reached_the_step(system, job):
     result_of(system, job.time_out.start())
     assert ran == ["begin", "end"] * 2
 
 
 @pytest.mark.usefixtures("threads_end_when_awaited")
-def test_so_does_a_further_request_in_the_same_attempt(job):
-    job.repeat_thread()
-    assert ran == ["begin", "end"] * 2
+def test_a_step_s_own_retry_takes_the_late_result_of_its_thread(job):
+    job.retry_thread(0.2)
+    assert ran == ["begin", "end"]
 
 
 @pytest.mark.usefixtures("threads_end_when_awaited")
-def test_so_does_the_retry_of_a_timer(system, monkeypatch):
-    monkeypatch.setattr(handler_call, "LAST_STEPS_S_MAX", 0)
+def test_so_does_the_retry_of_a_timer_whose_attempt_has_timed_out(system):
     system.client.send("timed/a", b"")
     system.advance(60)
-    assert ran == ["begin", "end"] * 2
+    assert ran == ["begin", "end", "attempt 2"]
 
 
-def test_a_compensation_waits_for_the_thread_of_an_earlier_attempt(system, job, monkeypatch):
-    def join_and_note(*arguments, join=StepWork._join):
-        (may_end if is_stopped.is_set() else has_ended).set()
-        return join(*arguments)
-
-    monkeypatch.setattr(handler_call, "LAST_STEPS_S_MAX", 0)
-    monkeypatch.setattr(StepWork, "_join", join_and_note)
+@pytest.mark.usefixtures("threads_end_when_awaited")
+def test_a_compensation_waits_for_the_thread_of_a_failed_attempt(job):
     handle = job.compensate.start()
-    assert has_begun.wait(DEADLINE_S)
     assert has_ended.wait(DEADLINE_S)
     assert handle.cancel(running=True)
     with pytest.raises(CallFailed, match="stopped"):
@@ -327,26 +334,20 @@ def test_a_compensation_waits_for_the_thread_of_an_earlier_attempt(system, job, 
     assert ran == ["begin", "end", "undo"]
 
 
-def test_the_retries_of_a_hung_thread_time_out_without_running_and_say_why(job, monkeypatch, caplog):
+def test_a_step_waits_for_a_thread_that_it_has_left_in_this_worker_and_says_why(system, job, monkeypatch, caplog):
     monkeypatch.setattr(step_work, "EARLIER_RUN_WARNING_S", 0.01)
-    with pytest.raises(TimeoutError):
-        job.retry_thread(0.2)
+    handle = job.retry_thread.start(DEADLINE_S)
     assert has_begun.wait(DEADLINE_S)
+    for command in ("pause", "retry"):
+        with_client(system.client, partial(order, group="endings", session="Job/a", what=command))
+    eventually(lambda: "step 'work' of 'Job/a' cannot run again" in caplog.text, DEADLINE_S, "the warning")
     assert ran == ["begin"]
-    assert "endings: step 'work' of 'Job/a' cannot run again" in caplog.text
-
-
-def test_a_hung_thread_does_not_hold_up_the_same_step_of_the_next_call(job, monkeypatch):
-    monkeypatch.setattr(handler_call, "LAST_STEPS_S_MAX", 0)
-    for _ in range(2):
-        has_begun.clear()
-        with pytest.raises(ConnectionError):
-            job.fail_once.options(timeout_s=DEADLINE_S / 2)("plain")
-    assert ran == ["begin", "begin"]
+    may_end.set()
+    handle.result()
+    assert ran == ["begin", "end"] * 2
 
 
 def test_a_step_that_ignores_its_cancellation_gets_another(job, monkeypatch):
-    monkeypatch.setattr(handler_call, "LAST_STEPS_S_MAX", 0)
     monkeypatch.setattr(step_endings, "CLEAN_UP_S_MAX", 0.3)
     with pytest.raises(ConnectionError):
         job.fail_once("stubborn")

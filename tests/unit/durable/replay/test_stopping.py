@@ -218,7 +218,6 @@ def test_a_call_that_keeps_failing_before_it_can_get_its_stop_ends_as_stopped(sy
     assert_stopped(handle)
 
 
-@pytest.mark.filterwarnings("ignore:.*has returned before the place")
 @pytest.mark.parametrize(("id", "steps"), [("brief", ["undo", "tell"]), ("cached", ["undo"])])
 def test_a_replay_that_hurries_past_the_place_of_its_stop_never_succeeds(system, id, steps):
     trip = system.client.actor(Trip, id)
@@ -226,6 +225,11 @@ def test_a_replay_that_hurries_past_the_place_of_its_stop_never_succeeds(system,
     assert has_begun.wait(60)
     system.crash("before_step", name="tell")
     assert handle.cancel(running=True)
+    if id == "cached":
+        system.allow_failures()
+        system.settle()
+        [parked] = system.failures
+        system.retry(parked.session, anyway=True)
     assert_stopped(handle)
     assert ran == ["hotel", *steps]
     assert trip.entries() == []

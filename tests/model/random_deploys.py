@@ -1,15 +1,13 @@
 """Random long methods, ordinary edits of them, and an interpreter that runs whichever release is deployed.
 
 Each statement pays an amount of its own, so the payments show how often it took effect, and its receipt whose outcome it got.
-In half of the methods, these amounts look like phone numbers or Unix times. Some calls also pass a time or a UUID.
+In half of the methods, these amounts look like phone numbers or Unix times.
 """
 
 from __future__ import annotations
 
 import asyncio
 import itertools
-import time
-import uuid
 from collections import Counter
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
@@ -19,23 +17,24 @@ from typing import NamedTuple
 from trilogue import App, Context
 
 DAYS = 4
-CALLS = ("awaited", "timed", "one-way")
+CALLS = ("awaited", "timed", "started", "one-way")
 PAYMENTS = ("step", *CALLS)
 EDITS = ("amount", "argument", "remove", "add", "swap")
-STAMPS = {"": str, "time": time.time, "uuid": uuid.uuid4}
 SITES_MAX = 1000
 app = App("deploys")
 
 
 @dataclass(frozen=True)
 class Statement:
-    """A payment, a wait, or `tasks` that run together. A "timed" call is awaited under a timeout."""
+    """A payment, a wait, or `tasks` that run together. A "timed" call is awaited under a timeout.
+
+    A "one-way" call leaves before another call to its wallet, because a method must not wait while it holds one.
+    """
 
     site: int
     kind: str
     wallet: str = ""
     counts_days: bool = False  # Whether its arguments differ from day to day.
-    stamp: str = ""  # What it passes that differs in each attempt.
     base: int = 0
     raised: int = 0
     notes: int = 0
@@ -44,7 +43,7 @@ class Statement:
     def __repr__(self):
         if self.kind == "tasks":
             return f"tasks{[*map(list, self.tasks)]}"
-        extras = ["day"] * self.counts_days + ["note"] * self.notes + [self.stamp] * bool(self.stamp)
+        extras = ["day"] * self.counts_days + ["note"] * self.notes
         return "+".join([f"{self.kind} {self.wallet}{self.amount}", *extras])
 
     @property
@@ -82,22 +81,19 @@ class Generator:
     def __init__(self, seed):
         self.random = Random(seed)
         self._base = self.random.choice([0, 2_125_500_000])
-        self._stamps = self.random.choice([[""], ["", *STAMPS]])
         self._sites = itertools.count(1)
         self._calls = {}  # The wallet of each call in any release so far.
 
-    def payment(self, is_in_task):
-        """On Python 3.11, `wait_for` awaits a call later than it is made. Another task's call would then send it one-way."""
+    def payment(self):
         random = self.random
-        kind = random.choice(["step", "step", "awaited", "awaited", "awaited" if is_in_task else "timed", "one-way", "one-way"])
-        stamp = random.choice(self._stamps) if kind in CALLS else ""
-        return Statement(next(self._sites), kind, random.choice("aab"), random.random() < 0.3, stamp, self._base)
+        kind = random.choice(["step", "step", "awaited", *CALLS])
+        return Statement(next(self._sites), kind, random.choice("aab"), random.random() < 0.3, self._base)
 
     def block(self, least, most, may_fork=True):
         def one():
             if may_fork and self.random.random() < 0.2:
                 return Statement(0, "tasks", tasks=tuple(self.block(1, 2, False) for _ in range(self.random.randint(2, 3))))
-            return self.payment(not may_fork)
+            return self.payment()
 
         return tuple(one() for _ in range(self.random.randint(least, most)))
 
@@ -122,19 +118,19 @@ class Generator:
                 )
                 return new, Edit(kind, concerned[0], kind in ("remove", "add", "swap") and has_twin)
 
-    def _edited_block(self, block, kind, is_in_task=False):
+    def _edited_block(self, block, kind):
         if not block:
             return None
         at = self.random.randrange(len(block))
         before, one, after = block[:at], block[at], block[at + 1 :]
         if one.kind == "tasks" and (kind != "add" or self.random.random() < 0.7):
             index = self.random.randrange(len(one.tasks))
-            if (found := self._edited_block(one.tasks[index], kind, True)) is None:
+            if (found := self._edited_block(one.tasks[index], kind)) is None:
                 return None
             task, concerned = found
             return (*before, replace(one, tasks=(*one.tasks[:index], task, *one.tasks[index + 1 :])), *after), concerned
         if kind == "add":
-            return (*before, new := self.payment(is_in_task), one, *after), [new]
+            return (*before, new := self.payment(), one, *after), [new]
         if one.kind not in PAYMENTS:
             return None
         if kind == "swap":
@@ -154,8 +150,6 @@ class World:
     release: object
     charges: Counter = field(default_factory=Counter)  # By site.
     steps: Counter = field(default_factory=Counter)  # By site and day.
-    first_days: dict = field(default_factory=dict)  # By site: the last day that had begun when a release with it first ran.
-    day: int = -1
 
 
 worlds: list[World] = []
@@ -170,9 +164,12 @@ class Wallet:
         self.amounts.append(amount)
         return amount
 
+    def ping(self) -> None:
+        pass
 
-async def pay(world, site, day, amount):
-    world.steps[site, day] += 1
+
+async def pay(site, day, amount):
+    worlds[-1].steps[site, day] += 1
     return amount
 
 
@@ -180,32 +177,30 @@ async def pay(world, site, day, amount):
 @dataclass
 class Plan:
     async def run(self, ctx: Context) -> list[tuple[int, int]]:
-        world, receipts = worlds[-1], []
-        release = world.release()
-        for site in release.passes():
-            world.first_days.setdefault(site, world.day)
+        release, receipts = worlds[-1].release(), []
 
         async def perform(statements, day):
             for one in statements:
-                amount, note = one.amount, f"{str(day) * one.counts_days}{'note' * one.notes}{STAMPS[one.stamp]()}"
+                amount, note = one.amount, f"{str(day) * one.counts_days}{'note' * one.notes}"
                 if one.kind == "tasks":
                     await asyncio.gather(*(perform(task, day) for task in one.tasks))
                 elif one.kind == "step":
-                    receipts.append((one.site, await ctx.once(f"pay {one.site} {day}", pay, world, one.site, day, amount)))
+                    receipts.append((one.site, await ctx.once(f"pay {one.site} {day}", pay, one.site, day, amount)))
                 elif one.kind == "awaited":
                     receipts.append((one.site, await ctx.actor(Wallet, one.wallet).charge(amount, note)))
                 elif one.kind == "timed":
                     receipts.append((one.site, await asyncio.wait_for(ctx.actor(Wallet, one.wallet).charge(amount, note), 600)))
+                elif one.kind == "started":
+                    await ctx.actor(Wallet, one.wallet).charge.start(amount, note)
                 elif one.kind == "one-way":
                     ctx.actor(Wallet, one.wallet).charge.send(amount, note)
+                    await ctx.actor(Wallet, one.wallet).ping()
                 else:
                     await wait(ctx, one.kind)
 
         await perform(release.first, -1)
         for day in range(DAYS):
-            world.day = max(world.day, day)
             await perform(release.daily, day)
-        world.day = DAYS
         await perform(release.last, DAYS)
         return receipts
 

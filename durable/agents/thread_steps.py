@@ -3,6 +3,7 @@
 1. A read records only where the thread ended, and a replay reads up to there. If that is trimmed, it gets the current records.
 2. An append has a key, so it is stored once even if its step is repeated.
 3. A recorded read cannot be brought up to date. So after the handler has failed, its next attempt appends behind other writers.
+4. A replay need not reach the reads and the replacing appends, because the SDK skips a compaction after a recorded response.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
+from itertools import count, takewhile
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -94,7 +96,14 @@ class SteppedThread:
         ).n
 
     def _progress_in(self, ctx: Context) -> _Progress:
-        return _progress.setdefault(ctx._call.steps(), {}).setdefault(self._session, _Progress())
+        steps: Steps = ctx._call.steps()
+        threads = _progress.setdefault(steps, {})
+        if self._session not in threads:
+            threads[self._session] = _Progress()
+            for action in ("read", "replace"):  # rule 4
+                for name in takewhile(steps.has_begun, map(partial(self._name, action), count(1))):
+                    steps.attempt.premises.unreached.pop(name, None)
+        return threads[self._session]
 
     def _next_name(self, progress: _Progress, action: str) -> str:
         progress.counts[action] += 1

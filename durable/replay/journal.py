@@ -70,7 +70,7 @@ class Kind(IntEnum):
     CHANGED = 30  # None. The actor's state has changed since the entries before this one (``premises``).
     CHOSEN = 31  # An operator's `Choice` about the entries before this one.
     BASIS = 32  # None and `StoredInputs`, if the step's origin has others, or for one of the step's failures.
-    ACCEPTED = 33  # None if the operation is gone, or else a digest of its other arguments. For "": whether a choice is open.
+    ACCEPTED = 33  # Whether the operation has other arguments, or else is gone. For "": whether a choice is open.
     GIVEN_UP = 40  # The subjects and the places of the failures that have made the handler give up the call (``giving_up``).
     LATE = 41  # Its task's earlier cancellations. The step's thread has returned its result after the step was cancelled.
     ALTERED = 50  # None. The step has changed the state (``step_changes``).
@@ -172,7 +172,8 @@ class CallJournal:
         self.calls: list[CallRecord] = []
         self.left: list[CallRecord] = []
         self.failures: dict[Subject, list[JournalEntry]] = {}
-        self.accepted: dict[Subject, list[bytes | None]] = {}  # The values of those entries.
+        self.changed: set[Subject] = set()  # This and the next are the accepted differences.
+        self.gone: set[Subject] = set()
         self.is_choice_open = False  # True if the next replay is to accept its differences (``premises``).
         self.requested: dict[Subject, JournalEntry] = {}  # The entries of the kind `REQUESTED`.
         self.requests = 0
@@ -216,7 +217,7 @@ class CallJournal:
             self._revoked.add((entry.subject, entry.value))
             self._single.pop((Kind.FIRED, entry.subject), None)
         elif kind == Kind.ACCEPTED and entry.subject != "":
-            self.accepted.setdefault(entry.subject, []).append(entry.value)
+            (self.changed if entry.value else self.gone).add(entry.subject)
         elif kind in (Kind.ACCEPTED, Kind.CHOSEN, Kind.CHANGED):
             self._single[kind, entry.subject] = entry
             self.is_choice_open = bool(entry.value)
@@ -269,7 +270,7 @@ class CallJournal:
         return sorted(filter(self._is_repeated, self.entries), key=attrgetter("place"))
 
     def _is_repeated(self, entry: JournalEntry) -> bool:
-        if not entry.place or None in self.accepted.get(entry.subject, ()):
+        if not entry.place or entry.subject in self.gone:
             return False
         if self.is_void(entry.subject):  # A replay must come to it, and continue it.
             return entry.kind == REQUESTED and not (entry.subject in self._continued or self.is_repeated_afresh(entry.subject))

@@ -38,10 +38,11 @@ _DATES_AND_TIMES: Final = re.compile(r"\d{4}-\d\d-\d\d|\d\d?:\d\d(?::\d\d(?:\.\d
 def present_form(entry: JournalEntry) -> JournalEntry:
     """Return a stored entry, or the one that accepts what it notes."""
     if entry.kind == Kind.GUESSED:
-        return JournalEntry(Kind.ACCEPTED, entry.subject, 0, b"")
+        return JournalEntry(Kind.ACCEPTED, entry.subject, 0, True)
     if entry.kind == Kind.MATCHED:
-        digest, _, is_certain, *_ = entry.value
-        return JournalEntry(Kind.ACCEPTED, entry.subject, 0, digest or None) if is_certain or not digest else entry
+        digest, _, is_certain, *moved_after = entry.value
+        if not digest or (is_certain and moved_after in ([], [None])):
+            return JournalEntry(Kind.ACCEPTED, entry.subject, 0, bool(digest))
     return entry
 
 

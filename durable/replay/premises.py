@@ -32,12 +32,11 @@ _VARYING: Final = re.compile(r"(?<=/)[^\s']+|(?:\w*\d\w*[-.:@]?)+(?<![-.:@])")  
 
 
 class _Found(NamedTuple):
-    """A difference, with the value of the entry that accepts it."""
+    """A difference."""
 
     reason: str
     recorded: str
     present: str
-    accepted: bytes | None
 
 
 class Premises:
@@ -69,16 +68,16 @@ class Premises:
         """Give a request this record."""
         self._note_misplaced(wanted)
         wanted.record, record.taker = record, wanted
-        is_operation = record.subject in self.unreached or record.is_one_way or self._is_gone(record.subject)
-        if is_operation and not record.equals(wanted) and not self._is_changed(record.subject):
+        is_operation = record.subject in self.unreached or record.is_one_way or record.subject in self._journal.gone
+        if is_operation and not record.equals(wanted) and record.subject not in self._journal.changed:
             self._replaced |= {(record.target, key): record for key in record.keys if not record.call.name}
             if record.differs_from(wanted):
-                self.differs(record.subject, label_of(record.call), label_of(wanted.call), wanted.keys[0])
+                self.differs(record.subject, label_of(record.call), label_of(wanted.call))
 
-    def differs(self, subject: Subject, recorded: str, present: str, key: bytes = b"") -> None:
-        """Note that an operation is requested with other arguments, which have this key."""
-        if not self._is_changed(subject):
-            self._found[subject] = _Found(f"{self._kind_of(subject)} has other arguments", recorded, present, key)
+    def differs(self, subject: Subject, recorded: str, present: str) -> None:
+        """Note that an operation is requested with other arguments."""
+        if subject not in self._journal.changed:
+            self._found[subject] = _Found(f"{self._kind_of(subject)} has other arguments", recorded, present)
 
     def doubt(self, subject: Subject, text: str) -> None:
         """Note why no new work may rely on the record of this request, unless an operator has since chosen to go on."""
@@ -92,7 +91,9 @@ class Premises:
         is_complete = request is None or not (request.is_inserted or request.is_nested)
         missing = [*self.unreached] if is_complete else self._undoing(request)
         if is_complete and self.lookup.sends and (self.match_sends is None or self.match_sends() or request is None):
-            self.lookup.sends = [one for one in self.lookup.sends if one.taker is None and not self._is_gone(one.subject)]
+            self.lookup.sends = [
+                one for one in self.lookup.sends if one.taker is None and one.subject not in self._journal.gone
+            ]
             missing += [one.subject for one in self.lookup.sends]
         if request is not None and request.wanted is not None and request.wanted.record is None:
             self._note_misplaced(request.wanted)
@@ -138,26 +139,19 @@ class Premises:
             is_skipped = self.unreached.get(subject, 0) < self._furthest
             reason = f"{self._kind_of(subject)} is recorded, but "
             reason += f"{kind} now comes first" if is_new and not is_skipped else "the method no longer gets there"
-            self._found.setdefault(subject, _Found(reason, self._label_of(subject), present, None))
+            self._found.setdefault(subject, _Found(reason, self._label_of(subject), present))
             if not is_skipped:  # What follows says only how far this call had come.
                 break
 
     def _accept(self, missing: list[Subject], is_complete: bool) -> None:
-        accepted = [*((subject, one.accepted) for subject, one in self._found.items()), *((one, None) for one in missing)]
-        for subject, value in accepted:
-            self._recorder.add(JournalEntry(Kind.ACCEPTED, subject, 0, value))
+        for subject, is_changed in [*((one, True) for one in self._found), *((one, False) for one in missing)]:
+            self._recorder.add(JournalEntry(Kind.ACCEPTED, subject, 0, is_changed))
             self._nested_undoing.pop(subject, None)
         self._found.clear()
         if is_complete:
             self.unreached.clear()
             self._replaced.clear()
             self._recorder.add(JournalEntry(Kind.ACCEPTED, "", 0, False))
-
-    def _is_changed(self, subject: Subject) -> bool:
-        return any(one is not None for one in self._journal.accepted.get(subject, ()))
-
-    def _is_gone(self, subject: Subject) -> bool:
-        return None in self._journal.accepted.get(subject, ())
 
     # ------------------------------------------------------------------ the words of a reason
 
@@ -265,7 +259,7 @@ def _nested_undoing_in(journal: CallJournal) -> Iterator[tuple[Subject, bytes]]:
             outer[origin.branch] = subject
         elif origin.handles_error and (name := outer.get(origin.branch)):
             is_unfinished = journal.get(RETURNED, name) is None and name not in journal.failures
-            if is_unfinished and subject not in journal.accepted:
+            if is_unfinished and subject not in journal.gone:
                 yield subject, origin.branch
 
 

@@ -4,7 +4,7 @@
 2. It takes the record of its own branch at once. Any other must wait until the replay cannot proceed without it, because the
    record's own branch may yet come. That covers pools, which move work between branches, and names that a deploy has added.
 3. If no record has its arguments, and the replay is stalled at one with its target, the request *replaces* that one. This is
-   a difference (``premises``). Once an operator has accepted it, the record fits such a request in all later attempts.
+   a difference (``premises``). Once an operator has accepted it, the record goes to its branch's next request from then on.
 """
 
 from __future__ import annotations
@@ -89,11 +89,11 @@ class Lookup:
     def add(self, record: Record) -> None:
         """Append a record."""
         self.records[record.subject] = record
-        call, accepted = record.call, self._journal.accepted.get(record.subject, ())
+        call = record.call
         traits: list[Hashable] = ["any", ("name", call.name)]
-        for key in dict.fromkeys([*record.keys, *filter(None, accepted)]):
+        for key in record.keys:
             traits += [key, (key, call.branch, call.name)]
-        if None not in accepted:
+        if record.subject not in self._journal.gone:
             traits.append(("next", call.branch))
         for trait in traits:
             self._queues.setdefault((record.target, trait), deque()).append(record)
@@ -113,11 +113,10 @@ class Lookup:
         call = wanted.call
         if call.name and (named := self._first(wanted, ("name", call.name))) is not None:
             return named
-        for key in wanted.keys:
-            if self._first(wanted, key) is not None:
-                return self._first(wanted, (key, call.branch, call.name))
-        record = self.next(wanted)
-        return record if record and record.subject in self._journal.accepted and record.call.name == call.name else None
+        if (record := self.next(wanted)) and record.subject in self._journal.changed and record.call.name == call.name:
+            return record
+        key = next((one for one in wanted.keys if self._first(wanted, one)), None)
+        return self._first(wanted, (key, call.branch, call.name))
 
     def equal(self, wanted: Wanted) -> Record | None:
         """Return the first record with the request's arguments, in any branch."""

@@ -304,7 +304,7 @@ def test_a_resumed_call_does_not_ship_what_it_has_refunded(system, undo):
 def test_nor_does_it_get_past_its_refund_after_another_edit(system, edit):
     parked_saga(system, edits=[edit])
     assert world.effects == ["charge", "refund"]
-    assert "handled an error" in reason_of(system)
+    assert "is recorded, but" in reason_of(system)
 
 
 @pytest.mark.parametrize("form", ["call", "nested"])
@@ -315,7 +315,7 @@ def test_nor_does_it_get_past_a_refund_that_is_in_a_step_or_in_the_place_of_its_
     deploy(system)
     resume(system)
     assert world.effects == ["charge", "refund"]
-    assert "handled an error" in reason_of(system)
+    assert "is recorded, but" in reason_of(system)
 
 
 def test_a_stop_does_not_undo_what_the_call_has_undone_for_an_error(system):
@@ -326,7 +326,7 @@ def test_a_stop_does_not_undo_what_the_call_has_undone_for_an_error(system):
     assert handle.cancel(running=True)
     system.settle()
     assert world.effects == ["charge", "refund"]
-    assert "handled an error" in reason_of(system)
+    assert "is recorded, but" in reason_of(system)
 
 
 def test_a_retry_is_checked_like_a_resumption(system):
@@ -336,7 +336,7 @@ def test_a_retry_is_checked_like_a_resumption(system):
     world.bugs.clear()
     system.advance(hours=1)
     assert world.effects == ["charge", "refund"]
-    assert "handled an error" in reason_of(system)
+    assert "is recorded, but" in reason_of(system)
 
 
 def test_renaming_the_failed_step_does_not_get_past_its_compensation(system):
@@ -346,16 +346,17 @@ def test_renaming_the_failed_step_does_not_get_past_its_compensation(system):
     deploy(system, "renamed")
     resume(system)
     assert world.effects == ["charge", "refund"]
-    assert "handled an error" in reason_of(system)
+    assert "is recorded, but" in reason_of(system)
 
 
-def test_a_step_can_be_added_before_an_error_that_the_replay_gets_to_again(system):
+def test_a_step_that_is_added_anyway_leaves_the_recorded_failure_after_it(system):
     world.bugs.add("charge")
     handle = system.client.actor(Order, "1").dunning.start()
     system.advance(days=1)
     deploy(system, "added step")
-    with pytest.warns(RuntimeWarning, match="runs the new step 'welcome'"):
-        system.advance(days=30)
+    system.advance(days=30)
+    system.retry("Order/1", anyway=True)
+    system.settle()
     assert handle.done()
     assert world.effects == ["open", "remind", "welcome", "close"]
 
@@ -502,13 +503,12 @@ def failed_checkout(system, form):
 
 
 @pytest.mark.parametrize("form", ["argument", "closure", "record", "call", "send", "name", "actor"])
-@pytest.mark.filterwarnings("ignore:the call run")
 def test_a_resumed_call_does_not_join_old_work_with_a_newer_state(system, form):
     failed_checkout(system, form).add(500)
     deploy(system)
     resume(system)
     assert "ship" not in world.effects
-    assert "state has changed" in reason_of(system)
+    assert "the replay differs" in reason_of(system)
     system.retry("Order/1", anyway=True)
     system.settle()
     assert world.effects[-1] == "ship"
@@ -532,7 +532,7 @@ def test_a_started_child_continues_after_a_change_before_the_later_starts_are_re
     deploy(system)
     resume(system)
     assert world.effects == ["pack", "charge", *["ship"] * (not names_another_actor)]
-    assert ["state has changed" in one.error for one in system.failures] == [True] * names_another_actor
+    assert ["the replay differs" in one.error for one in system.failures] == [True] * names_another_actor
 
 
 def test_a_step_that_has_failed_runs_with_the_corrected_state(system):
@@ -547,11 +547,12 @@ def test_a_step_that_has_failed_runs_with_the_corrected_state(system):
     assert world.effects == [("charge", 510), "ship"]
 
 
-def test_arguments_may_vary_while_the_state_is_unchanged(system):
+def test_arguments_must_not_vary_even_if_the_state_is_unchanged(system):
     failed_checkout(system, "time")
     deploy(system)
     resume(system)
-    assert world.effects[-1] == "ship"
+    assert "ship" not in world.effects
+    assert "has other arguments" in reason_of(system)
 
 
 def test_a_change_is_remembered_through_a_continuation_that_fails_too(system):
@@ -559,7 +560,7 @@ def test_a_change_is_remembered_through_a_continuation_that_fails_too(system):
     resume(system)
     deploy(system)
     resume(system)
-    assert "state has changed" in reason_of(system)
+    assert "has other arguments" in reason_of(system)
 
 
 # ---------------------------------------------------------------------- draws and waits
@@ -572,7 +573,7 @@ def test_a_further_draw_parks_a_call_until_the_rollback(system, draw, in_task):
     system.advance(days=1)
     deploy(system, "draw above")
     system.advance(days=3)
-    assert "ctx.uuid()" in reason_of(system)
+    assert "step 'hold' has other arguments" in reason_of(system)
     deploy(system)
     (_, held), (_, captured) = world.effects
     assert held == captured
@@ -599,7 +600,7 @@ def test_a_new_wait_before_recorded_work_parks_the_call(system):
     system.advance(days=40)
     deploy(system, "renamed")
     system.advance(days=21)
-    assert "the new sleep 'period' precedes step 'charge 1'" in reason_of(system)
+    assert "the sleep 'period' now comes first" in reason_of(system)
     system.retry("Order/1", anyway=True)
     system.advance(days=100)
     assert (world.effects, app.calls(system.client)) == (["charge 0", "charge 1", "charge 2"], [])
@@ -611,7 +612,7 @@ def test_a_removed_step_that_the_replay_has_gone_by_keeps_no_wait_from_beginning
     system.client.actor(Order, "1").renew.start()
     system.settle()
     deploy(system, "no reminder")
-    resume(system)
+    resume(system, anyway=True)
     system.advance(days=31)
     assert (world.effects, app.calls(system.client)) == (["remind", "charge"], [])
 
@@ -624,19 +625,21 @@ def test_a_removed_step_before_a_continued_child_keeps_no_later_wait_from_beginn
     system.settle()
     world.edits.add("no reminder")
     for _ in range(failed_resumptions):
-        resume(system)
+        resume(system, anyway=True)
     deploy(system, "no reminder")
-    resume(system)
+    resume(system, anyway=not failed_resumptions)
     for _ in range(3):
         system.crash()  # Each wait then begins in an attempt that only replays the continuation.
         system.advance(days=31)
     assert (world.effects, app.calls(system.client)) == (["remind", "charge", "charge", "charge"], [])
 
 
-def test_a_new_wait_after_all_recorded_work_begins(system):
+def test_a_renamed_wait_begins_again_once_that_is_accepted(system):
     handle = system.client.actor(Order, "1").subscribe.start()
     system.advance(days=10)
     deploy(system, "renamed")
+    system.advance(days=21)
+    system.retry("Order/1", anyway=True)
     system.advance(days=120)
     assert handle.done()
 
@@ -674,4 +677,4 @@ def test_stopping_a_failed_call_does_not_compensate_for_a_newer_state(system):
     assert order.check_out.handle(2).cancel(running=True)
     system.settle()
     assert world.effects == [("charge", 10)]
-    assert "state has changed" in reason_of(system)
+    assert "has other arguments" in reason_of(system)

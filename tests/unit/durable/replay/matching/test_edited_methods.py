@@ -4,6 +4,8 @@ import textwrap
 
 import pytest
 
+from trilogue.client import CallFailed, CallStalled
+
 pytestmark = [pytest.mark.guarantee("G12"), pytest.mark.environments("pythons"), pytest.mark.real_clock]
 
 ORDER = """
@@ -67,6 +69,7 @@ def accepted_daily(shop, *bodies):
         shop.system.advance(days=1)
         if shop.system.failures:
             shop.system.retry("Order/1", anyway=True)
+            shop.system.settle()
             choices += 1
     return handle, choices
 
@@ -120,7 +123,7 @@ DIFFERENCES = {  # The former code, the new code, the reason, and the payments i
     "a shifted list": (
         "[await call(k) for k in (1, 2, 3)]",
         "[await call(k) for k in (2, 3, 4)]",
-        f"{CHARGE} {GONE}",
+        f"{CHARGE} {GONE}; the sleep 'day' is recorded, but {CHARGE} now comes first",
         [1, 2, 3, 4],
     ),
 }
@@ -153,7 +156,7 @@ def test_one_choice_accepts_a_difference_for_all_later_replays(shop, edit):
 @pytest.mark.parametrize(
     ("old", "new", "recorded", "present"),
     [
-        ("await step('a', 10)", "await step('a', 25)", "step 'a' with (10)", "step 'a' with (25)"),
+        ("await step('a', 10)", "await step('a', 25)", "step 'a' with (10)", "step 'a' with (amount=25)"),
         ("await call(1)", "await call(2)", *(f"the call charge(amount={k}) to 'Wallet/a'" for k in (1, 2))),
         ("await step('a')", "await step('b')", "step 'a'", "step 'b'"),
         ("await step('a')", "return got", "step 'a'", "the method returns"),
@@ -251,8 +254,8 @@ def test_a_replay_that_reaches_all_its_records_in_another_way_goes_on(shop, old,
     ],
 )
 def test_the_name_of_a_step_is_used_once(shop, body):
-    deployed_daily(shop, body)
-    assert "the step name 'charge' was already used" in shop.reason()
+    with pytest.raises((CallFailed, CallStalled), match="the step name 'charge' was already used"):
+        deployed_daily(shop, body).result()
     assert shop.paid in ([], [10])
 
 

@@ -30,8 +30,6 @@ from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, commits_of, 
 
 SAMPLE_ENTRIES: Final = 16
 OBSOLETE_SHARE_MAX: Final = 0.25
-SCAN_INTERVAL_S_MIN: Final = 600.0
-WAKE_INTERVAL_S_MIN: Final = 60.0
 _SENDER: Final = "idle"
 
 
@@ -57,7 +55,6 @@ class SuspendedList:
         self._sender: tuple[str, int] | None = None  # (id, next n). The stores remember every sender, so it is reused.
         self._reviewed_heads: dict[str, int] = {}
         self._distinct: int | None = None  # How many sessions the list had when it was last read.
-        self._scanned_s = self._woken_s = -math.inf
         self._verified_before = 0  # Rule 4 has been applied to the entries before this seq.
 
     async def add(self, sessions: Sequence[str]) -> None:
@@ -75,8 +72,6 @@ class SuspendedList:
 
     async def review(self) -> None:
         """Apply rules 2 to 4, unless the group has been idle. What fails is left to the next review."""
-        if asyncio.get_running_loop().time() < self._woken_s + WAKE_INTERVAL_S_MIN:
-            return
         heads = await self._access.heads([self._names.checkpoints, self._names.suspended])
         if heads != self._reviewed_heads:
             if heads[self._names.suspended] and (entries := await _entries(self._access, self._names)):
@@ -93,7 +88,6 @@ class SuspendedList:
             commits = await commits_of(access, names, sessions[at : at + PAGE_SESSIONS])
             if found := [key for key, one in commits.items() if one.suspension and not one.suspension.is_verified]:
                 await asyncio.gather(*(access.wake(names, session, wall_us()) for session in found))
-                self._woken_s = asyncio.get_running_loop().time()
 
     async def _shorten(self, entries: range) -> None:
         access, names = self._access, self._names
@@ -112,16 +106,15 @@ class SuspendedList:
         return 1 - len(await _unfinished_among(access, names, sample)) / len(seqs)
 
     async def _complete(self) -> bool:
-        """Scan if that is due, and return whether the list is complete."""
-        access, names, clock = self._access, self._names, asyncio.get_running_loop().time
+        """Scan if that is needed, and return whether the list is complete."""
+        access, names = self._access, self._names
         checkpoint, is_complete = await _completeness(access, names)
-        if is_complete or not checkpoint.listed_since or clock() < self._scanned_s + SCAN_INTERVAL_S_MIN:
+        if is_complete or not checkpoint.listed_since:
             return is_complete
         found = await _scanned(access, names, (one[:-1] for one in checkpoint.patterns if one.endswith("/*")))
         await self._wake_unverified(found)
         await self.add(found)
         await access.history.trim(names.scans, await access.note(names.scans, pack(checkpoint.listed_since)))
-        self._scanned_s = clock()
         return True
 
 

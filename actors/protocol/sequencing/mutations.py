@@ -79,7 +79,7 @@ class Mutation(NamedTuple):
 
     @property
     def item(self) -> Sequence[Any]:
-        """The array to send. Older SessionActors do not know the last three fields, so these are omitted while empty."""
+        """The array to send. The last three fields are omitted while they are empty."""
         if self.form:
             return (*self[:-1], int(self.form))
         return self[: self._fields.index("form" if self.batch else "batch" if self.headers else "headers")]

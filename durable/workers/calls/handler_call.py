@@ -312,16 +312,17 @@ class HandlerCall(CallServices):
         return None
 
     def _gives_up_children(self, error: BaseException) -> bool:
-        """Return whether the handler has raised this error on purpose, or the method's own policy ends the call (rule 6)."""
+        """Return whether the handler has raised this error on purpose, or a retry policy ends the call with it (rule 6)."""
         if not isinstance(error, Exception) or self.machine.phase is not RUNNING or self._obstacle(error) is not None:
             return False
         if not self._is_accident(error):
             return True
-        if self.runner is None or not self.runner.has_own_policy(event := self._stored_event()):
+        if self.runner is None:
             return False
-        policy = self.runner.retry_of(event)
+        has_own_policy = self.runner.has_own_policy(event := self._stored_event())
+        policy = self.runner.retry_of(event, is_stalled=not has_own_policy)
         is_last = any(most is not None and self.attempt >= most for most in (policy.attempts, attempts_allowed_by(error)))
-        return is_last and (self.is_answered or policy.dead_letter is not None)
+        return is_last and ((has_own_policy and self.is_answered) or policy.dead_letter is not None)
 
     def _stopped(self, error: BaseException) -> CallResult:
         if self._requests is not None and self._requests.attempt.obstacle is not None:

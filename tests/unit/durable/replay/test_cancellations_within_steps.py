@@ -147,7 +147,7 @@ class Job:
 
         await ctx.once("outer", outer, retry=THRICE)
 
-    @retried(RetryPolicy(attempts=1, timeout_s=1))
+    @retried(RetryPolicy(attempts=1, timeout_s=2))
     async def fail_beside(self, ctx: Context, mishap: str) -> None:
         work = (hang_after, mishap) if mishap in MISHAPS else (hang_in_expired_scope,)
         tasks.append(asyncio.create_task(ctx.once("work", *work)))

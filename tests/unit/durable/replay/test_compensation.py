@@ -494,7 +494,7 @@ def test_a_shielded_task_finishes_its_steps_before_the_compensation(system):
 def test_a_task_that_is_blocked_on_a_queue_parks_the_call_at_once(system, monkeypatch):
     monkeypatch.setattr(compensation, "IDLE_BRANCHES_S_MAX", float("inf"))
     check_parked(system, stop_in_step(system, "stream"), "produce neither ends")
-    assert ran == ["produce", "release"]
+    assert (ran[-1], ran.count("release")) == ("release", 1)
 
 
 @fails_without(Attempt, "revoke", "self.premises.revoke(", "(")

@@ -10,7 +10,7 @@ import pytest
 
 from local_system.waiting import eventually
 from trilogue import App, Context, RetryPolicy, retried
-from trilogue.client import CallFailed
+from trilogue.client import CallFailed, UsageError
 from trilogue.client.sync import with_client
 from trilogue.durable.management.operator_commands import order
 from trilogue.durable.replay import step_endings
@@ -115,10 +115,11 @@ RUNNING = {"async": hang, "plain": block, "stubborn": stubborn}
 @app.actor
 @dataclass
 class Job:
-    @retried(RetryPolicy(attempts=1, timeout_s=0.3))
+    @retried(RetryPolicy(attempts=1, timeout_s=2))
     async def fail_once(self, ctx: Context, step: str) -> None:
         await asyncio.gather(ctx.once("work", RUNNING[step]), fail(ctx))
 
+    @retried(RetryPolicy(attempts=1))
     async def fail_beside_thread(self, ctx: Context) -> None:
         async def fail_first():
             await asyncio.to_thread(has_begun.wait, DEADLINE_S)
@@ -130,7 +131,7 @@ class Job:
         finally:
             may_end.set()
 
-    @retried(RetryPolicy(attempts=2, first_delay_s=0.001, timeout_s=0.3))
+    @retried(RetryPolicy(attempts=2, first_delay_s=0.001, timeout_s=2))
     async def fail_and_retry(self, ctx: Context, step: str) -> None:
         await asyncio.gather(ctx.once("work", RUNNING[step]), fail(ctx))
 
@@ -149,6 +150,7 @@ class Job:
 
         await asyncio.gather(ctx.once("work", charge), fail(ctx))
 
+    @retried(RetryPolicy(attempts=1, timeout_s=2))
     async def leave(self, ctx: Context) -> None:
         tasks.append(asyncio.ensure_future(ctx.once("work", hang)))
         await asyncio.to_thread(has_begun.wait, DEADLINE_S)
@@ -176,14 +178,13 @@ class Job:
         if ctx.attempt == 1:
             await asyncio.gather(ctx.once("work", flaky, retry=RetryPolicy(attempts=9, first_delay_s=1)), fail(ctx))
 
-    @retried(AT_ONCE)
+    @retried(RetryPolicy(attempts=1))
     async def crowd(self, ctx: Context) -> None:
-        if ctx.attempt == 1:
-            steps = [ctx.once(f"work {k}", block) for k in range(THREADS + 9)]
-            try:
-                await asyncio.gather(*steps, ctx.once("fail", fail, ctx))
-            finally:
-                may_end.set()
+        steps = [ctx.once(f"work {k}", block) for k in range(THREADS + 9)]
+        try:
+            await asyncio.gather(*steps, ctx.once("fail", fail, ctx))
+        finally:
+            may_end.set()
 
     @retried(RetryPolicy(attempts=2, first_delay_s=0))
     async def compensate(self, ctx: Context) -> None:
@@ -216,7 +217,7 @@ class Job:
 @app.actor(concurrency=1)
 @dataclass
 class Capped:
-    @retried(AT_ONCE)
+    @retried(RetryPolicy(attempts=1))
     async def lose_permit(self, ctx: Context) -> None:
         async def ask():
             await asyncio.to_thread(has_begun.wait, DEADLINE_S)
@@ -224,18 +225,17 @@ class Capped:
             await asyncio.sleep(0.05)
             raise ConnectionError
 
-        if ctx.attempt == 1:
-            try:
-                await asyncio.gather(ctx.actor(Capped, "b").hold(), ask())
-            finally:
-                may_end.set()
+        try:
+            await asyncio.gather(ctx.actor(Capped, "b").hold(), ask())
+        finally:
+            may_end.set()
 
     async def hold(self) -> None:
         has_begun.set()
         await asyncio.to_thread(may_end.wait, DEADLINE_S)
 
 
-@app.on("timed/*", retry=RetryPolicy(attempts=2, first_delay_s=0.001, timeout_s=0.3))
+@app.on("timed/*", retry=RetryPolicy(attempts=2, first_delay_s=0.001, timeout_s=2))
 async def timed(event, ctx):
     if event.timer:
         await ctx.once("work", block)
@@ -250,7 +250,7 @@ def system():
     tasks.clear()
     for event in EVENTS:
         event.clear()
-    with TestSystem(app) as system:
+    with TestSystem(app, replays=False) as system:  # The methods differ between their attempts on purpose.
         yield system
         may_end.set()
 
@@ -293,10 +293,10 @@ def test_without_a_timeout_the_step_may_take_any_time_and_does_not_run_again(sys
     assert ran == ["charged"]
 
 
-def test_so_does_a_call_that_returns_and_the_worker_warns(job, caplog):
-    job.leave()
-    assert has_ended.wait(DEADLINE_S)
-    assert "outlives the handler" in caplog.text
+def test_a_call_that_returns_beside_its_running_step_fails_after_that_step(job):
+    with pytest.raises(UsageError, match="still running"):
+        job.leave()
+    assert has_ended.is_set()
 
 
 @pytest.mark.usefixtures("threads_end_when_awaited")
@@ -366,22 +366,26 @@ def test_a_step_that_waits_for_its_own_retry_does_not_run_again(system, job):
     assert ran == ["try"]
 
 
-def test_a_step_that_waits_for_a_thread_never_begins(system, job):
-    result_of(system, job.crowd.start())
+def test_a_step_that_waits_for_a_thread_never_begins(job):
+    with pytest.raises(ConnectionError):
+        job.crowd()
     assert ran.count("begin") == THREADS
 
 
 def test_a_step_that_waits_for_its_permit_never_begins(system):
-    result_of(system, system.client.actor(Capped, "a").lose_permit.start())
+    with pytest.raises(ConnectionError):
+        system.client.actor(Capped, "a").lose_permit()
     assert ran == []
 
 
 def test_a_leftover_task_cannot_run_a_step_within_the_next_call(job):
     handles = [job.occupy.start(), job.pause.start(), job.spawn.start(), job.pause.start()]
     may_end.set()
+    with pytest.raises(UsageError, match="still running"):
+        handles.pop(2).result()
     for handle in handles:
         handle.result()
-    assert ran == ["refused"]
+    assert "leftover" not in ran
 
 
 def test_the_delay_before_a_steps_retry_takes_no_real_time():

@@ -16,6 +16,7 @@ from trilogue.client.calls.outcomes import is_unsent
 
 SECONDS_MAX: Final = 365 * 86_400
 MISTAKE_ATTEMPTS_MAX: Final = 3
+_IS_REFUSAL: Final = "_is_refusal"
 LETTER_START: Final = b'{"app": '
 """How the body of a `DeadLetter` begins."""
 AWAITS_CODE: Final = "A fix or a rollback continues the call, because each worker that starts tries it again."
@@ -131,7 +132,13 @@ def is_expected(error: BaseException) -> bool:
 
 def is_refusal(error: BaseException) -> bool:
     """Return whether a method ends its call on purpose with this error. A call that it could not even make is its mistake."""
-    return attempts_allowed_by(error) == 1 or (isinstance(error, InvalidArguments) and not is_unsent(error))
+    is_invalid = isinstance(error, InvalidArguments) and not is_unsent(error)
+    return attempts_allowed_by(error) == 1 or is_invalid or _IS_REFUSAL in vars(error)
+
+
+def mark_as_refusal(error: BaseException) -> None:
+    """Let a library's error, which is a verdict and no accident, end a call that has done work."""
+    vars(error)[_IS_REFUSAL] = True
 
 
 @dataclass(frozen=True, slots=True)

@@ -26,7 +26,7 @@ import pyarrow
 from pyarrow.parquet import ParquetFile, write_table
 from rich.progress import Progress
 
-from trilogue import App, CallFailed, Context, NoResult, RetryPolicy, SyncClient, launch
+from trilogue import App, CallFailed, Context, NoResult, RetryPolicy, SyncClient, launch, retried
 
 PIECE_ROWS = 250
 PIECES_AT_ONCE = 8
@@ -68,6 +68,7 @@ class Piece:
 
     is_done: bool = False
 
+    @retried(RetryPolicy(attempts=1))  # The documents keep their results, so an error may end the call.
     async def run(self, ctx: Context, path: Path, url: str) -> dict[str, int]:
         """Return the reasons for failures, with one row for each."""
         reasons: dict[str, int] = {}
@@ -92,6 +93,7 @@ class Job:
     next_piece: int = 0
     reasons: dict[str, int] = field(default_factory=dict)
 
+    @retried(RetryPolicy(attempts=1))
     async def run(self, ctx: Context, folder: Path, pieces: int, url: str) -> dict[str, int] | None:
         """Run the next pieces. Return the reasons for failures, or None if pieces remain."""
         end = min(self.next_piece + PIECES_PER_CALL, pieces)

@@ -9,18 +9,22 @@ from __future__ import annotations
 import asyncio
 import copy
 import dataclasses
-from typing import Any
+from typing import Any, Final
 
 from agents import (
     Agent,
     Handoff,
+    InputGuardrailTripwireTriggered,
     ModelBehaviorError,
+    OutputGuardrailTripwireTriggered,
     RunConfig,
     RunContextWrapper,
     RunResult,
     RunResultStreaming,
     RunState,
     Tool,
+    ToolInputGuardrailTripwireTriggered,
+    ToolOutputGuardrailTripwireTriggered,
 )
 from agents.run import AgentRunner, Runner, get_default_agent_runner, set_default_agent_runner
 from agents.run_internal.model_provider_lifecycle import _normalize_run_config_for_runner
@@ -32,6 +36,14 @@ from trilogue.durable.agents.openai_tools import durable_guardrails, durable_too
 from trilogue.durable.agents.run_ids import RunInputs
 from trilogue.durable.agents.runs import AgentRun, Mistake, RunPart, current_part
 from trilogue.durable.handlers.context import Context
+from trilogue.durable.retries import mark_as_refusal
+
+_TRIPWIRES: Final = (
+    InputGuardrailTripwireTriggered,
+    OutputGuardrailTripwireTriggered,
+    ToolInputGuardrailTripwireTriggered,
+    ToolOutputGuardrailTripwireTriggered,
+)
 
 
 async def run(
@@ -54,6 +66,8 @@ async def run(
         error = mistake.error
     except (Exception, asyncio.CancelledError) as raised:
         error = raised
+        if isinstance(raised, _TRIPWIRES):  # Otherwise a user's prompt could stall the actor.
+            mark_as_refusal(raised)
         if isinstance(raised, ModelBehaviorError) and begun.claim.is_edited:
             text = f"the agent {agent.name!r} cannot continue from its recorded responses: {raised}"
             error = ctx._call.steps().attempt.cannot_continue(f"{text}: keep its former tools and its output type")

@@ -7,7 +7,7 @@ from left_data import left_by, one_store
 PROGRAM = f"""
 import asyncio, json, os, sys
 from dataclasses import dataclass
-from trilogue import App, Client, Context, SyncClient
+from trilogue import App, Client, Context, RetryPolicy, SyncClient, retried
 from trilogue.client.client import parts_of
 from trilogue.client.commits.partition_io import partition_for
 app, charges, bugs = App("shop"), [], {{"pay"}}
@@ -15,6 +15,7 @@ app, charges, bugs = App("shop"), [], {{"pay"}}
 @app.actor
 @dataclass
 class Order:
+    @retried(RetryPolicy(attempts=1))
     async def pay(self, ctx: Context, size: bytes = b"", waits: bool = False) -> str:
         await ctx.once("charge", charges.append, ctx.key)
         if "pay" in bugs:

@@ -30,7 +30,7 @@ POST = """
 import asyncio, os
 from dataclasses import dataclass
 from pathlib import Path
-from trilogue import App, CallFailed, Context
+from trilogue import App, CallFailed, Context, RetryPolicy, retried
 app = App("post")
 
 async def serve(id, verb, key):
@@ -45,6 +45,7 @@ def do(ctx, verb):
 @app.actor
 @dataclass
 class Parcel:
+    @retried(RetryPolicy(attempts=1))
     async def send_off(self, ctx: Context) -> str:
         await do(ctx, "label")
         if not Path(ROOT, "fixed").exists():

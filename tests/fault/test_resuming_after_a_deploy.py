@@ -25,7 +25,7 @@ RESUME = "handlers", "retry", "shop", "--status", "failed", "--error-type", "Key
 SHOP = """
 import asyncio, os
 from dataclasses import dataclass
-from trilogue import App, Context
+from trilogue import App, Context, RetryPolicy, retried
 app = App("shop")
 
 def note(file, line):
@@ -52,6 +52,7 @@ async def pay_and_ship(ctx):
 class Payment:
     completed: int = 0
 
+    @retried(RetryPolicy(attempts=1))
     async def pay(self, ctx: Context) -> str:
         self.completed += 1
         return await pay_and_ship(ctx)
@@ -61,6 +62,7 @@ class Payment:
 class Order:
     receipts: tuple[str, ...] = ()
 
+    @retried(RetryPolicy(attempts=1))
     async def place(self, ctx: Context, number: int) -> None:
         self.receipts += (await (ctx.actor(Payment, number).pay() if number % 2 else pay_and_ship(ctx)),)
 """

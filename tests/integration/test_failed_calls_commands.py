@@ -30,6 +30,7 @@ refunds = []
 @app.actor
 @dataclass
 class Order:
+    @retried(RetryPolicy(attempts=1))
     async def pay(self, ctx: Context) -> str:
         await ctx.once("charge", charges.append, ctx.key)
         if bugs:

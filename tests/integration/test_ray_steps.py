@@ -273,6 +273,7 @@ class Job:
         finally:
             work.cancel()
 
+    @retried(RetryPolicy(attempts=1))
     async def repeat(self, ctx: Context, path: str, other: str) -> None:
         for name, function in REPEATED.items():
             for _ in range(2):
@@ -280,6 +281,7 @@ class Job:
         if other:
             await ctx.once(other, OTHERS[other](), path)
 
+    @retried(RetryPolicy(attempts=1))
     async def parse(self, ctx: Context) -> None:
         try:
             await ctx.once("parse", refuse.remote)

@@ -16,7 +16,7 @@ from local_system.bare import NEW, PATIENCE_S, BareSystem
 from local_system.small_disk import small_disk
 from local_system.waiting import eventually
 from local_system.working import working
-from trilogue import App, Context, SyncClient
+from trilogue import App, Context, RetryPolicy, SyncClient, retried
 from trilogue.actors.protocol.limits import Limits, tuned
 from trilogue.actors.protocol.retention_policy import RetentionRule
 from trilogue.client import HistoryTrimmed, Unavailable
@@ -40,6 +40,7 @@ def _new_world():
 @app.actor
 @dataclass
 class Order:
+    @retried(RetryPolicy(attempts=1))
     async def pay(self, ctx: Context, note: str = "", receipt_bytes: int = 0) -> str:
         await ctx.once("charge", lambda: charges.append(ctx.key) or os.urandom(receipt_bytes))
         if bugs:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
-from trilogue import App, CallFailed, CallTimeout, Context, RetryPolicy
+from trilogue import App, CallFailed, CallTimeout, Context, RetryPolicy, retried
 
 app = App("agency")
 TWICE = RetryPolicy(attempts=2, first_delay_s=900, jitter=0)
@@ -90,6 +90,7 @@ async def ask(ctx, method, *arguments):
 @app.actor
 @dataclass
 class Card:
+    @retried(RetryPolicy(attempts=1))
     async def charge(self, ctx: Context, reference: uuid.UUID, at: datetime | float, channel: str = "") -> None:
         await do(ctx, "charge")
         bug(ctx, "card")
@@ -101,6 +102,7 @@ class Card:
 @app.actor
 @dataclass
 class Hotel:
+    @retried(RetryPolicy(attempts=1))
     async def reserve(self, ctx: Context) -> None:
         await do(ctx, "enquire")
         bug(ctx, "hotel")
@@ -120,6 +122,7 @@ class Desk:
     def visit(self) -> None:
         self.visits += 1
 
+    @retried(RetryPolicy(attempts=1))
     async def bill(self, ctx: Context, channel: str = "") -> None:
         await do(ctx, "post", (self.number, ctx.now))
         bug(ctx, "desk")
@@ -130,6 +133,7 @@ class Desk:
 @app.actor
 @dataclass
 class Courier:
+    @retried(RetryPolicy(attempts=1))
     async def carry(self, ctx: Context, parcel: uuid.UUID) -> None:
         await do(ctx, "label", parcel)
         bug(ctx, "label")
@@ -149,6 +153,7 @@ class Phone:
 @app.actor
 @dataclass
 class Consulate:
+    @retried(RetryPolicy(attempts=1))
     async def check(self, ctx: Context, channel: str = "") -> None:
         await do(ctx, "check")
         bug(ctx, "consulate")
@@ -161,6 +166,7 @@ class Consulate:
 class Service:
     completions: list[datetime] = field(default_factory=list)
 
+    @retried(TWICE)
     async def run(self, ctx: Context) -> None:
         await self._serve(ctx)
         self.completions.append(ctx.now)

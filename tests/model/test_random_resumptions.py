@@ -11,7 +11,7 @@ import pytest
 from agency_histories import History
 
 from sizes import sizes
-from trilogue import App, Context
+from trilogue import App, Context, RetryPolicy, retried
 from trilogue.testing import TestSystem
 
 app = App("trees")
@@ -44,6 +44,7 @@ def maybe_fail(path, place):
 class Node:
     done: list[str] = field(default_factory=list)
 
+    @retried(RetryPolicy(attempts=1))
     async def run(self, ctx: Context, path: str) -> int:
         maybe_fail(path, "start")
         await ctx.once("charge", keys[path].add, ctx.key)

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import numpy as np
 import psutil
 
-from trilogue import App, CallFailed, Context, SyncClient, launch
+from trilogue import App, CallFailed, Context, RetryPolicy, SyncClient, launch, retried
 
 FIRST_CALLS = 20
 GROWTH_MB_MAX = 150
@@ -28,6 +28,7 @@ def mean(array, fails):
 @app.actor
 @dataclass
 class Image:
+    @retried(RetryPolicy(attempts=1))
     async def measure(self, ctx: Context, ending: str) -> str:
         array = np.ones(1_250_000)
         result = await ctx.once("mean", mean, array, ending == "fail")

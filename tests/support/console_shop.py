@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from decimal import Decimal
 
+from trilogue import retried
 from trilogue.client import DurableList
 from trilogue.cluster import App, Context, RetryPolicy, TerminalError, read_only
 
@@ -120,6 +121,7 @@ async def charge_then_fail(ctx: Context, bug: str) -> None:
 @app.actor
 @dataclass
 class Payment:
+    @retried(RetryPolicy(attempts=1))
     async def collect(self, ctx: Context, bug: str) -> None:
         await charge_then_fail(ctx, bug)
 
@@ -129,6 +131,7 @@ class Payment:
 class Purchase:
     is_done: bool = False
 
+    @retried(RetryPolicy(attempts=1))
     async def place(self, ctx: Context, bug: str, has_child: bool) -> str:
         await (ctx.actor(Payment, ctx.id).collect(bug) if has_child else charge_then_fail(ctx, bug))
         self.is_done = True

@@ -26,7 +26,7 @@ from pathlib import Path
 
 from local_system.bare import NEW, BareSystem
 from local_system.working import working
-from trilogue import App, Client, Context
+from trilogue import App, Client, Context, RetryPolicy, retried
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits, tuned
 from trilogue.client.commits.failures.notes import Shelf
 from trilogue.durable.bookkeeping.failures import failure_review
@@ -43,6 +43,7 @@ SHORTENED = tuned(journal_file_bytes=8 << 20, retention_look_ms=1_000, key_honou
 @app.actor
 @dataclass
 class Order:
+    @retried(RetryPolicy(attempts=1))
     async def pay(self, ctx: Context, fails: bool, step_bytes: int = 10) -> None:
         await ctx.once("charge", os.urandom, step_bytes)
         if fails:

@@ -10,6 +10,7 @@ import pytest
 from trilogue import App, CallFailed, CallStalled, Context, RetryPolicy, TerminalError, retried
 from trilogue.client.calls import caller
 from trilogue.cluster.health.groups import problems_of_group
+from trilogue.durable.agents.openai import run_agent
 from trilogue.durable.management.failures.failure_counts import status_with_failures
 from trilogue.durable.retries import DeadLetter
 from trilogue.testing import TestSystem
@@ -375,3 +376,13 @@ def test_only_a_failed_call_with_work_is_reported_when_it_expires(system):
         getattr(system.client.actor(Order, method), method).start(*arguments)
     system.advance(days=31)
     assert failed_calls(system)[0]["dropped"] == 1
+
+
+def test_a_tripwire_after_a_model_call_ends_the_call(system):
+    agents = pytest.importorskip("agents")
+    scripts = pytest.importorskip("agents.testing")
+    blocks = agents.output_guardrail(lambda *_: agents.GuardrailFunctionOutput(None, tripwire_triggered=True))
+    agent = agents.Agent("desk", model=scripts.ScriptedModel([[scripts.assistant_message("x")]]), output_guardrails=[blocks])
+    ENDINGS["tripwire"] = lambda ctx: run_agent(ctx, agent, "the code?")
+    with pytest.raises(agents.OutputGuardrailTripwireTriggered):
+        system.client.actor(Order, "1").end("tripwire")

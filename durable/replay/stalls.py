@@ -87,7 +87,8 @@ class Stalls:
             return True
         owner_waits = waiting_of(owner, branches)
         is_locked = owner_waits in (Waiting.LOCK, Waiting.QUEUE)
-        unfinished = (one for one in order.deferred if one.is_retry or (is_locked and self._precedes(one, entry)))
+        earlier = [one for one in order.deferred if one.wait is None and self._first_place_of(one) < entry.place]
+        unfinished = (one for one in earlier if one.is_retry or (is_locked and self._first_place_of(one)))
         needed = [one for one in unfinished if one.branch is owner or not is_elsewhere]
         if any(waiting_of(one, branches) is Waiting.OTHER for one in branches.by_task.values()):
             is_coming = not (is_elsewhere or needed or is_locked or owner.is_inside) and owner_waits is not Waiting.JOURNAL
@@ -105,15 +106,17 @@ class Stalls:
         if not needed and self._is_order_lost and (awaited is None or isinstance(order.waiters[awaited], Gate)):
             needed = [one for one in order.deferred if one.wait is None or not is_elsewhere]
         if not needed and self._journal.is_choice_open and entry.subject in self._premises.unreached:
-            needed = [one for one in order.deferred if one.wait is None and owner in one.branch.lineage()]
+            needed = [one for one in earlier if owner in one.branch.lineage()]
         for request in needed:
             order.insert(request)
         if not needed:
             self._skip(entry, awaited)
         return True
 
-    def _precedes(self, request: BranchRequest, entry: JournalEntry) -> bool:
-        return request.wait is None and 0 < self._place_of(request.subject) < entry.place
+    def _first_place_of(self, request: BranchRequest) -> int:
+        """Return where an earlier attempt has made the request, or 0."""
+        record = None if request.wanted is None else request.wanted.record
+        return self._place_of(record.subject if record and request.subject is None else request.subject)
 
     def _place_of(self, subject: Subject | None) -> int:
         requested = None if subject is None else self._journal.requested.get(subject)

@@ -9,8 +9,10 @@ from uvloop import Loop  # The fixtures replace it with a virtual loop, but only
 
 from in_process_system import in_system
 from trilogue import App
+from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.client import UsageError
 from trilogue.durable.replay import assumptions, loop_hooks
+from trilogue.durable.workers.worker import HandlerWorker
 
 pytestmark = pytest.mark.environments("replay", "pythons")
 
@@ -97,5 +99,4 @@ async def test_no_worker_starts_in_a_process_whose_assumption_has_failed(system)
                 if is_first:
                     rename(monkeypatch, asyncio.Queue.join)
                 with pytest.raises(UsageError, match="a replay cannot see a wait for a Queue"):
-                    async with system.working(app):
-                        pass
+                    await HandlerWorker(app.group, system.client, WorkerSlot("job", "w", 0, 1)).run(pytest.fail)

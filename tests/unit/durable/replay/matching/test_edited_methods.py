@@ -286,6 +286,16 @@ def test_a_fix_may_change_or_remove_the_step_that_has_failed(shop, fix):
     assert handle.result() == shop.paid == [1]
 
 
+def test_a_step_that_has_failed_is_not_retried_before_the_replay_has_reached_what_precedes_it(shop):
+    body = "await step('b', 2); await ctx.once('split', lambda: paid.append(1 // {}))"
+    shop.deploy(method(f"await step('a', 1); {body.format(0)}"))
+    shop.order().run.start()
+    shop.system.advance(hours=2)
+    shop.deploy(method(body.format(1)))
+    assert f"step 'a' {GONE}" in shop.reason()
+    assert shop.paid == [1, 2]
+
+
 def test_a_replay_counts_the_failures_before_a_repetition_has_succeeded(shop):
     body = """
         def flaky():

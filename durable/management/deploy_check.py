@@ -2,14 +2,14 @@
 
 1. A check only reads. It sees each call as it was at one moment, so a call that moves on meanwhile may differ later.
 2. Accepting a reason adds the operator's choice to the journal of each call that has it, whether or not that is parked yet.
-   The call is then tried again, because the difference may have hidden another.
+   A trial settles which differences that accepts, unless added work hides some. The call is then tried again.
 3. A new commit restarts the attempt that a worker is running. So a call takes no choice while it is running a step.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Collection, Iterable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from hashlib import blake2b
 from typing import Final, NamedTuple
 
@@ -23,9 +23,9 @@ from trilogue.actors.runtime.tasks import for_each
 from trilogue.client.calls.call_messages import unpack_call
 from trilogue.client.client import Client, parts_of
 from trilogue.client.commits.amending import CommitConflict, NumberedCommit, amend_commit
-from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerCommit, ParkCause, Parked
+from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerCommit, ParkCause, Parked, bounded
 from trilogue.client.commits.partition_io import Partition, PartitionAccess, with_all_partitions, workers_of
-from trilogue.client.commits.record_io import journal_of, load_log
+from trilogue.client.commits.record_io import load_log
 from trilogue.client.commits.record_logs import unread_log
 from trilogue.client.commits.state_io import read_state
 from trilogue.client.reading.bulk import SeqRange
@@ -39,6 +39,9 @@ from trilogue.durable.management.failures.chosen_calls import accepting
 from trilogue.durable.management.failures.failure_counts import classes_of_group
 from trilogue.durable.management.group_status import unfinished
 from trilogue.durable.management.trials import StoredWork, Trial
+from trilogue.durable.replay.inline_form import journal_of
+from trilogue.durable.replay.journal import JournalEntry, Kind
+from trilogue.durable.retries import ASKS_CHOICE, Difference
 from trilogue.durable.workers.awaiting.sleeping_calls import open_requests
 from trilogue.durable.workers.rules.effects import HandledSession, PendingRun
 from trilogue.durable.workers.rules.imports import as_arrived
@@ -49,6 +52,7 @@ TRIALS_AT_ONCE_MAX: Final = 16  # For each partition.
 READS_OF_ONE_CALL_MAX: Final = 16
 """How often a call is read again because a worker has committed, or tried again after a choice."""
 REASON_ID_BYTES: Final = 4
+ATTEMPTS_OF_LAST_TRIAL: Final = 1 << 30
 
 
 class ParkingReason(NamedTuple):
@@ -84,15 +88,12 @@ class CheckReport(NamedTuple):
 class _Finding(NamedTuple):
     text: str
     detail: str
-    parked: Parked | None = None
+    needs_choice: bool = False
+    work: StoredWork | None = None  # What was tried.
 
     @property
     def id(self) -> str:
         return blake2b(self.text.encode(errors="replace"), digest_size=REASON_ID_BYTES).hexdigest()
-
-    @property
-    def needs_choice(self) -> bool:
-        return self.parked is not None and self.parked.needs_choice
 
 
 class _Outdated(Exception):
@@ -192,9 +193,9 @@ class _PartitionCheck:
                 return
             try:
                 found = await self._try(session, commit, message)
-                if found is None or found.id not in self._anyway or not found.needs_choice:
+                if found is None or found.work is None or not found.needs_choice or found.id not in self._anyway:
                     break
-                if not await self._accept(session, commit, found):
+                if not await self._accept(found.work):
                     found = found._replace(detail=f"{found.detail}\nIt is running a step: accept the reason again later.")
                     break
                 self._accepted.add(session)
@@ -204,7 +205,7 @@ class _PartitionCheck:
             message = (await self._next_messages({session: commit})).get(session)
         self.tried += 1
         if found is not None:
-            self.findings[session] = found
+            self.findings[session] = found._replace(work=None)
 
     async def _try(self, session: str, commit: HandlerCommit, message: Run | None) -> _Finding | None:
         access, names = self._access, self._names
@@ -230,29 +231,43 @@ class _PartitionCheck:
         call = None if handler.runner is None else unpack_call(body)
         label = f"the handler of {handler.pattern!r}" if call is None else f"{class_of(session)}.{call.method:.100}"
         work = StoredWork(handled, commit, stored.state, (commit.logs or NO_LOGS).entries)
-        trial = Trial(access, work, self._resources)
         try:
-            parked = await trial.run()
+            parked = await (trial := Trial(access, work, self._resources)).run()
+            if parked is None and trial.error is not None:  # Only its last attempt asks whether it has repeated its journal.
+                last = Parked("", 0, commit.cursor + (not timer), timer, attempts=ATTEMPTS_OF_LAST_TRIAL)
+                trial = Trial(access, work._replace(commit=commit._replace(parked=last)), self._resources)
+                parked = await trial.run()
         except TimeoutError as error:
             return _Finding(f"{label}: {error}", "Does the method wait for something outside of its steps?")
-        return parked and _Finding(f"{label}: {_common_part(parked, trial.unreadable)}", parked.reason, parked)
+        if parked is None:
+            return None
+        detail = parked.reason if trial.unreadable is None and parked.cause != ParkCause.CHOICE else str(trial.error)
+        detail = bounded(detail.partition(f". {ASKS_CHOICE}")[0], access.limits.parked_text_max)
+        return _Finding(f"{label}: {_common_part(parked, trial)}", detail, parked.needs_choice, work)
 
-    async def _accept(self, session: str, tried: HandlerCommit, found: _Finding) -> bool:
-        """Apply rule 2 to the commit that was tried. Return False if rule 3 forbids that."""
-        access, names = self._access, self._names
+    async def _accept(self, work: StoredWork) -> bool:
+        """Apply rule 2 to the work that was tried. Return False if rule 3 forbids that."""
+        access, names, session, tried = self._access, self._names, work.handled.session, work.commit
+        chosen = accepting(tried, work.journal)
+        logged = [*work.journal, *(chosen.logs or NO_LOGS).new_entries]
+        trial = Trial(access, work._replace(commit=chosen._replace(parked=None), journal=logged), self._resources)
+        with suppress(TimeoutError):
+            await trial.run()
+        accepted: list[JournalEntry] = []
+        if trial.journal is not None and not trial.journal.is_choice_open:
+            since = trial.journal.entries[len(journal_of(chosen.steps, logged).entries) :]
+            accepted = [one for one in since if one.kind == Kind.ACCEPTED]
 
         async def change(newest: NumberedCommit) -> HandlerCommit | None:
             commit = newest.commit
             if _position_of(commit) != _position_of(tried):
                 raise _Outdated
-            assert found.parked is not None
-            if (logged := await journal_of(access, names, session, commit)) is None:
-                raise _Outdated
             if commit.claim is not None and commit.claim.worker in await workers_of(access, names):
-                requests = open_requests(commit, logged, wall_us())
+                requests = open_requests(commit, work.journal, wall_us())
                 if requests.is_working or not (requests.calls or requests.waits):
                     return None
-            return accepting(commit, logged, found.parked)
+            is_parked = commit.parked is not None and commit.parked.needs_choice
+            return accepting(commit.retried() if is_parked else commit, work.journal, accepted)
 
         return (await amend_commit(access, names, session, change)).has_changed
 
@@ -283,14 +298,18 @@ def _pending(commit: HandlerCommit, message: Run | None) -> PendingRun | None:
     return run if commit.moved is None else as_arrived([run], commit.moved.arrivals)[0]
 
 
-def _common_part(parked: Parked, unreadable: UnreadablePart | None) -> str:
+def _common_part(parked: Parked, trial: Trial) -> str:
     """Return what the calls with one cause share. An error's message may have the values of one call."""
-    if unreadable is UnreadablePart.STATE:
+    if trial.unreadable is UnreadablePart.STATE:
         return "its state cannot be loaded"
-    if unreadable is not None:
+    if trial.unreadable is not None:
         return "the method is gone, or its stored arguments do not fit it"
+    if isinstance(trial.error, Difference):
+        return trial.error.reason
     if parked.cause == ParkCause.CHOICE:
-        return "its replay differs from its journal"
+        return "its recorded work may no longer hold"
     if parked.cause == ParkCause.CODE:
         return "this code cannot continue its journal"
+    if parked.cause == ParkCause.RECURS:
+        return f"its replay ends with a recorded {parked.error_type}"
     return f"its replay raises {parked.error_type}"

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext, suppress
 from contextvars import Context as Variables
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Final, NamedTuple, NoReturn, TypeVar
 
 from trilogue.actors.protocol.delivery.named_limits import LimitSettings
@@ -27,6 +27,7 @@ from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.early_results import Listening
 from trilogue.client.calls.stalls import StallWatchers
 from trilogue.client.commits.commits import HandlerCommit, Parked
+from trilogue.client.commits.forgetting import running_session
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
 from trilogue.client.connection.queries import SEQ_MAX
 from trilogue.client.connection.routes import Divided
@@ -40,7 +41,9 @@ from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.handlers.running_call import UnreadablePart
 from trilogue.durable.replay import loop_hooks
 from trilogue.durable.replay.children.host import StopOutcome
+from trilogue.durable.replay.journal import CallJournal, Kind
 from trilogue.durable.replay.step_runs import StepRun
+from trilogue.durable.workers.calls.event_requests import EventRequests
 from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.durable.workers.calls.handler_tasks import note_task
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming, HandledSession
@@ -92,6 +95,22 @@ class _FreeUse:
         return True
 
 
+class _TriedCall(HandlerCall):
+    """A handler call that keeps its journal and its error after its end."""
+
+    journal: CallJournal | None = None
+    error: BaseException | None = None
+
+    def own_requests(self) -> EventRequests:
+        requests = super().own_requests()
+        self.journal = requests.attempt.journal
+        return requests
+
+    def end(self, *arguments: Any, **options: Any) -> CallResult:
+        self.error = self.error or options.get("error")
+        return super().end(*arguments, **options)
+
+
 class Trial:
     """One trial. It is also the `Host` of its handler call, and that host's services."""
 
@@ -117,12 +136,22 @@ class Trial:
             machine.signals_stored(commit.signals)
         runs = () if timer else work.handled.waiting
         self._effect = CallHandlerEffect(handled, commit, timer, runs, machine, Claiming.NEVER, 0, state, journal)
-        self._call = HandlerCall(self._effect, self)
+        self._call = _TriedCall(self._effect, self)
 
     @property
     def unreadable(self) -> UnreadablePart | None:
         """What the trial could not load, so that the method has not run."""
         return self._call.unreadable
+
+    @property
+    def error(self) -> BaseException | None:
+        """The error with which the attempt has failed, whether or not that parks the event."""
+        return self._call.error
+
+    @property
+    def journal(self) -> CallJournal | None:
+        """The journal with what the attempt has added, if the attempt has read it."""
+        return self._call.journal
 
     async def run(self, idle_s: float = IDLE_S, timeout_s: float = TRIAL_S_MAX) -> Parked | None:
         """Return how the event would be parked, or None. Raises `Unavailable`, and `TimeoutError` if the replay hangs."""
@@ -133,7 +162,11 @@ class Trial:
             await self._await_end(attempt, idle_s, timeout_s)
             if self._halted.done() and (error := self._halted.result()) is not None:
                 raise error
-            return self._parking_of(attempt.result()) if attempt.done() else None
+            if attempt.done():
+                return self._parking_of(attempt.result())
+            begun = None if self._halted.done() else self._call.begun_attempt
+            obstacle = None if begun is None else begun.obstacle or begun.premises.obstacle()  # Its next request would get it.
+            return None if obstacle is None else self._parking_of(self._call.result_of_failure(obstacle))
         finally:
             if not attempt.done():
                 self._call.end()
@@ -169,6 +202,7 @@ class Trial:
             return note_task(call.handled, task, module)
 
         limit_host.set(self)
+        running_session.set(call.session)
         call.scope = loop_hooks.Scope(asyncio.current_task(), follow).enter()
         return await call.run()
 
@@ -212,9 +246,16 @@ class Trial:
         return True
 
     async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int, listening: Listening | None) -> bytes:
-        if self._has_repeated_journal:
+        if self._has_repeated_journal or call.session not in self._with_omitted_outcomes:
             await self._pass()
         return await self._read(partial(self._recorded_outcome, call, seq))
+
+    @cached_property
+    def _with_omitted_outcomes(self) -> set[str]:
+        """The actors of the calls for whose outcomes the journal has had no room."""
+        journal = self.journal or CallJournal()
+        outcomes = ((call, journal.get(Kind.RETURNED, index)) for index, call in enumerate(journal.calls))
+        return {call.session for call, outcome in outcomes if outcome is not None and outcome.value is None}
 
     # ------------------------------------------------------------------ reads
 
@@ -230,7 +271,6 @@ class Trial:
             await self._pass(error)
 
     async def _recorded_outcome(self, call: OutgoingCall, seq: int) -> bytes:
-        """Return an outcome for which the journal has had no room."""
         parts = self._access.parts
         with suppress(NoResult):
             return await parts.caller.untraced_outcome(call.group, call.session, seq, TRIAL_S_MAX)

@@ -185,7 +185,6 @@ class WaitRunner:
             except Exception as error:  # A type's validators may raise anything.
                 refusal = (str(error) or type(error).__name__)[:REFUSAL_CHARACTERS_MAX].encode(errors="replace").decode()
                 machine.signal_taken(wait, refusal)
-                host.warn("signal", f"{host.session!r} has refused the signal {signal.name!r}: {refusal}")
             else:
                 machine.signal_taken(wait)
                 return Woken(host.now_us(), signal.value, seen), value

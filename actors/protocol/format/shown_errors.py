@@ -17,6 +17,7 @@ from trilogue.actors.protocol.errors import Forbidden, InvalidArguments, Message
 HIDDEN_TEXT: Final = "the call has failed, and only an operator can see why"
 _ERROR: Final = b"\x02"
 _LARGE: Final = _ERROR + b"\xdc"
+_GROUP_FIELD: Final = 7
 _TERMINAL, _INVALID, _OWN = (f"{cls.__module__}:{cls.__name__}" for cls in (TerminalError, InvalidArguments, TrilogueError))
 _OWN_REFUSALS: Final = Forbidden.__name__, MessageTooLarge.__name__  # A failure's classes omit `Forbidden`.
 
@@ -26,7 +27,8 @@ def for_restricted(outcome: bytes) -> bytes:
     if outcome[:1] != _ERROR or outcome[:2] == _LARGE:
         return outcome
     items: list[Any] = msgpack.unpackb(outcome[1:])
-    type_name, _, traceback, classes, _, _, _, group = [*items, *[None] * 8][:8]
+    type_name, _, traceback, classes = items[:4]
+    group = items[_GROUP_FIELD] if len(items) > _GROUP_FIELD else None
     if not traceback and not classes:  # No exception is behind it, as after a cancellation.
         return outcome
     if _is_refusal(type_name, classes):
@@ -34,7 +36,7 @@ def for_restricted(outcome: bytes) -> bytes:
     else:
         items = [type_name, HIDDEN_TEXT, "", classes, b"", *([None, None, [HIDDEN_TEXT, group[1]]] if group else ())]
     if group:
-        items[7] = [items[7][0], [*map(for_restricted, group[1])]]
+        items[_GROUP_FIELD] = [items[_GROUP_FIELD][0], [*map(for_restricted, group[1])]]
     return _ERROR + bytes(msgpack.packb(items))
 
 

@@ -8,23 +8,27 @@ from trilogue.actors.protocol.errors import Unavailable, UsageError
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.client.calls.choices import Choice
 from trilogue.client.commits import record_io
-from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerCommit, Parked
+from trilogue.client.commits.commits import NO_LOGS, GroupSessionNames, HandlerCommit
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.commits.record_logs import MISSING_JOURNAL, with_journal
 from trilogue.client.commits.signals import stop_of
 from trilogue.durable.replay.continued_journals import afresh, going_on, may_start_afresh, stored_form
 from trilogue.durable.replay.inline_form import journal_of
+from trilogue.durable.replay.journal import JournalEntry
 from trilogue.durable.workers.awaiting.abandoned_children import abandon_children
 
 
-def accepting(commit: HandlerCommit, logged: Sequence[bytes], parked: Parked) -> HandlerCommit:
-    """Return the commit whose call goes on despite `parked`, even if it is not parked yet. `logged` is its journal's log."""
+def accepting(commit: HandlerCommit, logged: Sequence[bytes], accepted: Sequence[JournalEntry] = ()) -> HandlerCommit:
+    """Return the commit whose call goes on anyway, whether or not it is parked. `logged` is its journal's log.
+
+    Its next replay accepts the differences that it finds, unless `accepted` has the entries of a replay that has done so.
+    """
     journal = journal_of(commit.steps, logged)
-    if commit.parked is not None and commit.parked.needs_choice:
-        commit = commit.retried()
+    choice, *last = going_on(journal)
+    added = [choice, *accepted, *last]
     if logged:
-        return commit._replace(logs=(commit.logs or NO_LOGS)._replace(new_entries=[one.packed() for one in going_on(journal)]))
-    steps, _ = stored_form([*journal.entries, *going_on(journal)])
+        return commit._replace(logs=(commit.logs or NO_LOGS)._replace(new_entries=[one.packed() for one in added]))
+    steps, _ = stored_form([*journal.entries, *added])
     return commit._replace(steps=steps)
 
 
@@ -42,7 +46,7 @@ async def with_choice(
     if (logged := await record_io.journal_of(access, names, session, commit)) is None:
         raise Unavailable(MISSING_JOURNAL)
     if choice is Choice.ANYWAY:
-        return accepting(commit.retried(), logged, parked)
+        return accepting(commit.retried(), logged)
     journal, retried = journal_of(commit.steps, logged), commit.retried()
     if not may_start_afresh(journal) or (not parked.timer and stop_of(commit.cursor + 1) in commit.signals):
         raise UsageError(f"the call of {session!r} was stopped, so it cannot start afresh: let it go on anyway, or skip it")

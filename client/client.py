@@ -648,7 +648,8 @@ class Client:
     async def delete(self, session: str, *, expected_seq: int | None = None, sender: str | None = None) -> bool:
         """Permanently delete the session's messages and properties, as HTTP's DELETE does. Returns False if it does not exist.
 
-        Afterwards the session is open, its grants have ended, its idempotency keys are free, and nothing in it is unread. Later
+        Afterwards the session is open, its grants have ended, and nothing in it is unread. Only the idempotency keys of
+        calls still hold. Later
         messages get later seqs. The stores remove the bodies from their files within about `erase_every_ms`. Handlers skip the
         deleted messages and keep their states; use `forget` to delete those too. The deletion needs the right to trim. It takes
         effect after the messages that this client has already posted to the session under the same sender.

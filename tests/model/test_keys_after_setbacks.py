@@ -89,6 +89,14 @@ class Order:
         await ctx.actor(Account, account).pay(f"child of {request}")
         await ctx.once("tip", pay, f"{ctx.key}/tip", f"tip of {request}")
 
+    async def pay_all(self, ctx: Context) -> None:
+        await ctx.receive("go")
+        ann = ctx.actor(Account, "ann")
+        await ann.pay.options(name="deposit")("named")
+        ann.pay.send("sent")
+        ann.pay.schedule(after=0.01)("later")
+        ann.pay.schedule(after=0, every=timedelta(days=30))("regularly")
+
 
 @app.actor
 @dataclass
@@ -224,10 +232,26 @@ def test_a_provider_never_answers_one_request_with_the_result_of_another(seed, t
         with running(history.data, monkeypatch) as client:
             history.live(client)
     assert provider.mixed_up == []
-    # Only a child is made anew. Everything else was stored once, and so has one key.
-    stored_once = {request: keys for request, keys in provider.keys.items() if "child of" not in request}
-    assert {request: keys for request, keys in stored_once.items() if len({*keys}) > 1} == {}
-    assert any(len(keys) > 1 for keys in stored_once.values())
+    assert {request: keys for request, keys in provider.keys.items() if len({*keys}) > 1} == {}
+    assert any(len(keys) > 1 for keys in provider.keys.values())
+
+
+def test_what_a_restored_call_makes_again_has_its_former_key_under_another_seq(tmp_path, monkeypatch):
+    def finish(client: SyncClient, runs: int) -> None:
+        with app.start():
+            client.actor(Order, "1").pay_all.handle(1).signal("go")
+            until(lambda: all(len(provider.keys[request]) >= runs for request in ("named", "sent", "later", "regularly")))
+
+    with running(tmp_path / "first", monkeypatch) as client:
+        client.actor(Order, "1").pay_all.start()
+        back_up(tmp_path / "first", tmp_path / "backup")
+        finish(client, 1)
+    restore(tmp_path / "backup", tmp_path / "second")
+    with running(tmp_path / "second", monkeypatch) as client:
+        client.actor(Account, "ann").pay.send("new")
+        finish(client, 2)
+    assert provider.mixed_up == []
+    assert {request: keys for request, keys in provider.keys.items() if len({*keys}) > 1} == {}
 
 
 def paid(data: Path, monkeypatch: pytest.MonkeyPatch, request: str) -> str:

@@ -26,7 +26,7 @@ class Auction:
             "cron": {"cron": f"0 {end.hour} * * *"},
             "after": {"after": HOUR},
         }
-        ctx.actor(self).close.schedule(**forms[form])()
+        ctx.actor(self).close.schedule(**forms[form], name="end")()
 
     def bid(self, name: str) -> None:
         self.log.append(name)

@@ -108,9 +108,9 @@ def test_a_handlers_timers_for_one_time_fire_in_the_order_in_which_they_were_set
 
 def test_replacing_a_schedule_on_a_past_anchor_keeps_its_times(system):
     note = system.client.actor(Diary, "d").note
-    note.schedule(at=START + timedelta(days=1), every=timedelta(days=30))("old")
+    note.schedule(at=START + timedelta(days=1), every=timedelta(days=30), name="monthly")("old")
     system.advance(days=11)
-    note.schedule(at=START + timedelta(days=1), every=timedelta(days=30))("new")
+    note.schedule(at=START + timedelta(days=1), every=timedelta(days=30), name="monthly")("new")
     system.advance(days=19)
     assert notes(system) == ["old"]
     system.advance(days=1)

@@ -8,9 +8,9 @@ from dataclasses import dataclass
 import pytest
 
 from trilogue import App, CallFailed, CallStalled, Context, RetryPolicy, TerminalError, retried
+from trilogue.client.agents.openai import run_agent
 from trilogue.client.calls import caller
 from trilogue.cluster.health.groups import problems_of_group
-from trilogue.durable.agents.openai import run_agent
 from trilogue.durable.management.failures.failure_counts import status_with_failures
 from trilogue.durable.retries import DeadLetter
 from trilogue.testing import TestSystem

@@ -34,6 +34,7 @@ from trilogue.durable.replay.children.stops import ChildStops
 from trilogue.durable.replay.children.turns import CallTurns
 from trilogue.durable.replay.journal import JOURNAL_BYTES_MAX, JournalEntry, Kind, Subject
 from trilogue.durable.replay.replay_order import BranchRequest
+from trilogue.durable.replay.stalls import PATIENCE_S
 from trilogue.durable.replay.step_runs import cancel_again
 from trilogue.durable.retries import CannotContinue
 
@@ -255,8 +256,12 @@ class AwaitedCalls:
             )
             attempt.check()
         whole = await self.read_outcome(call, index, outcome) if outcome[:2] == LARGE else outcome
-        is_given_up = self._journal.get(Kind.GIVEN_UP, index) is not None and is_cancellation(whole)
-        if (entry is None and is_lost(whole)) or (is_given_up and not self._journal.get(Kind.STOPPED, "")):
+        is_given_up = self._journal.get(Kind.GIVEN_UP, index) and is_cancellation(whole)
+        if is_given_up := is_given_up and not self._journal.get(Kind.STOPPED, ""):
+            await attempt.order.defer(request)
+            await asyncio.sleep(PATIENCE_S)  # The handler has ended without this call before, and will most likely do so again.
+            attempt.check()
+        if is_given_up or (entry is None and is_lost(whole)):
             entry = entry or recorder.add(JournalEntry(Kind.RETURNED, index, 0, whole))
             recorder.add(JournalEntry(Kind.RETRIED, index))
             raise attempt.ask_choice(loss) if (loss := self._loss_of(entry)) else attempt.restart()

@@ -26,6 +26,7 @@ from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.replay.stopping import Stop
 from trilogue.durable.replay.waits import WaitRunner
+from trilogue.durable.workers.calls.lost_work import check_tasks
 from trilogue.durable.workers.calls.worker_services import StepServices
 from trilogue.durable.workers.failures.step_failures import FailuresHost, StepFailures
 from trilogue.values.comparing.surroundings import Surroundings
@@ -242,6 +243,7 @@ class EventRequests:
         await attempt.unwanted.await_ends(root)
         if self.awaited is not None:
             self.awaited.given_up.restart_if_left()
+        check_tasks(attempt.branches)  # The retry after that mistake needs their children.
         await self.end_children()
 
     async def end_children(self) -> None:

@@ -20,7 +20,7 @@ from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.session.retention import expiry_rules
 from trilogue.client import Client, InvalidRange, Prefix, Rights, new_token
 from trilogue.client.client import parts_of
-from trilogue.client.commits import forgetting
+from trilogue.client.commits import forgetting, unfinished_work
 from trilogue.client.commits.failures import kept as keeping
 from trilogue.client.commits.failures import notes
 from trilogue.client.commits.failures.notes import all_kept, all_lists
@@ -237,6 +237,7 @@ async def test_a_worker_erases_what_it_writes_after_the_actor_was_forgotten(syst
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(failure_keeper, write, late)
+        patch.setattr(unfinished_work, "_is_actor", lambda *_: asyncio.sleep(0, False))  # Release 0.8.0 forgets a running call.
         async with system.working(app):
             method = order(system).pay_later
             await (method.schedule(after=0) if is_scheduled else method.send)(SECRET)

@@ -9,6 +9,7 @@ import pytest
 
 from trilogue import App, CallFailed, Context, RetryPolicy, TerminalError, retried
 from trilogue.client.commits import cancelling
+from trilogue.durable.workers.calls.step_work import StepWork
 from trilogue.testing import TestSystem
 
 app = App("giving-up")
@@ -63,6 +64,8 @@ async def give_up(ctx, how, work):
     failure = ctx.actor(Service, "car").fail
     if how == "wait_for":
         await asyncio.wait_for(work(), 10)
+    elif how == "shield":
+        await asyncio.wait_for(asyncio.shield(work()), 10)
     elif how == "timeout":
         async with asyncio.timeout(10):
             await work()
@@ -134,23 +137,23 @@ class Trip:
         task = asyncio.ensure_future(step)
         await ctx.receive("give up")
         task.cancel()
-        asyncio.get_running_loop().call_later(0.05, may_end.set)
         await ctx.once("invoice", note, "invoice")
         await ctx.sleep("replay", 86_400)
         return "cancelled" if task.cancelled() else task.result()
 
     async def pay_in_time(self, ctx: Context, how: str) -> str:
-        asyncio.get_running_loop().call_later(0.3, may_end.set)
         if how == "policy":
-            receipt = await ctx.once("charge", slow_charge, retry=RetryPolicy(first_delay_s=0, timeout_s=0.05))
+            receipt = await ctx.once("charge", slow_charge, retry=RetryPolicy(first_delay_s=0, timeout_s=2))
         else:
-            receipt = await asyncio.wait_for(ctx.once("charge", slow_charge), 0.05)
+            receipt = await asyncio.wait_for(ctx.once("charge", slow_charge), 2)
         await ctx.sleep("replay", 86_400)
         return receipt
 
 
 @pytest.fixture
-def system():
+def system(monkeypatch):
+    join = StepWork._join  # A thread ends only once something waits for it.
+    monkeypatch.setattr(StepWork, "_join", lambda *arguments: may_end.set() or join(*arguments))
     for one in (effects, outages, has_begun, may_end):
         one.clear()
     with TestSystem(app) as system:
@@ -209,6 +212,11 @@ def test_a_crash_changes_nothing(system, trip, how, seconds, insists):
     system.crash("after_commit")
     assert result_of(system, handle) == ["reserved"] * insists
     assert effects == ["reserve hotel", *["release hotel"] * (not insists), "fallback"]
+
+
+def test_a_shielded_child_is_stopped_when_its_parent_returns(system, trip):
+    assert result_of(system, trip.book.start("shield", "return")) == []
+    assert effects == ["reserve hotel", "release hotel"]
 
 
 @pytest.mark.parametrize("how", ["gather refusal", "group refusal"])

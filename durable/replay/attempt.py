@@ -457,13 +457,12 @@ class Attempt:
     async def find(self, wanted: Wanted, request: BranchRequest | None = None) -> Record | None:
         """Return the record of a request that is identified by its arguments, or None if it is new (``lookup``)."""
         lookup = self.premises.lookup
-        if wanted.record is None and lookup.has_any(wanted):
-            if (record := lookup.own(wanted)) is None:
-                with self.request() if request is None else contextlib.nullcontext(request) as seeking:
-                    seeking.wanted = wanted
-                    await self.seek(seeking)
-            if wanted.record is None and (record := record or lookup.equal(wanted)) is not None:
-                self.premises.take(wanted, record)
+        if (record := wanted.record or lookup.own(wanted)) is None and lookup.has_any(wanted):
+            with self.request() if request is None else contextlib.nullcontext(request) as seeking:
+                seeking.wanted = wanted
+                await self.seek(seeking)
+        if wanted.record is None:
+            self.premises.take(wanted, record or lookup.equal(wanted))
         return wanted.record
 
     async def seek(self, request: BranchRequest) -> None:

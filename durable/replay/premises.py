@@ -51,7 +51,7 @@ class Premises:
         self._recorder = recorder
         self._key = session.partition("/")[2]
         self._found: dict[Subject, _Found] = {}
-        self._replaced: dict[Hashable, Record] = {}  # By their targets and keys.
+        self._replaced: dict[Hashable, Record] = {}  # By their targets, and the keys that their takers lack.
         self._misplaced: Difference | None = None
         self._doubt = ""
         self._furthest = 0  # The last place of an operation that has been reached.
@@ -64,13 +64,21 @@ class Premises:
         self._furthest = max(self._furthest, self.unreached.pop(subject, 0))
         self._nested_undoing.pop(subject, None)
 
-    def take(self, wanted: Wanted, record: Record) -> None:
-        """Give a request this record."""
-        self._note_misplaced(wanted)
+    def take(self, wanted: Wanted, record: Record | None) -> None:
+        """Give a request this record, or note that it is new."""
+        for key in wanted.keys if self._replaced and self._misplaced is None else ():
+            own = self._replaced.get((wanted.target, key))
+            if own is not None and own.taker is not None and (record is None or not own.equals(own.taker)):
+                # To go on would skip one request, and repeat the other.
+                reason = f"{self._kind_of(own.subject)} is recorded, but another one without a name now comes first"
+                present = f"{label_of(own.taker.call)}, which needs a name before the call can go on anyway"
+                self._misplaced = Difference(reason, label_of(own.call), present)
+        if record is None:
+            return
         wanted.record, record.taker = record, wanted
         is_operation = record.subject in self.unreached or record.is_one_way or record.subject in self._journal.gone
-        if is_operation and not record.equals(wanted) and record.subject not in self._journal.changed:
-            self._replaced |= {(record.target, key): record for key in record.keys if not record.call.name}
+        if is_operation and record.subject not in self._journal.changed:
+            self._replaced |= {(record.target, key): record for key in {*record.keys} - {*wanted.keys} if not record.call.name}
             if record.differs_from(wanted):
                 self.differs(record.subject, label_of(record.call), label_of(wanted.call))
 
@@ -95,8 +103,6 @@ class Premises:
                 one for one in self.lookup.sends if one.taker is None and one.subject not in self._journal.gone
             ]
             missing += [one.subject for one in self.lookup.sends]
-        if request is not None and request.wanted is not None and request.wanted.record is None:
-            self._note_misplaced(request.wanted)
         if self._journal.is_choice_open and not (self._doubt or self._misplaced):
             self._accept(missing if request is None or not request.is_inserted else [], is_complete)
             return None
@@ -123,14 +129,6 @@ class Premises:
             return [one for one, branch in self._nested_undoing.items() if branch == request.branch.id]
         origins = ((one, journal.origin_of(one)) for one in self.unreached)
         return [one for one, origin in origins if origin.handles_error and origin.branch == request.branch.id]
-
-    def _note_misplaced(self, wanted: Wanted) -> None:
-        """Refuse a request with the arguments of a replaced record. To go on would skip one call, and repeat the other."""
-        for key in wanted.keys if self._replaced and self._misplaced is None else ():
-            if (record := self._replaced.get((wanted.target, key))) is not None and record.taker is not None:
-                reason = f"{self._kind_of(record.subject)} is recorded, but another one without a name now comes first"
-                present = f"{label_of(record.taker.call)}, which needs a name before the call can go on anyway"
-                self._misplaced = Difference(reason, label_of(record.call), present)
 
     def _note_missing(self, missing: list[Subject], request: BranchRequest | None, ending: str) -> None:
         is_new = request is not None and request.subject not in self._journal.requested

@@ -11,7 +11,6 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from types import ModuleType, SimpleNamespace
 from typing import Any
 from uuid import uuid4
@@ -257,30 +256,12 @@ def test_runs_that_begin_in_another_order_keep_their_answers(system, sdk, is_con
     assert results_of_both_attempts(system, body) == {"a": "m(a)", "b": "m(b)", "c": "m(c)"}
 
 
-def test_a_run_is_recognized_despite_the_time_in_its_input_or_by_its_name(system, sdk):
+@pytest.mark.parametrize("name", [None, "named"])
+def test_a_run_with_the_time_in_its_input_is_parked(system, sdk, name):
     agent = sdk.Agent("one", model=scripted(sdk, "m"))
-
-    async def body(ctx):
-        timed = await answer_of(agent, f"It is {datetime.now(UTC)}.")(ctx)
-        return [timed, await answer_of(agent, uuid4().hex, name="random")(ctx)]
-
-    results_of_both_attempts(system, body)
-    assert len(work) == 2
-
-
-def test_a_run_that_has_got_anothers_answers_begins_again(system, sdk):
-    agent = sdk.Agent("one", model=scripted(sdk, "m"))
-
-    async def body(ctx):
-        answers = []
-        for day in ["2030-01-01", "2030-01-02"][:: 1 if ctx.attempt == 1 else -1]:
-            answers.append(await answer_of(agent, day)(ctx))
-            assert ctx.attempt > 1
-        return answers
-
-    handle = start(system, body)
-    system.advance(1)
-    assert (handle.result(), work) == (["m(2030-01-02)", "m(2030-01-01)"], ["m 2030-01-01 0", "m 2030-01-02 0"])
+    body = replayed(lambda ctx: answer_of(agent, f"It is 12:0{ctx.attempt}.", name=name)(ctx))
+    recorded, present = reason_for_parking(system, body).split("Recorded: ")[-1].split("Now: ")
+    assert ("12:01" in recorded, "12:02" in present, len(work)) == (True, True, 1)
 
 
 def after_deploy(system, old, new):
@@ -307,26 +288,25 @@ def asking(sdk, *questions: str, is_concurrent: bool = False, **options: Any) ->
     return body
 
 
-@pytest.mark.filterwarnings("ignore:.* that it had already passed")
 @pytest.mark.parametrize("is_concurrent", [False, True])
 @pytest.mark.parametrize(
     ("old", "new", "answered", "asked"),
     [
-        ("a", "A", "a", "a"),
         ("abc", "ABC", "abc", "abc"),
         ("abc", "aBc", "abc", "abc"),
         ("ab", "b", "b", "ab"),
-        ("a", "ba", "ba", "ab"),
     ],
-    ids=["edited", "all edited", "one edited", "removed", "added"],
+    ids=["all edited", "one edited", "removed"],
 )
-def test_a_deploy_repeats_no_run(system, sdk, old, new, answered, asked, is_concurrent):
+def test_a_deploy_that_is_accepted_repeats_no_run(system, sdk, old, new, answered, asked, is_concurrent):
     handle = after_deploy(system, *(asking(sdk, *one, is_concurrent=is_concurrent) for one in (old, new)))
+    assert "an agent's run" in system.failures[0].error
+    system.retry("Host/1", anyway=True)
     assert (handle.result(), sorted(work)) == ([f"m({one})" for one in answered], [f"m {one} 0" for one in asked])
 
 
-@pytest.mark.parametrize(("old", "new"), [("ab", "B"), ("a", "bA")], ids=["removed", "added"])
-def test_an_edited_run_beside_a_removed_or_added_one_waits_for_a_rollback(system, sdk, old, new):
+@pytest.mark.parametrize(("old", "new"), [("ab", "B"), ("a", "ba")], ids=["removed", "added"])
+def test_a_removed_or_added_run_waits_for_a_rollback(system, sdk, old, new):
     handle = after_deploy(system, asking(sdk, *old), asking(sdk, *new))
     [failure] = system.failures
     assert "the run of the agent 'one'" in failure.error
@@ -340,7 +320,7 @@ def test_a_run_that_gains_a_name_keeps_its_record(system, sdk):
     assert (handle.result(), work) == (["m(a)"], ["m a 0"])
 
 
-def test_a_run_whose_prompt_is_edited_while_its_tool_waits_repeats_no_tool(system, sdk):
+def test_a_run_whose_instructions_are_edited_while_its_tool_waits_repeats_no_tool(system, sdk):
     @sdk.function_tool
     @with_context
     async def refund(ctx: Context) -> str:
@@ -349,12 +329,10 @@ def test_a_run_whose_prompt_is_edited_while_its_tool_waits_repeats_no_tool(syste
         return "done"
 
     def version(prompt):
-        return answer_of(
-            sdk.Agent("one", instructions=prompt, model=scripted(sdk, "m", ("refund", {})), tools=[refund]), prompt
-        )
+        return answer_of(sdk.Agent("one", instructions=prompt, model=scripted(sdk, "m", ("refund", {})), tools=[refund]))
 
-    assert after_deploy(system, version("q"), version("Q")).result() == "m(Q, done)"
-    assert work == ["m q 0", "reserve", "m Q 1"]
+    assert after_deploy(system, version("Be brief."), version("Be kind.")).result() == "m(q, done)"
+    assert work == ["m q 0", "reserve", "m q 1"]
 
 
 def waiting_agent(sdk, name, tool_name="refund"):
@@ -367,10 +345,10 @@ def waiting_agent(sdk, name, tool_name="refund"):
     return sdk.Agent(name, model=scripted(sdk, name, (tool_name, {})), tools=[tool])
 
 
-@pytest.mark.filterwarnings("ignore:.* that it had already passed")
 def test_a_run_never_gets_the_record_of_another_agent(system, sdk):
     new = answer_of(sdk.Agent("b", model=scripted(sdk, "b")))
-    assert after_deploy(system, answer_of(waiting_agent(sdk, "a")), new).result() == "b(q)"
+    after_deploy(system, answer_of(waiting_agent(sdk, "a")), new)
+    assert ("Now: the run of the agent 'b'" in system.failures[0].error, work) == (True, ["a q 0"])
 
 
 @pytest.mark.parametrize("name", [None, "named"])
@@ -447,9 +425,9 @@ def in_turn(sdk, *attempts: str, is_named: bool = False) -> Callable[[Context], 
     return replayed(body)
 
 
-@pytest.mark.parametrize("attempts", [("ab", "ba"), ("a", "ba"), ("Ab", "ab"), ("a", "Ab")], ids="-".join)
+@pytest.mark.parametrize("attempts", [("a", "ba"), ("Ab", "ab")], ids="-".join)
 def test_a_record_that_goes_to_a_run_with_another_model_parks_the_call(system, sdk, attempts):
-    assert "pass a `name`" in reason_for_parking(system, in_turn(sdk, *attempts))
+    assert "needs a name" in reason_for_parking(system, in_turn(sdk, *attempts))
     assert work == [f"{model} q 0" for model in attempts[0] if model.islower()]
 
 
@@ -457,11 +435,12 @@ def test_a_record_that_goes_to_a_run_with_another_model_parks_the_call(system, s
     ("attempts", "is_named", "answers", "asked"),
     [
         (("ab", "ba"), True, "ba", "ab"),
+        (("ab", "ba"), False, "ba", "ab"),
         (("a", "bb"), False, "ab", "ab"),
         (("aa", "ba"), False, "aa", "aa"),
         (("a", "Aa"), False, "a", "a"),
     ],
-    ids=["names", "deploy", "deploy of one run", "repetition"],
+    ids=["names", "swapped", "deploy", "deploy of one run", "repetition"],
 )
 def test_runs_keep_their_records_despite_other_models(system, sdk, attempts, is_named, answers, asked):
     handle = start(system, in_turn(sdk, *attempts, is_named=is_named))
@@ -469,7 +448,7 @@ def test_runs_keep_their_records_despite_other_models(system, sdk, attempts, is_
     assert (handle.result()[1], work) == ([f"{model}(q)" for model in answers], [f"{model} q 0" for model in asked])
 
 
-def test_a_record_that_goes_to_a_run_with_another_session_parks_the_call(system, sdk):
+def test_runs_with_equal_inputs_are_told_apart_by_their_sessions(system, sdk):
     agent = sdk.Agent("one", model=scripted(sdk, "m"))
 
     async def body(ctx):
@@ -477,7 +456,9 @@ def test_a_record_that_goes_to_a_run_with_another_session_parks_the_call(system,
             users = ["ann", "bob"][:: 1 if ctx.attempt == 1 else -1]
             return [await answer_of(agent, session=TrilogueSession(user, client))(ctx) for user in users]
 
-    assert "pass a `name`" in reason_for_parking(system, replayed(body))
+    handle = start(system, replayed(body))
+    system.advance(1)
+    assert (len(handle.result()), len(work)) == (2, 2)
 
 
 def test_handoffs_guardrails_and_named_models_are_replayed(system, sdk):
@@ -590,10 +571,10 @@ def test_a_tool_can_run_an_agent_itself(system, sdk):
     @sdk.function_tool
     @with_context
     async def ask(ctx: Context, question: str) -> str:
-        return await answer_of(sdk.Agent("expert", model=scripted(sdk, "expert")), f"{question} {ctx.attempt}:00")(ctx)
+        return await answer_of(sdk.Agent("expert", model=scripted(sdk, "expert")), question)(ctx)
 
     boss = sdk.Agent("boss", model=scripted(sdk, "boss", ("ask", {"question": "a"})), tools=[ask])
-    assert results_of_both_attempts(system, answer_of(boss)) == "boss(q, expert(a 1:00))"
+    assert results_of_both_attempts(system, answer_of(boss)) == "boss(q, expert(a))"
     assert len(work) == 3
 
 

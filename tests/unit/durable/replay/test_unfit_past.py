@@ -8,13 +8,14 @@ from datetime import timedelta
 
 import pytest
 
-from trilogue import App, CallFailed, Context, RetryPolicy
+from trilogue import App, CallFailed, Context, RetryPolicy, retried
 from trilogue.client import UsageError
 
 pytestmark = pytest.mark.real_clock
 
 app = App("unfit")
 DAY = timedelta(days=1)
+ends_with_its_error = retried(RetryPolicy(attempts=1))
 
 
 @dataclass
@@ -53,6 +54,7 @@ def do(ctx, name, *values):
 @app.actor
 @dataclass
 class Service:
+    @ends_with_its_error
     async def run(self, ctx: Context, name: str, amount: int = 0) -> None:
         await do(ctx, name)
         bug(f"after {name}")
@@ -160,6 +162,7 @@ class Order:
             await do(ctx, "refund")
             raise
 
+    @ends_with_its_error
     async def audited(self, ctx: Context, by_child: bool) -> str:
         try:
             await (ctx.actor(Service, "bank").run("charge") if by_child else do(ctx, "charge"))
@@ -180,6 +183,7 @@ class Order:
         await ctx.sleep("pause", DAY)
         await held.cancel(running=True)
 
+    @ends_with_its_error
     async def dunning(self, ctx: Context) -> None:
         if "added step" in world.edits:
             await do(ctx, "welcome")
@@ -191,6 +195,7 @@ class Order:
         await ctx.sleep("month", 30 * DAY)
         await do(ctx, "close")
 
+    @ends_with_its_error
     async def check_out(self, ctx: Context, form: str) -> None:
         total = sum(self.prices)
         if form == "argument":
@@ -230,12 +235,14 @@ class Order:
         await ctx.sleep("cooling off", 3 * DAY)
         await do(ctx, "capture", reference)
 
+    @ends_with_its_error
     async def renew(self, ctx: Context) -> None:
         if "no reminder" not in world.edits:
             await do(ctx, "remind")
         await ctx.actor(Service, "bank").run("charge")
         await ctx.sleep("month", 30 * DAY)
 
+    @ends_with_its_error
     async def start_two(self, ctx: Context) -> None:
         first = await ctx.actor(Service, "bank").run.start("charge")
         second = await ctx.actor(Service, f"store {len(self.prices)}").run.start("pack")
@@ -243,6 +250,7 @@ class Order:
         await second.result()
         await do(ctx, "ship")
 
+    @ends_with_its_error
     async def renew_thrice(self, ctx: Context) -> None:
         if "no reminder" not in world.edits:
             await do(ctx, "remind")
@@ -259,6 +267,7 @@ class Order:
 @app.actor
 @dataclass
 class Parent:
+    @ends_with_its_error
     async def run(self, ctx: Context) -> str:
         return await ctx.actor(Order, "1").saga()
 
@@ -315,7 +324,7 @@ def test_nor_does_it_get_past_a_refund_that_is_in_a_step_or_in_the_place_of_its_
     deploy(system)
     resume(system)
     assert world.effects == ["charge", "refund"]
-    assert "is recorded, but" in reason_of(system)
+    assert "refund" in reason_of(system).partition("Recorded: ")[2]
 
 
 def test_a_stop_does_not_undo_what_the_call_has_undone_for_an_error(system):
@@ -371,14 +380,15 @@ def test_a_parked_call_can_be_stopped_and_then_compensates(system, edits):
     assert (world.effects, app.calls(system.client)) == (["charge", "refund", "apologize"], [])
 
 
-def test_a_stop_does_not_hold_up_a_call_that_only_looks_for_its_record(system):
+def test_a_stopped_call_that_no_longer_reaches_a_child_is_parked(system):
     world.bugs.add("charge")
     system.client.actor(Order, "1").in_parts.send()
     system.advance(days=1)
     world.edits.add("in a row")
     assert system.client.actor(Order, "1").in_parts.handle(1).cancel(running=True)
     system.settle()
-    assert (sorted(world.effects), app.calls(system.client)) == (["refund", "reserve"], [])
+    assert sorted(world.effects) == ["refund", "reserve"]
+    assert "name='reserve'" in reason_of(system)
 
 
 # ---------------------------------------------------------------------- the choices

@@ -122,7 +122,7 @@ class ValueReader:
             return UNSTORABLE if UNSTORABLE in named.values() else {"record": [cls.__name__, named]}
         return self._of_scalar(value, cls)
 
-    def _of_scalar(self, value: Any, cls: type) -> Any:
+    def _of_scalar(self, value: Any, cls: Any) -> Any:
         if issubclass(cls, Enum):
             return _tagged("member", value.name or value.value)
         if is_numpy_scalar(cls):

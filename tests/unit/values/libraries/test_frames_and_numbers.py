@@ -13,7 +13,7 @@ import pytest
 from pydantic_core import core_schema
 
 from trilogue import App, Context, DurableDict, DurableList, RetryPolicy
-from trilogue.client import InvalidArguments, InvalidRange, UsageError
+from trilogue.client import InvalidArguments, InvalidRange
 from trilogue.durable.replay.inputs import Inputs
 from trilogue.testing import TestSystem
 
@@ -135,8 +135,10 @@ def test_pandas_treats_a_durable_list_as_a_list(use):
 
 
 def test_a_step_name_that_is_used_again_with_a_changed_frame_fails_the_call(system):
-    with pytest.raises(UsageError, match="'total'"):
-        system.client.actor(Lab, "a").double()
+    system.allow_failures()
+    system.client.actor(Lab, "doubling").double.start()
+    system.settle()
+    assert ["UsageError: the step name 'total'" in one.error for one in system.failures] == [True]
 
 
 def set_cell(table, cell):

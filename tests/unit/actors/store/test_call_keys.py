@@ -8,6 +8,8 @@ from trilogue.actors.index.fold_search import FoldSearch
 from trilogue.actors.protocol.format.handler_sessions import CLASS_NAMES, COMMITS
 from trilogue.actors.protocol.format.records import KEYED, RUN, TRIM
 from trilogue.actors.store.reader import StoreReader
+from trilogue.client.commits.commit_codec import pack_commit
+from trilogue.client.commits.commits import HandlerCommit
 from trimmed_store import ANN, FOR_EVER, SMALL, Store
 
 DAY_US = SMALL.key_honoured_ms * 1000
@@ -67,3 +69,13 @@ def test_a_fold_ends_before_an_unfinished_call(store):
     )
     [fold], _ = search.page("")
     assert fold.before == FINISHED
+
+
+def test_the_keys_of_late_calls_are_kept_after_their_commits_are_trimmed(store):
+    commits = f"{COMMITS}kilns/{ACTOR}~0"
+    commit = HandlerCommit(CALLS, late=[(FINISHED + 1, CALLS, 5 * DAY_US // 2)])
+    store.append(message(commits, 2, 3 * DAY_US, pack_commit(commit)))
+    store.append((TRIM, commits, 2, 3 * DAY_US))
+    store.catch_up()
+    keys = CallKeys(store.indexes.of(0), store.read)
+    assert [keys.released_upto(ACTOR, days * DAY_US) for days in (2, 4)] == [FINISHED, CALLS]

@@ -106,6 +106,17 @@ class Till:
     async def call_flaky(self, ctx: Context) -> None:
         await ctx.actor(Till, "child").flaky()
 
+    async def hold(self, ctx: Context) -> None:
+        await ctx.once("reserve", lambda: note(len(seen), ctx.step_key))
+        await ctx.sleep("wait", 3600)
+
+    async def give_up_twice(self, ctx: Context) -> None:
+        for number in range(2):
+            holding = asyncio.ensure_future(ctx.actor(Till, "child").hold.options(name="hold")())
+            await ctx.sleep(f"patience {number}", 60)
+            holding.cancel()
+            await asyncio.wait([holding])
+
     def draw(self, ctx: Context) -> str:
         self.drawn += f"{ctx.key} {ctx.uuid()} {ctx.random.random()} "
         return self.drawn
@@ -163,6 +174,12 @@ def test_equal_children_sends_replies_and_schedules_have_different_keys(system):
         till(system).parent.start()
     system.advance(minutes=5)
     assert_one_key_each(2 * 13)
+
+
+def test_a_child_that_is_given_up_and_made_again_has_a_new_key(system):
+    till(system).give_up_twice.start()
+    system.advance(minutes=5)
+    assert_one_key_each(2)
 
 
 def test_a_clients_call_has_its_seq_as_its_key(system):

@@ -22,7 +22,7 @@ from trilogue.client.calls.interface import MethodInterface
 from trilogue.client.calls.large_calls import detached
 from trilogue.client.calls.pending_schedules import ScheduledCall, listed_arguments
 from trilogue.client.calls.schedules import UNSET, Duration, Schedule, check_schedule_name, new_schedule
-from trilogue.client.calls.unfinished import ClientExpression, Expression, Scheduler
+from trilogue.client.calls.unfinished import ClientExpression, Scheduler
 from trilogue.client.connection.queries import SEQ_MAX, check_count
 from trilogue.client.handler_writes import check_write, running_handler
 from trilogue.values.large.size_bounds import FarTooLarge
@@ -77,7 +77,7 @@ class ActorMethod(Generic[P, R]):
     token with rights.
     """
 
-    _expression: Expression | None = None  # Set on the result of `options`, until that is used.
+    _expression: ClientExpression | None = None  # Set on the result of `options`, until that is used.
     _key: str | None = None
     _timeout_s: float | None = DEFAULT_TIMEOUT_S
 

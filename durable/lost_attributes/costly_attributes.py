@@ -42,7 +42,8 @@ def costly_attributes(state: Any, copy: Any) -> Iterator[str]:
     """Yield a warning for each attribute that has another resource in `copy`, the state after it was saved and loaded."""
     twins = dict(records_in(copy))
     for path, one in records_in(state):
-        if type(twin := twins.get(path)) is (cls := type(one)):
+        cls: Any = type(one)
+        if type(twin := twins.get(path)) is cls:
             ours, theirs = (record_of(cls, cls, False).others_of(instance) for instance in (one, twin))
             for name in sorted(ours.keys() & theirs.keys()):
                 if not name.startswith("__") and (resource := _new_resource(ours[name], theirs[name])) is not None:

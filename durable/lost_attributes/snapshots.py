@@ -42,7 +42,7 @@ class Snapshot:
 
     def _add(self, part: Any, items_max: int) -> Any:
         """Copy one part, and return its items."""
-        cls = type(part)
+        cls: Any = type(part)
         if cls in DURABLE_CLASSES:  # Its other items are still encoded, so nothing has changed them in place.
             self._lengths.append((part, len(part)))
             self._views.append((part, decoded := part._decoded()[-PARTS_MAX:]))
@@ -85,7 +85,8 @@ class Snapshot:
 
 
 def _stored(record: Any, attributes: dict[str, Any]) -> dict[str, Any]:
-    return {name: one for name, one in attributes.items() if not is_managed(type(record), name)}
+    cls: Any = type(record)
+    return {name: one for name, one in attributes.items() if not is_managed(cls, name)}
 
 
 @lru_cache(16 * CLASSES_CACHED_MAX)

@@ -7,6 +7,7 @@ import contextlib
 import math
 import sys
 from collections import Counter
+from contextlib import nullcontext
 from fnmatch import fnmatchcase
 from itertools import pairwise, product
 from types import ModuleType
@@ -299,14 +300,6 @@ async def test_a_handler_that_raises_generator_exit_parks_only_its_own_session(s
 # ---------------------------------------------------------------------- warnings
 
 
-async def leave_task(event: Event, ctx: Context) -> None:
-    leave_task_plainly(event, ctx)
-
-
-def leave_task_plainly(event: Event, ctx: Context) -> None:
-    asyncio.create_task(asyncio.sleep(1))  # noqa: RUF006
-
-
 def spin(event: Event, ctx: Context) -> None:
     note(event, ctx)
     if len(ctx.state["seen"]) < 150:
@@ -323,8 +316,6 @@ async def await_tasks(event: Event, ctx: Context) -> None:
 @pytest.mark.parametrize(
     ("function", "warning"),
     [
-        (leave_task, "outlives"),
-        (leave_task_plainly, "outlives"),
         (lambda event, ctx: event.seq < 250 and ctx.send("s", b""), "has fed itself"),
         (
             spin,
@@ -361,25 +352,24 @@ async def test_whose_task_outlives_a_handler_does_not_depend_on_where_a_package_
     async def handler(event: Event, ctx: Context) -> None:
         module.spawn()
 
-    async with system.working(app := app_of(handler)):
-        await handled(system, app, b"")
-        await asyncio.sleep(3)
-        warnings = (await status(system))["warnings"]
-    assert ["outlives" in text for text in warnings] == [True] * is_own
+    async with system.working(app := app_of(handler, attempts=1)):
+        with pytest.raises(SessionParked, match="is still running") if is_own else nullcontext():
+            await handled(system, app, b"")
 
 
-@pytest.mark.parametrize(("first", "second", "count"), [("s*", "s*", 1), ("*", "s-*", 1), ("s-*", "s*", 0)])
-@in_system
-async def test_a_handler_that_is_never_called_is_reported(
-    system: System, caplog: Any, first: str, second: str, count: int
-) -> None:
+@pytest.mark.parametrize(("first", "second"), [("s*", "s*"), ("*", "s-*")])
+def test_a_handler_that_would_never_be_called_is_refused(first: str, second: str) -> None:
     app = app_of(hang, first)
-    for _ in range(1 + (first == second)):
+    with pytest.raises(UsageError, match="be called"):
         app.on(second)(note)
-    async with system.working(app):
-        await asyncio.sleep(0.1)
-        assert (await status(system))["warnings"] == [text for text in caplog.messages if text.startswith("g: ")]
-    assert len(app.group.warnings) == count
+    assert app.group.patterns == [first]
+
+
+def test_a_handler_may_follow_a_narrower_one_and_be_added_again() -> None:
+    app = app_of(hang, "s-*")
+    for _ in range(2):
+        app.on("s*")(note)
+    assert app.group.patterns == ["s-*", "s*"]
 
 
 def test_pattern_covers_another_only_if_it_matches_a_superset_of_its_names() -> None:

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from local_system.waiting import eventually
-from trilogue.client import CallFailed, CallTimeout, UsageError
+from trilogue.client import CallFailed, CallTimeout
 from trilogue.client.calls.cancellations import Cancellation
 from trilogue.client.client import parts_of
 from trilogue.client.commits.cancelling import Verdict, cancel_calls
@@ -192,10 +192,9 @@ def test_calls_keep_the_order_in_which_they_were_made_under_gather(system):
     assert system.client.actor(Caller, "c").reversed() == [2, 1]
 
 
-def test_awaiting_a_call_that_has_left_one_way_is_an_error(system):
-    with pytest.raises(UsageError, match="has left one-way"):
-        system.client.actor(Caller, "c").too_late()
-    assert entries(system) == ["first", "second"]
+def test_a_call_does_not_leave_before_it_is_awaited(system):
+    system.client.actor(Caller, "c").too_late()
+    assert entries(system) == ["second", "first"]
 
 
 def test_task_groups_accept_calls(system):

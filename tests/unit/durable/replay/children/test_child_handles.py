@@ -9,7 +9,7 @@ import pytest
 import three_children
 from deployed import Shop
 from trilogue import App, CallFailed, Context, InvalidArguments, NoResult, RetryPolicy, retried
-from trilogue.client import InvalidRange
+from trilogue.client import InvalidRange, UsageError
 from trilogue.testing import TestSystem, at_every_crash_point
 
 pytestmark = pytest.mark.real_clock
@@ -398,11 +398,11 @@ def test_a_plain_method_can_send_but_not_start(system):
 
 
 @pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
-def test_a_start_without_await_does_nothing_and_gives_a_warning(system):
+def test_a_start_without_await_does_nothing_and_fails_its_call(system):
     async def scenario(ctx):
         child(ctx).add.start(1)
 
-    with pytest.warns(Warning, match=r"start\(…\) of Child.add was never awaited"):
+    with pytest.raises(UsageError, match=r"start\(…\) of Child.add was never awaited"):
         begin(system, scenario).result()
     with pytest.raises(NoResult):
         system.client.actor(Child, "c").add.handle()

@@ -267,7 +267,7 @@ def test_a_refused_signal_can_be_caught_and_corrected(system):
         return await handle.result()
 
     handle = begin(system, scenario)
-    with pytest.warns(Warning, match="has refused the signal"):
+    with pytest.warns(Warning, match="never got the signal"):
         system.advance(minutes=5)
     assert handle.result() == [7]
 

@@ -48,7 +48,7 @@ from trilogue.client import ownership, program_end, tracing
 from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import ActorId
 from trilogue.client.calls.references import ActorRef, new_reference
-from trilogue.client.commits.forgetting import forget
+from trilogue.client.commits.forgetting import check_not_own_session, forget
 from trilogue.client.commits.stored_calls import CommittedCalls
 from trilogue.client.commits.unfinished_work import check_deletable
 from trilogue.client.commits.value_review import freeing_values
@@ -687,6 +687,7 @@ class Client:
 
         After `Unavailable` or a crash, the session may be partly forgotten and paused. Repeat the call to finish.
         """
+        check_not_own_session(session)
         check_write("forget")
         parts = parts_of(self)
         try:

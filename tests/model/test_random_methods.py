@@ -31,7 +31,6 @@ CI_SEEDS = range(28)
 # A failed `gather` leaves its other branches running.
 pytestmark = [
     pytest.mark.part("programs"),
-    pytest.mark.filterwarnings("ignore:the task .* outlives the handler"),
     pytest.mark.environments("pythons"),
 ]
 

@@ -32,7 +32,7 @@ JOINS = "sequence", "gather", "nested", "group", "race", "failure", "reminder", 
 
 app = App("suspensions")
 # A stopped `gather` leaves the tasks beside it running.
-pytestmark = [pytest.mark.part("gate"), pytest.mark.filterwarnings("ignore:the task .* outlives the handler")]
+pytestmark = pytest.mark.part("gate")
 
 
 class Part(NamedTuple):

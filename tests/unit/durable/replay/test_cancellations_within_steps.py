@@ -21,7 +21,7 @@ ONCE = RetryPolicy(attempts=1)
 app = App("within")
 ran, tasks = [], []
 EVENTS = has_begun, has_ended = threading.Event(), threading.Event()
-pytestmark = [pytest.mark.filterwarnings("ignore:.*(has blocked its worker|outlives the handler)"), pytest.mark.real_clock]
+pytestmark = [pytest.mark.filterwarnings("ignore:.*(has blocked its worker)"), pytest.mark.real_clock]
 
 
 async def forever():

@@ -27,7 +27,7 @@ service = app.limit("service", concurrency=1)
 ran, tasks = [], []
 EVENTS = has_begun, may_end, has_ended = [threading.Event() for _ in range(3)]
 pytestmark = [
-    pytest.mark.filterwarnings("ignore:.*(has blocked its worker|outlives the handler|cannot run again)"),
+    pytest.mark.filterwarnings("ignore:.*(has blocked its worker|cannot run again)"),
     pytest.mark.real_clock,
 ]
 

@@ -171,7 +171,6 @@ async def test_a_job_can_be_stopped_while_its_calls_wait_with_all_the_permits_of
     assert isinstance(result.exception(), CallFailed)
 
 
-@pytest.mark.filterwarnings("ignore:.*outlives")
 @in_system
 async def test_a_leftover_task_may_use_a_limit_while_the_next_call_of_its_actor_waits_for_a_permit(system):
     app, tasks = App("app"), []
@@ -187,6 +186,7 @@ async def test_a_leftover_task_may_use_a_limit_while_the_next_call_of_its_actor_
     class Page:
         async def leave(self) -> None:
             tasks.append(asyncio.create_task(later()))
+            await asyncio.wait(tasks, timeout=0.01)  # After a timeout, a task may outlive its call.
 
         async def work(self, seconds: float) -> None:
             await asyncio.sleep(seconds)

@@ -275,7 +275,7 @@ class CallStalled(CallTimeout):
     """A call has done work, and has then raised an error. It is not over: it is retried, and then parked until it can go on.
 
     A new call would repeat that work. Ask for the result of `seq` later, or repeat the call with its idempotency key.
-    `type_name` and `message` describe the error, which may be that of a child. They are empty for a restricted caller.
+    `type_name` and `message` describe the error, which may be that of a child. A restricted caller gets no message.
     """
 
     def __init__(self, text: str, seq: int | None = None, type_name: str = "", message: str = "") -> None:

@@ -96,7 +96,7 @@ class CallResults:
         notices, self.waiters.stalls = self.waiters.stalls, []
         for connection, session, seq, stall in notices:
             if connection.version >= STALLED_SINCE:
-                shown = stall if stall is None or connection.rights is None else Stall("", "", "")
+                shown = stall if stall is None or connection.rights is None else Stall("", stall.type_name, "")
                 connection.send([MessageType.STALLED, session, seq, shown])
 
     def await_calls(self, connection: Connection, message: list[Any]) -> None:

@@ -262,7 +262,7 @@ class ActorRoutes:
                     outcome = await waiting
             except CallStalled as stalled:
                 if not await self._may_read_commits(admitted, group, session):
-                    stalled.type_name = stalled.message = ""
+                    stalled.message = ""
                 raise
         if (failure := failure_in(outcome)) is None:
             is_slow = outcome[:1] == VALUE and len(outcome) > self._limits.commit_bytes_max

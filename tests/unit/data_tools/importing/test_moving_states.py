@@ -19,7 +19,7 @@ import polars
 import pytest
 
 from moving import abandon, closed, export_to, load, located
-from trilogue import App, Context, DurableList
+from trilogue import App, Context, DurableList, RetryPolicy, retried
 from trilogue.client import CallFailed, InvalidImport, SessionParked
 from trilogue.client.client import parts_of
 from trilogue.client.commits.partition_io import access_to
@@ -128,6 +128,7 @@ class Order:
     async def relay(self, ctx: Context, child: str) -> tuple[str, int, float]:
         return await ctx.actor(Order, child).place(1)
 
+    @retried(RetryPolicy(attempts=1))
     async def charge(self, ctx: Context, receipt: bytes) -> int:
         await ctx.once("charge", work, "charge", ctx.key)
         work("ship", ctx.key)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from trilogue import App, Context
+from trilogue import App, Context, RetryPolicy, retried
 from trilogue.client import CallStalled, UsageError
 from trilogue.testing import TestSystem
 
@@ -40,6 +40,7 @@ class Courier:
         task.cancel()
         await asyncio.wait([task])
 
+    @retried(RetryPolicy(attempts=1))
     async def beside_a_heartbeat(self, ctx: Context) -> None:
         heartbeat = asyncio.create_task(asyncio.Event().wait())
         _call = ctx.actor(Door, "b").ring()

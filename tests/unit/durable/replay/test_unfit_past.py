@@ -54,6 +54,7 @@ def do(ctx, name, *values):
 @app.actor
 @dataclass
 class Service:
+    @retried(RetryPolicy(attempts=1))
     @ends_with_its_error
     async def run(self, ctx: Context, name: str, amount: int = 0) -> None:
         await do(ctx, name)
@@ -183,6 +184,7 @@ class Order:
         await ctx.sleep("pause", DAY)
         await held.cancel(running=True)
 
+    @retried(RetryPolicy(attempts=1))
     @ends_with_its_error
     async def dunning(self, ctx: Context) -> None:
         if "added step" in world.edits:
@@ -195,6 +197,7 @@ class Order:
         await ctx.sleep("month", 30 * DAY)
         await do(ctx, "close")
 
+    @retried(RetryPolicy(attempts=1))
     @ends_with_its_error
     async def check_out(self, ctx: Context, form: str) -> None:
         total = sum(self.prices)
@@ -235,6 +238,7 @@ class Order:
         await ctx.sleep("cooling off", 3 * DAY)
         await do(ctx, "capture", reference)
 
+    @retried(RetryPolicy(attempts=1))
     @ends_with_its_error
     async def renew(self, ctx: Context) -> None:
         if "no reminder" not in world.edits:
@@ -242,6 +246,7 @@ class Order:
         await ctx.actor(Service, "bank").run("charge")
         await ctx.sleep("month", 30 * DAY)
 
+    @retried(RetryPolicy(attempts=1))
     @ends_with_its_error
     async def start_two(self, ctx: Context) -> None:
         first = await ctx.actor(Service, "bank").run.start("charge")
@@ -250,6 +255,7 @@ class Order:
         await second.result()
         await do(ctx, "ship")
 
+    @retried(RetryPolicy(attempts=1))
     @ends_with_its_error
     async def renew_thrice(self, ctx: Context) -> None:
         if "no reminder" not in world.edits:

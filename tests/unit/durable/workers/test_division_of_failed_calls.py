@@ -10,7 +10,7 @@ import pytest
 
 from division_load import each_growth, under_load
 from in_process_system import in_system
-from trilogue import App, Context, TerminalError
+from trilogue import App, Context, RetryPolicy, TerminalError, retried
 from trilogue.client.client import parts_of
 from trilogue.client.commits.partition_io import all_partitions
 from trilogue.durable.bookkeeping.failures import failure_eviction
@@ -26,6 +26,7 @@ def shop():
     class Order:
         paid: int = 0
 
+        @retried(RetryPolicy(attempts=1))
         async def pay(self, ctx: Context, refuses: bool = False) -> int:
             await ctx.once("charge", charges.update, [ctx.key])
             if ctx.id not in fixed:

@@ -6,7 +6,7 @@ from zlib import crc32
 
 import pytest
 
-from trilogue import App, CallFailed, Context
+from trilogue import App, CallFailed, Context, RetryPolicy, retried
 from trilogue.testing import TestSystem
 
 pytestmark = pytest.mark.real_clock
@@ -25,6 +25,7 @@ class Model:
         self.data = bytes(size)
         return size
 
+    @retried(RetryPolicy(attempts=1))
     async def step(self, ctx: Context, size: int) -> int:
         return len(await ctx.once("make", bytes, size))
 

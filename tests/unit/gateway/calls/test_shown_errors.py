@@ -11,7 +11,7 @@ from asgi import AsgiRequest
 from in_process_system import TOKEN, in_system
 from local_system.gateway import KEY_FILE, token_of
 from trilogue.actors.net.tokens import token_with_patterns
-from trilogue.client import CallFailed, Client, Rights
+from trilogue.client import CallFailed, CallStalled, Client, Rights
 from trilogue.cluster import App, Context, TerminalError, read_only
 from trilogue.cluster.gateway import Gateway
 
@@ -40,6 +40,10 @@ class Safe:
         if kind == "child":
             await ctx.actor(Safe, "child").fail("error")
         throw(kind)
+
+    async def stall(self, ctx: Context) -> None:
+        await ctx.once("charge", list)
+        throw("error")
 
     @read_only
     def peek(self, kind: str) -> None:
@@ -122,3 +126,21 @@ async def test_the_letter_about_a_restricted_callers_scheduled_call_has_no_text_
         _, letter = await client.history("Safe/a")
     assert b"PermissionError" in letter.body
     assert SECRET.encode() not in letter.body
+
+
+@in_system
+async def test_a_restricted_caller_learns_of_a_stall_within_seconds_but_not_of_its_text(system):
+    gateway, clock = Gateway(client=system.new_client, keys=[KEY_FILE]), asyncio.get_running_loop().time
+    await gateway.open()
+    http = partial(AsgiRequest, gateway, authorization=f"Bearer {token_of('ann')}")
+    async with system.working(app), restricted(system) as client:
+        began_s = clock()
+        responses = [await http("POST", "actor/Safe/a/stall", {}), await http("GET", "result/Safe/a/1")]
+        with pytest.raises(CallStalled) as raised:
+            await client.actor(Safe, "b").stall()
+        assert clock() - began_s < 3 * 5  # On the virtual clock.
+    await gateway.close()
+    stall = {"type": "PermissionError", "message": ""}
+    assert [(one.status, one.json["seq"], one.json["stalled"]) for one in responses] == [(504, 1, stall), (202, 1, stall)]
+    assert raised.value.type_name == "PermissionError"
+    assert SECRET not in everything_in(raised.value)

@@ -175,6 +175,7 @@ class Trial:
                 task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
             if running := [task for task in self._tasks if not task.done()]:
                 await asyncio.wait(running, timeout=ENDING_S_MAX)
+            self._tasks.clear()  # Their results may be large, and only a garbage collection frees a trial.
 
     async def _await_end(self, attempt: asyncio.Task[CallResult], idle_s: float, timeout_s: float) -> None:
         ends: list[asyncio.Future[Any]] = [attempt, self._halted]

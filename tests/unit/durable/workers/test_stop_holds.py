@@ -26,7 +26,7 @@ def slow_stops(monkeypatch):
 
     async def delayed(*arguments):
         await asyncio.sleep(1)
-        await stop(*arguments)
+        return await stop(*arguments)
 
     monkeypatch.setattr(CallOutcomes, "stop", delayed)
 

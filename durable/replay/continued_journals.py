@@ -18,7 +18,6 @@ from trilogue.client.calls.large_values import LARGE_ARGUMENTS
 from trilogue.client.calls.outcomes import ERROR
 from trilogue.client.commits.commits import listed_seqs
 from trilogue.client.commits.failures.notes import FailedWork
-from trilogue.durable.handlers.call_start import start_of
 from trilogue.durable.replay.children.continuing import outstanding_calls
 from trilogue.durable.replay.inline_form import InlineForm, journal_of
 from trilogue.durable.replay.journal import CallJournal, JournalEntry, Kind
@@ -48,11 +47,11 @@ def continued(
     changed = {name for name in (*former, *arguments) if former.get(name) != arguments.get(name)}
     entries = [one for one in journal.entries if one.kind != Kind.MESSAGE]
     if changed and (start := journal.get(Kind.STARTED, "")) is not None:
-        first = start_of(start.value)
-        seen = first.arguments
-        unchanged = {} if LARGE_ARGUMENTS in changed else {name: one for name, one in seen.items() if name not in changed}
+        items = [*start.value]
+        seen = items[at := 6 if items[1] is None else 1]  # See `CallStart.stored`.
+        items[at] = {} if LARGE_ARGUMENTS in changed else {name: one for name, one in seen.items() if name not in changed}
         entries = [one for one in entries if one.kind != Kind.STARTED]
-        entries.insert(0, JournalEntry(Kind.STARTED, "", 0, first._replace(arguments=unchanged).stored()))
+        entries.insert(0, JournalEntry(Kind.STARTED, "", 0, items))
     if entries and has_state_changed:
         entries.append(JournalEntry(Kind.CHANGED, ""))
     if entries and choice is Choice.ANYWAY:

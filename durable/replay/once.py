@@ -135,7 +135,9 @@ class Steps:
             raise TypeError(f"{text}: write ctx.once({name!r}, work, argument), and not ctx.once({name!r}, work(argument))")
         work = partial(function, *arguments, **options)
         expression = OpenExpression(self.attempt.branches.expressions, UNAWAITED_STEP, name)
-        return expression.awaits(self._run(expression, name, work, retry))
+        running = self._run(expression, name, work, retry)
+        running.__qualname__ = "ctx.once"  # Errors about its task show this.
+        return expression.awaits(running)
 
     def has_begun(self, name: str) -> bool:
         """Return whether this or an earlier attempt has begun the step."""
@@ -251,7 +253,7 @@ class Steps:
         if (task := request.branch.task) is not None and type(task.cancel) is not partial:  # It is not intercepted yet.
             intercept_cancel(task)
         step = attempt.working[name] = WorkingStep((self._event, name), task, current_run.get())
-        before = self._changes.before() if work.func is not perform and may_reach_state(work) else None
+        before = self._changes.before() if may_reach_state(work) else None
         try:
             try:
                 if retry is None:

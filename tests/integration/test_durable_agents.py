@@ -797,6 +797,28 @@ def test_what_a_replay_could_not_repeat_is_refused_before_any_model_call(system,
     assert (refused in failure_of(system, body), work) == (True, [])
 
 
+def test_an_ordinary_tool_that_changes_the_actor_fails_the_call(sdk):
+    notes = App("notes")
+
+    @notes.actor
+    @dataclass
+    class Assistant:
+        note: str = ""
+
+        @retried(RetryPolicy(attempts=1))
+        async def run(self, ctx: Context) -> str:
+            @sdk.function_tool
+            def remember(text: str) -> str:
+                self.note = text
+                return "noted"
+
+            agent = sdk.Agent(name="a", tools=[remember], model=scripted(sdk, "a", ("remember", {"text": "tea"})))
+            return (await run_agent(ctx, agent, "q")).final_output
+
+    with TestSystem(notes, timeout_s=DEADLINE_S) as system, pytest.raises(CallFailed, match="has changed the state"):
+        system.client.actor(Assistant, "1").run()
+
+
 def test_with_context_names_the_usual_mistakes(sdk):
     async def lacks(amount: int) -> None: ...
 

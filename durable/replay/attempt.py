@@ -241,8 +241,7 @@ class Attempt:
 
     def cannot_continue(self, text: str) -> UsageError:
         """Like `mistake`, for a journal that other code may be able to continue (rule 10)."""
-        self.build_parts()
-        self._mistake = self.obstacle = self.obstacle or CannotContinue(text)
+        self._mistake = self.obstacle = self.obstacle or self.premises.obstacle() or CannotContinue(text)
         return self._mistake
 
     def ask_choice(self, doubt: str) -> UsageError:

@@ -5,13 +5,12 @@
     `CALLS`          [[[session, method, digest, outcome, is_open] …], [[session, method, sends that have left] …]]
 
 The entries omit the results and outcomes. They count only if the CRC is that of all other values (``old_journals``).
+Otherwise they are derived from the failures and the sends, which are only read.
 """
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Mapping, Sequence
-from itertools import groupby
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
@@ -66,12 +65,10 @@ class InlineForm:
             if entry.kind in _OUTCOME_KINDS:
                 self._note_outcome(entry)
         steps, crc = self._results.copy(), self._crc
-        if journal.calls or journal.left:
-            left = Counter((send.session, send.method) for send in journal.left).items() if journal.left else ()
-            steps[CALLS] = _array_of([_array_of(self._calls), pack([(*kind, sends) for kind, sends in left])])
+        if journal.calls:
+            steps[CALLS] = _array_of([_array_of(self._calls), pack([])])
             crc = crc32(steps[CALLS], crc)
-        failures = _failures_of(journal) if journal.failures else {}
-        before_entries = pack((self._marks, failures, crc, None))[:-1]  # None takes one byte.
+        before_entries = pack((self._marks, {}, crc, None))[:-1]  # None takes one byte.
         steps[NOTES] = before_entries + _pack_array_header(self._count) + self._entries
         return steps
 
@@ -93,14 +90,6 @@ class InlineForm:
 def _array_of(items: list[bytes]) -> bytes:
     """Return the msgpack array of these packed items."""
     return b"".join([_pack_array_header(len(items)), *items])
-
-
-def _failures_of(journal: CallJournal) -> dict[str, Any]:
-    return {
-        name: [(len([*same]), failure) for failure, same in groupby(entry.value for entry in failed)]
-        for name, failed in journal.failures.items()
-        if isinstance(name, str)
-    }
 
 
 def _crc_of(steps: Mapping[str, bytes]) -> int:

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Hashable, Iterable, Iterator
-from typing import Final, NamedTuple
+from typing import Final
 
 from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.durable.replay.journal import REQUESTED, RETURNED, CallJournal, CallRecord, JournalEntry, Kind, Subject
@@ -31,14 +31,6 @@ REASONS_MAX: Final = 8
 _VARYING: Final = re.compile(r"(?<=/)[^\s']+|(?:\w*\d\w*[-.:@]?)+(?<![-.:@])")  # Keys, numbers and ids.
 
 
-class _Found(NamedTuple):
-    """A difference."""
-
-    reason: str
-    recorded: str
-    present: str
-
-
 class Premises:
     """What one attempt has found out about its journal. `line` is what it must repeat, and `session` its actor."""
 
@@ -50,7 +42,7 @@ class Premises:
         self._nested_undoing = dict(_nested_undoing_in(journal)) if is_replay else {}
         self._recorder = recorder
         self._key = session.partition("/")[2]
-        self._found: dict[Subject, _Found] = {}
+        self._found: dict[Subject, Difference] = {}
         self._replaced: dict[Hashable, Record] = {}  # By their targets, and the keys that their takers lack.
         self._misplaced: Difference | None = None
         self._doubt = ""
@@ -70,7 +62,7 @@ class Premises:
             own = self._replaced.get((wanted.target, key))
             if own is not None and own.taker is not None and (record is None or not own.equals(own.taker)):
                 # To go on would skip one request, and repeat the other.
-                reason = f"{self._kind_of(own.subject)} is recorded, but another one without a name now comes first"
+                reason = f"{self._names_of(own.call)[0]} is recorded, but another one without a name now comes first"
                 present = f"{label_of(own.taker.call)}, which needs a name before the call can go on anyway"
                 self._misplaced = Difference(reason, label_of(own.call), present)
         if record is None:
@@ -85,7 +77,7 @@ class Premises:
     def differs(self, subject: Subject, recorded: str, present: str) -> None:
         """Note that an operation is requested with other arguments."""
         if subject not in self._journal.changed:
-            self._found[subject] = _Found(f"{self._kind_of(subject)} has other arguments", recorded, present)
+            self._found[subject] = Difference(f"{self._names_of(subject)[0]} has other arguments", recorded, present)
 
     def doubt(self, subject: Subject, text: str) -> None:
         """Note why no new work may rely on the record of this request, unless an operator has since chosen to go on."""
@@ -97,14 +89,14 @@ class Premises:
     def obstacle_to(self, request: BranchRequest | None, ending: str = "returns") -> CannotContinue | None:
         """Return why the request's work must not begin, or with None, why the method must not end."""
         is_complete = request is None or not (request.is_inserted or request.is_nested)
-        missing = [*self.unreached] if is_complete else self._undoing(request)
+        missing = [*self.unreached] if is_complete else []
+        if request is not None and request.is_nested and not request.handles_error:
+            missing = [one for one, branch in self._nested_undoing.items() if branch == request.branch.id]
         if is_complete and self.lookup.sends and (self.match_sends is None or self.match_sends() or request is None):
-            self.lookup.sends = [
-                one for one in self.lookup.sends if one.taker is None and one.subject not in self._journal.gone
-            ]
-            missing += [one.subject for one in self.lookup.sends]
+            self.lookup.sends = [one for one in self.lookup.sends if one.taker is None]
+            missing += [one.subject for one in self.lookup.sends if one.subject not in self._journal.gone]
         if self._journal.is_choice_open and not (self._doubt or self._misplaced):
-            self._accept(missing if request is None or not request.is_inserted else [], is_complete)
+            self._accept(missing, is_complete)
             return None
         if missing:
             self._note_missing(missing, request, ending)
@@ -120,24 +112,16 @@ class Premises:
             return Difference("; ".join(reasons[:REASONS_MAX]), first.recorded, first.present)
         return asking_choice(self._doubt) if self._doubt else None
 
-    def _undoing(self, request: BranchRequest | None) -> list[Subject]:
-        """Return what has undone the work that this request would repeat, although the replay has not come to that."""
-        journal = self._journal
-        if request is None or request.handles_error or not (request.is_nested or request.subject in journal.failures):
-            return []
-        if request.is_nested:
-            return [one for one, branch in self._nested_undoing.items() if branch == request.branch.id]
-        origins = ((one, journal.origin_of(one)) for one in self.unreached)
-        return [one for one, origin in origins if origin.handles_error and origin.branch == request.branch.id]
-
     def _note_missing(self, missing: list[Subject], request: BranchRequest | None, ending: str) -> None:
         is_new = request is not None and request.subject not in self._journal.requested
-        kind, present = ("", f"the method {ending}") if request is None else self._described(request)
+        kind, present = "", f"the method {ending}"
+        if request is not None:
+            kind, present = self._names_of(request.wanted.call if request.wanted else request.subject or "")
         for subject in missing:
+            reason, recorded = self._names_of(subject)
             is_skipped = self.unreached.get(subject, 0) < self._furthest
-            reason = f"{self._kind_of(subject)} is recorded, but "
-            reason += f"{kind} now comes first" if is_new and not is_skipped else "the method no longer gets there"
-            self._found.setdefault(subject, _Found(reason, self._label_of(subject), present))
+            why = f"{kind} now comes first" if is_new and not is_skipped else "the method no longer gets there"
+            self._found.setdefault(subject, Difference(f"{reason} is recorded, but {why}", recorded, present))
             if not is_skipped:  # What follows says only how far this call had come.
                 break
 
@@ -151,42 +135,24 @@ class Premises:
             self._replaced.clear()
             self._recorder.add(JournalEntry(Kind.ACCEPTED, "", 0, False))
 
-    # ------------------------------------------------------------------ the words of a reason
-
-    def _described(self, request: BranchRequest) -> tuple[str, str]:
-        if request.wanted is not None and request.subject is None:
-            return self._kind_of_call(request.wanted.call), label_of(request.wanted.call)
-        assert request.subject is not None
-        return self._kind_of(request.subject), self._label_of(request.subject)
-
-    def _call_of(self, subject: Subject) -> CallRecord | None:
-        if isinstance(subject, int):
-            return self._journal.calls[subject]
-        return None if (record := self.lookup.records.get(subject)) is None else record.call
-
-    def _label_of(self, subject: Subject) -> str:
-        if (call := self._call_of(subject)) is not None:
-            return label_of(call)
-        if isinstance(subject, str):
-            return f"step {subject!r}"
-        assert isinstance(subject, bytes)
-        is_sleep, name = wait_named_by(subject)
-        return f"the {'sleep' if is_sleep else 'wait for signal'} {name!r}"
-
-    def _kind_of(self, subject: Subject) -> str:
-        """Name a request without what varies from call to call."""
-        call = self._call_of(subject)
-        return self._general(self._label_of(subject)) if call is None else self._kind_of_call(call)
-
-    def _kind_of_call(self, call: CallRecord) -> str:
-        if not call.session:
-            return self._general(call.method)
-        return f"a call of {call.method} to {class_of(call.session)}" if call.method else "a message"
-
-    def _general(self, text: str) -> str:
-        before, quote, name = text.partition("'")
+    def _names_of(self, request: Subject | CallRecord) -> tuple[str, str]:
+        """Name a request without what varies from call to call, and in full."""
+        if isinstance(request, int):
+            request = self._journal.calls[request]
+        elif not isinstance(request, CallRecord) and request in self.lookup.records:
+            request = self.lookup.records[request].call
+        if isinstance(request, CallRecord):
+            kind, label = request.method, label_of(request)
+            if request.session:
+                return f"a call of {kind} to {class_of(request.session)}" if kind else "a message", label
+        elif isinstance(request, bytes):
+            is_sleep, name = wait_named_by(request)
+            kind = label = f"the {'sleep' if is_sleep else 'wait for signal'} {name!r}"
+        else:
+            kind = label = f"step {request!r}"
+        before, quote, name = kind.partition("'")
         name = re.sub(rf"(?<!\w){re.escape(self._key)}(?!\w)", "#", name) if self._key else name
-        return _VARYING.sub("#", before + quote + name)
+        return _VARYING.sub("#", before + quote + name), label
 
     # ------------------------------------------------------------------ recorded failures
 

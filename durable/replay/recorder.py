@@ -15,7 +15,6 @@ from trilogue.durable.replay.journal import RETURNED, JournalEntry, Kind
 INLINE_BYTES_MAX: Final = 32 << 10
 INLINE_ENTRIES_MAX: Final = 256
 _INDECISIVE: Final = frozenset({Kind.REQUESTED, Kind.SET, Kind.STORED, Kind.RETRIED, Kind.MESSAGE, Kind.STARTED, Kind.RUN})
-_REPEATED: Final = frozenset({Kind.FAILED, Kind.CALLED})  # The commit's form has these twice.
 LOGGED: Final = {NOTES: pack(({}, {}))}  # A commit's `steps` must not be empty while its event is unfinished.
 
 
@@ -42,7 +41,7 @@ class Recorder:
         self._inline_bytes += size_bytes
         if entry.kind == RETURNED:
             self._inline_bytes += 2 * len(pack(entry.subject))
-        elif entry.kind in _REPEATED:
+        elif entry.kind == Kind.CALLED:
             self._inline_bytes += size_bytes
         if is_decisive or entry.kind not in _INDECISIVE:
             self.decisive = self.count

@@ -33,12 +33,6 @@ def wait_named_by(subject: bytes) -> tuple[bool, str]:
     return kind == "sleep", name
 
 
-def count_in(subject: bytes) -> int:
-    """Return the wait's number among its branch's waits with its name (rule 1)."""
-    _, turn, _ = subject.split(b" ", 2)
-    return int(turn[2 * ID_PART_BYTES :] or turn)
-
-
 class WaitMatcher:
     """Gives the waits of one attempt their subjects."""
 

@@ -162,7 +162,7 @@ def test_a_received_signal_is_not_received_again_after_a_repetition(system):
     assert handle.result() == [7]
 
 
-@pytest.mark.filterwarnings("ignore:.*has refused the signal")
+@pytest.mark.filterwarnings("ignore:.*never got the signal")
 def test_a_value_of_the_wrong_type_is_refused_and_the_wait_continues(system):
     handle = system.client.actor(Order, "1").judge.start()
     system.settle()

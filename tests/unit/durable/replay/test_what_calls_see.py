@@ -235,7 +235,7 @@ def test_an_argument_keeps_its_value_in_the_type_that_a_deploy_declares(system, 
     assert handle.result() == repr(value)
 
 
-@pytest.mark.filterwarnings("ignore:.*has refused the signal")
+@pytest.mark.filterwarnings("ignore:.*never got the signal")
 def test_a_signal_of_plain_data_follows_aliases_and_strict_types(system):
     handle = system.client.actor(Desk, "1").take.start("alias")
     for wrong in ({"inEuros": "5"}, {"inEuros": 5, "cents": 1}):
@@ -364,13 +364,13 @@ def check_new_field(system, is_stored):
     "if cls is None or not is_record(cls):\n        return super()",
     "if True:\n        return super(UntypedArgumentDecoder, self)",
 )
-@pytest.mark.filterwarnings("ignore:.*has refused the signal")
+@pytest.mark.filterwarnings("ignore:.*never got the signal")
 @pytest.mark.parametrize("hint", ["model", "list", "nested", "whole model"])
 def test_a_signal_of_plain_data_passes_the_validators_of_its_classes(system, hint):
     check_validation(system, hint)
 
 
-@pytest.mark.filterwarnings("ignore:.*has refused the signal")
+@pytest.mark.filterwarnings("ignore:.*never got the signal")
 @pytest.mark.parametrize("hint", ["optional", "union", "dataclass"])
 def test_so_does_a_signal_of_a_union_or_a_dataclass(system, hint):
     check_validation(system, hint)

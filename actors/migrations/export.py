@@ -178,7 +178,7 @@ def migrate(migration: Migration, read_manifest: Callable[[], tuple[Fields, int]
     location = migration.location
     with _lock_file_held(location):
         manifest, found = read_manifest() or ({}, migration.current_format)
-        if found != migration.current_format:
+        if found < migration.current_format:  # The later formats only add files.
             steps = steps_between(STEPS, found, migration.current_format)
             assert steps is not None, found
             for step in steps:

@@ -11,6 +11,7 @@ from unittest import mock
 
 import pytest
 
+from statuses import actor_status
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.cli.operations import nodes
@@ -33,6 +34,7 @@ def status(drained: list[str], stores: list[str]) -> dict[str, Any]:
         "session-0": session,
         "supervisor": {"role": "supervisor", "address": f"{ONE}:2", "machines": places, "drained": drained},
     }
+    actors = {name: actor_status(**one) for name, one in actors.items()}
     return {"actors": actors, "register": {"stores": ["store-1", "store-2", "store-3"]}}
 
 

@@ -7,6 +7,7 @@ from unittest import mock
 
 import pytest
 
+from statuses import actor_status
 from trilogue.actors.net.connection import Refused
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.cli import main as cli
@@ -19,7 +20,7 @@ from trilogue.cluster.running import changes
 
 def status(token_changes, tokens):
     record = json.loads(json.dumps(fields_of(ClusterRecord("c", 7, 1, 3, 0, "now", 0, 3, 1, token_changes=token_changes))))
-    return {"actors": {"supervisor": {"role": "supervisor", "address": "here", "record": record, "tokens": tokens}}}
+    return {"actors": {"supervisor": actor_status("supervisor", address="here", record=record, tokens=tokens)}}
 
 
 def test_a_refused_retry_is_a_success_only_if_this_command_has_added_the_token(monkeypatch):

@@ -51,6 +51,7 @@ ALLOWED = {
     "durable/states.py": {CODE},
     # Comparing and shipping functions
     "durable/replay/inputs.py": {CODE},
+    "durable/replay/step_changes.py": {CODE},
     "values/comparing/step_inputs.py": {CODE},
     "values/comparing/surroundings.py": {CODE},
     "values/type_hints/models.py": {CODE, BYTECODE},

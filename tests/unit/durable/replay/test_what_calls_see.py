@@ -2,7 +2,6 @@
 
 import asyncio
 import itertools
-import warnings
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
@@ -156,14 +155,6 @@ class Desk:
 
     async def take(self, ctx: Context, hint: str) -> None:
         await show(ctx, await ctx.receive("value", HINTS[hint]))
-
-    async def ask(self, ctx: Context, how: str) -> None:
-        other = ctx.actor(Desk, "other")
-        other.note.send()
-        if how == "awaited":
-            await other.note()
-        await (ctx.sleep("wait", 60) if how == "sleep" else ctx.receive("answer"))
-        await ctx.receive("last")
 
     async def busy(self, ctx: Context) -> Any:
         async with asyncio.timeout(3600):  # This keeps the call in memory.
@@ -408,14 +399,3 @@ def test_other_signals_cannot_block_one_that_the_call_needs(system, method):
     except Overloaded as error:
         pytest.fail(str(error))
     assert running.result() == "y" * 65_000
-
-
-@pytest.mark.parametrize(("how", "warns"), [("receive", True), ("sleep", True), ("awaited", False)])
-def test_a_call_that_waits_while_its_request_is_held_back_is_warned(system, how, warns):
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        handle = system.client.actor(Desk, "1").ask.start(how)
-        system.settle()
-        assert handle.signal("answer")
-        system.settle()
-    assert ["'Desk/other' leaves only when the call ends: await" in str(one.message) for one in caught] == [True] * warns

@@ -11,6 +11,7 @@ from decimal import Decimal
 import pytest
 
 from trilogue.client import CallEvent, CallFailed, InvalidRange, UsageError
+from trilogue.client.commits import unfinished_work
 from trilogue.cluster import App, Context, RetryPolicy, read_only, retried
 from trilogue.testing import TestSystem
 
@@ -330,7 +331,8 @@ def test_the_unwinding_of_a_suspended_call_emits_nothing(system):
     assert [(event.position, event.value) for event in handle.events()] == [(1, "asking"), (2, "finally")]
 
 
-def test_a_reader_ends_with_a_call_that_is_cancelled_or_forgotten(system):
+def test_a_reader_ends_with_a_call_that_is_cancelled_or_forgotten(system, monkeypatch):
+    monkeypatch.setattr(unfinished_work, "_is_actor", lambda *_: asyncio.sleep(0, False))  # As for a call without a claim.
     show = system.client.actor(Show, "s")
     running, waiting = show.held.start(), show.held.start()
     events = running.events()

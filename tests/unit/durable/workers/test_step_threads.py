@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 import pytest
 
-from trilogue import App, Context, RetryPolicy
+from trilogue import App, Context
 from trilogue.testing import TestSystem
 
 pytestmark = [pytest.mark.environments("pythons"), pytest.mark.real_clock]
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.environments("pythons"), pytest.mark.real_clock]
 app = App("threads")
 tenant = ContextVar("tenant", default="nobody")
 threads = set()
-may_end = threading.Event()
+has_begun, may_end = threading.Event(), threading.Event()
 
 
 def note_thread(barrier=None):
@@ -50,7 +50,7 @@ class Job:
             await asyncio.gather(*(ctx.once(f"{turn} {k}", note_thread, barrier) for k in range(width)))
 
     async def hang(self, ctx: Context) -> None:
-        await ctx.once("hang", may_end.wait, 600, retry=RetryPolicy(attempts=1, timeout_s=0.01))
+        await ctx.once("hang", lambda: has_begun.set() or may_end.wait(600))
 
     async def look(self, ctx: Context, step: str, name: str) -> list[str]:
         if name:
@@ -76,9 +76,9 @@ def test_a_stuck_thread_is_replaced():
     with TestSystem(app) as system:
         job = system.client.actor(Job, "a")
         job.run(1)
-        with pytest.raises(TimeoutError):
-            job.hang()
-        job.run(1)
+        job.hang.start()
+        assert has_begun.wait(60)
+        system.client.actor(Job, "b").run(1)
         may_end.set()
     assert len(threads) == 2
 

@@ -749,6 +749,7 @@ def test_a_shield_lets_a_call_be_suspended_only_if_it_stands_for_a_branch(system
         await asyncio.shield(waiting if is_branch else other)
         return await waiting
 
+    system.replays = False  # The test counts the attempts.
     handle = start(system, body)
     system.advance(60)
     handle.signal("go", 7)

@@ -112,7 +112,7 @@ def run(method, seed, interruptions):
     try:
         with (
             ThreadPoolExecutor() as world.threads,
-            TestSystem(app, resources={outside: world}, partitions=1 + seed % 2, timeout_s=60) as system,
+            TestSystem(app, resources={outside: world}, partitions=1 + seed % 2, timeout_s=60, replays=False) as system,
         ):
             system.allow_failures()
             for at, nth in interruptions:

@@ -508,7 +508,7 @@ def assert_report_was_logged(capsys, caplog):
 def test_pytest_captures_a_reports_output_and_a_replay_repeats_what_is_outside_of_steps(capsys, caplog):
     reports = module_of("documented_reports", block_with("def configure_logging("))
     caplog.set_level(logging.INFO, "reports")
-    with TestSystem(reports.app) as system:
+    with TestSystem(reports.app, replays=False) as system:  # It counts the lines that production prints.
         system.client.actor(reports.Report, "q3").publish.start()
         system.advance(hours=1)
     assert_report_was_logged(capsys, caplog)

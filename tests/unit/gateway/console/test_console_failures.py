@@ -44,6 +44,7 @@ class Order:
     def add(self) -> None:
         self.count += 1
 
+    @retried(RetryPolicy(attempts=1))
     async def pay(self, ctx: Context, text: str = "", size: int = 1) -> str:
         await ctx.once("charge", lambda: effects.append(ctx.key) or "r" * size)
         if bugs:

@@ -76,17 +76,24 @@ def signal(side, id, name, awaited=None):
     until(side, f"awaits('Cart/{id}', {awaited!r})" if awaited else f"ending(cart({id!r}).watch.handle(1)) == 'done'")
 
 
-def test_each_version_resumes_the_failures_of_the_other_under_their_keys(tmp_path):
+def test_a_failed_child_is_resumed_under_its_key_or_waits_for_a_version_that_knows_it(tmp_path):
     released = releases.install(releases.V0_8, tmp_path / "released")
     with one_store(tmp_path), program(PROGRAM, None) as new, program(PROGRAM, released) as old:
         for id, failing, resuming in (("1", new, old), ("2", old, new)):
             failing(f"bugs.add('pay'), charges.clear(), {START}")
             assert failing(f"ending(cart({id!r}).buy.start())") == "KeyError: 'trackng'"
             failing(STOP)
+            [key] = failing("charges")
             resuming(f"bugs.clear(), charges.clear(), {START}")
-            assert resuming(f"ending(cart({id!r}).buy.handle(1).resume())") == f"shop/Order/{id}/1"
-            resuming(STOP)
-            assert (failing("charges"), resuming("charges")) == ([f"shop/Order/{id}/1"], [f"mail shop/Order/{id}/1"])
+            seq = resuming(f"cart({id!r}).buy.handle(1).resume().seq")
+            if resuming is old:  # It cannot compute a key that derives from its cause.
+                until(old, f"asyncio.run(commit_of('Order/{id}')).parked is not None")
+                assert old(f"({STOP}, charges)[1]") == []
+                new(f"bugs.clear(), charges.clear(), {START}")
+            assert new(f"ending(cart({id!r}).buy.handle({seq}))") == key
+            new(STOP)
+            assert new("charges") == [f"mail {key}"]
+        assert key == "shop/Order/2/1"
 
 
 def test_a_journal_with_a_handle_continues_after_a_release_without_handles_has_advanced_it(tmp_path):

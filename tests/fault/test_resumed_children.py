@@ -148,6 +148,5 @@ def test_each_order_meets_its_fate_once_although_a_worker_is_killed(monkeypatch)
         for id, verb, _ in dict.fromkeys(tuple(request[:3]) for request in requests_of(system)):  # Once for each key.
             effects[id].append(verb)
         assert effects == {id: verbs for fate, verbs in EFFECTS.items() for id in ids_of(fate)}
-        assert {key for id, verb, key, _ in requests_of(system) if verb != "collect"} == {
-            f"post/Parcel/{id}/1" for id in effects
-        }
+        keys = {key for _, verb, key, _ in requests_of(system) if verb != "collect"}
+        assert sorted(key.rpartition("/")[0] for key in keys) == sorted(f"post/Parcel/{id}" for id in effects)

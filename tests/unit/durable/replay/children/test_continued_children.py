@@ -131,7 +131,7 @@ def test_a_failed_child_continues_and_one_that_succeeded_does_not_run(system, me
         return [await payment(ctx, "good").collect(1), await payment(ctx).collect(2)]
 
     assert finish(system, fail(system, scenario, "a", method=method), method) == [1, 2]
-    assert charges == ["parents/Payment/good/1", "parents/Payment/a/1"]
+    assert [key.rpartition("/")[0] for key in charges] == ["parents/Payment/good", "parents/Payment/a"]
     assert app.calls(system.client, status="failed") == []
 
 
@@ -193,7 +193,8 @@ def test_a_method_that_catches_the_error_and_calls_again_makes_a_new_call(system
     handle = fail(system, scenario, "a")
     system.advance(hours=1)
     assert handle.result() == 5
-    assert charges == ["parents/Payment/a/1", "parents/Payment/a/2"]
+    assert [key.rpartition("/")[0] for key in charges] == ["parents/Payment/a"] * 2
+    assert charges[0] != charges[1]
 
 
 def collect(ctx, cents, name="", **arguments):
@@ -346,7 +347,7 @@ def test_a_parent_and_its_child_finish_once_through_every_crash(system):
     app.resume(system.client, app.calls(system.client, status="failed"))
     system.settle()
     assert (app.state(system.client, "Order/1").result, paid(system)) == (5, [5])
-    assert {*charges} == {"parents/Payment/a/1"}
+    assert [key.rpartition("/")[0] for key in {*charges}] == ["parents/Payment/a"]
 
 
 @both_ways

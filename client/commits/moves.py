@@ -57,7 +57,7 @@ class Moved(NamedTuple):
     version: int  # The number of the commit in the old system.
     digest: bytes  # Of all that was imported with the commit.
     upto: int  # The session's last imported seq.
-    setbacks: Sequence[int] = ()  # Those of the old system.
+    setbacks: Sequence[int] = ()  # Those of the old system, followed by its salt if it has one (``handlers.keys``).
     arrivals: Arrivals = ()
     until_us: int = 0  # A failed call from the old system may be resumed until this time.
 

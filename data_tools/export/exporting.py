@@ -52,7 +52,7 @@ from trilogue.actors.protocol.errors import (
     counted,
 )
 from trilogue.actors.protocol.format.marks import NO_MARK, Mark
-from trilogue.actors.protocol.format.setbacks import NO_SETBACKS, Setbacks
+from trilogue.actors.protocol.format.setbacks import NO_SETBACKS
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
@@ -154,7 +154,8 @@ async def export(
                 begun = await retry_until(_outage_deadline(), partial(begin_round, parts, layout, closing))
             marks = await checked_marks()
             await asyncio.to_thread(migrate, target, progress)
-            setbacks = parts.links.routes.restores.setbacks  # The writers have reported them with their marks.
+            restores = parts.links.routes.restores  # The writers have reported these with their marks.
+            setbacks = (*restores.setbacks, restores.salt) if restores.salt else restores.setbacks
             work.manifest = await asyncio.to_thread(begin, target, tables.cluster, layout, setbacks, is_alone=is_alone)
             if not is_alone:
                 await work.remove_leftovers()
@@ -247,7 +248,7 @@ def _check(target: ExportTarget, cluster: str, layout: Layout) -> tuple[ExportMa
 
 
 def begin(
-    target: ExportTarget, cluster: str, layout: Layout, setbacks: Setbacks = NO_SETBACKS, *, is_alone: bool
+    target: ExportTarget, cluster: str, layout: Layout, setbacks: tuple[int, ...] = NO_SETBACKS, *, is_alone: bool
 ) -> ExportManifest:
     """Start an export and write its manifest.
 

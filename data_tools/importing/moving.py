@@ -56,7 +56,7 @@ def system_of(client: Client) -> LocatedSystem:
 async def note_move(client: Client, manifest: ExportManifest) -> str:
     """Keep new calls from the keys that the export's system has used. Return "", or a warning. Raises `Unavailable`."""
     # If that system had gone back itself, even an imported call's seq may be that of a lost call.
-    return await note_setback(system_of(client), is_move=not manifest.setbacks)
+    return await note_setback(system_of(client), is_move=not any(manifest.setbacks[:2]))
 
 
 class MoveRound:

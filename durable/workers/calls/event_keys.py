@@ -38,8 +38,9 @@ class EventKeys(CommitDraft):
         if self._requests is not None and self._requests.attempt.journal.requests:
             return start.stamp_us, start.cause, start.salt
         event, origin, setbacks, moved = self.event, self.origin, self.host.setbacks, self._effect.commit.moved
+        salt = self.host.salt
         if moved is not None and 0 < (event if origin is None else origin).seq <= moved.upto:
-            setbacks = Setbacks.of(moved.setbacks)
+            setbacks, salt = Setbacks.of(moved.setbacks), moved.setbacks[2] if len(moved.setbacks) > 2 else 0
         stamp_us = cause = 0
         if origin is not None:
             stamp_us, cause = max(0, origin.stamp_or_cause), max(0, -origin.stamp_or_cause)
@@ -53,7 +54,7 @@ class EventKeys(CommitDraft):
         elif not (origin or event).timer:
             stamp_us = setbacks.stamp_of(event.at_us, is_imported=is_imported_id(self.sender_id))
         cause = start.cause or cause
-        return start.stamp_us or stamp_us, cause, 0 if cause else start.salt or self.host.salt
+        return start.stamp_us or stamp_us, cause, 0 if cause else start.salt or salt
 
     def key(self) -> str:
         """See `RunningCall`."""

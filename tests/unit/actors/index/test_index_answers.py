@@ -195,7 +195,7 @@ def test_merging_index_segments_drops_only_expired_idempotency_keys(last_at_us: 
     keeper = log.keeper()
     for upto in range(1, len(log.frames) + 1):
         log.index(keeper, upto)
-        keeper.of(0).recent.last_stored_at_us = 1000 * SMALL.key_honoured_ms + last_at_us
+        keeper.of(0).recent.last_stored_at_us = SMALL.key_kept_us + last_at_us
         keeper.tidy(FOR_EVER, rest=True)
     assert max(segment.level for segment in keeper.disk_index.segments) > 0, "they were merged"
     [[*_, keys, _]] = keeper.of(0).states([SessionStateQuery("s", [], ["k3"])], 64, LOTS)[2]

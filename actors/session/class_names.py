@@ -29,15 +29,14 @@ class ClassNames:
         self._names: frozenset[str] = frozenset()
         self._waiting: dict[Connection, list[Callable[[], None]]] = {}  # Bounded by `Connection.owes`.
 
+    def is_actor(self, session: str) -> bool:
+        """Return whether the session is an actor's. Use this in `when_known`."""
+        name, slash, _ = session.partition("/")
+        return bool(slash) and name in self._names
+
     def is_guarded(self, connection: Connection, session: str) -> bool:
         """Return whether the session is an actor's, and the peer may only store calls in it. Use this in `when_known`."""
-        name, slash, _ = session.partition("/")
-        return (
-            bool(slash)
-            and name in self._names
-            and (rights := connection.rights) is not None
-            and not rights.may("trim")(session)
-        )
+        return self.is_actor(session) and (rights := connection.rights) is not None and not rights.may("trim")(session)
 
     def when_known(self, connection: Connection, sessions: Iterable[str], serve: Callable[[], None]) -> None:
         """Call `serve` as soon as `is_guarded` is up to date for these sessions. A connection's requests keep their order."""

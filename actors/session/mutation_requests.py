@@ -73,6 +73,9 @@ class MutationRequests:
         has_call = any(is_call(session, body) for body in mutation.bodies)
         if self._classes.is_guarded(asker.connection, session):
             asker.connection.refuse(asker.request, Code.FORBIDDEN, only_calls_text(session))
+        elif mutation.action == DELETE and self._classes.is_actor(session):
+            text = f"a token with rights cannot delete the actor {session!r}, whose unfinished calls it cannot see"
+            asker.connection.refuse(asker.request, Code.FORBIDDEN, f"{text}: use the system's token, or a gateway")
         elif has_call and (refusal := name_refusal(sender_of(mutation.sender_id))):
             asker.connection.refuse(asker.request, Code.FORBIDDEN, refusal)
         else:

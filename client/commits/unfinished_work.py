@@ -26,7 +26,7 @@ _INLINE_CALLS: Final = "\0awaited calls"
 
 
 async def check_deletable(parts: ClientParts, session: str) -> None:
-    """Raise `UsageError` if the rules forbid `delete`. A restricted token cannot read commits, so workers end its calls."""
+    """Raise `UsageError` if the rules forbid `delete`. SessionActors refuse a restricted token, which reads no commits."""
 
     async def check(_: object) -> None:
         access = access_to(parts, session)

@@ -113,7 +113,7 @@ def test_forget_ends_a_suspended_call_which_delete_refuses(system, user):
 
 
 def test_a_worker_ends_a_suspended_call_that_was_deleted_unchecked(system, user, monkeypatch):
-    monkeypatch.setattr(client_module, "check_deletable", lambda *_: asyncio.sleep(0))  # As with a restricted token.
+    monkeypatch.setattr(client_module, "check_deletable", lambda *_: asyncio.sleep(0))  # As with a client of 0.8.0.
     user.subscribe.start("alone")
     system.settle()
     system.client.delete("User/ann")

@@ -19,7 +19,7 @@ from trilogue.client.commits.record_io import load_log
 from trilogue.client.commits.record_logs import unread_log
 from trilogue.client.commits.state_io import read_state
 from trilogue.durable.handlers.resources import Resources
-from trilogue.durable.management.trials import StoredWork, Trial
+from trilogue.durable.management.trials import ReplayTrial, StoredWork
 from trilogue.durable.replay.inline_form import journal_of
 from trilogue.durable.replay.journal import Kind
 from trilogue.durable.retries import ASKS_CHOICE, Difference
@@ -67,14 +67,14 @@ class Replays:
             if journal_of(work.commit.steps, work.journal).get(Kind.CHOSEN, "") is not None:
                 self.differences.pop(key, None)  # The test has accepted a difference.
                 return
-            parked = await _without_sleeping(Trial(access, work, resources))
+            parked = await _without_sleeping(ReplayTrial(access, work, resources))
             if parked is not None and parked.error_type == Difference.__name__:
                 reason = parked.reason.rpartition(f"{Difference.__name__}: ")[2].partition(ASKS_CHOICE)[0]
                 self.differences[key] = Failure(*key, 0, False, f"{reason}{_ADVICE}.")
                 self.on_difference(self.differences[key])
 
 
-async def _without_sleeping(trial: Trial) -> Parked | None:
+async def _without_sleeping(trial: ReplayTrial) -> Parked | None:
     loop = cast(WorkerLoop, asyncio.get_running_loop())
 
     async def skip_sleeps() -> None:

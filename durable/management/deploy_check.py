@@ -38,7 +38,7 @@ from trilogue.durable.handlers.running_call import UnreadablePart
 from trilogue.durable.management.failures.chosen_calls import accepting
 from trilogue.durable.management.failures.failure_counts import classes_of_group
 from trilogue.durable.management.group_status import unfinished
-from trilogue.durable.management.trials import StoredWork, Trial
+from trilogue.durable.management.trials import ReplayTrial, StoredWork
 from trilogue.durable.replay.inline_form import journal_of
 from trilogue.durable.replay.journal import JournalEntry, Kind
 from trilogue.durable.retries import ASKS_CHOICE, Difference
@@ -232,10 +232,10 @@ class _PartitionCheck:
         label = f"the handler of {handler.pattern!r}" if call is None else f"{class_of(session)}.{call.method:.100}"
         work = StoredWork(handled, commit, stored.state, (commit.logs or NO_LOGS).entries)
         try:
-            parked = await (trial := Trial(access, work, self._resources)).run()
+            parked = await (trial := ReplayTrial(access, work, self._resources)).run()
             if parked is None and trial.error is not None:  # Only its last attempt asks whether it has repeated its journal.
                 last = Parked("", 0, commit.cursor + (not timer), timer, attempts=ATTEMPTS_OF_LAST_TRIAL)
-                trial = Trial(access, work._replace(commit=commit._replace(parked=last)), self._resources)
+                trial = ReplayTrial(access, work._replace(commit=commit._replace(parked=last)), self._resources)
                 parked = await trial.run()
         except TimeoutError as error:
             return _Finding(f"{label}: {error}", "Does the method wait for something outside of its steps?")
@@ -250,7 +250,7 @@ class _PartitionCheck:
         access, names, session, tried = self._access, self._names, work.handled.session, work.commit
         chosen = accepting(tried, work.journal)
         logged = [*work.journal, *(chosen.logs or NO_LOGS).new_entries]
-        trial = Trial(access, work._replace(commit=chosen._replace(parked=None), journal=logged), self._resources)
+        trial = ReplayTrial(access, work._replace(commit=chosen._replace(parked=None), journal=logged), self._resources)
         with suppress(TimeoutError):
             await trial.run()
         accepted: list[JournalEntry] = []
@@ -298,7 +298,7 @@ def _pending(commit: HandlerCommit, message: Run | None) -> PendingRun | None:
     return run if commit.moved is None else as_arrived([run], commit.moved.arrivals)[0]
 
 
-def _common_part(parked: Parked, trial: Trial) -> str:
+def _common_part(parked: Parked, trial: ReplayTrial) -> str:
     """Return what the calls with one cause share. An error's message may have the values of one call."""
     if trial.unreadable is UnreadablePart.STATE:
         return "its state cannot be loaded"

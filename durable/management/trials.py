@@ -111,7 +111,7 @@ class _TriedCall(HandlerCall):
         return super().end(*arguments, **options)
 
 
-class Trial:
+class ReplayTrial:
     """One trial. It is also the `Host` of its handler call, and that host's services."""
 
     def __init__(self, access: PartitionAccess, work: StoredWork, resources: Resources) -> None:

@@ -150,7 +150,7 @@ class BranchTimer:
             self._branches.listener.timer_due(self)
 
 
-class Cancellation(NamedTuple):
+class CancelledAt(NamedTuple):
     """When a branch was cancelled, and what is set once it has left the request in which it was then."""
 
     ticks: int
@@ -183,7 +183,7 @@ class Branches:
         self.root = Branch(b"", task, resumed_s=began_s, is_followed=True)
         self.by_task: dict[object, Branch] = {task: self.root}
         self.new_timers: dict[BranchTimer, None] = {}  # The pending timers that the listener has not taken from here.
-        self.cancelled: dict[Branch, Cancellation] = {}  # This and the next are for ``unwanted_tasks``.
+        self.cancelled: dict[Branch, CancelledAt] = {}  # This and the next are for ``unwanted_tasks``.
         self.failed: dict[Branch, TaskFailure] = {}
         self.listener: Listener | None = None
         self.ticks = 0
@@ -220,7 +220,7 @@ class Branches:
     def note_cancellation(self, task: asyncio.Task[Any]) -> None:
         """Note that a branch's task is about to be cancelled."""
         if (branch := self.by_task[task]).parent is not None and branch not in self.cancelled:
-            self.cancelled[branch] = Cancellation(self.ticks, asyncio.Event())
+            self.cancelled[branch] = CancelledAt(self.ticks, asyncio.Event())
 
     def passed_cancellation(self, branch: Branch) -> None:
         """Note that the branch is not in a request in which it was cancelled."""

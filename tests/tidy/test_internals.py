@@ -51,6 +51,7 @@ ALLOWED = {
     "durable/states.py": {CODE},
     # Comparing and shipping functions
     "durable/replay/inputs.py": {CODE},
+    "durable/replay/once.py": {CODE},
     "durable/replay/step_changes.py": {CODE},
     "values/comparing/step_inputs.py": {CODE},
     "values/comparing/surroundings.py": {CODE},
@@ -73,7 +74,6 @@ ALLOWED = {
     "durable/handlers/context.py": {FRAMES, CODE},
     "durable/replay/code_positions.py": {FRAMES, CODE, BYTECODE},
     "durable/replay/old_journals.py": {FRAMES, CODE},
-    # Calls that are neither awaited nor sent explicitly
     # OpenAI's packages, whose minor versions are pinned
     "durable/agents/openai.py": {PRIVATE},
     "durable/agents/openai_descriptions.py": {PRIVATE},

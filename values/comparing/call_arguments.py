@@ -8,7 +8,7 @@ from hashlib import blake2b
 from typing import Any, Final
 
 from trilogue.values.codec import ValueCodec
-from trilogue.values.comparing.digests import ValueReader, packed
+from trilogue.values.comparing.digests import ContentsReader, packed
 from trilogue.values.comparing.previews import preview_of
 from trilogue.values.value_format import PRIMITIVES, TABLE, BadValue, Mark, Memory, pack_exact, split
 
@@ -47,8 +47,8 @@ def _has_layout(mark: Mark) -> bool:
 def _contents_of(data: Any, mark: Mark) -> Any:
     if mark is not None:
         with suppress(BadValue):  # Only its parameter's hint may be able to load it.
-            reader = ValueReader()
+            reader = ContentsReader()
             contents = reader.read(_UNTYPED.decode(data, mark, Memory()))
             if not reader.has_gaps:
                 return contents
-    return ValueReader().read(data)
+    return ContentsReader().read(data)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import re
 from collections import OrderedDict, deque
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
@@ -46,7 +46,7 @@ class _GivenUp(Exception):
     """The value contains itself, or has more items than may be read."""
 
 
-class ValueReader:
+class ContentsReader:
     """Reads values, and counts their `items`. The objects whose ids are `skipped` count as unstorable."""
 
     __slots__ = ("_enclosing", "_items_max", "_skipped", "has_gaps", "items")
@@ -145,6 +145,13 @@ class ValueReader:
         adapter = _adapter_of(cls)
         return UNSTORABLE if adapter is None else self.contents(adapter.dump_python(value, mode="json", warnings=False))
 
+    def of_slices(self, length: int, read: Callable[[slice], Any]) -> list[int]:
+        """Return the contents of a long sequence, whose parts `read` gives one at a time."""
+        crc = 0
+        for start in range(0, length, SLICE_ITEMS):
+            crc = crc32(packed(read(slice(start, start + SLICE_ITEMS))), crc)
+        return [length, crc]
+
     def of_array(self, array: Any) -> list[Any]:
         """Return the contents of a numpy array's items, in row-major order."""
         crc, items = 0, array.reshape(-1) if array.flags.c_contiguous else array.flat
@@ -167,14 +174,14 @@ def record_fields(value: Any) -> dict[str, Any] | None:
 
 
 def packed(contents: Any) -> bytes:
-    """Serialize what a `ValueReader` has returned."""
+    """Serialize what a `ContentsReader` has returned."""
     data: bytes = msgpack.Packer(default=_of_huge, unicode_errors="surrogatepass", buf_size=256).pack(contents)
     return data
 
 
 def digest_of_value(value: Any) -> bytes:
     """Return 8 bytes that are the same for equal values, in every process. Unstorable parts do not count."""
-    return blake2b(packed(ValueReader().read(value)), digest_size=8).digest()
+    return blake2b(packed(ContentsReader().read(value)), digest_size=8).digest()
 
 
 def _sorted(pairs: list[tuple[Any, Any]], keys: list[Any]) -> list[tuple[Any, Any]]:

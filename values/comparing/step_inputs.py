@@ -22,7 +22,7 @@ from typing import Any, Final, NamedTuple
 
 from zlib_ng.zlib_ng import crc32
 
-from trilogue.values.comparing.digests import ITEM_BYTES, UNSTORABLE, ValueReader, packed, record_fields
+from trilogue.values.comparing.digests import ITEM_BYTES, UNSTORABLE, ContentsReader, packed, record_fields
 from trilogue.values.comparing.previews import preview_of
 from trilogue.values.comparing.surroundings import Surroundings
 from trilogue.values.value_format import PRIMITIVES
@@ -53,7 +53,7 @@ class InputReader:
 
     def __init__(self, surroundings: Surroundings) -> None:
         self._surroundings = surroundings
-        self._values = ValueReader(surroundings.resource_ids)
+        self._values = ContentsReader(surroundings.resource_ids)
         self._captured_items = 0
 
     def read(self, work: partial[Any], *, is_alone: bool) -> InputsReading:
@@ -101,7 +101,7 @@ class InputReader:
         if issubclass(type(instance), dict | list | set | deque):
             return False
         is_value = hasattr(type(instance), "shape") or record_fields(instance) is not None
-        is_value = is_value or type(ValueReader().read(instance, FIELD_ITEMS_MAX)) in PRIMITIVES
+        is_value = is_value or type(ContentsReader().read(instance, FIELD_ITEMS_MAX)) in PRIMITIVES
         return is_value and instance is not None and not self._surroundings.has_object(instance)
 
     def parts_of(self, one: _Input) -> tuple[Any, list[_Part]]:

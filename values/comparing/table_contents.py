@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import sys
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterable
+from typing import Any, Protocol
 
 import pyarrow as pa
-from zlib_ng.zlib_ng import crc32
 
-from trilogue.values.comparing.digests import SLICE_ITEMS, packed
 from trilogue.values.tables.table_codec import as_arrow
 
-if TYPE_CHECKING:
-    from trilogue.values.comparing.digests import ValueReader
+
+class CellReader(Protocol):
+    """What a table needs of a `ContentsReader`."""
+
+    def count(self, items: int) -> None: ...
+    def contents(self, value: Any) -> Any: ...
+    def each(self, values: Iterable[Any]) -> list[Any]: ...
+    def of_array(self, array: Any) -> list[Any]: ...
+    def of_slices(self, length: int, read: Callable[[slice], Any]) -> list[int]: ...
 
 
-def table_contents(table: Any, kind: str, reader: ValueReader) -> list[Any]:
+def table_contents(table: Any, kind: str, reader: CellReader) -> list[Any]:
     """Return the contents of a table of this kind (``kinds``). Raises `BadValue` if it cannot be stored."""
     if kind == "pandas.DataFrame":
         columns = [_of_pandas(column.array, reader) for _, column in table.items()]
@@ -28,12 +34,12 @@ def table_contents(table: Any, kind: str, reader: ValueReader) -> list[Any]:
     return [arrow.column_names, [_of_arrow(column, reader) for column in arrow.columns]]
 
 
-def _of_index(index: Any, reader: ValueReader) -> list[Any]:
+def _of_index(index: Any, reader: CellReader) -> list[Any]:
     levels = [_of_pandas(index.get_level_values(level).array, reader) for level in range(index.nlevels)]
     return [reader.each(index.names), levels]
 
 
-def _of_pandas(array: Any, reader: ValueReader) -> list[Any]:
+def _of_pandas(array: Any, reader: CellReader) -> list[Any]:
     pandas = sys.modules["pandas"]
     if type(array) is pandas.arrays.NumpyExtensionArray:
         return reader.of_array(array.to_numpy())
@@ -49,15 +55,12 @@ def _of_pandas(array: Any, reader: ValueReader) -> list[Any]:
     return reader.of_array(array.to_numpy(object))  # pandas 2 loads a column of text as one of objects.
 
 
-def _of_arrow(column: pa.ChunkedArray, reader: ValueReader) -> list[Any]:
+def _of_arrow(column: pa.ChunkedArray, reader: CellReader) -> list[Any]:
     """The buffers differ between equal columns, in their chunks, their offsets, and the bytes behind missing values."""
-    crc = 0
-    for start in range(0, len(column), SLICE_ITEMS):
-        crc = crc32(packed(_of_cells(column.slice(start, SLICE_ITEMS), reader)), crc)
-    return [len(column), crc]
+    return reader.of_slices(len(column), lambda part: _of_cells(column[part], reader))
 
 
-def _of_cells(cells: pa.ChunkedArray, reader: ValueReader) -> list[Any]:
+def _of_cells(cells: pa.ChunkedArray, reader: CellReader) -> list[Any]:
     kind = cells.type
     if isinstance(kind, pa.BaseExtensionType):
         return _of_cells(pa.chunked_array([chunk.storage for chunk in cells.chunks], kind.storage_type), reader)

@@ -37,7 +37,7 @@ from trilogue.durable.workers.awaiting.stop_holds import StopHolds
 from trilogue.durable.workers.calls.event_keys import EventKeys
 from trilogue.durable.workers.calls.event_requests import EventRequests
 from trilogue.durable.workers.calls.event_writers import EventWriters
-from trilogue.durable.workers.calls.lost_work import Undoing
+from trilogue.durable.workers.calls.lost_work import HeldUndoing
 from trilogue.durable.workers.calls.worker_services import Host
 from trilogue.durable.workers.failures.child_stalls import ChildStalls
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming
@@ -91,7 +91,7 @@ class CallServices(EventKeys):
         self.unreadable: UnreadablePart | None = None
         self.is_refused = False
         self.chain: Sequence[str] = ()
-        self.undoings: list[Undoing] = []
+        self.undoings: list[HeldUndoing] = []
         self.machine = effect.machine
         self.message = None
         self.now_us = host.now_us
@@ -264,7 +264,7 @@ class CallServices(EventKeys):
 
     def note_undoing(self, error: BaseException, what: str, send: object | None) -> None:
         """See `RunningCall`."""
-        self.undoings.append(Undoing(error, what, send))
+        self.undoings.append(HeldUndoing(error, what, send))
 
     def send_early(self, sends: Sequence[tuple[str, Content]], awaited_positions: Sequence[int]) -> None:
         """See `AwaitingHost`."""

@@ -11,7 +11,7 @@ from trilogue.durable.replay.branches import Branch, Branches
 from trilogue.durable.replay.step_runs import interrupt, is_task_cancelled
 
 
-class Undoing(NamedTuple):
+class HeldUndoing(NamedTuple):
     """Something that takes effect only with the event's commit, and that the handler has asked for while it handled `error`."""
 
     error: BaseException
@@ -44,7 +44,7 @@ def _name_of(task: asyncio.Task[Any]) -> str:
 
 def lost_undoing(
     error: BaseException,
-    undoings: Sequence[Undoing],
+    undoings: Sequence[HeldUndoing],
     held: Sequence[object],
     discarded: Sequence[tuple[str, BaseException | None]],
     outer: BaseException | None,

@@ -17,7 +17,7 @@ pytestmark = pytest.mark.real_clock
 
 app = App("replays")
 effects, bodies, reads = [], [], count()
-SLIPS = {"clock": time.time_ns, "id": uuid4, "random": random.random, "read": lambda: next(reads)}
+SLIPS = {"clock": time.time_ns, "id": uuid4, "random": random.Random(1).random, "read": lambda: next(reads)}
 
 
 def charge(what):

@@ -154,7 +154,7 @@ NATIVE: dict[str, tuple[tuple[str, ...], Native]] = {
     "replace": (TRIMMERS, lambda client, at: client.replace(f"Wallet/{at}", 1, call_bytes("note"))),
     "erase": (TRIMMERS, lambda client, at: client.erase(f"Wallet/{at}", 1)),
     "trim": (TRIMMERS, lambda client, at: client.trim(f"Wallet/{at}", before=2)),
-    "delete": (TRIMMERS, lambda client, at: client.delete(f"Wallet/{at}")),
+    "delete": ((SYSTEM,), lambda client, at: client.delete(f"Wallet/{at}")),
     "forget": ((SYSTEM,), lambda client, at: client.forget(f"Wallet/{at}")),
     "commit": ((SYSTEM,), lambda client, at: parts_of(client).writes.write(f"$trilogue/commits/club/x{at}~0", "ann", 1, b"")),
 }

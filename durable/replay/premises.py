@@ -44,6 +44,9 @@ class Premises:
         self._key = session.partition("/")[2]
         self._found: dict[Subject, Difference] = {}
         self._replaced: dict[Hashable, Record] = {}  # By their targets, and the keys that their takers lack.
+        self._passed: dict[
+            Hashable, int
+        ] = {}  # The last place of a record that was taken, by its target and its taker's branch.
         self._misplaced: Difference | None = None
         self._doubt = ""
         self._furthest = 0  # The last place of an operation that has been reached.
@@ -61,18 +64,34 @@ class Premises:
         for key in wanted.keys if self._replaced and self._misplaced is None else ():
             own = self._replaced.get((wanted.target, key))
             if own is not None and own.taker is not None and (record is None or not own.equals(own.taker)):
-                # To go on would skip one request, and repeat the other.
-                reason = f"{self._names_of(own.call)[0]} is recorded, but another one without a name now comes first"
-                present = f"{label_of(own.taker.call)}, which needs a name before the call can go on anyway"
-                self._misplaced = Difference(reason, label_of(own.call), present)
+                self._note_misplaced(own, own.taker)
         if record is None:
             return
         wanted.record, record.taker = record, wanted
         is_operation = record.subject in self.unreached or record.is_one_way or record.subject in self._journal.gone
+        if (place := self.unreached.get(record.subject, 0)) > self._passed.get(
+            series := (record.target, wanted.call.branch), 0
+        ):
+            self._passed[series] = place
         if is_operation and record.subject not in self._journal.changed:
-            self._replaced |= {(record.target, key): record for key in {*record.keys} - {*wanted.keys} if not record.call.name}
+            if not record.call.name or record.call.name != wanted.call.name:
+                self._replaced |= {(record.target, key): record for key in {*record.keys} - {*wanted.keys}}
             if record.differs_from(wanted):
                 self.differs(record.subject, label_of(record.call), label_of(wanted.call))
+
+    def _note_misplaced(self, record: Record, taker: Wanted) -> None:
+        """Note that a replaced record's own request has come too. To go on would skip one request, and repeat the other."""
+        reason, present = f"{self._names_of(record.call)[0]} is recorded, but another one", label_of(taker.call)
+        if taker.call.name:
+            self._recorder.add(JournalEntry(Kind.ACCEPTED, taker.addition, 0, False))
+        else:
+            reason, present = f"{reason} without a name", f"{present}, which needs a name before the call can go on anyway"
+        self._misplaced = Difference(f"{reason} now comes first", label_of(record.call), present)
+
+    def replaceable_by(self, wanted: Wanted) -> Iterator[Record]:
+        """Yield the unreached operations with the request's target, except those before one that its branch has taken."""
+        passed = self._passed.get((wanted.target, wanted.call.branch), -1)
+        return (one for one in self.lookup.left_for(wanted) if self.unreached.get(one.subject, passed) > passed)
 
     def differs(self, subject: Subject, recorded: str, present: str) -> None:
         """Note that an operation is requested with other arguments."""

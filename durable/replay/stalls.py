@@ -6,22 +6,24 @@ does the first of these that applies:
 1. It lets requests take records of other branches, or replace the records at which it is stalled (``lookup``).
 2. It inserts the work on which the owner may depend although the journal lacks its outcome: a request that has failed and is
    retried, or one that now holds a lock. The branches' *order is lost* from then on, so any work may be what the owner needs.
-3. While an operator's choice is open, it inserts the owner's new steps and calls.
+3. While an operator's choice is open, it inserts the owner's new steps, and those calls that can replace no record.
 4. It gives the next outcome out of turn, because the method may come to the entry later.
-5. It abandons the entries. New work then finds the difference (``premises``).
+5. It lets requests replace records that lie elsewhere, because one edit may both move a call and change its arguments.
+6. It abandons the entries. New work then finds the difference (``premises``).
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Hashable
+from collections.abc import Callable, Hashable, Iterator
 from contextvars import Context
 from itertools import takewhile
 from typing import Final, cast
 
 from trilogue.durable.replay.asyncio_internals import Waiting, waiting_of
-from trilogue.durable.replay.branches import Branches
+from trilogue.durable.replay.branches import Branch, Branches
 from trilogue.durable.replay.journal import REQUESTED, CallJournal, JournalEntry, Kind, Subject
+from trilogue.durable.replay.matching.lookup import Record
 from trilogue.durable.replay.matching.waits import name_of
 from trilogue.durable.replay.premises import Premises
 from trilogue.durable.replay.replay_order import BranchRequest, Gate, ReplayOrder
@@ -106,7 +108,7 @@ class Stalls:
         if not needed and self._is_order_lost and (awaited is None or isinstance(order.waiters[awaited], Gate)):
             needed = [one for one in order.deferred if one.wait is None or not is_elsewhere]
         if not needed and self._journal.is_choice_open and entry.subject in self._premises.unreached:
-            needed = [one for one in earlier if owner in one.branch.lineage()]
+            needed = [one for one in earlier if owner in one.branch.lineage() and not any(self._replaceable_by(one))]
         for request in needed:
             order.insert(request)
         if not needed:
@@ -159,12 +161,36 @@ class Stalls:
             order.wake(request)
         return bool(found)
 
+    def _replaceable_by(self, request: BranchRequest) -> Iterator[Record]:
+        if request.is_seeking and request.wanted is not None and request.wanted.record is None:
+            yield from self._premises.replaceable_by(request.wanted)
+
+    def _replace_elsewhere(self) -> bool:
+        """Let the deferred requests replace records: those of their own branches, else of their ancestors, else any."""
+        order, count = self._order, len(self._order.deferred)
+        relations: tuple[Callable[[bytes, Branch], bool], ...] = (
+            lambda recorded, branch: recorded == branch.id,
+            lambda recorded, branch: self._branches.nearest(recorded) in branch.lineage(),
+            lambda *_: True,
+        )
+        for is_related in relations:
+            for request in [*order.deferred]:
+                related = (one for one in self._replaceable_by(request) if is_related(one.call.branch or b"", request.branch))
+                if request.wanted is not None and (record := next(related, None)) is not None:
+                    self._premises.take(request.wanted, record)
+                    order.wake(request)
+            if len(order.deferred) < count:
+                return True
+        return False
+
     def _skip(self, entry: JournalEntry, awaited: JournalEntry | None) -> None:
         order = self._order
         self._out_of_turn += 1
         if entry.subject not in self._premises.unreached:  # Nothing depends on it.
             order.drop(entry)
         elif awaited is None or isinstance(order.waiters[awaited], Gate) or self._out_of_turn > OUT_OF_TURN_MAX:
+            if self._replace_elsewhere():
+                return
             for one in [*takewhile(lambda one: one is not awaited and one in order.recorded, order.line)]:
                 order.drop(one)
         else:

@@ -151,8 +151,11 @@ class AwaitedCalls:
                 request.entry = entry = self._journal.get(Kind.HANDED, index)
                 if is_new := entry is None:
                     await attempt.replay_failure(request, label_of(call))
-                    await attempt.defer(request)
-                    attempt.begin(request)
+                    if self._journal.get(Kind.RETURNED, index) is None:
+                        await attempt.defer(request)
+                        attempt.begin(request)
+                    else:  # Earlier code has awaited the call, so its handle is no new work.
+                        request.is_inserted = True
                 entry = entry or attempt.arrive(request, Kind.HANDED, await self._seq_of(call, index))
                 await attempt.deliver(request, entry)
                 if is_new:  # Only now is it certain that the call's later cancellations are those of its result.

@@ -3,18 +3,19 @@
 1. A request takes the record with its name, or else the first one with equal arguments. Each is taken once, and for good.
 2. It takes the record of its own branch at once. Any other must wait until the replay cannot proceed without it, because the
    record's own branch may yet come. That covers pools, which move work between branches, and names that a deploy has added.
-3. If no record has its arguments, and the replay is stalled at one with its target, the request *replaces* that one. This is
-   a difference (``premises``). Once an operator has accepted it, the record goes to its branch's next request from then on.
+3. If no record has its arguments, and the replay is stalled, the request *replaces* one with its target. This is a
+   difference (``premises``). Once an operator has accepted it, the record goes to its branch's next request from then on.
+4. If a request with a name has replaced a record whose own request has come too, it is *added*, and takes none without a name.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass
 
 from trilogue.durable.replay.journal import CallJournal, CallRecord, Kind, Subject
-from trilogue.durable.replay.matching.call_records import same_arguments
+from trilogue.durable.replay.matching.call_records import digest_of, same_arguments
 
 
 @dataclass(slots=True, eq=False)
@@ -61,6 +62,11 @@ class Wanted(Described):
 
     record: Record | None = None
 
+    @property
+    def addition(self) -> bytes:
+        """The subject of the entry which says that this request is added (rule 4)."""
+        return b"added " + digest_of(repr((self.target, self.call.name)).encode())
+
 
 def wanted_for(call: CallRecord, *, is_one_way: bool = False) -> Wanted:
     """Return the request that a call or a send makes."""
@@ -98,11 +104,17 @@ class Lookup:
         for trait in traits:
             self._queues.setdefault((record.target, trait), deque()).append(record)
 
-    def _first(self, wanted: Wanted, trait: Hashable) -> Record | None:
+    def left_for(self, wanted: Wanted, trait: Hashable = "any") -> Iterator[Record]:
+        """Yield the records that the request could take or replace."""
+        if wanted.call.name and self._journal.gone and wanted.addition in self._journal.gone:
+            trait = "name", wanted.call.name
         queue = self._queues.get((wanted.target, trait), deque())
         while queue and queue[0].taker is not None:
             queue.popleft()
-        return next((one for one in queue if one.may_go_to(wanted)), None)
+        return (one for one in queue if one.may_go_to(wanted))
+
+    def _first(self, wanted: Wanted, trait: Hashable) -> Record | None:
+        return next(self.left_for(wanted, trait), None)
 
     def has_any(self, wanted: Wanted) -> bool:
         """Return whether a record is left that the request could take or replace."""

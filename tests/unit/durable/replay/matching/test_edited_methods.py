@@ -21,6 +21,9 @@ class Order:
         async def call(amount, wallet="a", **options):
             got.append(await ctx.actor(Wallet, wallet).charge.options(**options)(amount))
 
+        async def start(amount):
+            got.append(await (await ctx.actor(Wallet, "a").charge.start(amount)).result())
+
         def send(amount):
             ctx.actor(Wallet, "a").charge.send(amount)
 
@@ -93,6 +96,40 @@ DIFFERENCES = {  # The former code, the new code, the reason, and the payments i
         "await step('a', 3); await call(4)",
         f"step 'a' has other arguments; {CHARGE} has other arguments",
         [1, 2],
+    ),
+    "an argument behind a removed step": (
+        "await step('a', 1); await call(2)",
+        "await call(3)",
+        f"{CHARGE} has other arguments; step 'a' {GONE}",
+        [1, 2],
+    ),
+    "an argument and a name behind a removed step": (
+        "await step('a', 1); await call(2)",
+        "await call(3, name='n')",
+        f"{CHARGE} has other arguments; step 'a' {GONE}",
+        [1, 2],
+    ),
+    **{
+        f"arguments of calls that are {how}": (old, new, f"{CHARGE} has other arguments", [1, 2])
+        for how, old, new in [
+            ("swapped", "await call(1); await call(2, 'b')", "await call(4, 'b'); await call(3)"),
+            ("now gathered", "await call(1); await call(2)", "await asyncio.gather(call(3), call(4))"),
+            ("no longer gathered", "await asyncio.gather(call(1), call(2))", "await call(3); await call(4)"),
+            ("swapped tasks", "await asyncio.gather(call(1), call(2, 'b'))", "await asyncio.gather(call(4, 'b'), call(3))"),
+            ("now started", "await call(1); await call(2)", "await start(3); await start(4)"),
+        ]
+    },
+    "a named call that is added before one without a name": (
+        "await call(1)",
+        "await call(9, name='m'); await call(1)",
+        "now comes first",
+        [1, 9],
+    ),
+    "a named call that is added further ahead": (
+        "await step('a', 1); await call(2)",
+        "await call(9, name='m'); await step('a', 1); await call(2)",
+        "now comes first",
+        [1, 2, 9],
     ),
     "a removed step": ("await step('a', 1); await call(2)", "await call(2)", f"step 'a' {GONE}", [1, 2]),
     "a removed call": ("await call(1); await call(2)", "await call(2)", f"{CHARGE} {GONE}", [1, 2]),
@@ -214,7 +251,7 @@ def test_each_pass_of_a_loop_takes_effect_once_if_the_operator_accepts_all(shop,
     assert got == paid[-len(got) :]
 
 
-@pytest.mark.parametrize("old", ["await call(1); await day()", loop(1, 1, 1)])
+@pytest.mark.parametrize("old", ["await call(1); await day()", "await call(1, name='n'); await day()", loop(1, 1, 1)])
 def test_no_choice_lets_an_added_call_take_the_record_of_the_next_one(shop, old):
     handle, _ = accepted_daily(shop, old, old.replace("await call(", "await call(9); await call("))
     assert "needs a name" in shop.reason()
@@ -233,6 +270,11 @@ def test_no_choice_lets_an_added_call_take_the_record_of_the_next_one(shop, old)
         ("await call(1); await call(2)", "await call(2); await call(1)", [1, 2], [2, 1]),
         ("await call(1)", "await asyncio.wait_for(call(1), 60)", [1], [1]),
         ("await asyncio.wait_for(call(1), 60)", "await call(1)", [1], [1]),
+        ("await call(1); await call(2)", "await start(1); await start(2)", [1, 2], [1, 2]),
+        ("await start(1); await start(2)", "await call(1); await call(2)", [1, 2], [1, 2]),
+        ("await call(1); await step('a')", "await step('a'); await start(1)", [1], [1]),
+        ("await step('a'); await call(1)", "await start(1); await step('a')", [1], [1]),
+        ("await call(1); await call(2)", "await asyncio.gather(start(2), start(1))", [1, 2], [1, 2]),
         ("await call(1)", "await call(1, name='named')", [1], [1]),
         ("await call(1, name='named')", "await call(1)", [1], [1]),
         ("send(1); send(2); await call(3)", "send(2); send(1); await call(3)", [1, 2, 3], [3]),

@@ -43,8 +43,9 @@ def costly_attributes(state: Any, copy: Any) -> Iterator[str]:
     twins = dict(records_in(copy))
     for path, one in records_in(state):
         cls: Any = type(one)
+        record = record_of(cls, cls, False)
         if type(twin := twins.get(path)) is cls:
-            ours, theirs = (record_of(cls, cls, False).others_of(instance) for instance in (one, twin))
+            ours, theirs = record.others_of(one), record.others_of(twin)
             for name in sorted(ours.keys() & theirs.keys()):
                 if not name.startswith("__") and (resource := _new_resource(ours[name], theirs[name])) is not None:
                     yield _resource_text(cls, name, resource)

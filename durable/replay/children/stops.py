@@ -105,7 +105,7 @@ class ChildStops:
             left = [index for index, one in by_index.items() if one.room_after]
             waits = {calls[index].session: (calls[index], by_index[index].room_after) for index in left}
             await self._await_room(waits.values())
-        self._batches.discard(asyncio.current_task())  # type: ignore[arg-type]
+        self._batches.discard(asyncio.current_task())
         if machine.is_passing_stop and not self._batches:
             machine.set_passing_stop(False)
             await attempt.host.keep()

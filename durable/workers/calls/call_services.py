@@ -367,7 +367,7 @@ class CallServices(EventKeys):
                 result.failing = requests.failing.report()
             if requests.awaited is not None:
                 result.awaited_positions, requests.awaited_positions = {*requests.awaited_positions}, []
-                result.stall = self._stalls and self._stalls.report()
+                result.stall = None if self._stalls is None else self._stalls.report()
                 result.seqs_logged = requests.awaited.turns.seqs_logged
                 result.acted_on = requests.awaited.take_acted_on(has_returned=False) or ()
                 self._recount_sends()

@@ -18,6 +18,7 @@ HIDDEN_TEXT: Final = "the call has failed, and only an operator can see why"
 _ERROR: Final = b"\x02"
 _LARGE: Final = _ERROR + b"\xdc"
 _GROUP_FIELD: Final = 7
+_NOTICE_FIELD: Final = 8
 _TERMINAL, _INVALID, _OWN = (f"{cls.__module__}:{cls.__name__}" for cls in (TerminalError, InvalidArguments, TrilogueError))
 _OWN_REFUSALS: Final = Forbidden.__name__, MessageTooLarge.__name__  # A failure's classes omit `Forbidden`.
 
@@ -28,6 +29,8 @@ def for_restricted(outcome: bytes) -> bytes:
         return outcome
     items: list[Any] = msgpack.unpackb(outcome[1:])
     type_name, _, traceback, classes = items[:4]
+    if len(items) > _NOTICE_FIELD and type_name == "VersionMismatch":  # A notice of ``calls.transfers``, and no error.
+        return outcome
     group = items[_GROUP_FIELD] if len(items) > _GROUP_FIELD else None
     if not traceback and not classes:  # No exception is behind it, as after a cancellation.
         return outcome

@@ -57,7 +57,7 @@ from trilogue.client.commits.failing_steps import failing_steps_of
 from trilogue.client.commits.moves import Moved
 from trilogue.client.commits.schedule_rules import PastRuns, with_run
 from trilogue.client.commits.signals import CallSignal, Suspension, Taken, remaining
-from trilogue.client.commits.timers import TimerIndex, Timers, first_of, without
+from trilogue.client.commits.timers import TimerIndex, Timers, UnreadTimers, first_of, without
 from trilogue.client.commits.trails import with_skipped, with_timer
 
 WRITER: Final = sender_id_of("$", SHARED_ID)
@@ -417,7 +417,10 @@ class HandlerCommit(NamedTuple):
         return self._replace(parked=None, claim=None, alarm_us=0, sends=[*self.sends, *self.parked.refused])
 
     def skipped(self) -> HandlerCommit:
-        """Return the commit that resumes a parked session after the failed event."""
+        """Return the commit that resumes a parked session after the failed event.
+
+        A skipped schedule is added to `past_runs` only if the timers have been read.
+        """
         parked = self.parked
         assert parked is not None
         timers = without(self.timers, parked.timer) if parked.timer else self.timers
@@ -426,7 +429,7 @@ class HandlerCommit(NamedTuple):
         past_runs = self.past_runs
         if parked.timer:
             trail = with_timer(trail, self.cursor, parked.timer, 0)
-            if parked.timer in self.timers:
+            if type(self.timers) is not UnreadTimers and parked.timer in self.timers:
                 past_runs = with_run(past_runs, parked.timer, *self.timers[parked.timer])
         return self._replace(
             past_runs=past_runs,

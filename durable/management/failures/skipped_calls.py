@@ -13,6 +13,8 @@ from trilogue.client.commits.failures.kept import keep_work, log_time_us, publis
 from trilogue.client.commits.failures.notes import SKIPPED, ended_call, error_of, note_in
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.commits.record_io import journal_of, with_timers
+from trilogue.client.commits.schedule_rules import with_run
+from trilogue.client.commits.timers import UnreadTimers
 from trilogue.client.reading.bulk import SeqRange
 from trilogue.durable.catalogue.entries import owner_of, read_catalogue
 from trilogue.durable.workers.rules.long_calls import kept_message
@@ -21,13 +23,19 @@ from trilogue.durable.workers.rules.long_calls import kept_message
 async def keeping_skipped(
     client: Client, access: PartitionAccess, names: GroupSessionNames, session: str, last: HandlerCommit, skipped: HandlerCommit
 ) -> HandlerCommit:
-    """Return the commit `skipped`, which follows `last`, with the note of the call that it skips, if any."""
+    """Return the commit `skipped`, which follows `last`, with the note of the call that it skips, if any.
+
+    A skipped schedule counts as a past run, also if `last` has its timers in a log.
+    """
     timer = last.unfinished_timer
     if not timer and skipped.cursor != last.cursor + 1:
         return skipped
     entry = (await read_catalogue(client)).entries.get(class_of(session))
     if entry is None or owner_of(entry) != names.group or (found := await _event_of(access, names, session, last)) is None:
         return skipped
+    if timer and isinstance(last.timers, UnreadTimers):
+        event, due_us = found
+        skipped = skipped._replace(past_runs=with_run(last.past_runs, timer, due_us, event.body))
     failure = last.parked
     if failure is None or failure.is_paused:
         failure, error = Parked("", 0, 0, timer), SKIPPED

@@ -2,6 +2,7 @@
 
 import asyncio
 from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
 from random import Random
 
 import msgpack
@@ -146,6 +147,20 @@ async def test_schedules_survive_a_division_and_return_to_the_commit_when_they_a
 
 
 @in_system
+async def test_a_logged_schedule_that_was_skipped_does_not_run_when_it_is_set_again(system):
+    jobs, past = Jobs(system), datetime(2020, 1, 1, tzinfo=UTC)
+    async with system.working(jobs.app):
+        await jobs.job.plan(10, 200)
+        await jobs.job.fire.schedule(at=past, name="fails")(-1)
+        await jobs.timeline("parked")
+        await jobs.order("skip")
+        await jobs.job.fire.schedule(at=past, name="fails")(-1)
+        await jobs.job.fire.schedule(at=past + timedelta(days=1), name="later")(1)
+        await jobs.until_fired(1)
+    assert await numbers_of(jobs.job) == [*range(10, 210)]
+
+
+@in_system
 async def test_an_operator_sees_skips_cancels_and_rebuilds_logged_schedules(system):
     jobs = Jobs(system)
     async with system.working(jobs.app):
@@ -259,6 +274,7 @@ async def test_the_chunks_of_steps_are_deleted_with_their_call(system, how):
     if how == "remove":
         await operator_commands.remove(system.client, "jobs")
     elif how == "forget":
+        await jobs.order("pause")  # A running call cannot be forgotten.
         await system.client.forget("Job/a")
     else:
         await (jobs.order("pause") if how == "skip" else jobs.parts.history.trim(chunk.session, 2))

@@ -11,7 +11,18 @@ import pytest
 from asgi import AsgiRequest
 from in_process_system import TOKEN, System, in_system
 from trilogue.cli.operations import messages as commands
-from trilogue.client import Client, ConflictingKey, Forbidden, HistoryTrimmed, Message, Prefix, Rights, UnexpectedSeq, new_token
+from trilogue.client import (
+    Client,
+    ConflictingKey,
+    Forbidden,
+    HistoryTrimmed,
+    Message,
+    NoResult,
+    Prefix,
+    Rights,
+    UnexpectedSeq,
+    new_token,
+)
 from trilogue.cluster import App, Context, Event, RetryPolicy
 from trilogue.cluster.gateway import Gateway
 from unread import numbers_of
@@ -209,15 +220,20 @@ class Cart:
 
 @pytest.mark.parametrize("how", ["client", "call", "handle"])
 @in_system
-async def test_a_call_may_reuse_a_key_as_soon_as_its_actor_is_forgotten(system: System, how: str) -> None:
+async def test_a_call_keeps_its_key_after_its_actor_is_forgotten(system: System, how: str) -> None:
     cart = system.client.actor(Cart, "c")
     async with system.working(shop):
-        for count in (1, 2, 2, 3):
-            assert await cart.add.options(key="first")(count) == count
+        for turn, count in enumerate((1, 2, 2, 3)):
+            add = cart.add.options(key=f"turn {turn}")
+            assert await add(count) == count
             if how == "client":
                 await system.client.forget("Cart/c")
             else:
                 assert await (cart.close() if how == "call" else (await cart.close.start()).result()) == count
+            with pytest.raises(ConflictingKey):
+                await add(count + 1)
+            with pytest.raises(NoResult):
+                await add(count)
 
 
 def recording() -> App:

@@ -10,6 +10,7 @@ from in_process_system import System, in_system
 from trilogue.cli.commands.timeline_text import timeline_lines
 from trilogue.client.client import parts_of
 from trilogue.cluster import App, Context, RetryPolicy, TerminalError, retried
+from trilogue.durable.management import operator_commands
 from trilogue.durable.management.timeline.building import timeline_of
 from trilogue.durable.management.timeline.reading import read_past
 
@@ -44,10 +45,10 @@ async def test_a_child_that_outlives_its_parent_is_not_shown_as_ended(system: Sy
     async with system.working(app):
         await system.client.actor(Order, "17").place.start()
         assert "0 of 2 awaited calls have ended" in await printed(system, "17")
-        await (await system.client.actor(Order, "lost").ship.handle()).signal("picked up", False)
+        await operator_commands.order(system.client, "shop", "Order/17", "skip")
         lines = await printed(system, "17")
         assert not await (await system.client.actor(Order, "slow").ship.handle()).done()
-        assert {"failed", "step await Order/slow ship has no recorded outcome"} <= {*lines}
+        assert {"skipped", "step await Order/slow ship has no recorded outcome"} <= {*lines}
         assert not [line for line in lines if "have ended" in line]
 
 

@@ -54,7 +54,7 @@ def test_before_the_first_deploy_only_a_call_keeps_its_key(system):
         system.advance(hours=25)
 
 
-@pytest.mark.parametrize(("hours", "expiry_hours"), [(2, 24), (23, 47), (30, 54)])
+@pytest.mark.parametrize(("hours", "expiry_hours"), [(2, 26), (23, 47), (30, 54)])
 def test_the_lifetime_of_a_long_calls_key_starts_at_its_end(system, hours, expiry_hours):
     system.start(app, audit)
     fire = system.client.actor(Kiln, "a").fire
@@ -66,10 +66,13 @@ def test_the_lifetime_of_a_long_calls_key_starts_at_its_end(system, hours, expir
     assert fire.options(key="x").start(hours).seq == 3
 
 
-def test_forgetting_frees_the_key_of_an_unfinished_call(system):
+def test_the_key_of_a_forgotten_unfinished_call_holds_for_a_day(system):
     system.start(app)
     fire = system.client.actor(Kiln, "a").fire.options(key="x")
     fire.start(100)
     system.advance(hours=25)
     system.client.forget("Kiln/a")
+    system.advance(hours=23.9)
+    assert fire.start(100).seq == 1
+    system.advance(hours=1.5)
     assert fire.start(100).seq == 2

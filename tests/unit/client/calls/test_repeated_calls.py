@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import pytest
 
 from in_process_system import in_system
-from trilogue.client import CallTimeout, ConflictingKey
+from trilogue.client import CallTimeout, ConflictingKey, NoResult
 from trilogue.client.calls import originals
 from trilogue.cluster import App
 
@@ -113,4 +113,6 @@ async def test_a_late_result_is_not_given_to_other_arguments_or_after_a_forget(s
     with pytest.raises(ConflictingKey):
         await add(2)
     await system.client.forget("Counter/a")
-    assert (await add.start(1)).seq == 3
+    async with system.working(app):
+        with pytest.raises(NoResult):
+            await add(1)

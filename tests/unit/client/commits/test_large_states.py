@@ -16,6 +16,7 @@ from trilogue.client.client import parts_of
 from trilogue.client.commits.chunked_log import states_of
 from trilogue.client.commits.partition_io import PartitionAccess, partition_for
 from trilogue.durable.bookkeeping.chunk_sweeper import sweep
+from trilogue.durable.management import operator_commands
 
 SIZE = 2_500_000
 app = App("large")
@@ -158,6 +159,8 @@ async def test_no_pipelined_chunk_follows_forgetting(system, method, kind):
         async with system.working(app):
             await getattr(system.client.actor(Model, "a"), method).start(1)
             await held.wait()
+            if method == "step":  # A running step cannot be forgotten.
+                await operator_commands.order(system.client, "large", "Model/a", "pause")
             await system.client.forget("Model/a")
             released.set()
             await ended.wait()

@@ -144,6 +144,9 @@ class Dated(pydantic.BaseModel):
     def as_text(self, day):
         return day.isoformat()
 
+class DatedModel(Dated):
+    note: str = ""
+
 @dataclass
 class Wrapped:
     item: Annotated[Item, pydantic.WrapSerializer(lambda item, serialize: serialize(item))]
@@ -240,7 +243,7 @@ RETYPED = [
     ("list[Item]", "[ITEM]", "set[Item]", "{ITEM}"),
     ("list[Item]", "[ITEM]", "DurableList[Item]", "[ITEM]"),
     ("Order", "Order(ITEM)", "Order | Pair", "Order(ITEM)"),
-    ("Model", "Model(item=ITEM)", "Dated", "Dated(item=ITEM)"),
+    ("Model", "Model(item=ITEM)", "DatedModel", "DatedModel(item=ITEM)"),
     ("Order", "Order(ITEM)", "Wrapped", "Wrapped(ITEM)"),
     ("list[Item]", "[ITEM]", "list[Item] | list[date]", "[ITEM]"),
 ]

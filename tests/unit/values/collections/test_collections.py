@@ -181,10 +181,11 @@ def test_a_collection_in_two_fields_is_restored_as_two():
 
 
 def test_a_class_that_lacks_a_collections_field_preserves_it():
-    kind, other = holder(DurableList[Turn]), make_dataclass("Other", [("count", int, 0)])
+    other = make_dataclass("Other", [("count", int, 0)])
+    kind = make_dataclass("Both", [("items", DurableList[Turn], field(default_factory=DurableList))], bases=(other,))
     state = after(kind, b"", lambda state: state.items.append(Turn("a")))
     state = after(other, state, lambda state: setattr(state, "count", 1))
-    assert loaded(kind, state).items == [Turn("a")]
+    assert loaded(kind, state) == kind(1, [Turn("a")])
 
 
 @both_forms

@@ -36,6 +36,7 @@ class Tagged(Old):
 
 class TaggedModel(pydantic.BaseModel):
     name: str
+    rank: int = 0
     id: UUID = pydantic.Field(default_factory=uuid4)
 
 

@@ -344,7 +344,7 @@ class HandlerCommit(NamedTuple):
         timers = {} if logs.timers else self.timers
         rest = self._replace(cancelled={}, alarm_us=0, call_seqs=(), timers=timers, logs=None, late=(), past_runs={})
         claim = self.claim and self.claim._replace(progress_us=0, failing=(), stall=None)
-        parked = self.parked and self.parked[: Parked._fields.index("cause")]  # An amendment may drop the later fields.
+        parked: Any = self.parked and self.parked[: Parked._fields.index("cause")]  # An amendment may drop the later fields.
         return pack(rest._replace(signals=(), claim=claim, parked=parked)), logs.journal, logs.timers
 
     def passing_cancelled(self, outcome: bytes, number: int) -> HandlerCommit:

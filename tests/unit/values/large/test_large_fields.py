@@ -43,7 +43,7 @@ class Model(pydantic.BaseModel):
 
 @dataclass
 class Emptied:
-    other: int = 0
+    pass
 
 
 @pytest.mark.parametrize("kind", [Plain, WithCollection, Migrating, Model, dict])

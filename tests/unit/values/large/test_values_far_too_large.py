@@ -11,7 +11,7 @@ import polars as pl
 import pyarrow as pa
 import pytest
 
-from trilogue import App, Context, DurableList, RetryPolicy
+from trilogue import App, Context, DurableList, RetryPolicy, retried
 from trilogue.client import CallFailed, InvalidArguments, MessageTooLarge
 from trilogue.testing import TestSystem
 from trilogue.values.codec import ValueCodec
@@ -84,6 +84,7 @@ class Store:
     async def keep_later(self, name: str) -> None:
         self.kept = VALUES[name]()
 
+    @retried(RetryPolicy(attempts=1))  # Otherwise the call is parked, because its step has run.
     async def step(self, ctx: Context, name: str) -> None:
         await ctx.once("make", VALUES[name])
 

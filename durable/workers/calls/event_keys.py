@@ -18,6 +18,11 @@ if TYPE_CHECKING:
     from trilogue.durable.workers.calls.event_requests import EventRequests
 
 
+def _is_from_handler(sender_id: str) -> bool:
+    """Return whether a handler has sent a message, in this system or in the one from which it was imported."""
+    return is_handler_id(sender_id) or (sender_id.startswith("@") and is_imported_id(sender_id))
+
+
 class EventKeys(CommitDraft):
     """The keys' part of `CallServices`, which sets the attributes. `RunningCall` documents the public ones."""
 
@@ -45,7 +50,7 @@ class EventKeys(CommitDraft):
         if origin is not None:
             stamp_us, cause = max(0, origin.stamp_or_cause), max(0, -origin.stamp_or_cause)
         elif not event.timer:
-            if self.message is not None and self.message.cause and is_handler_id(self.sender_id):
+            if self.message is not None and self.message.cause and _is_from_handler(self.sender_id):
                 cause = self.message.cause
         elif self.runner is not None:  # A plain handler's timer is never due in the past, so its time is as good as a stamp.
             stamp_us, cause, _ = setting_of_timer(event.body)

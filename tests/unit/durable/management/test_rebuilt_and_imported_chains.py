@@ -22,6 +22,7 @@ class World:
     factor: int = 1
     reply: int = 1
     charges: list = field(default_factory=list)
+    origin: tuple[str, str] | None = None  # The key and the time that the first attempt has seen.
 
 
 world = World()
@@ -38,6 +39,7 @@ class Order:
     paid: list[tuple[str, str, int]] = field(default_factory=list)
 
     def add(self, ctx: Context) -> None:
+        world.origin = world.origin or (ctx.key, ctx.now.isoformat())
         if world.failures:
             world.failures -= 1
             raise KeyError("trackng")
@@ -83,7 +85,7 @@ def paid(system):
 
 def continue_twice(system, method):
     """The call fails twice, an operator's second continuation succeeds, and then the parent continues the call too."""
-    world.failures = 2
+    world.failures, system.replays = 2, False  # A replay would use up a failure.
     system.start(app)
     system.client.actor(Shop, "1").sell.start(method)
     system.settle()
@@ -99,8 +101,9 @@ def test_a_rebuild_replays_a_chain_once_with_the_key_and_the_time_of_its_origin(
     assert app.rebuild(system.client, Order) == (0, 1, {})
     world.factor = 2
     assert app.rebuild(system.client, Order) == (1, 0, {})
-    assert paid(system) == [("chains/Order/1/1", time, 2)] == [(key, time, 2)]
-    assert len(world.charges) == (method == "pay")
+    assert paid(system) == [(key, time, 2)]
+    assert (key, time) == world.origin
+    assert world.charges == [key] * (method == "pay")
 
 
 def test_a_rebuild_with_more_chains_than_a_commit_lists_never_counts_one_twice(system):
@@ -134,11 +137,11 @@ def test_an_imported_chain_takes_effect_once_and_no_failure_is_imported(tmp_path
         pq.write_table(old.client.table("Order/1"), tmp_path / "rows")
     world.failures = failures
     world.charges.clear()
-    with TestSystem(app) as new:
+    with TestSystem(app, replays=False) as new:
         import_messages(tmp_path / "rows")
         new.settle()
         assert app.calls(new.client, status="failed") == []
         assert with_client(new.client, lambda client: give_order(client, "chains", "Order/1", "resume"))
-        assert [key for key, *_ in paid(new)] == ["chains/Order/1/1"]
+        assert [key for key, *_ in paid(new)] == [world.origin[0]]
         assert len(world.charges) == (method == "pay")
         assert app.calls(new.client, status="failed") == []

@@ -3,7 +3,7 @@
 1. The commit's `Trail` determines which events are replayed. It records where the state began, which messages had no effect,
    and when timers fired.
 2. A replay produces only a state. Its sends and timers are discarded. A step does not run: it can only return a result that an
-   old commit still holds.
+   old commit still holds, and only for the arguments that it had.
 3. Exactly the events that originally took effect must be replayed. If that is impossible, the session is *refused*.
 """
 
@@ -26,8 +26,9 @@ from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.early_results import Listening
 from trilogue.client.calls.parties import with_cause
+from trilogue.client.calls.stalls import StallWatchers
 from trilogue.client.commits.commit_codec import commit_of
-from trilogue.client.commits.commits import HandlerCommit
+from trilogue.client.commits.commits import HandlerCommit, Parked
 from trilogue.client.commits.partition_io import PartitionAccess
 from trilogue.client.commits.record_io import journal_of
 from trilogue.client.commits.timers import UnreadTimers, without
@@ -39,6 +40,7 @@ from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.management.replayed_answers import ReplayedAnswers
 from trilogue.durable.replay import loop_hooks
 from trilogue.durable.replay.step_runs import StepRun
+from trilogue.durable.retries import AWAITS_CODE, Difference
 from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.durable.workers.calls.handler_tasks import note_task
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming, HandledSession, PendingRun
@@ -50,6 +52,24 @@ T = TypeVar("T")
 
 class Refusal(BaseException):
     """The session cannot be rebuilt. This is a `BaseException`, so that a handler does not mistake it for a failed step."""
+
+
+class _ReplayedCall(HandlerCall):
+    """A handler call that keeps its error after its end."""
+
+    error: BaseException | None = None
+
+    def end(self, *arguments: Any, **options: Any) -> CallResult:
+        self.error = self.error or options.get("error")
+        return super().end(*arguments, **options)
+
+    def reason_of(self, failure: Parked) -> str:
+        """Say why the event has failed. The advice for a parked call is left out, because this one has ended long ago."""
+        if not isinstance(error := self.error, Difference):
+            return failure.reason.splitlines()[-1].removesuffix(f". {AWAITS_CODE}")
+        text = f"{error.reason}. Recorded: {error.recorded}. Now: {error.present}"
+        remedy = "keep the former code for past calls, under a condition on `ctx.now`, or repair the state with a method"
+        return f"{text}. A stored result holds only for the request that has produced it: {remedy}"
 
 
 class Replay:
@@ -71,6 +91,7 @@ class Replay:
         self.limits = access.limits
         self.resources = resources
         self.step_work = self.called = self
+        self.stall_watchers = StallWatchers()
         self._access = access
         self._handled = handled
         self._answers = answers
@@ -161,7 +182,7 @@ class Replay:
         self._done = self._done._replace(cursor=seq)
 
     async def _call(self, timer: str, at_us: int, run: PendingRun | None) -> str | None:
-        """Replay one event. Return None if it took effect, or the last line of its error if it failed."""
+        """Replay one event. Return None if it took effect, or the reason if it failed."""
         self._now_us = at_us
         self._refusal = None
         self._needs_steps = False
@@ -169,7 +190,7 @@ class Replay:
         commit, journal = await self._with_steps(self._steps.get(key))
         effect = CallHandlerEffect(self._handled, commit, timer, [run] if run else (), CallMachine(), Claiming.NEVER)
         effect = effect._replace(state=self._state, journal=journal)
-        call = HandlerCall(effect, self)
+        call = _ReplayedCall(effect, self)
         if (read := first_read_of(effect)) is not None:
             await call.load_arguments(read)
         loop_hooks.install(asyncio.get_running_loop())
@@ -187,7 +208,7 @@ class Replay:
         if self._refusal is not None:
             raise Refusal(f"its {f'timer {timer!r}' if timer else f'message {commit.cursor + 1}'} {self._refusal}")
         if result.failure is not None:
-            return result.failure.reason.splitlines()[-1]
+            return call.reason_of(result.failure)
         self._done = HandlerCommit(result.cursor, timers=result.timers)
         self._state = result.state
         if isinstance(result.state, SplitState):

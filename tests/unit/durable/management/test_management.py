@@ -388,6 +388,25 @@ async def test_a_rebuild_uses_stored_step_results_and_never_runs_a_step(system: 
     assert [await new.state(system.client, one) for one in ("s", "s-long")] == [{"paid": 60}, before]
 
 
+@pytest.mark.parametrize("catches", [(), BaseException])
+@in_system
+async def test_a_rebuild_is_refused_if_a_step_had_other_arguments(system: System, catches: Any) -> None:
+    def handler(cents: int) -> Any:
+        async def pay(event: Event, ctx: Context) -> None:
+            with contextlib.suppress(catches):
+                await ctx.once("charge", abs, cents)
+            ctx.state["paid"] = cents
+
+        return pay
+
+    async with system.working(old := app_of(handler(10))):
+        await handled(system, old, b"")
+    reason = (await app_of(handler(25)).rebuild(system.client, "s*")).refused["s"]
+    assert all(part in reason for part in ("step 'charge' has other arguments", "10", "25", "condition on `ctx.now`"))
+    assert "--anyway" not in reason
+    assert await old.state(system.client, "s") == {"paid": 10}
+
+
 @pytest.mark.long
 @in_system
 async def test_a_rebuild_reports_why_a_session_cannot_be_replayed(system: System) -> None:
@@ -449,8 +468,8 @@ def bank(fee: int) -> tuple[App, Any]:
         def promise(self, ctx: Context, amount: int) -> None:
             ctx.actor(Account, ctx.id).deposit.schedule(after=1)(amount)
 
-        async def hang(self) -> None:
-            await asyncio.sleep(100)
+        async def nap(self, ctx: Context) -> None:
+            await ctx.sleep("nap", 100)
 
         @read_only
         def statement(self) -> int:
@@ -468,7 +487,7 @@ async def test_forgetting_an_actor_deletes_its_results(system: System, root: Pat
         first = await ann.deposit.start(1)
         await asyncio.gather(*(ann.deposit(1) for _ in range(40)))  # Enough for the results to be archived.
         await system.client.actor(account, "bob/1").transfer("bob/1", 0)
-        waiting = asyncio.gather(ann.hang(), ann.deposit(1), return_exceptions=True)
+        waiting = asyncio.gather(ann.nap(), ann.deposit(1), return_exceptions=True)
         await asyncio.sleep(2)
         assert stored(root, b"receipt 41")
         await system.client.forget("Account/ann")

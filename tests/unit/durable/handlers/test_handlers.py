@@ -401,7 +401,7 @@ async def test_a_removed_group_starts_from_scratch(system: System) -> None:
     assert await operator_commands.groups(system.client) == ["g"]
     assert await operator_commands.remove(system.client, "g") == 1
     assert (await operator_commands.groups(system.client), await app.state(system.client, "s")) == ([], {})
-    async with system.working(app):
+    async with system.working(app := app_of(begin="first")):
         assert await handled(system, app, b"b") == {"seen": [1, 2]}
     assert await system.bodies("out") == [b"a", b"a", b"b"]
 

@@ -19,6 +19,7 @@ from trilogue.durable.replay import loop_hooks
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.recorder import Recorder
+from trilogue.values.comparing.surroundings import Surroundings
 
 pytestmark = pytest.mark.environments("pythons")
 
@@ -48,7 +49,7 @@ class Disk:
         while True:
             self._recorder = Recorder(self.committed, (), lambda: 10_000)
             attempt = Attempt(self, self._recorder, loop_hooks.Scope(asyncio.current_task()).enter().own_branches())
-            run = Steps(attempt, self.work).run
+            run = Steps(attempt, self.work, surroundings=lambda: Surroundings(handler)).run
             try:
                 result = await handler(lambda name, work, *args, run=run, **options: run(name, work, args, options))
                 attempt.finish()
@@ -146,7 +147,7 @@ async def test_reusing_a_step_name_for_a_different_call_fails_every_attempt(hand
 
 
 @in_loop
-async def test_repeating_the_same_call_under_one_step_name_runs_it_once():
+async def test_repeating_the_same_call_under_one_step_name_is_an_error_and_runs_it_once():
     calls = []
 
     async def handler(once):
@@ -154,11 +155,13 @@ async def test_repeating_the_same_call_under_one_step_name_runs_it_once():
             calls.append(order)
             return asyncio.sleep(1, len(calls))
 
-        results = await asyncio.gather(once("pay", pay, [1]), once("pay", pay, [1]))
+        await once("pay", pay, [1])
         await once("log", lambda: calls.append("log"))
-        return [*results, await once("pay", pay, [1])]
+        await once("pay", pay, [1])
 
-    assert (await Disk().attempt(handler), calls) == ([1, 1, 1], [[1], "log"])
+    with pytest.raises(UsageError, match="'pay' was already used"):
+        await Disk().attempt(handler)
+    assert calls == [[1], "log"]
 
 
 @in_loop
@@ -210,7 +213,7 @@ async def test_a_retry_loop_around_a_step_gives_the_same_result_when_replayed():
 
 @in_loop
 async def test_a_step_failure_is_stored_only_if_the_handler_catches_it_and_then_runs_another_step():
-    first, second, disk = failing(OSError(), OSError(), OSError()), failing(OSError()), Disk()
+    first, second = failing(OSError(), OSError(), OSError()), failing(OSError())
 
     async def twice(once):
         try:
@@ -225,6 +228,7 @@ async def test_a_step_failure_is_stored_only_if_the_handler_catches_it_and_then_
         return await task
 
     for handler, result in ((twice, 4), (in_background, 2)):
+        disk = Disk()
         with pytest.raises(OSError):  # noqa: PT011
             await disk.attempt(handler)
         assert await disk.attempt(handler) == result

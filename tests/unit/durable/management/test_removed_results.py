@@ -17,8 +17,7 @@ CALLS = 100
 
 
 def shop(version: str, *, begins_now: bool = False):
-    app = App("shop")
-    app.group.begins_now = begins_now
+    app = App("shop", begin="now" if begins_now else "first")
 
     @app.actor
     @dataclass

@@ -8,6 +8,7 @@ import pytest
 
 from in_process_system import in_system
 from trilogue.client import CallFailed, NoResult, UsageError
+from trilogue.client.calls.choices import Choice
 from trilogue.client.client import parts_of
 from trilogue.client.commits.cancelling import cancel_timer
 from trilogue.cluster import App, Context, RetryPolicy, retried
@@ -21,8 +22,8 @@ NAP_S = 40
 class Shop:
     """An app, and the steps that it has run. `script` is the code of the method `run`, which a deploy may change."""
 
-    def __init__(self, script=None, name="g"):
-        self.app, self.steps, self.is_broken = App(name), [], False
+    def __init__(self, script=None, name="g", begin=None):
+        self.app, self.steps, self.is_broken = App(name, begin=begin), [], False
         shop = self
 
         @self.app.actor
@@ -310,15 +311,16 @@ async def test_a_call_forgets_its_actor_after_a_wait_and_the_next_keeps_its_sign
 
 
 @in_system
-async def test_deleting_the_session_skips_the_waiting_calls_but_not_the_suspended_one(system):
+async def test_a_refused_delete_keeps_the_suspended_call_and_those_behind_it(system):
     shop = Shop()
     async with system.working(shop.app):
         handle = await started(shop.order(system).approve)
-        await shop.order(system).note.send("deleted")
-        await system.client.delete("Order/1")
+        await shop.order(system).note.send("behind")
+        with pytest.raises(UsageError, match="has a call that has begun"):
+            await system.client.delete("Order/1")
         assert await handle.signal("approval", "yes")
         assert await handle.result() == "yes"
-        assert await shop.order(system).note("new") == ["yes", "new"]
+        assert await shop.order(system).note("new") == ["yes", "behind", "new"]
 
 
 @in_system
@@ -343,7 +345,7 @@ async def test_a_rebuild_passes_a_stopped_call_and_leaves_a_suspended_one_waitin
 
 @in_system
 async def test_a_removed_group_begins_its_suspended_call_again_without_its_signals(system):
-    shop = Shop()
+    shop = Shop(begin="first")
     async with system.working(shop.app):
         handle = await started(shop.order(system).approve, padding=100_000)
     await handle.signal("approval", "removed")
@@ -412,13 +414,17 @@ async def without_the_wait(ctx):
     ],
 )
 @in_system
-async def test_a_suspended_call_continues_with_the_deployed_code(system, script, signal):
+async def test_a_suspended_call_whose_waits_a_deploy_has_changed_is_parked_until_it_goes_on_anyway(system, script, signal):
     old = Shop(before_deploy)
     async with system.working(old.app):
         handle = await old.order(system).run.start()
         await asyncio.sleep(10)
     async with system.working(Shop(script).app):
         assert await (handle.signal(signal, "yes") if signal else order(system, "retry"))
+        await asyncio.sleep(10)
+        [parked] = (await group_status.status(system.client, "g"))["parked"]
+        assert "is recorded, but" in str(parked)
+        assert await operator_commands.order(system.client, "g", "Order/1", "retry", choice=Choice.ANYWAY)
         assert await handle.result() == "yes"
 
 

@@ -18,7 +18,7 @@ from trilogue.actors.protocol.format.records import EXPIRY, Expiry
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.session.retention import expiry_rules
-from trilogue.client import Client, InvalidRange, Prefix, Rights, new_token
+from trilogue.client import Client, InvalidRange, Prefix, Rights, UsageError, new_token
 from trilogue.client.client import parts_of
 from trilogue.client.commits import forgetting, unfinished_work
 from trilogue.client.commits.failures import kept as keeping
@@ -336,8 +336,13 @@ async def remove_over_http(system, how: str) -> None:
     assert response.status == 204, response.body
 
 
-@pytest.mark.parametrize("how", ["erase", "replace", "delete"])
-@pytest.mark.parametrize("removing", [remove_with_restricted_token, remove_over_http])
+@pytest.mark.parametrize(
+    ("removing", "how"),
+    [
+        *((remove_with_restricted_token, how) for how in ("erase", "replace")),  # It may not delete an actor.
+        *((remove_over_http, how) for how in ("erase", "replace", "delete")),
+    ],
+)
 @in_system
 async def test_after_a_restricted_removal_the_call_cannot_be_resumed_and_a_worker_erases_it(system, removing, how):
     async with system.working(app):
@@ -353,7 +358,7 @@ async def test_after_a_restricted_removal_the_call_cannot_be_resumed_and_a_worke
         await until_off_disk(system, SECRET)
 
 
-@pytest.mark.parametrize("how", ["erase", "replace", "delete"])
+@pytest.mark.parametrize("how", ["erase", "replace"])
 @in_system
 async def test_a_call_whose_message_is_removed_while_it_runs_is_not_kept(system, how):
     world.slow_s = 3
@@ -363,6 +368,20 @@ async def test_a_call_whose_message_is_removed_while_it_runs_is_not_kept(system,
         await remove(system.client, how)
         await asyncio.sleep(5)
         assert len(await system.bodies("letters")) == 1
+        assert (await kept(system), await failed(system)) == (b"", [])
+
+
+@in_system
+async def test_a_delete_is_refused_while_a_call_runs_and_removes_it_once_it_has_failed(system):
+    world.slow_s = 3
+    async with system.working(app):
+        await order(system).pay_later.send(SECRET)
+        await asyncio.sleep(1)
+        with pytest.raises(UsageError, match="running a call"):
+            await remove(system.client, "delete")
+        await asyncio.sleep(5)
+        assert SECRET in await kept(system)
+        await remove(system.client, "delete")
         assert (await kept(system), await failed(system)) == (b"", [])
 
 

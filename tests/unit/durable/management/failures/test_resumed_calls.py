@@ -132,6 +132,7 @@ def paid(system, id="1"):
 
 
 def test_a_resumed_call_keeps_its_steps_and_all_that_it_saw_and_gets_the_present_state(system):
+    system.replays = False  # Each would add to `world.seen`.
     system.start(app)
     handle = fail(system)
     system.client.actor(Order, "1").add(5)
@@ -244,6 +245,7 @@ def test_a_failed_compensation_continues_as_one(system):
 
 @pytest.mark.parametrize("is_scheduled", [False, True])
 def test_a_dead_letter_can_be_resumed(system, is_scheduled):
+    system.replays = False  # Each would add to `world.seen`.
     system.start(app)
     method = system.client.actor(Order, "1").pay_or_complain
     (method.schedule(after=60) if is_scheduled else method.send)(30)

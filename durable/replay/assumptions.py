@@ -168,7 +168,18 @@ async def _sees_unwinding(trial: _Trial) -> bool:
             await _never()
 
     (_, unwinding), (_, waiting) = await trial.start(unwind), await trial.start()
-    return internals.is_unwinding(unwinding) and not internals.is_unwinding(waiting)
+    held = [type(error) for branch in (unwinding, waiting) for error in internals.errors_held_by(branch)]
+    return internals.is_unwinding(unwinding) and not internals.is_unwinding(waiting) and {*held} == {LookupError}
+
+
+async def _sees_orphans(trial: _Trial) -> bool:
+    failing, (given, _), older = asyncio.Future[None](), await trial.start(), {*trial.creators}
+    asyncio.gather(failing, given, _never()).add_done_callback(asyncio.Future.exception)
+    [created] = trial.creators.keys() - older
+    was_left = internals.is_left_by_gather(created)
+    failing.set_exception(LookupError())
+    await asyncio.sleep(0)
+    return internals.is_left_by_gather(created) and not was_left and not internals.is_left_by_gather(given)
 
 
 async def _sees_failures(trial: _Trial) -> bool:
@@ -198,7 +209,8 @@ _TRIALS: Final[dict[str, Callable[[_Trial], Coroutine[Any, Any, bool]]]] = {
     "which tasks asyncio.shield protects": _sees_shields,
     "the order of the tasks of asyncio.as_completed": _orders_as_completed,
     "a wait inside an async generator": _sees_generators,
-    "whether a task is handling an exception": _sees_unwinding,
+    "which exception a task is handling": _sees_unwinding,
+    "the tasks that a failed asyncio.gather leaves": _sees_orphans,
     "whether a task's exception was retrieved": _sees_failures,
     "whether a frame has finished (gc.is_tracked)": _sees_finished_frames,
 }

@@ -72,6 +72,18 @@ def test_another_shield_fails_its_assumption(monkeypatch):
     assert failed_in(Loop) == ["which tasks asyncio.shield protects"]
 
 
+def test_a_gather_that_does_not_mark_its_own_tasks_fails_its_assumption(monkeypatch):
+    gather = asyncio.gather
+    monkeypatch.setattr(asyncio, "gather", lambda *works, **options: gather(*map(asyncio.ensure_future, works), **options))
+    assert failed_in(Loop) == ["the tasks that a failed asyncio.gather leaves"]
+
+
+def test_a_collector_that_hides_exceptions_fails_its_assumption(monkeypatch):
+    referents = gc.get_referents
+    monkeypatch.setattr(gc, "get_referents", lambda *some: [one for one in referents(*some) if not isinstance(one, Exception)])
+    assert failed_in(Loop) == ["which exception a task is handling"]
+
+
 def test_a_loop_whose_methods_cannot_be_replaced_fails_the_assumption_about_timers():
     assert failed_in(Loop.__base__) == ["the timers of sleeps and timeouts"]
 

@@ -141,6 +141,7 @@ def test_the_parent_of_a_stopped_call_does_not_look_stopped(system):
 @pytest.mark.parametrize(("bound", "value"), [("REQUESTS_MAX", 11), ("JOURNAL_BYTES_MAX", 1_500)])
 def test_a_full_journal_fails_the_call_once(system, monkeypatch, kind, bound, value):
     monkeypatch.setattr(journal, bound, value)
+    system.replays = False  # They would count as attempts.
     with pytest.raises(MessageTooLarge, match=f"{value:,}"):
         system.client.actor(Host, "h").exceed(kind)
     assert seen.count("attempt") == 1

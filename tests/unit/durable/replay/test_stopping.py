@@ -151,7 +151,8 @@ def test_a_stopped_call_compensates_once_and_never_continues(system, how, crash_
     assert handle.cancel(running=True)
     assert_stopped(handle)
     assert [one for one in ran if one != "hang"] == ["hotel 1", "undo 1", "tell 1"]
-    assert ran.count("hang") == {"step": 1, "plain": 1 + bool(crash_at)}.get(how, 0)
+    runs = 2 + bool(crash_at)  # The test system replays the call before it ends.
+    assert ran.count("hang") == {"step": 1, "plain": runs}.get(how, 0)
     assert trip.entries() == []
     assert handle.cancel(running=True)
 

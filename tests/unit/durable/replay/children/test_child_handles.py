@@ -289,31 +289,48 @@ def test_a_retry_does_not_start_a_stopped_child_again(system):
 @pytest.mark.parametrize("has_keys", [True, False])
 def test_a_retry_may_send_its_signals_in_another_order(system, has_keys):
     async def scenario(ctx):
-        handle = await child(ctx).collect.start(2)
+        handle = await child(ctx).collect.start(3)
         for number in (1, 2) if ctx.attempt == 1 else (2, 1):
             await handle.signal("number", number, key=str(number) if has_keys else None)
-            if ctx.attempt == 1:
-                raise OSError("down")
+        if ctx.attempt == 1:
+            raise OSError("down")
+        await handle.signal("number", 3)
         return await handle.result()
 
     system.allow_failures()
     handle = begin(system, scenario, method="run_twice")
     system.advance(minutes=5)
-    assert handle.result() == [1, 2]
+    assert handle.result() == [1, 2, 3]
 
 
-@pytest.mark.filterwarnings("ignore:.*(counts as|already passed)")
+@pytest.mark.parametrize("has_keys", [True, False])
+def test_a_retry_that_sends_a_new_signal_before_a_recorded_one_is_parked(system, has_keys):
+    async def scenario(ctx):
+        handle = await child(ctx).collect.start(2)
+        for number in (1, 2) if ctx.attempt == 1 else (2, 1):
+            await handle.signal("number", number, key=str(number) if has_keys else None)
+            if ctx.attempt == 1:
+                raise OSError("down")
+
+    system.allow_failures()
+    begin(system, scenario, method="run_twice")
+    system.advance(minutes=5)
+    [failure] = system.failures
+    assert "the replay differs from the journal" in failure.error
+    assert len(app.calls(system.client, Child)) == 1  # It still waits for its second number.
+
+
 @pytest.mark.parametrize(
     ("before", "after", "expected"),
-    [([], [2], [1, 2]), ([3, 1], [2], [1, 3, 2]), ([1, 3], [2], [1, 3, 2]), ([3], [2], [1, 2])],
+    [([], [2], [1, 2]), ([3, 1], [2], [1, 3, 2]), ([1, 3], [2], [1, 3, 2]), ([4], [2], [1, 2])],
     ids=["removed", "added before", "added after", "changed"],
 )
-def test_a_signal_counts_once_through_a_deploy(system, before, after, expected):
+def test_a_signal_counts_once_through_a_deploy_whose_difference_is_accepted(system, before, after, expected):
     def signalling(before, after):
         async def scenario(ctx):
             handle = await child(ctx).collect.start(len(expected))
             for number in before:
-                await handle.signal("number", number)
+                await handle.signal("number", number, key="added" if number == 3 else None)
             await ctx.receive("go")
             for number in after:
                 await handle.signal("number", number)
@@ -323,7 +340,12 @@ def test_a_signal_counts_once_through_a_deploy(system, before, after, expected):
 
     handle = begin(system, signalling([1], [2]))
     SCENARIOS["it"] = signalling(before, after)
+    system.allow_failures()
     handle.signal("go")
+    system.settle()
+    [failure] = system.failures
+    assert "the replay differs from the journal" in failure.error
+    system.retry("Parent/p", anyway=True)
     system.settle()
     assert handle.result(5) == expected
 
@@ -463,5 +485,12 @@ def test_a_deploy_may_change_the_form_of_a_call(system, monkeypatch, before, aft
     handle = shop.order().place.start()
     system.settle()
     shop.deploy(FORMS[after])
+    system.allow_failures()
     handle.signal("go")
+    system.settle()
+    waits_earlier = before == "started" and after in ("awaited", "at once")  # That adds a wait before the recorded one.
+    assert len(system.failures) == (after == "dearer" or waits_earlier)
+    for parked in system.failures:
+        assert f"Now: the call charge(amount={6 if after == 'dearer' else 5})" in parked.error
+        system.retry(parked.session, anyway=True)
     assert (handle.result(), shop.paid) == (5, [5])

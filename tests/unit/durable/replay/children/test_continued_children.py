@@ -1,7 +1,6 @@
 """A parent that is retried or resumed continues the children whose failures it has not acted on."""
 
 import asyncio
-import uuid
 from collections import Counter
 from dataclasses import dataclass, field
 
@@ -111,7 +110,24 @@ def fail(system, scenario, *ids, method="place"):
 def finish(system, handle, method="place"):
     handle = handle.resume() if method == "place" else handle
     system.advance(hours=1)
-    return handle.result()
+    return handle.result(5)
+
+
+def park(system, handle, reason):
+    """Resume the order, which must be parked for this reason before any child runs again."""
+    before = [*charges]
+    handle = handle.resume()
+    system.settle()
+    [failure] = system.failures
+    assert reason in failure.error
+    assert charges == before
+    return handle
+
+
+def finish_anyway(system, handle):
+    system.retry("Order/1", anyway=True)
+    system.advance(hours=1)
+    return handle.result(5)
 
 
 def paid(system, id="a"):
@@ -135,10 +151,13 @@ def test_a_failed_child_continues_and_one_that_succeeded_does_not_run(system, me
     assert app.calls(system.client, status="failed") == []
 
 
-@both_ways
-def test_one_further_attempt_continues_all_children_of_a_gather_whenever_they_failed(system, method):
-    async def scenario(ctx):
+@pytest.mark.parametrize(("method", "is_started"), [("place", True), ("place_twice", True), ("place_twice", False)])
+def test_one_further_attempt_continues_all_children_of_a_gather_whenever_they_failed(system, method, is_started):
+    async def scenario(ctx):  # The end of `place` would stop the children that it awaits.
         children = [payment(ctx, "a"), payment(ctx, "b"), ctx.actor(Transfer, "c"), payment(ctx, "good")]
+        if is_started:
+            handles = [await child.collect.start(k, delay_s=10 * k) for k, child in enumerate(children)]
+            return await asyncio.gather(*(handle.result() for handle in handles))
         return await asyncio.gather(*(child.collect(k, delay_s=10 * k) for k, child in enumerate(children)))
 
     assert finish(system, fail(system, scenario, "a", "b", "c", method=method), method) == [0, 1, 2, 3]
@@ -151,9 +170,9 @@ def test_each_of_several_calls_to_one_actor_continues_its_own_failure(system):
     async def scenario(ctx):
         return await asyncio.gather(*(payment(ctx).collect(cents) for cents in amounts))
 
-    handle = fail(system, scenario, "a")
+    handle = fail(system, scenario, "a", method="place_twice")
     amounts.reverse()
-    assert finish(system, handle) == [3, 2, 1]
+    assert finish(system, handle, "place_twice") == [3, 2, 1]
     assert charged_once(3)
 
 
@@ -203,41 +222,47 @@ def collect(ctx, cents, name="", **arguments):
 
 @pytest.mark.parametrize("names", [("", ""), ("payment", "payment"), ("", "payment"), ("payment", "")], ids=str)
 @pytest.mark.parametrize("wrap", [lambda call: call, asyncio.ensure_future], ids=["same task", "new task"])
-def test_a_child_continues_with_the_arguments_of_a_fixed_parent(system, recwarn, names, wrap):
+def test_a_child_continues_with_the_arguments_of_a_fixed_parent_once_they_are_accepted(system, names, wrap):
     handle = fail(system, lambda ctx: collect(ctx, -5, names[0]))
     scenarios.append(lambda ctx: wrap(collect(ctx, 5, names[1])))
-    assert finish(system, handle) == 5
+    assert finish_anyway(system, park(system, handle, "has other arguments")) == 5
     assert charged_once(1)
-    assert any("continues the steps of" in str(one.message) for one in recwarn) == (not all(names))
 
 
-def test_the_children_of_a_gather_to_one_actor_continue_with_a_further_argument(system, recwarn):
-    handle = fail(system, lambda ctx: asyncio.gather(collect(ctx, 1), collect(ctx, 2)), "a")
+def test_the_children_of_a_gather_to_one_actor_continue_with_a_further_argument_once_that_is_accepted(system):
+    handle = fail(system, lambda ctx: asyncio.gather(collect(ctx, 1), collect(ctx, 2)), "a", method="place_twice")
     scenarios.append(lambda ctx: asyncio.gather(collect(ctx, 1, delay_s=1), collect(ctx, 2, delay_s=1)))
-    assert finish(system, handle) == [1, 2]
+    system.advance(hours=1)
+    [failure] = system.failures
+    assert "has other arguments" in failure.error
+    assert finish_anyway(system, handle) == [1, 2]
     assert charged_once(2)
 
 
-def test_a_release_that_has_changed_a_failing_childs_argument_can_be_rolled_back(system, recwarn):
+def test_a_release_that_has_changed_a_failing_childs_argument_can_be_rolled_back(system):
     handle = fail(system, lambda ctx: collect(ctx, 5), "a")
     scenarios.append(lambda ctx: collect(ctx, -5))
-    handle = handle.resume()
-    system.settle()
+    handle = park(system, handle, "has other arguments")
     scenarios.pop()
-    assert finish(system, handle) == 5
+    system.retry("Order/1")
+    assert handle.result(5) == 5
     assert charged_once(1)
 
 
 @pytest.mark.parametrize("failing", [[1], [2], [1, 3]], ids=str)
-def test_started_children_whose_arguments_vary_continue_by_their_order(system, recwarn, failing):
+def test_started_children_whose_arguments_have_changed_continue_by_their_order_once_that_is_accepted(system, failing):
+    blob = b"a" * 16
+
     async def scenario(ctx):
-        handles = [await payment(ctx).collect.start(cents, blob=uuid.uuid4().bytes) for cents in (1, 2, 3)]
+        handles = [await payment(ctx).collect.start(cents, blob=blob) for cents in (1, 2, 3)]
         await ctx.sleep("rest", 30)
         results = [await handle.result() - 16 for handle in handles]
         await ctx.sleep("rest", 1800)
         return results
 
-    assert finish(system, fail(system, scenario, *(f"{cents} cent" for cents in failing))) == [1, 2, 3]
+    handle = fail(system, scenario, *(f"{cents} cent" for cents in failing))
+    blob = b"b" * 16
+    assert finish_anyway(system, park(system, handle, "has other arguments")) == [1, 2, 3]
     assert charged_once(3)
 
 
@@ -272,10 +297,7 @@ async def sent_early(ctx):
 def test_a_call_beside_a_failed_one_that_nothing_accounts_for_runs_only_after_a_choice(system, fixed):
     handle = fail(system, lambda ctx: collect(ctx, 5, "payment"), "a")
     scenarios.append(fixed)
-    handle = handle.resume()
-    system.settle()
-    [failure] = system.failures
-    assert "may be the call collect(cents=5)" in failure.error
+    handle = park(system, handle, "Recorded: the call collect(cents=5)")
     assert charged_once(1)
     system.retry("Order/1", anyway=True)
     system.settle()
@@ -420,7 +442,7 @@ def test_a_child_that_an_operator_has_resumed_long_ago_is_never_made_again(syste
     assert (charged_once(1), paid(system)) == (True, [5])
 
 
-def test_a_failed_call_that_comes_after_another_has_taken_its_place_parks_the_parent(system, recwarn):
+def test_a_failed_call_that_comes_after_another_has_taken_its_place_parks_the_parent(system):
     amounts = [100]
 
     async def scenario(ctx):
@@ -428,14 +450,11 @@ def test_a_failed_call_that_comes_after_another_has_taken_its_place_parks_the_pa
 
     handle = fail(system, scenario, "a")
     amounts.insert(0, 5)
-    handle.resume()
-    system.settle()
-    [failure] = system.failures
-    assert "may be the failed call" in failure.error
+    park(system, handle, "Recorded: the call collect(cents=100)")
     assert charged_once(1)
 
 
-def test_a_failed_call_that_a_deploy_makes_one_way_continues(system):
+def test_a_failed_call_that_a_deploy_makes_one_way_parks_the_parent(system):
     async def scenario(ctx):
         collect = payment(ctx).collect
         if broken:
@@ -443,6 +462,9 @@ def test_a_failed_call_that_a_deploy_makes_one_way_continues(system):
         else:
             collect.send(5)
 
-    finish(system, fail(system, scenario, "a"))
+    handle = park(system, fail(system, scenario, "a"), "Recorded: the call collect(cents=5)")
+    broken.add("the former code")
+    system.retry("Order/1")
+    handle.result(5)
     assert (charged_once(1), paid(system)) == (True, [5])
     assert app.calls(system.client, status="failed") == []

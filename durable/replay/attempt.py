@@ -297,10 +297,15 @@ class Attempt:
             self.obstacle = self.obstacle or obstacle
             raise self.cannot_continue("")
 
-    def lacks_room(self, what: str, error: MessageTooLarge) -> UsageError:
+    def check_room(self, what: str, size_bytes: int, requests: int = 0) -> None:
+        """Raise `lacks_room` unless the journal can take this many more bytes and requests."""
+        try:
+            self.journal.check_room(size_bytes, requests)
+        except CallTooLong as error:
+            raise self.lacks_room(what, error) from None
+
+    def lacks_room(self, what: str, error: CallTooLong) -> UsageError:
         """Like `mistake`, for something that cannot be recorded (rule 8)."""
-        if not isinstance(error, CallTooLong):
-            return self.mistake(f"{what}: {error}")
         if not self.overflow:
             self.overflow = f"{what}: {error}"
             if self.branches.root.task is not None:
@@ -379,7 +384,7 @@ class Attempt:
         if not self.is_straight:
             self._record_earlier_events(branch, name if is_repetition else None)
         request = BranchRequest(branch, branches.now_s(), is_nested, branch.is_inside, self.machine.phase is _STOPPING)
-        request.handles_error = branches.handles_error(branch)
+        request.handles_error = branches.handled_error(branch) is not None
         if name is not None:
             self.work_requested(branch)
         branch.is_inside = True
@@ -638,10 +643,7 @@ class Attempt:
         """Let these open failures recur in later attempts."""
         self._record_sleeps()
         for failure in caught:
-            try:
-                self.journal.check_room(len(failure.entry.packed()))
-            except MessageTooLarge as error:
-                raise self.lacks_room(f"the failure of {failure.subject!r} cannot be recorded", error) from None
+            self.check_room(f"the failure of {failure.subject!r} cannot be recorded", len(failure.entry.packed()))
             self.failures.discard(failure)
             self.recorder.add(failure.entry)
             if failure.inputs is not None:

@@ -209,10 +209,6 @@ class Branches:
         self.expressions.excuse()
         self.excused_ticks = self.ticks
 
-    def handles_error(self, running: Branch) -> bool:
-        """Return whether the running branch is handling an error, as in an `except` block, or was created in one."""
-        return self.handled_error(running) is not None
-
     def handled_error(self, running: Branch) -> BaseException | None:
         """Return the error that the running branch is handling, as in an `except` block, or in whose handling it began."""
         return running.handled_error if (error := sys.exception()) is None or error is self._outer_error else error

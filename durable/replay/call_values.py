@@ -14,7 +14,7 @@ from functools import partial
 from operator import itemgetter
 from typing import Final, NamedTuple
 
-from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
+from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, body_in
 from trilogue.client.calls.call_messages import Arguments, CallMessage, pack_call, unpack_call
 from trilogue.client.calls.continuations import CONTINUED, continuing, without_continuation
@@ -29,8 +29,8 @@ from trilogue.client.calls.large_values import (
     ref_of_outcome,
     unpack_ref,
 )
-from trilogue.values.large.size_bounds import arguments_too_large
-from trilogue.values.value_format import VALUE_BYTES_MAX, over_limit_text
+from trilogue.values.large.size_bounds import arguments_too_large, result_too_large
+from trilogue.values.value_format import VALUE_BYTES_MAX
 
 DETACHED_BYTES_MIN: Final = 256  # A reference would save too little of a smaller value.
 REFERENCE_MARK: Final = LARGE_ARGUMENTS.encode()  # A body without these bytes has no reference.
@@ -87,9 +87,9 @@ class CallValues:
         call = unpack_call(body_in(content))
         if call is None or not all(type(one) is bytes for one in call.arguments.values()):
             return send
-        if (size_bytes := sum(map(len, call.arguments.values()))) < DETACHED_BYTES_MIN:
+        if sum(map(len, call.arguments.values())) < DETACHED_BYTES_MIN:
             return send
-        self._check(f"the arguments of the call of {call.method} to {session!r}", size_bytes)
+        check_arguments(session, call.method, call.arguments)
         detached = call._replace(arguments=self._detach_arguments(without_continuation(call).arguments))
         continued = call.arguments.get(CONTINUED)
         body = pack_call(*(continuing(detached, continued) if isinstance(continued, bytes) else detached))
@@ -108,7 +108,8 @@ class CallValues:
         return saved_bytes
 
     def _detach_result(self, results: dict[int, bytes], seq: int) -> int:
-        self._check(f"the result of call {seq} to {self._session!r}", len(results[seq]))
+        if len(results[seq]) > VALUE_BYTES_MAX:
+            raise result_too_large(self._session, seq, len(results[seq]))
         results[seq], value = detach_outcome(results[seq])
         self._add(value)
         return len(results[seq])
@@ -121,10 +122,6 @@ class CallValues:
         reference, value = detach_arguments(arguments)
         self._add(value)
         return reference
-
-    def _check(self, what: str, size_bytes: int) -> None:
-        if size_bytes > VALUE_BYTES_MAX:
-            raise MessageTooLarge(over_limit_text(what, size_bytes))
 
     def _add(self, value: LargeValue) -> None:
         self._unwritten.setdefault(value.ref, value)

@@ -16,9 +16,8 @@ from trilogue.client.calls.call_messages import Arguments
 from trilogue.client.calls.choices import Choice
 from trilogue.client.calls.large_values import LARGE_ARGUMENTS
 from trilogue.client.calls.outcomes import ERROR
-from trilogue.client.commits.commits import listed_seqs
 from trilogue.client.commits.failures.notes import FailedWork
-from trilogue.durable.replay.children.continuing import outstanding_calls
+from trilogue.durable.replay.children.continuing import outstanding_calls, recorded_seq
 from trilogue.durable.replay.inline_form import InlineForm, journal_of
 from trilogue.durable.replay.journal import CallJournal, JournalEntry, Kind
 from trilogue.durable.replay.recorder import LOGGED
@@ -31,13 +30,9 @@ def awaited_calls(work: FailedWork) -> set[tuple[str, int | None]]:
 
 def unsuccessful_children(journal: CallJournal, call_seqs: Sequence[Any]) -> Iterator[tuple[int, str, int | None]]:
     """Yield the index, the session and the seq, if that is known, of each child whose result the journal lacks."""
-    first, listed = listed_seqs(call_seqs)
-    seqs = dict(enumerate(listed, first))
     for index, call in enumerate(journal.calls):
-        returned, stored = journal.get(Kind.RETURNED, index), journal.get(Kind.STORED, index)
-        seq = seqs.get(index) if stored is None else stored.value
-        if returned is None or (returned.value or ERROR).startswith(ERROR):
-            yield index, call.session, seq if isinstance(seq, int) else None
+        if (returned := journal.get(Kind.RETURNED, index)) is None or (returned.value or ERROR).startswith(ERROR):
+            yield index, call.session, recorded_seq(journal, call_seqs, index)
 
 
 def continued(

@@ -10,11 +10,10 @@ import gc
 import sys
 from collections.abc import Iterator
 from types import FrameType
-from typing import Final
 
 
 def recognizes_finished_frames() -> bool:
-    """Return whether the collector tracks a frame only once it has finished, as in CPython."""
+    """Return whether the collector tracks a frame only once it has finished, as in CPython. `release_frames` needs that."""
 
     def own_frame() -> Iterator[FrameType]:
         yield sys._getframe()
@@ -26,27 +25,30 @@ def recognizes_finished_frames() -> bool:
     return gc.is_tracked(frame) and not was_tracked
 
 
-_MAY_CLEAR: Final = recognizes_finished_frames()
+def errors_behind(*objects: object) -> Iterator[BaseException]:
+    """Yield the exceptions among `objects`, their causes and their members, each once."""
+    waiting: list[object] = [*objects]
+    seen: set[int] = set()
+    while waiting:
+        if isinstance(error := waiting.pop(), BaseException) and id(error) not in seen:
+            seen.add(id(error))
+            waiting += error.__cause__, error.__context__, *(error.exceptions if isinstance(error, BaseExceptionGroup) else ())
+            yield error
 
 
 def release_frames(*objects: object) -> None:
     """Clear the finished frames of the exceptions among `objects`, and of their causes. The tracebacks can still be printed."""
-    waiting: list[BaseException | None] = [one for one in objects if isinstance(one, BaseException)]
     seen: set[int] = set()
-    while waiting:
-        error = waiting.pop()
-        if error is not None and id(error) not in seen:
-            seen.add(id(error))
-            waiting += error.__cause__, error.__context__, *(error.exceptions if isinstance(error, BaseExceptionGroup) else ())
-            entry = error.__traceback__
-            while entry is not None:
-                _clear(entry.tb_frame, seen)
-                entry = entry.tb_next
+    for error in errors_behind(*objects):
+        entry = error.__traceback__
+        while entry is not None:
+            _clear(entry.tb_frame, seen)
+            entry = entry.tb_next
 
 
 def _clear(frame: FrameType | None, seen: set[int]) -> None:
     # `traceback.clear_frames` would also close a suspended coroutine.
-    while _MAY_CLEAR and frame is not None and gc.is_tracked(frame) and id(frame) not in seen:
+    while frame is not None and gc.is_tracked(frame) and id(frame) not in seen:
         seen.add(id(frame))
         frame.clear()
         frame = frame.f_back

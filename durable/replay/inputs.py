@@ -29,17 +29,6 @@ class StoredInputs(NamedTuple):
     preview: str = ""
 
 
-class RunningInputs(NamedTuple):
-    """The inputs of a step that may change them."""
-
-    reading: InputsReading
-    preview: str
-
-    def after_run(self) -> StoredInputs:
-        """Return what to store once the step has returned."""
-        return StoredInputs(NO_CHECKSUM, self.reading.after_run(), self.preview)
-
-
 class Inputs:
     """The inputs of the steps of one attempt. `is_alone` says whether the attempt has no other task."""
 
@@ -57,7 +46,7 @@ class Inputs:
 
         return InputReader(self._surroundings)
 
-    def read(self, work: partial[Any]) -> tuple[StoredInputs, RunningInputs | None]:
+    def read(self, work: partial[Any]) -> tuple[StoredInputs, InputsReading | None]:
         """Return what to store before a step runs, and what to ask after its run unless that stays the same."""
         function, arguments = work.func, work.args
         if type(function) is FunctionType and not (work.keywords or arguments[_BARE_ARGUMENTS_MAX:] or function.__closure__):
@@ -69,8 +58,7 @@ class Inputs:
                     crc = crc32((text := f"{[*arguments]}").encode())
                     return _new(StoredInputs, (crc, crc.to_bytes(4), text[1:-1])), None
         reading = self._reader.read(work, is_alone=self._is_alone())
-        stored = StoredInputs(NO_CHECKSUM, reading.before_run(), reading.preview)
-        return stored, RunningInputs(reading, stored.preview) if reading.has_parts else None
+        return StoredInputs(NO_CHECKSUM, reading.before_run(), reading.preview), reading if reading.has_parts else None
 
     def difference(self, work: partial[Any], stored: StoredInputs) -> InputsDifference | None:
         """Return how a step's inputs differ from the recorded ones, or None if they are equal as far as those tell."""

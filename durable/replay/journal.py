@@ -47,7 +47,6 @@ class Kind(IntEnum):
     CALLED = 7  # A `CallRecord`.
     STORED = 8  # The call's seq, or 0 if it was refused. Only in a log; otherwise the commit's `call_seqs` has it.
     CAUGHT = 9  # None. The handler has acted on the call's failure.
-    PINNED = 10  # Only read. Another call has wrongly taken this call's record.
     LEFT = 11  # The `CallRecord` of a one-way send that has left before an awaited call.
     SET = 12  # None. The timer was pending when something else was recorded.
     FIRED = 13  # Whether the timer has cancelled a request.
@@ -100,7 +99,7 @@ class RequestOrigin(NamedTuple):
 
 
 class StepResult(NamedTuple):
-    """An encoded result. If it is plain msgpack, its type annotation is separate."""
+    """An encoded result. A stored one may have its type annotation apart, as `mark`."""
 
     packed: bytes
     mark: Any = None

@@ -22,8 +22,6 @@ from contextvars import ContextVar
 from functools import cache, cached_property, partial
 from typing import TYPE_CHECKING, Any, Final
 
-import msgpack
-
 from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.client.calls.unfinished import UNAWAITED_STEP, OpenExpression
 from trilogue.client.commits.commits import unpack
@@ -48,18 +46,7 @@ from trilogue.durable.replay.step_runs import RunListener, StepRun, WithOwnVaria
 from trilogue.durable.retries import RetryPolicy
 from trilogue.values.comparing.surroundings import Surroundings
 from trilogue.values.large.size_bounds import FarTooLarge, pack_primitive
-from trilogue.values.value_format import (
-    MARKED_STARTS,
-    SEALED,
-    VALUE_BYTES_MAX,
-    BadValue,
-    Memory,
-    join,
-    over_limit_text,
-    pack_mark,
-    split,
-    unpack_mark,
-)
+from trilogue.values.value_format import SEALED, VALUE_BYTES_MAX, BadValue, Memory, over_limit_text, unpack_mark
 
 if TYPE_CHECKING:
     from trilogue.values.codec import ValueCodec
@@ -244,7 +231,7 @@ class Steps:
             await attempt.defer(request)
         try:
             attempt.journal.check_room(0, requests=name not in attempt.journal.requested)
-        except MessageTooLarge as error:
+        except CallTooLong as error:
             raise attempt.lacks_room(f"step {name!r} cannot run", error) from None
         inputs, running = self._inputs.read(work)
         request.inputs = inputs
@@ -267,7 +254,7 @@ class Steps:
                 raise
             finally:
                 self._work_ended(name, step)
-                inputs = inputs if running is None else running.after_run()
+                inputs = inputs if running is None else inputs._replace(digest=running.after_run())
                 self._uses[name].last = getattr(work.func, "__code__", None), inputs
                 is_cut = step.is_late and step.cancellations > 0 and (request.is_nested or attempt.is_stopped(request))
                 if step.cancellations and not (request.is_nested or attempt.is_closed or is_cut):  # ``attempt``, rule 5
@@ -368,13 +355,7 @@ class Steps:
                 self.attempt.lacks_room(_unstorable(name), error)
             reason = over_limit_text("it", error.size_bytes) if isinstance(error, FarTooLarge) else str(error)
             return StepResult(UNSTORABLE + reason[:_REASON_CHARS_MAX].encode(errors="replace")), _NOT_LOADED
-        if size_bytes > LARGE_RESULT_BYTES:  # It goes to a log, which keeps type annotations.
-            return StepResult(packed), _NOT_LOADED
-        if packed[:1] in MARKED_STARTS:
-            data, mark = split(packed)
-            if mark is not None and _is_msgpack(result):
-                return StepResult(join(data, None), pack_mark(mark)), loaded
-        return _new(StepResult, (packed, None)), loaded
+        return _new(StepResult, (packed, None)), _NOT_LOADED if size_bytes > LARGE_RESULT_BYTES else loaded
 
     def _loaded(self, name: str, stored: StepResult) -> Any:
         if stored.packed.startswith(UNSTORABLE):
@@ -406,13 +387,5 @@ def is_storable(result: Any) -> bool:
     try:
         _results().load(_results().dump(result, memory), memory)
     except BadValue:
-        return False
-    return True
-
-
-def _is_msgpack(value: Any) -> bool:
-    try:
-        unpack(msgpack.packb(value))
-    except (TypeError, ValueError, OverflowError):
         return False
     return True

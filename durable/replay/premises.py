@@ -19,6 +19,7 @@ from collections.abc import Callable, Hashable, Iterable, Iterator
 from typing import Final
 
 from trilogue.actors.protocol.format.handler_sessions import class_of
+from trilogue.durable.replay.frames import errors_behind
 from trilogue.durable.replay.journal import REQUESTED, RETURNED, CallJournal, CallRecord, JournalEntry, Kind, Subject
 from trilogue.durable.replay.matching.call_records import label_of
 from trilogue.durable.replay.matching.lookup import Lookup, Record, Wanted
@@ -193,7 +194,7 @@ class Premises:
         return None in self._recurred_behind(error)
 
     def _recurred_behind(self, error: BaseException) -> list[JournalEntry | None]:
-        causes = {id(one) for one in _behind(error, set())} if self._recurred else ()
+        causes = {id(one) for one in errors_behind(error)} if self._recurred else ()
         return [revocation for recurred, revocation in self._recurred if id(recurred) in causes]
 
     def release(self) -> None:
@@ -244,12 +245,3 @@ def _nested_undoing_in(journal: CallJournal) -> Iterator[tuple[Subject, bytes]]:
             is_unfinished = journal.get(RETURNED, name) is None and name not in journal.failures
             if is_unfinished and subject not in journal.gone:
                 yield subject, origin.branch
-
-
-def _behind(error: BaseException | None, seen: set[int]) -> Iterator[BaseException]:
-    """Yield the error, its causes and its members."""
-    if error is not None and id(error) not in seen:
-        seen.add(id(error))
-        yield error
-        for one in (error.__cause__, error.__context__, *(error.exceptions if isinstance(error, BaseExceptionGroup) else ())):
-            yield from _behind(one, seen)

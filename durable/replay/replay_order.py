@@ -149,7 +149,7 @@ class ReplayOrder:
 
     def wake(self, request: BranchRequest) -> None:
         """End the deferral of a request."""
-        _wake(self.deferred.pop(request))
+        wake_future(self.deferred.pop(request))
         self.stir()
 
     async def _hold(self, branch: Branch, future: asyncio.Future[None]) -> None:
@@ -244,14 +244,14 @@ class ReplayOrder:
         elif isinstance(waiter, Gate):
             waiter.on_pass()
         elif waiter is not None:
-            _wake(waiter)
+            wake_future(waiter)
 
     def close(self) -> None:
         """Stop holding anything, because the attempt has ended."""
         self._is_closed = True
         for waiter in [*self.waiters.values(), *self.deferred.values(), *self.timers]:
             if isinstance(waiter, asyncio.Future):
-                _wake(waiter)
+                wake_future(waiter)
             elif isinstance(waiter, BranchTimer) and waiter.is_due:
                 waiter.fire()
         # Without these reference cycles, the attempt is freed at once.
@@ -298,11 +298,12 @@ class ReplayOrder:
         for timer in [timer for timer, entry in self.timers.items() if entry is None]:
             self._resume(timer)
         for future in self.deferred.values():
-            _wake(future)
+            wake_future(future)
         self.deferred.clear()
         self.stir()
 
 
-def _wake(future: asyncio.Future[None]) -> None:
-    if not future.done() and not future.get_loop().is_closed():
+def wake_future(future: asyncio.Future[None] | None) -> None:
+    """End the wait for a future, if there is one."""
+    if future is not None and not future.done() and not future.get_loop().is_closed():
         future.set_result(None)

@@ -41,7 +41,7 @@ class Stop:
         self.compensation: Compensation | None = None  # Set once the handler has got the stop.
         self._attempt = attempt
         recorded = attempt.journal.get(Kind.STOPPED, "")
-        self._is_recorded = recorded is not None
+        self.is_recorded = recorded is not None  # True if an earlier attempt has given the stop its place.
         self._precedes_handler = current_task() is attempt.branches.root.task
         self._watched: asyncio.Future[Any] | None = None
         self._entry = recorded or JournalEntry(Kind.STOPPED, "", attempt.journal.next_place())
@@ -51,7 +51,7 @@ class Stop:
 
     def _may_pass(self) -> bool:
         branches, root = self._attempt.branches, self._attempt.branches.root
-        if not self._is_recorded:
+        if not self.is_recorded:
             if self._entry.value is None:
                 self._entry.value = await_position(own_frames(root))  # For rule 5.
             return self._catch_up_s <= 0 or not any(may_proceed(one, branches) for one in branches.by_task.values())
@@ -69,7 +69,7 @@ class Stop:
         assert root.task is not None
         if attempt.machine.is_over:
             return
-        if not self._is_recorded:
+        if not self.is_recorded:
             for request in attempt.order.deferred:  # A replay must wait until their branches are here again.
                 if isinstance(request.subject, str):
                     attempt.record_request(request, self._entry.place)
@@ -85,20 +85,15 @@ class Stop:
     # ------------------------------------------------------------------ a handler that has ended without its stop (rule 5)
 
     @property
-    def is_recorded(self) -> bool:
-        """Whether an earlier attempt has given the stop its place."""
-        return self._is_recorded
-
-    @property
     def is_out_of_reach(self) -> bool:
         """Whether a retry of the handler, which has failed, would bring it no nearer to its stop."""
         is_next = next(iter(self._attempt.order.line), None) is self._entry
-        return not self._is_recorded and (is_next or not self._precedes_handler)
+        return not self.is_recorded and (is_next or not self._precedes_handler)
 
     def move_earlier(self) -> bool:
         """Prepare the journal for the next attempt, or return False if that could not deliver the stop either."""
         entries = self._attempt.journal.in_order()
-        if self._is_recorded or not entries:
+        if self.is_recorded or not entries:
             return False
         if not self._precedes_handler:
             return True

@@ -20,7 +20,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
+from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.calls.unfinished import NO_AWAIT, OpenExpression
 from trilogue.durable.call_machine import OpenWait
 from trilogue.durable.replay.asyncio_internals import Waiting, fail_join, is_blocked, waiting_of
@@ -28,7 +28,7 @@ from trilogue.durable.replay.attempt import Attempt, Superseded
 from trilogue.durable.replay.branches import Branch
 from trilogue.durable.replay.journal import CallTooLong, JournalEntry, Kind
 from trilogue.durable.replay.matching.waits import SIGNAL, SLEEP, WaitMatcher
-from trilogue.durable.replay.replay_order import BranchRequest
+from trilogue.durable.replay.replay_order import BranchRequest, wake_future
 
 if TYPE_CHECKING:
     from trilogue.values.methods.parameters import Parameter
@@ -124,10 +124,7 @@ class WaitRunner:
         if (entry := attempt.journal.get(Kind.WAITING, subject)) is None:
             if (mistake := self._held_send()) is not None:
                 raise mistake
-            try:
-                attempt.journal.check_room(len(subject), requests=1)
-            except MessageTooLarge as error:
-                raise attempt.lacks_room(f"the wait {wait.name!r} cannot begin", error) from None
+            attempt.check_room(f"the wait {wait.name!r} cannot begin", len(subject), requests=1)
             due_us = 0 if delay_us is None else max(attempt.host.now_us() + delay_us, until_us)
             entry = attempt.recorder.add(JournalEntry(Kind.WAITING, subject, 0, due_us))
             attempt.commit_soon()
@@ -198,7 +195,7 @@ class WaitRunner:
     def wake(self) -> None:
         """Wake the waits that new signals, or the end of their rivals, have made ready."""
         for wait in self._machine.waits_to_wake():
-            _wake(self._woken.get(wait))
+            wake_future(self._woken.get(wait))
 
     def _held_send(self) -> UsageError | None:
         """Apply rule 6."""
@@ -213,7 +210,7 @@ class WaitRunner:
         if self._held_send() is None:
             return False
         for woken in self._woken.values():
-            _wake(woken)
+            wake_future(woken)
         return True
 
     # ------------------------------------------------------------------ suspension
@@ -233,17 +230,12 @@ class WaitRunner:
     def unwind(self) -> None:
         """Let the branches of a closed attempt raise `Superseded`. A cancellation would look like a stop to the handler."""
         for woken in self._woken.values():
-            _wake(woken)
+            wake_future(woken)
         for branch in self._attempt.branches.by_task.values():
             if branch.task is not None:
                 branch.task.add_done_callback(lambda task: task.cancelled() or task.exception())
             if branch not in self._pending and not branch.is_joining:
                 fail_join(branch, Superseded())
-
-
-def _wake(woken: asyncio.Future[None] | None) -> None:
-    if woken is not None and not woken.done():
-        woken.set_result(None)
 
 
 def codec_for(hint: Any, package: str) -> Parameter:

@@ -18,16 +18,17 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from trilogue.actors.protocol.errors import CallTimeout, NoResult, UsageError
+from trilogue.actors.protocol.format.handler_sessions import STOPPED_OUTCOME
 from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.cancellations import SKIPPED_OUTCOME, Cancellation, cancelled_outcome, is_cancellation
 from trilogue.client.calls.child_handle import StoredCall
 from trilogue.client.calls.continuations import FailedChild, continuation_in, is_lost, unpack_continuation
 from trilogue.client.calls.large_values import ref_of_outcome
-from trilogue.client.calls.outcomes import ERROR, LARGE, VALUE, Failure, failure_in
+from trilogue.client.calls.outcomes import ERROR, LARGE, VALUE, failure_in
 from trilogue.durable.replay.attempt import Attempt
 from trilogue.durable.replay.caught import OpenFailure
 from trilogue.durable.replay.children.continuing import as_recorded, note_interruption, voiding
-from trilogue.durable.replay.children.giving_up import STOPPED, GivenUpCalls
+from trilogue.durable.replay.children.giving_up import GivenUpCalls
 from trilogue.durable.replay.children.host import AwaitingHost
 from trilogue.durable.replay.children.issuing import CallIssuer, check_chain
 from trilogue.durable.replay.children.stops import ChildStops
@@ -70,11 +71,11 @@ class AwaitedCalls:
 
     def _loss_of(self, returned: JournalEntry) -> str:
         """Return why rule 5 applies to the call with this outcome, or ""."""
-        if returned.value == STOPPED and self._journal.get(Kind.GIVEN_UP, returned.subject) is not None:
+        if returned.value == STOPPED_OUTCOME and self._journal.get(Kind.GIVEN_UP, returned.subject) is not None:
             call = self._journal.calls[int(returned.subject)]
             text = f"the call of {call.method} to {call.session!r} was stopped, because the method had given it up"
             return f"{text}, and a new call may repeat its work"
-        return _message_of(returned.value) if is_lost(returned.value or b"") else ""
+        return failure.message if is_lost(returned.value or b"") and (failure := failure_in(returned.value)) else ""
 
     def note_failure(self, failure: OpenFailure, request: BranchRequest, call: OutgoingCall, outcome: bytes) -> None:
         """Note that the request's branch gets a call's new failure."""
@@ -100,50 +101,40 @@ class AwaitedCalls:
         attempt = self._attempt
         attempt.branches.expressions.calls.pop(id(call.send), None)
         with attempt.request() as request:
-            attempt.work_requested(request.branch)
-            self.issuer.reserve_name(call)
             self._request_began(request, call)
             try:
-                index = await self.issuer.index_of(call, request, self.chain)
-                attempt.order.drop(self._journal.get(Kind.HANDED, index))  # Earlier code has started the call.
-                if index in self._journal.failures:
-                    await attempt.replay_failure(request, label_of(call))
-                outcome = await self._outcome(call, request, index)
-            except asyncio.CancelledError:
-                if (task := request.branch.task) is None or not await self._gives_result(call, request, task):
-                    raise
-                assert isinstance(request.subject, int)
-                outcome = await self._outcome(call, request, index := request.subject)
+                try:
+                    index = await self.issuer.index_of(call, request, self.chain)
+                    attempt.order.drop(self._journal.get(Kind.HANDED, index))  # Earlier code has started the call.
+                    if index in self._journal.failures:
+                        await attempt.replay_failure(request, label_of(call))
+                    outcome = await self._outcome(call, request, index)
+                except asyncio.CancelledError:
+                    if (task := request.branch.task) is None:
+                        raise
+                    earlier_cancellations = task.cancelling() - 1
+                    if not await self.given_up.wait_cancelled(request, call):
+                        raise
+                    cancel_again(task, earlier_cancellations)  # The branch gets the result after all.
+                    assert isinstance(request.subject, int)
+                    outcome = await self._outcome(call, request, index := request.subject)
+                return self._value(call, request, index, outcome, value_of)
             except BaseException:
                 self.issuer.free_name(call)
                 raise
             finally:
                 self.given_up.awaited.pop(request, None)
-            try:
-                return self._value(call, request, index, outcome, value_of)
-            except BaseException:
-                self.issuer.free_name(call)
-                raise
 
     def _request_began(self, request: BranchRequest, call: OutgoingCall) -> None:
+        self._attempt.work_requested(request.branch)
+        self.issuer.reserve_name(call)
         if not request.follows_stop:
             self.given_up.awaited[request] = call
-
-    async def _gives_result(self, call: OutgoingCall, request: BranchRequest, task: asyncio.Task[Any]) -> bool:
-        """Give up a call whose wait is cancelled, and return whether its branch gets its result after all."""
-        earlier_cancellations = task.cancelling() - 1
-        if await self.given_up.wait_cancelled(request, call):
-            cancel_again(task, earlier_cancellations)
-            return True
-        self.issuer.free_name(call)
-        return False
 
     async def start(self, call: OutgoingCall) -> StoredCall:
         """Send the call, unless an earlier attempt has, and return it once it is stored (rule 4)."""
         attempt = self._attempt
         with attempt.request() as request:
-            attempt.work_requested(request.branch)
-            self.issuer.reserve_name(call)
             self._request_began(request, call)
             try:
                 index = await self.issuer.index_of(call, request, ())
@@ -296,10 +287,6 @@ class AwaitedCalls:
             text = f"the large result of the call of {call.method} to {call.session!r} is not stored any more"
             raise NoResult(f"{text}: was that actor forgotten?")
         return outcome
-
-
-def _message_of(outcome: bytes) -> str:
-    return (failure_in(outcome) or Failure("", "")).message
 
 
 def label_of(call: OutgoingCall) -> str:

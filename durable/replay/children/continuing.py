@@ -42,16 +42,11 @@ def voiding(journal: CallJournal, index: int, outcome: bytes) -> JournalEntry:
     return JournalEntry(Kind.RETRIED, index, 0, argument or None)
 
 
-def _outstanding(journal: CallJournal) -> Iterator[int]:
-    for index in range(len(journal.calls)):
-        if journal.get(Kind.RETURNED, index) is None and not journal.is_void(index) and index not in journal.failures:
-            yield index
-
-
 def outstanding_calls(journal: CallJournal, call_seqs: Sequence[Any]) -> Iterator[tuple[int, str, int | None]]:
     """Yield the index, the session and the seq, if that is known, of each call whose outcome the journal lacks."""
-    for index in _outstanding(journal):
-        yield index, journal.calls[index].session, recorded_seq(journal, call_seqs, index)
+    for index, call in enumerate(journal.calls):
+        if journal.get(Kind.RETURNED, index) is None and not journal.is_void(index) and index not in journal.failures:
+            yield index, call.session, recorded_seq(journal, call_seqs, index)
 
 
 def recorded_seq(journal: CallJournal, call_seqs: Sequence[Any], index: int) -> int | None:
@@ -66,7 +61,7 @@ def recorded_seq(journal: CallJournal, call_seqs: Sequence[Any], index: int) -> 
 def note_interruption(recorder: Recorder, groups: Mapping[str, str]) -> None:
     """Apply rule 3 to a failed attempt. `groups` has the groups of the classes that it has called."""
     journal = recorder.journal
-    if any(True for _ in _outstanding(journal)) and journal.entries[-1].kind != Kind.INTERRUPTED:
+    if any(outstanding_calls(journal, ())) and journal.entries[-1].kind != Kind.INTERRUPTED:
         earlier = journal.get(Kind.INTERRUPTED, "")
         recorder.add(JournalEntry(Kind.INTERRUPTED, "", 0, {**({} if earlier is None else earlier.value), **groups}))
 

@@ -19,11 +19,10 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
-from typing import Final
 
 from trilogue.actors.protocol.errors import NoResult
+from trilogue.actors.protocol.format.handler_sessions import CANCELLED_OUTCOME, STOPPED_OUTCOME
 from trilogue.client.calls.call_messages import OutgoingCall
-from trilogue.client.calls.cancellations import Cancellation, cancelled_outcome
 from trilogue.client.calls.outcomes import is_error
 from trilogue.durable.call_machine import CallPhase
 from trilogue.durable.replay.asyncio_internals import errors_held_by
@@ -36,9 +35,6 @@ from trilogue.durable.replay.children.stops import Batch, ChildStops
 from trilogue.durable.replay.journal import JOURNAL_BYTES_MAX, RETURNED, JournalEntry, Kind
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.retries import is_refusal
-
-NEVER_BEGUN: Final = cancelled_outcome(Cancellation.REQUESTED)
-STOPPED: Final = cancelled_outcome(Cancellation.STOPPED)
 
 
 class GivenUpCalls:
@@ -132,11 +128,11 @@ class GivenUpCalls:
 
     async def _outcome(self, index: int, call: OutgoingCall, batch: Batch) -> bytes:
         if index in await asyncio.shield(batch):
-            return NEVER_BEGUN
+            return CANCELLED_OUTCOME
         unlimited = as_recorded(self._journal, index, call)._replace(timeout_s=None, has_default_timeout=False)
         with suppress(NoResult):
             return await self._host.outcome_of(unlimited, await self._stops.seq_of(index), None)
-        return STOPPED
+        return STOPPED_OUTCOME
 
     # ------------------------------------------------------------------ the calls that were only left (rule 3)
 

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from hashlib import blake2b
 from typing import Any, TypeVar
 
-from trilogue.actors.protocol.errors import MessageTooLarge, NoResult
+from trilogue.actors.protocol.errors import NoResult
 from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.child_handle import StoredCall
@@ -168,7 +168,7 @@ class HandleSteps:
             await attempt.defer(request)
             if is_error(found := await self._foreign_outcome(request, name, stored)):
                 await self._raise_foreign(request, name, call, found, value_of)
-            self._check_room(name, len(packed := pack(found)))
+            attempt.check_room(f"{name!r} cannot be recorded", len(name) + len(packed := pack(found)))
             entry = attempt.arrive(request, Kind.RETURNED, StepResult(packed))
             attempt.commit_soon()
         assert entry is not None
@@ -200,7 +200,7 @@ class HandleSteps:
         ):
             check_chain(call, self._awaited.chain)
         if self._journal.get(Kind.JOINED, name) is None:
-            self._check_room(name, 0)
+            attempt.check_room(f"{name!r} cannot be recorded", len(name), requests=1)
             attempt.recorder.add(JournalEntry(Kind.JOINED, name, 0, (call.session, seq)))
             attempt.commit_soon()
         attempt.begin(request)
@@ -210,12 +210,6 @@ class HandleSteps:
             outcome = b""
         attempt.check()
         return outcome
-
-    def _check_room(self, name: str, size_bytes: int) -> None:
-        try:
-            self._attempt.journal.check_room(len(name) + size_bytes, requests=not size_bytes)
-        except MessageTooLarge as error:
-            raise self._attempt.lacks_room(f"{name!r} cannot be recorded", error) from None
 
 
 def was_seen_done(journal: CallJournal, call_seqs: Sequence[Any]) -> set[tuple[str, int]]:

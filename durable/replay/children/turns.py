@@ -82,7 +82,7 @@ class CallTurns:
         self.leaving.extend(sends)
         try:
             self._journal.check_room(0, calls)
-        except MessageTooLarge as error:
+        except CallTooLong as error:
             self._refuse_all(error)
         if is_first:
             self._take_turn(is_commit_empty=False)

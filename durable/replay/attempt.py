@@ -85,9 +85,6 @@ class AttemptHost(Protocol):
     def now_us(self) -> int:
         """Return the Unix time in microseconds."""
 
-    def warn(self, key: str, text: str) -> None:
-        """Report a probable mistake, once for each key."""
-
     async def check_newest(self) -> None:
         """Claim the session. End the call if another worker has written a newer commit."""
 
@@ -461,7 +458,7 @@ class Attempt:
     async def find(self, wanted: Wanted, request: BranchRequest | None = None) -> Record | None:
         """Return the record of a request that is identified by its arguments, or None if it is new (``lookup``)."""
         lookup = self.premises.lookup
-        if (record := wanted.record or lookup.own(wanted)) is None and lookup.has_any(wanted):
+        if (record := wanted.record or lookup.own(wanted)) is None and any(lookup.left_for(wanted)):
             with self.request() if request is None else contextlib.nullcontext(request) as seeking:
                 seeking.wanted = wanted
                 await self.seek(seeking)

@@ -28,7 +28,7 @@ class AttemptTimeout:
     def cancel(self) -> None:
         """Keep the timeout from expiring."""
         self._is_over = True
-        self._expire = _nothing  # It refers to the work, which refers to this timeout.
+        self._expire = lambda: None  # It refers to the work, which refers to this timeout.
         if self._handle is not None:
             self._handle.cancel()
             self._handle = None
@@ -75,10 +75,6 @@ class AttemptTimeout:
         else:
             self._pause()
             self.count(0, 0)
-
-
-def _nothing() -> None:
-    pass
 
 
 _enclosing: Final = ContextVar[tuple[AttemptTimeout, ...]]("attempt_timeouts", default=())

@@ -33,14 +33,6 @@ class _Notes(NamedTuple):
     entries: Sequence[Any] = ()
 
 
-class _Call(NamedTuple):
-    session: str
-    method: str
-    digest: bytes
-    outcome: bytes | None
-    is_open: bool
-
-
 class InlineForm:
     """Builds the `steps` of the commits that hold one journal. It packs each entry only once."""
 
@@ -103,8 +95,7 @@ def journal_of(steps: Mapping[str, bytes], logged: Sequence[bytes] = ()) -> Call
     if logged:
         return CallJournal(map(present_form, map(entry_of, logged)), sum(map(len, logged)))
     notes = _Notes(*unpack(steps[NOTES])[: len(_Notes._fields)]) if NOTES in steps else _Notes()
-    records, left, *_ = unpack(steps[CALLS]) if CALLS in steps else ((), ())
-    calls = [_Call(*fields[: len(_Call._fields)]) for fields in records]
+    calls, left, *_ = unpack(steps[CALLS]) if CALLS in steps else ((), ())
     if notes.crc == _crc_of(steps):
         entries = [JournalEntry(kind, subject, place, value) for kind, subject, place, value, *_ in notes.entries]
     else:
@@ -113,5 +104,5 @@ def journal_of(steps: Mapping[str, bytes], logged: Sequence[bytes] = ()) -> Call
         if entry.kind == Kind.RETURNED and isinstance(entry.subject, str):
             entry.value = StepResult(steps[entry.subject], notes.marks.get(entry.subject))
         elif entry.kind == Kind.RETURNED and isinstance(entry.subject, int):
-            entry.value = calls[entry.subject].outcome
+            _, _, _, entry.value, *_ = calls[entry.subject]
     return CallJournal(map(present_form, entries), sum(len(name) + len(value) for name, value in steps.items()))

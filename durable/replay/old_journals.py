@@ -58,7 +58,7 @@ def derived_entries(
             yield from (JournalEntry(kind, name, 0, failure) for _ in range(repeats))
     for name in steps:
         yield JournalEntry(Kind.RETURNED, name, 0 if name in failures else next(places))
-    for index, (session, method, digest, outcome, is_open) in enumerate(calls):
+    for index, (session, method, digest, outcome, is_open, *_) in enumerate(calls):
         yield JournalEntry(Kind.CALLED, index, 0, CallRecord(session, method, digest))
         yield JournalEntry(Kind.REQUESTED, index, next(places), (b"", 0))
         if not is_open:

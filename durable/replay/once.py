@@ -39,7 +39,7 @@ from trilogue.durable.replay.journal import (
     StepResult,
 )
 from trilogue.durable.replay.replay_order import BranchRequest
-from trilogue.durable.replay.step_changes import StepChanges, changed_text, is_refused, may_reach_state
+from trilogue.durable.replay.step_changes import StepChanges, changed_text, may_reach_state
 from trilogue.durable.replay.step_errors import describe, thawed
 from trilogue.durable.replay.step_retries import run_with_retries
 from trilogue.durable.replay.step_runs import RunListener, StepRun, WithOwnVariables, WorkingStep, cancel_again, current_run
@@ -123,7 +123,7 @@ class Steps:
         work = partial(function, *arguments, **options)
         expression = OpenExpression(self.attempt.branches.expressions, UNAWAITED_STEP, name)
         running = self._run(expression, name, work, retry)
-        running.__qualname__ = "ctx.once"  # Errors about its task show this.
+        running.__qualname__ = "ctx.once"  # type: ignore[attr-defined]  # Errors about its task show this.
         return expression.awaits(running)
 
     def has_begun(self, name: str) -> bool:
@@ -215,7 +215,7 @@ class Steps:
     def _reused(self, name: str, work: partial[Any], recorded: JournalEntry) -> JournalEntry:
         if self._is_within_another(name):
             raise self._used_again(name)
-        if is_refused(self.attempt.journal, name):
+        if (change := self.attempt.journal.get(Kind.ALTERED, name)) and change not in self.attempt.premises.before_choice:
             raise self.attempt.mistake(changed_text(name))
         self._compare(name, work, name)
         if self.listener is not None and (outer := current_run.get()) is not None:

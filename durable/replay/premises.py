@@ -45,15 +45,14 @@ class Premises:
         self._key = session.partition("/")[2]
         self._found: dict[Subject, Difference] = {}
         self._replaced: dict[Hashable, Record] = {}  # By their targets, and the keys that their takers lack.
-        self._passed: dict[
-            Hashable, int
-        ] = {}  # The last place of a record that was taken, by its target and its taker's branch.
+        self._passed: dict[Hashable, int] = {}  # The last place of a taken record, by its target and its taker's branch.
         self._misplaced: Difference | None = None
         self._doubt = ""
         self._furthest = 0  # The last place of an operation that has been reached.
         self._recurred: list[tuple[BaseException, JournalEntry | None]] = []
         chosen = journal.get(Kind.CHOSEN, "")
-        self._before_choice = set() if chosen is None else {*journal.entries[: journal.entries.index(chosen)]}
+        # The entries that precede the operator's last choice to go on.
+        self.before_choice = set() if chosen is None else {*journal.entries[: journal.entries.index(chosen)]}
 
     def reached(self, subject: Subject) -> None:
         """Note that the replay has come to this request."""
@@ -70,9 +69,8 @@ class Premises:
             return
         wanted.record, record.taker = record, wanted
         is_operation = record.subject in self.unreached or record.is_one_way or record.subject in self._journal.gone
-        if (place := self.unreached.get(record.subject, 0)) > self._passed.get(
-            series := (record.target, wanted.call.branch), 0
-        ):
+        series = record.target, wanted.call.branch
+        if (place := self.unreached.get(record.subject, 0)) > self._passed.get(series, 0):
             self._passed[series] = place
         if is_operation and record.subject not in self._journal.changed:
             if not record.call.name or record.call.name != wanted.call.name:
@@ -101,7 +99,7 @@ class Premises:
 
     def doubt(self, subject: Subject, text: str) -> None:
         """Note why no new work may rely on the record of this request, unless an operator has since chosen to go on."""
-        if self._journal.get(Kind.RETRIED if self._journal.is_void(subject) else REQUESTED, subject) not in self._before_choice:
+        if self._journal.get(Kind.RETRIED if self._journal.is_void(subject) else REQUESTED, subject) not in self.before_choice:
             self._doubt = self._doubt or text
 
     # ------------------------------------------------------------------ the check
@@ -178,7 +176,7 @@ class Premises:
 
     def recurs(self, error: BaseException, recorded: JournalEntry, revocation: JournalEntry) -> None:
         """Note that a branch gets the error of a recorded failure, which the entry `revocation` would take back."""
-        self._recurred.append((error, revocation if recorded in self._before_choice else None))
+        self._recurred.append((error, revocation if recorded in self.before_choice else None))
 
     def revoke(self, revocations: Iterable[JournalEntry]) -> None:
         """Take failures back. The method then takes another path, so the next replay accepts what it finds."""

@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from trilogue.durable.replay.asyncio_internals import Waiting, awaited_by, waiting_of
 from trilogue.durable.replay.branches import Branch, Branches
-from trilogue.durable.replay.journal import CallJournal, Kind
 from trilogue.durable.replay.loop_hooks import running_state
 from trilogue.values.value_format import PRIMITIVES
 
@@ -76,13 +75,6 @@ def _snapshot_class() -> type[Snapshot]:
     from trilogue.durable.lost_attributes.snapshots import Snapshot  # pydantic would slow down the command line.
 
     return Snapshot
-
-
-def is_refused(journal: CallJournal, name: str) -> bool:
-    """Return whether this step has changed the state, and no operator has let the call go on since (rule 3)."""
-    if (change := journal.get(Kind.ALTERED, name)) is None:
-        return False
-    return all(one.kind != Kind.CHOSEN for one in journal.entries[journal.entries.index(change) :])
 
 
 def changed_text(name: str) -> str:

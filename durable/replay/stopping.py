@@ -37,7 +37,7 @@ class Stop:
     """The stop of one attempt. Creating it puts it into the line."""
 
     def __init__(self, attempt: Attempt, on_delivery: Callable[[], None]) -> None:
-        self._on_delivery: Callable[[], None] | None = on_delivery
+        self._on_delivery = on_delivery
         self.compensation: Compensation | None = None  # Set once the handler has got the stop.
         self._attempt = attempt
         recorded = attempt.journal.get(Kind.STOPPED, "")
@@ -78,8 +78,7 @@ class Stop:
             attempt.commit_soon(0)
         attempt.machine.stop_delivered()
         self.compensation = Compensation(attempt)
-        if self._on_delivery is not None:
-            self._on_delivery()
+        self._on_delivery()
         interrupt(root.task, STOP_MESSAGE)
 
     # ------------------------------------------------------------------ a handler that has ended without its stop (rule 5)
@@ -106,4 +105,4 @@ class Stop:
 
     def release(self) -> None:
         """See `Attempt.release`."""
-        self._on_delivery = None
+        self._on_delivery = lambda: None

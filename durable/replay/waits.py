@@ -73,7 +73,7 @@ class WaitRunner:
         expression = OpenExpression(self._attempt.branches.expressions, NO_AWAIT, label)
         waiting = self._run(expression, name, delay_us, codec, until_us)
         waiting.__name__ = "wait"  # type: ignore[attr-defined]  # The id of its task's branch derives from this.
-        waiting.__qualname__ = "ctx.sleep" if codec is None else "ctx.receive"
+        waiting.__qualname__ = "ctx.sleep" if codec is None else "ctx.receive"  # type: ignore[attr-defined]
         return expression.awaits(waiting)
 
     async def _run(

@@ -59,11 +59,12 @@ def recorded_seq(journal: CallJournal, call_seqs: Sequence[Any], index: int) -> 
 
 
 def note_interruption(recorder: Recorder, groups: Mapping[str, str]) -> None:
-    """Apply rule 3 to a failed attempt. `groups` has the groups of the classes that it has called."""
+    """Apply rule 3 to a failed attempt. `groups` has the groups of the actors that it has called."""
     journal = recorder.journal
     if any(outstanding_calls(journal, ())) and journal.entries[-1].kind != Kind.INTERRUPTED:
         earlier = journal.get(Kind.INTERRUPTED, "")
-        recorder.add(JournalEntry(Kind.INTERRUPTED, "", 0, {**({} if earlier is None else earlier.value), **groups}))
+        by_class = {class_of(session): group for session, group in groups.items()}
+        recorder.add(JournalEntry(Kind.INTERRUPTED, "", 0, {**({} if earlier is None else earlier.value), **by_class}))
 
 
 async def void_failed_since(recorder: Recorder, call_seqs: Sequence[Any], own_group: str, find: FindContinuations) -> None:

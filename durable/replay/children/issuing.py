@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from typing import Final
 
 from trilogue.actors.protocol.errors import UsageError
-from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.large_values import LARGE_ARGUMENTS
 from trilogue.durable.replay.asyncio_internals import may_proceed
@@ -36,18 +35,13 @@ class CallIssuer:
         self._turns = turns
         self._unawaited = attempt.branches.expressions.calls
         self._has_records = bool(self._journal.calls)
-        self._groups: dict[str, str] = {}  # By the called actors.
+        self.groups: dict[str, str] = {}  # By the called actors.
         # These three are indexed by the `id` of a send.
         self._waits: dict[int, PendingCall] = {}
         self._dropped: dict[int, object] = {}  # Calls that must not leave. They are removed from the sends in one pass.
         self._unmatched: dict[int, tuple[Send, Wanted]] = {}
         self._names: set[tuple[str, str, str]] = set()
         attempt.premises.match_sends = self._match_all_sends
-
-    @property
-    def groups(self) -> dict[str, str]:
-        """The groups of the classes that the attempt has called."""
-        return {class_of(session): group for session, group in self._groups.items()}
 
     def reserve_name(self, call: OutgoingCall) -> None:
         """Keep other calls from using the call's name, if it has one. A failure frees that again."""
@@ -65,7 +59,7 @@ class CallIssuer:
     async def index_of(self, call: OutgoingCall, request: BranchRequest, chain: Sequence[str]) -> int:
         """Return the index of the call's record. A new call joins a commit, with the `chain` of the actors that wait for it."""
         wait = self._waits[id(call.send)] = PendingCall(call, request, chain)
-        self._groups[call.session] = call.group
+        self.groups[call.session] = call.group
         try:
             check_chain(call, chain)
             if self._has_records and (index := await self._find(wait)) is not None:

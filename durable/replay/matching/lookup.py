@@ -116,10 +116,6 @@ class Lookup:
     def _first(self, wanted: Wanted, trait: Hashable) -> Record | None:
         return next(self.left_for(wanted, trait), None)
 
-    def has_any(self, wanted: Wanted) -> bool:
-        """Return whether a record is left that the request could take or replace."""
-        return self._first(wanted, "any") is not None
-
     def own(self, wanted: Wanted) -> Record | None:
         """Return the record that the request takes at once."""
         call = wanted.call

@@ -29,8 +29,8 @@ def name_of(subject: bytes) -> WaitName:
 
 def wait_named_by(subject: bytes) -> tuple[bool, str]:
     """Return whether the wait with this subject is a sleep, and its name (rule 1)."""
-    kind, _, name = subject.decode(errors="replace").split(" ", 2)
-    return kind == "sleep", name
+    kind, name = name_of(subject)
+    return kind == SLEEP, name.decode(errors="replace")
 
 
 class WaitMatcher:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import uuid
 from dataclasses import dataclass, field
 
 import pytest
@@ -102,9 +101,9 @@ class Caller:
 
     @retried(QUICK)
     async def fails_afterwards(self, ctx: Context) -> None:
-        ctx.actor(Log, "log").add.send(f"before {uuid.uuid4()}")
+        ctx.actor(Log, "log").add.send("before")
         ctx.actor(Log, "other").add.send("never")
-        await ctx.actor(Log, "log").add(f"awaited {uuid.uuid4()}")
+        await ctx.actor(Log, "log").add("awaited")
         raise ValueError("afterwards")
 
     @retried(QUICK)
@@ -205,10 +204,10 @@ def test_a_plain_handler_can_await_an_actor(system):
     assert app.state(system.client, "plain-1", after=system.client.send("plain-1", b"x")) == {"count": 1}
 
 
-def test_an_awaited_call_survives_the_callers_failure_and_is_not_repeated_with_other_arguments(system):
+def test_an_awaited_call_survives_the_callers_failure_and_is_not_repeated(system):
     with pytest.raises(ValueError, match="afterwards"):
         system.client.actor(Caller, "c").fails_afterwards()
-    assert [text.split()[0] for text in entries(system)] == ["before", "awaited"]
+    assert entries(system) == ["before", "awaited"]
     assert entries(system, "other") == []
 
 

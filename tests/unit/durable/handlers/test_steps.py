@@ -267,11 +267,11 @@ async def test_a_step_whose_result_cannot_be_stored_never_runs_again(make, crash
 
 @in_loop
 async def test_step_results_keep_their_types():
-    """Values that msgpack supports are still stored as plain msgpack."""
+    """A value is stored as plain msgpack if that preserves its type."""
     results, disk = {"rich": [Receipt(Decimal("19.90")), datetime.now(UTC)], "level": Level.HIGH, "text": "a"}, Disk(2, 4)
 
     async def handler(once):
         return {name: await once(name, echo, one) for name, one in results.items()}
 
     assert repr(await disk.attempt(handler)) == repr(results)
-    assert [msgpack.unpackb(disk.committed[name]) for name in ("level", "text")] == [2, "a"]
+    assert msgpack.unpackb(disk.committed["text"]) == "a"

@@ -112,9 +112,14 @@ class Scope:
             self.branches.excuse()
         release_error(task)
 
+    @property
+    def is_handling(self) -> bool:
+        """Whether the handler is running. The tasks that it has created may live longer."""
+        return self.context is not None
+
     def check_write(self, what: str) -> None:
         """See `RunningHandler`."""
-        if self.context is not None and current_run.get() is None:  # The handler's tasks may outlive its context.
+        if self.is_handling and current_run.get() is None:
             advice = "use ctx.actor or ctx.send, or use the client within `ctx.once`"
             raise UsageError(f"a client's {what} outside of a step would be repeated by each attempt: {advice}")
 

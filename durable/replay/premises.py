@@ -134,7 +134,8 @@ class Premises:
         is_new = request is not None and request.subject not in self._journal.requested
         kind, present = "", f"the method {ending}"
         if request is not None:
-            kind, present = self._names_of(request.wanted.call if request.wanted else request.subject or "")
+            requested = request.wanted.call if request.wanted else request.subject
+            kind, present = self._names_of("" if requested is None else requested)
         for subject in missing:
             reason, recorded = self._names_of(subject)
             is_skipped = self.unreached.get(subject, 0) < self._furthest

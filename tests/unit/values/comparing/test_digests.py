@@ -96,7 +96,7 @@ def inputs(*resources, is_alone=True):
 def record(work, run=lambda: None, reader=None):
     stored, running = (reader or inputs()).read(work)
     run()
-    return stored if running is None else running.after_run()
+    return stored if running is None else stored._replace(digest=running.after_run())
 
 
 def differs(first, second):

@@ -4,7 +4,6 @@ All actors that work for one customer have that customer's name as their id. A d
 """
 
 import asyncio
-import time
 import uuid
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
@@ -18,9 +17,9 @@ PERIOD = timedelta(days=3)
 PERIODS = 3
 BUGS = ("card", "trip", "hotel", "tour", "desk", "label", "courier", "club", "circular", "consulate", "visa")
 OUTAGES = ("charge", "ticket", "refund", "confirm", "mail", "debit", "deliver", "text", "check")
-HARMLESS_EDITS = ("argument", "handle")
+HARMLESS_EDITS = ("handle",)
 """A call never needs an operator because of these, however often they are deployed and rolled back."""
-RISKY_EDITS = ("draw", "wait", "recipient")
+RISKY_EDITS = ("argument", "draw", "wait", "recipient")
 
 
 class Effect(NamedTuple):
@@ -91,7 +90,7 @@ async def ask(ctx, method, *arguments):
 @dataclass
 class Card:
     @retried(RetryPolicy(attempts=1))
-    async def charge(self, ctx: Context, reference: uuid.UUID, at: datetime | float, channel: str = "") -> None:
+    async def charge(self, ctx: Context, reference: uuid.UUID, at: datetime, channel: str = "") -> None:
         await do(ctx, "charge")
         bug(ctx, "card")
 
@@ -193,11 +192,11 @@ class Trip(Service):
 @app.actor(retry=TWICE)
 @dataclass
 class Fare(Service):
-    """Takes cash if the card's call has never run. Its arguments differ in each attempt."""
+    """Takes cash if the card's call has never run."""
 
     async def _serve(self, ctx):
         try:
-            await ctx.actor(Card, ctx.id).charge.options(timeout_s=3_600)(uuid.uuid4(), time.time())
+            await ctx.actor(Card, ctx.id).charge.options(timeout_s=3_600)(ctx.uuid(), ctx.now)
         except CallTimeout:
             await do(ctx, "charge", "cash")
 

@@ -157,7 +157,7 @@ class History:
         edits = self.edits ^ {edit for edit in HARMLESS_EDITS if self.maybe(0.25)}
         edits |= {edit for edit in RISKY_EDITS if self.maybe(0.2)}
         for one in self.customers.values():
-            one.events |= edits - self.edits
+            one.events |= edits ^ self.edits
         self.edits = edits
         self.note("deploy", "bugs:", *sorted(bugs), "edits:", *sorted(edits))
         self.system.start(app, resources={release: Release(self.provider, frozenset(bugs), edits)})
@@ -224,6 +224,10 @@ class History:
         if customer.effects_at_stop is not None:
             self.note("stop again", session, reason)
             self.handle_of(customer).cancel(running=True)
+            self.system.settle()
+            if any(one.session == session for one in self.system.failures):  # Its replay differs before it gets the stop.
+                self.system.retry(session, anyway=True)
+                self.system.settle()
             return
         self.note(choice, session, call.status, reason)
         if choice != "anyway":

@@ -19,6 +19,8 @@ NEEDED = {
 """The effects of each completed service. No customer ever gets more of them."""
 SPOILED_BY = {Invoice: "renumbered", Circular: "recipient", Club: "draw"}
 """The event after which a service's finished work may no longer fit the rest."""
+PASSED_BY = {Trip: "argument", Invoice: "argument", Visa: "argument", Club: "wait"}
+"""The edit after which a service's replay may differ, although its finished work still stands."""
 UNDOING = ("refund", "release", "apologise")
 
 
@@ -48,7 +50,7 @@ def choice_for(customer: Customer, requested: set[tuple[str, str]]) -> str | Non
         return "afresh"
     if SPOILED_BY.get(service) in events:
         return "afresh"
-    return "anyway" if service is Club and "wait" in events else None
+    return "anyway" if PASSED_BY.get(service) in events else None
 
 
 def wrongs_of(customer: Customer, effects: list[Effect], completions: int) -> list[str]:

@@ -15,9 +15,11 @@ from trilogue.actors.protocol.format.setbacks import NO_SETBACKS
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client.calls.call_messages import CALL, pack_call
 from trilogue.client.calls.outcomes import VALUE
+from trilogue.client.calls.stalls import StallWatchers
 from trilogue.client.commits.commits import HandlerCommit
 from trilogue.durable.call_machine import CallMachine
 from trilogue.durable.replay import loop_hooks
+from trilogue.durable.replay.children.host import StopOutcome
 from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, HandledSession, PendingRun
 
@@ -73,6 +75,7 @@ class LoneCall:
     def __init__(self, group, session, resources, signals, crash_at=0, on_point=lambda: None):
         self.resources = resources
         self.step_work = self.called = self
+        self.stall_watchers = StallWatchers()
         self.reports = []
         self.points = 0
         self._handled = HandledSession(session, "commits", f"@{group.name}/{session}", group.handler_of(session))
@@ -203,3 +206,4 @@ class LoneCall:
 
     async def stop(self, call, seq):
         self.warn(f"stopped {call.session}", "")
+        return StopOutcome()

@@ -54,7 +54,10 @@ class Node:
             case 0:
                 counts = [await run(child) for run, child in calls]
             case 1:
-                counts = await asyncio.gather(*(run(child) for run, child in calls))
+                # Without `return_exceptions`, one failure would stop the other children.
+                counts = await asyncio.gather(*(run(child) for run, child in calls), return_exceptions=True)
+                for error in (one for one in counts if isinstance(one, Exception)):
+                    raise error
             case _:
                 handles = [await run.start(child) for run, child in calls]
                 await ctx.sleep("meanwhile", 60)

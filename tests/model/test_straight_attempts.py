@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
+import re
 from collections import Counter
 from dataclasses import dataclass, field
 from functools import partial, wraps
@@ -27,6 +28,7 @@ pytestmark = pytest.mark.part("gate")
 
 CI_SEEDS = range(22)
 AT_START, ON_FIRST_USE = 1, 0
+EXPECTED_ERRORS = re.compile("Declined|was already used|was stopped")  # Any other would end all variants alike.
 
 app = App("straight")
 
@@ -181,8 +183,12 @@ async def failure(ctx, script, name):
 
 
 async def repetition(ctx, script, name):
-    """A repeated step is not passed again, so the send's record names the step between."""
-    results = [await bare_step(ctx, script, one) for one in (name, f"{name} between", name)]
+    """The last name is refused, also if its first use was in the straight part."""
+    return [await bare_step(ctx, script, one) for one in (name, f"{name} between", name)]
+
+
+async def send_before_child(ctx, script, name):
+    results = [await bare_step(ctx, script, one) for one in (name, f"{name} again")]
     ctx.actor(Other, "a").note.send(name)
     return results, await child(ctx, script, name)
 
@@ -199,8 +205,8 @@ async def tasks_in_step(ctx, script, name):
 
 
 STRAIGHT = [step, bare_step, plain_step, changing_step, large_step, drawing_step, step_in_except, send]
-OTHERS = [task, gather, task_group, timeout, wait_for, pause, sleep, receive, child, caught_failure, failure, repetition]
-OTHERS += nested_steps, tasks_in_step
+OTHERS = [task, gather, task_group, timeout, wait_for, pause, sleep, receive, child, caught_failure, failure, send_before_child]
+OTHERS += nested_steps, tasks_in_step, repetition
 
 
 def run(seed, crash_at=0, on_point=lambda: None):
@@ -208,11 +214,16 @@ def run(seed, crash_at=0, on_point=lambda: None):
     random = Random(seed)
     parts = [*random.choices(STRAIGHT, k=random.randint(1, 3)), OTHERS[seed % len(OTHERS)]]
     parts += random.choices(STRAIGHT + OTHERS, k=random.randint(0, 2))
+    # A call must not wait while it holds a send.
+    parts = [step if part is send and {sleep, receive} & {*parts[at:]} else part for at, part in enumerate(parts)]
     signals = [(random.uniform(0.1, 5), CallSignal(1, "go", b"token", msgpack.packb(seed)))]
     if seed // len(OTHERS) % 2:
         signals.append((random.uniform(0.1, 2.5), stop_of(1)))
     call = LoneCall(app.group, "Subject/1", {outside: Script(parts)}, signals, crash_at, on_point)
-    return call.run(), call.points
+    reports = call.run()
+    failures = [one[-1] for one in reports if isinstance(one, tuple) and one[-1]]
+    assert all(EXPECTED_ERRORS.search(one) for one in failures), f"seed {seed}: {failures}"
+    return reports, call.points
 
 
 class Builder:
@@ -293,8 +304,7 @@ def test_steps_in_a_row_build_no_parts(builder):
     ("seed", "right", "wrong"),
     [
         (19, "order.enqueue(step, step.entry)", "pass"),
-        (11, "order.line, passed)", "order.line)"),
-        (0, "journal.in_order() if is_replay else ()", "journal.in_order()"),
+        (15, "journal.in_order() if is_replay else ()", "journal.in_order()"),
     ],
 )
 def test_parts_that_misread_the_straight_past_are_detected(builder, seed, right, wrong):

@@ -13,7 +13,6 @@ import asyncio
 import contextlib
 import contextvars
 import itertools
-import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Executor
@@ -336,12 +335,12 @@ async def large_call(attempt, part):
 
 @kind()
 async def clock_call(attempt, part):
-    await attempt.enter(part.name, at=time.time_ns())
+    await attempt.enter(part.name, at=int(attempt.ctx.now.timestamp()))
 
 
 @kind()
 async def named_call(attempt, part):
-    await attempt.enter(part.name, is_named=True, at=time.time_ns())
+    await attempt.enter(part.name, is_named=True, at=int(attempt.ctx.now.timestamp()))
 
 
 @kind()
@@ -354,7 +353,7 @@ async def identical_call(attempt, part):
 
 @kind()
 async def send_and_call(attempt, part):
-    attempt.register(part.name).announce(part.name)
+    attempt.register(part.name).announce.send(part.name)
     attempt.entries.append(f"before {part.name}")
     await attempt.enter(part.name)
 

@@ -28,7 +28,6 @@ MINUTES_MAX = 60
 SMALL_SEEDS = (5, 6)
 CI_SEEDS = range(28)
 
-# A failed `gather` leaves its other branches running.
 pytestmark = [
     pytest.mark.part("programs"),
     pytest.mark.environments("pythons"),
@@ -53,7 +52,7 @@ def drive(system, world, stop_in_minute):
         for _ in range(random.choice([0, 0, 1, 2]) * ("receive" in world.method.kinds)):
             world.signal()
         system.advance(minutes=1)
-    world.require(has_ended := world.handle.done(), "the call has not ended")
+    world.require(has_ended := world.handle.done(), f"the call has not ended: {[one.error[-500:] for one in system.failures]}")
     if has_ended:
         reading.result(60)
         world.threads.shutdown()

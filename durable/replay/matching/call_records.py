@@ -58,4 +58,5 @@ def label_of(call: CallRecord) -> str:
         return call.preview
     if not call.method:
         return f"a message to {call.session!r}"
-    return f"the call {call.method}({call.preview or '…'}) to {call.session!r}"
+    arguments = call.preview or ("" if call.digest == digest_of(pack({})) else "…")
+    return f"the call {call.method}({arguments}) to {call.session!r}"

@@ -29,6 +29,9 @@ class Till:
         self.paid.append(person)
         return person
 
+    def close(self, hour: int = 0) -> None:
+        pass
+
 
 @app.actor
 @dataclass
@@ -80,6 +83,11 @@ def test_a_loop_in_another_order_pays_each_person_once(first, second):
 def test_a_loop_over_other_people_parks_before_it_pays_any_of_them(first, second, is_named):
     with pytest.raises(HandlerFailed, match=r"Recorded: the call pay\(person='a'.*Now: the call pay\(person='[bcd]'"):
         run(in_turn(first, int, is_named), in_turn(second, int, is_named))
+
+
+def test_a_reason_shows_that_a_call_had_no_arguments():
+    with pytest.raises(HandlerFailed, match=r"Recorded: the call close\(\) to .*Now: the call close\(hour=18\) to"):
+        run(lambda ctx: ctx.actor(Till, "t").close(), lambda ctx: ctx.actor(Till, "t").close(18))
 
 
 def at_once(people, clock, permits=1000):

@@ -67,7 +67,7 @@ type Unknown = missing.Type
 class Shelf:
     type Item = Book
     books: Books = field(default_factory=list)
-    other: Unknown = None
+    other: ClassVar[Unknown] = None
     def put(self, book: Tree[Item], notes: Json = 0) -> Item:{_PUT}{_BOOK}
 """
 _DEFERRED = f"""
@@ -78,7 +78,6 @@ def step(value: missing.Type) -> missing.Type: ...
 @dataclass
 class Shelf:
     books: list[Book] = field(default_factory=list)
-    other: dict[str, missing.Type] | None = None
     place: Place | None = None
     label: Label | None = None
     shared: ClassVar[missing.Type] = None

@@ -8,7 +8,8 @@
 4. A started call has the same record as an awaited one, so a deploy may turn one into the other. Its chain is empty, because
    nothing need wait for it.
 5. The handler never gets the error of a lost call (``continuations``). Only the operator lets it make that call again.
-   The same holds for a call that had begun when the handler gave it up (``giving_up``).
+   The same holds for a call that had begun when the handler gave it up (``giving_up``). But a replay may give it up
+   again, so it is parked only when a new call of that method to that actor would leave.
 """
 
 from __future__ import annotations
@@ -66,8 +67,11 @@ class AwaitedCalls:
                 lost.pop(self._journal.calls[int(entry.subject)][:2], None)
             elif entry.kind == Kind.RETURNED and self._journal.is_void(entry.subject) and self._loss_of(entry):
                 lost[self._journal.calls[int(entry.subject)][:2]] = entry
-        for entry in lost.values():
-            self._attempt.premises.doubt(entry.subject, self._loss_of(entry))
+        for target, entry in lost.items():
+            if is_lost(entry.value or b""):
+                self._attempt.premises.doubt(entry.subject, self._loss_of(entry))
+            else:
+                self.issuer.doubts[target] = entry.subject, self._loss_of(entry)
 
     def _loss_of(self, returned: JournalEntry) -> str:
         """Return why rule 5 applies to the call with this outcome, or ""."""

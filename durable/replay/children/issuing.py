@@ -19,6 +19,7 @@ from trilogue.durable.replay.call_values import Send
 from trilogue.durable.replay.children.continuing import argument_of
 from trilogue.durable.replay.children.host import AwaitingHost
 from trilogue.durable.replay.children.turns import CallTurns, Leaving, PendingCall, record_of
+from trilogue.durable.replay.journal import Subject
 from trilogue.durable.replay.matching.lookup import Wanted, wanted_for
 from trilogue.durable.replay.replay_order import BranchRequest
 
@@ -36,6 +37,7 @@ class CallIssuer:
         self._unawaited = attempt.branches.expressions.calls
         self._has_records = bool(self._journal.calls)
         self.groups: dict[str, str] = {}  # By the called actors.
+        self.doubts: dict[tuple[str, str], tuple[Subject, str]] = {}  # Why a new call of an actor's method needs an operator.
         # These three are indexed by the `id` of a send.
         self._waits: dict[int, PendingCall] = {}
         self._dropped: dict[int, object] = {}  # Calls that must not leave. They are removed from the sends in one pass.
@@ -65,10 +67,14 @@ class CallIssuer:
             if self._has_records and (index := await self._find(wait)) is not None:
                 request.is_inserted = False
                 self._attempt.identify(request, index)
+                request.is_retry |= self._journal.origin_of(index).is_inserted  # The recorded past may still depend on it.
                 return index
             if self._attempt.has_past:
                 request.wanted = request.wanted or wanted_for(wait.record)
             await self._attempt.defer(request)
+            if self.doubts and (doubt := self.doubts.get((call.session, call.method))) is not None:
+                self._attempt.premises.doubt(*doubt)
+                self._attempt.admit(request)
             self._host.check_new_call(call)
             self._turns.check_seqs()
             wait.is_new = True

@@ -115,6 +115,14 @@ class Trip:
 
         await give_up(ctx, how, work)
 
+    async def lose_patience(self, ctx: Context) -> None:
+        async def work():
+            await ctx.actor(Service, "hotel").reserve()
+
+        await give_up(ctx, "cancel and await", work)
+        await flaky()
+        await ctx.once("fallback", note, "fallback")
+
     async def peek(self, ctx: Context) -> str:
         handle = await ctx.actor(Service, "hotel").reserve.start()
         with contextlib.suppress(TimeoutError):
@@ -260,6 +268,13 @@ def test_but_only_an_operator_repeats_one_that_had_begun(system, trip):
     system.retry(parked.session, anyway=True)
     system.settle()
     assert effects == ["reserve hotel", "release hotel", "reserve hotel"]
+
+
+def test_a_retry_that_gives_the_child_up_again_needs_no_operator(system, trip):
+    outages.append(ConnectionError())
+    trip.lose_patience.send()
+    system.advance(hours=2)
+    assert effects == ["reserve hotel", "release hotel", "fallback"]
 
 
 def test_a_timeout_around_a_handle_only_peeks(system, trip):

@@ -767,10 +767,12 @@ def test_an_interrupted_call_gets_the_outcomes_of_its_awaited_calls_and_repeats_
 
 
 @stored("library")
-def test_an_actor_that_forgot_itself_has_only_the_later_call_and_its_key(library):
+def test_an_actor_that_forgot_itself_has_only_the_later_call_but_both_keys(library):
     assert [one.seq for one in library.client.history("Tally/reborn")] == [3]
     assert call(library, Tally, "reborn", "add", 1, key="new") == 1
-    assert call(library, Tally, "reborn", "add", 5, key="old") == 6
+    with pytest.raises(NoResult):
+        call(library, Tally, "reborn", "add", 5, key="old")
+    assert call(library, Tally, "reborn", "add", 5, key="newer") == 6
 
 
 @stored("library")

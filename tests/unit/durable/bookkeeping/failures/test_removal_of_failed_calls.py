@@ -18,7 +18,7 @@ from trilogue.actors.protocol.format.records import EXPIRY, Expiry
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.session.retention import expiry_rules
-from trilogue.client import Client, InvalidRange, Prefix, Rights, UsageError, new_token
+from trilogue.client import Client, Forbidden, InvalidRange, Prefix, Rights, UsageError, new_token
 from trilogue.client.client import parts_of
 from trilogue.client.commits import forgetting, unfinished_work
 from trilogue.client.commits.failures import kept as keeping
@@ -369,6 +369,15 @@ async def test_a_call_whose_message_is_removed_while_it_runs_is_not_kept(system,
         await asyncio.sleep(5)
         assert len(await system.bodies("letters")) == 1
         assert (await kept(system), await failed(system)) == (b"", [])
+
+
+@in_system
+async def test_a_restricted_client_cannot_delete_an_actor(system):
+    async with system.working(app):
+        await fail(order(system).pay, SECRET)
+    with pytest.raises(Forbidden, match="cannot delete the actor"):
+        await remove_with_restricted_token(system, "delete")
+    assert len(await system.bodies("Order/1")) == 1
 
 
 @in_system

@@ -147,7 +147,7 @@ class Attempt:
         self.journal = recorder.journal  # What this and earlier attempts have recorded.
         self.branches = branches
         self.is_straight = True
-        self.has_past = bool(self.journal.requests)
+        self.has_past = bool(self.journal.requested)
         self.expected_steps: set[Subject | None] = set()  # They are new because a failed call was replaced, not the code.
         self.is_closed = False
         self.overflow = ""  # The text of rule 8's error.

@@ -52,6 +52,7 @@ class Branch:
     is_in_step: bool = False  # True if its last request is a step.
     is_joining: bool = False  # True while it waits for other branches to end.
     is_orphan: bool = False  # See ``unwanted_tasks``.
+    is_passed: bool = False  # True if it was cancelled, and the handler has gone on before it had ended.
     handled_error: BaseException | None = None  # What its parent was handling when it created it.
     running: dict[Branch, None] = field(default_factory=dict)  # Its running children, and the orphans of its ended ones.
     timers: list[BranchTimer] = field(default_factory=list)  # The pending ones.

@@ -12,6 +12,7 @@ exception, its parent holds the failure. A request acts on a failure if:
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import islice, takewhile
 from types import TracebackType
@@ -74,6 +75,9 @@ class OpenFailures:
     def __contains__(self, failure: OpenFailure) -> bool:
         return failure in self._all
 
+    def __iter__(self) -> Iterator[OpenFailure]:
+        return iter(self._all)
+
     def clear(self) -> None:
         """Forget all failures."""
         self._all.clear()
@@ -82,10 +86,6 @@ class OpenFailures:
     def held_above(self, branch: Branch) -> list[OpenFailure]:
         """Return the failures that the branch or its ancestors hold."""
         return [failure for holder in branch.lineage() for failure in self._by_holder.get(holder, ())]
-
-    def after_stop(self) -> list[OpenFailure]:
-        """Return the errors since the handler got its stop, and the timeouts of the requests that it has made since."""
-        return [one for one in self._all if one.follows_stop]
 
     def branch_ended(self, branch: Branch) -> None:
         """Pass on the failures that the branch holds."""

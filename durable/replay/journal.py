@@ -175,7 +175,6 @@ class CallJournal:
         self.gone: set[Subject] = set()
         self.is_choice_open = False  # True if the next replay is to accept its differences (``premises``).
         self.requested: dict[Subject, JournalEntry] = {}  # The entries of the kind `REQUESTED`.
-        self.requests = 0
         self.timers = 0
         self._last_place = 0
         self._continued: set[Subject] = set()
@@ -203,7 +202,6 @@ class CallJournal:
             self._single[kind, entry.subject] = entry
             if kind == REQUESTED:
                 self.requested[entry.subject] = entry
-                self.requests += 1
             elif kind == _SET:
                 self.timers += 1
             elif kind == _CONTINUES:
@@ -227,7 +225,7 @@ class CallJournal:
 
     def check_room(self, size_bytes: int, requests: int = 0) -> None:
         """Raise `CallTooLong` unless the journal can take this many more bytes and requests."""
-        if self.requests + requests > REQUESTS_MAX or (requests and len(self.entries) > ENTRIES_MAX):
+        if len(self.requested) + requests > REQUESTS_MAX or (requests and len(self.entries) > ENTRIES_MAX):
             raise CallTooLong(f"a call may have {REQUESTS_MAX:,} steps and awaited calls: {_ADVICE_ON_LENGTH}")
         if self.size_bytes + size_bytes > JOURNAL_BYTES_MAX:
             raise CallTooLong(

@@ -39,7 +39,9 @@ class UnwantedTasks:
         return bool(self._orphans or self._branches.cancelled)
 
     def goes_on(self, branch: Branch) -> None:
-        """Note that the branch makes a request, or returns from the handler (rule 2)."""
+        """Note that the branch makes a request, or returns from the handler (rules 1 and 2)."""
+        for one in self._cancelled_by(branch):
+            one.is_passed = True
         failed = self._branches.failed
         for owner, born in _owners(branch):
             if owner in failed and failed[owner].ticks < born:

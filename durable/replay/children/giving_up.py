@@ -7,7 +7,7 @@
 3. A cancellation that an error has caused, as in a `TaskGroup`, may end in a retry, which needs the call. So the call is only
    *left*, unless that error is a refusal. If the handler then goes on, the attempt restarts, and rule 1 applies.
 4. If the attempt fails without having gone on, the call is void and its causes are revoked. But a call that had begun is made
-   again only if the operator lets it, because it may have done work.
+   again only if the operator lets it, because it may have done work. If another request has failed, the retry is for that one.
 
 An entry of the kind `GIVEN_UP` precedes the stop. A second one, which has a place, marks the end of the branch's wait.
 """
@@ -72,7 +72,9 @@ class GivenUpCalls:
         if returned is not None and not is_error(returned.value or b"") and not attempt.is_stopped(request):
             return True
         if journal.get(Kind.CAUGHT, index) is None:
-            attempt.failed(OpenFailure(JournalEntry(Kind.CAUGHT, index), index), request.branch)
+            attempt.failed(failure := OpenFailure(JournalEntry(Kind.CAUGHT, index), index), request.branch)
+            if any(one.is_passed or one.is_orphan for one in request.branch.lineage()):
+                attempt.record_failures([failure])
         return False
 
     def _begin(self, request: BranchRequest, index: int, call: OutgoingCall) -> bool:
@@ -169,6 +171,8 @@ class GivenUpCalls:
         if journal.get(Kind.STOPPED, "") is None:
             outcomes = {index: returned.value for index in sorted(self._given_up) if (returned := journal.get(RETURNED, index))}
             void = {index for index, one in outcomes.items() if is_error(one or b"") and not journal.get(Kind.CAUGHT, index)}
+            if any(one.error is not None and not is_refusal(one.error) for one in self._attempt.failures):
+                void -= journal.failures.keys()
             yield from (voiding(journal, index, outcomes[index]) for index in sorted(void) if not journal.is_void(index))
             for subject, place in self._causes_of(void) - self._causes_of(self._given_up - void):
                 yield JournalEntry(Kind.REVOKED, subject, 0, place)

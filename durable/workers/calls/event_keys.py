@@ -40,7 +40,7 @@ class EventKeys(CommitDraft):
     def key_parts(self) -> tuple[int, int, int]:
         """Return the current event's stamp, cause and salt. It keeps those of its first request."""
         start = self.start
-        if self._requests is not None and self._requests.attempt.journal.requests:
+        if self._requests is not None and self._requests.attempt.journal.requested:
             return start.stamp_us, start.cause, start.salt
         event, origin, setbacks, moved = self.event, self.origin, self.host.setbacks, self._effect.commit.moved
         salt = self.host.salt
@@ -101,5 +101,5 @@ class EventKeys(CommitDraft):
 
     def _record_use(self) -> None:
         self._is_use_new = False
-        if self._requests is not None and (self.start.cause or self._requests.attempt.journal.requests):
+        if self._requests is not None and (self.start.cause or self._requests.attempt.journal.requested):
             self._requests.record_start()

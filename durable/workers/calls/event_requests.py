@@ -254,7 +254,7 @@ class EventRequests:
 
     def failure_after_stop(self, error: BaseException) -> tuple[BaseException, bool] | None:
         """Return None if the handler's error ends the event as stopped. Otherwise return why it fails, and if a request has."""
-        failures = self.attempt.failures.after_stop()
+        failures = [one for one in self.attempt.failures if one.follows_stop]
         if not isinstance(error, asyncio.CancelledError):
             return error, self.attempt.revoke(error) or bool(failures)
         for failure in failures:

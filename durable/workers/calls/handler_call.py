@@ -382,7 +382,7 @@ class HandlerCall(CallServices):
             policy = self.handled.handler.retry if self.runner is None else self.runner.retry_of(self._stored_event())
             is_retried = all(most is None or self.attempt < most for most in (policy.attempts, attempts_allowed_by(error)))
             return self._requests.attempt.obstacle_to_failed(error, is_retried=is_retried)
-        if self.stored_steps or (self._requests is not None and self._requests.attempt.journal.requests):
+        if self.stored_steps or (self._requests is not None and self._requests.attempt.journal.requested):
             return error
         if self.unreadable in (UnreadablePart.STATE, None) and self._done_state:
             return error if self.runner is None or self.runner.may_park(self._stored_event()) else None

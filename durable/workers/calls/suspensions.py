@@ -66,7 +66,7 @@ class Suspensions:
 
     def _record_steps(self, one: SupervisedCall) -> None:
         """Otherwise the call would seem only to wait, and the calls behind it would time out (``sleeping_calls``, rule 6)."""
-        if one.machine.record_requests(one.call.own_requests().attempt.journal.requests):
+        if one.machine.record_requests(len(one.call.own_requests().attempt.journal.requested)):
             self._commit_journal(one.call)
 
     def _commit_journal(self, call: HandlerCall) -> None:

@@ -123,6 +123,29 @@ class Trip:
         await flaky()
         await ctx.once("fallback", note, "fallback")
 
+    async def go_on_early(self, ctx: Context, failing: str) -> None:
+        """The `gather` raises before the child has ended."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(10):
+                await asyncio.gather(ctx.sleep("other", 3600), ctx.actor(Service, "hotel").reserve())
+        await ctx.once("try", flaky if failing == "step" else list)
+        await flaky()
+        await ctx.once("fallback", note, "fallback")
+
+    async def fail_beside(self, ctx: Context) -> None:
+        async def reserve():
+            with contextlib.suppress(TimeoutError):
+                await asyncio.wait_for(ctx.actor(Service, "hotel").reserve(), 10)
+            gave_up.set()
+
+        async def fail_afterwards():
+            await gave_up.wait()
+            await flaky()
+
+        gave_up = asyncio.Event()
+        await asyncio.gather(reserve(), ctx.once("beside", fail_afterwards))
+        await ctx.once("fallback", note, "fallback")
+
     async def peek(self, ctx: Context) -> str:
         handle = await ctx.actor(Service, "hotel").reserve.start()
         with contextlib.suppress(TimeoutError):
@@ -273,6 +296,21 @@ def test_but_only_an_operator_repeats_one_that_had_begun(system, trip):
 def test_a_retry_that_gives_the_child_up_again_needs_no_operator(system, trip):
     outages.append(ConnectionError())
     trip.lose_patience.send()
+    system.advance(hours=2)
+    assert effects == ["reserve hotel", "release hotel", "fallback"]
+
+
+@pytest.mark.parametrize("failing", ["step", "method"])
+def test_a_child_stays_given_up_if_its_parent_has_gone_on_before_its_end(system, trip, failing):
+    outages.append(OSError("down"))
+    trip.go_on_early.send(failing)
+    system.advance(hours=2)
+    assert effects == ["reserve hotel", "release hotel", "fallback"]
+
+
+def test_a_child_stays_given_up_if_the_retry_is_for_another_step(system, trip):
+    outages.append(OSError("down"))
+    trip.fail_beside.send()
     system.advance(hours=2)
     assert effects == ["reserve hotel", "release hotel", "fallback"]
 

@@ -345,6 +345,8 @@ async def test_a_restricted_caller_cancels_and_replaces_only_its_own_schedules(s
             await note.schedule(after=1, every=100, name=own_name)("cancelled")
             await note.unschedule(own_name)
         await note.schedule(after=1, every=100, name=name)("replaced")
+        if name is None:  # A repeating schedule without a name replaces no other.
+            await note.unschedule()
         await note.schedule(after=8, every=100, name=name)("kept")
         await ann.send("Wallet/a", call_bytes("note:n\nbob", UNSCHEDULE))
         await asyncio.sleep(10)

@@ -141,7 +141,7 @@ def bearer(name: str = "bob", **rights: Any) -> dict[str, str]:
     return {"authorization": f"Bearer {token_of(name, **rights)}"}
 
 
-def app_with_counter(name: str, *, class_name: str = "Counter", is_newer: bool = False) -> App:
+def app_with_counter(name: str, *, class_name: str = "Counter", is_newer: bool = False, **options: Any) -> App:
     @dataclass
     class Counter:
         def one(self) -> int:
@@ -152,7 +152,7 @@ def app_with_counter(name: str, *, class_name: str = "Counter", is_newer: bool =
             def two(self) -> int:
                 return 2
 
-    (made := App(name)).actor(name=class_name)(Counter)
+    (made := App(name, **options)).actor(name=class_name)(Counter)
     return made
 
 
@@ -408,7 +408,7 @@ async def test_a_gateway_picks_up_the_actor_classes_of_a_new_deploy(system):
         async with system.working(app_with_counter("count", is_newer=True)):
             assert (await http("POST", "actor/Counter/a/two")).json == 2
         assert [one.seq for one in await system.client.history(CATALOGUE, last=10)] == [2]
-        await deploy(system, app_with_counter("count", class_name="Renamed"))
+        await deploy(system, app_with_counter("count", class_name="Renamed", retired=["Counter"]))
         while (await http("POST", "actor/Counter/a/one?one_way=true")).status != 404:  # noqa: ASYNC110
             await asyncio.sleep(0.1)
 
@@ -419,7 +419,7 @@ async def test_a_class_name_belongs_to_one_group_until_that_group_is_removed(sys
     assert sorted(type(one).__name__ for one in outcomes) == ["NoneType", "UsageError"]
     owner = "ab"[outcomes.index(None)]
     await deploy(system, app_with_counter(owner, class_name="Renamed"))
-    with pytest.raises(UsageError, match=f"Counter belongs to the app {owner}.*handlers remove {owner}.*again.*begin="):
+    with pytest.raises(UsageError, match=f"Counter belongs to the app {owner}.*handlers remove {owner}.*begin=.*again"):
         await deploy(system, app_with_counter("c"))
     assert "c" not in await operator_commands.groups(system.client)
     await operator_commands.remove(system.client, owner)
@@ -472,7 +472,7 @@ async def test_the_command_line_accepts_arguments_as_name_value_pairs_or_json(sy
 async def test_reading_a_state_needs_the_group_option_only_if_several_groups_handle_the_session(system):
     seq = (await system.client.send("room", b"hi")).seq
     for name in "ab":
-        (one := App(name)).on("room")(lambda event, ctx, name=name: ctx.state.update(by=name))
+        (one := App(name, begin="first")).on("room")(lambda event, ctx, name=name: ctx.state.update(by=name))
         async with system.working(one):
             await one.state(system.client, "room", after=seq)
         assert (await actor_calls.state(system.known, "room", None, "b" if name == "b" else None))["state"] == {"by": name}

@@ -15,7 +15,7 @@ import pytest
 from asgi import AsgiRequest
 from in_process_system import TOKEN, in_system
 from members import Http, holder, keyed_gateway
-from trilogue import App, Client, Context, caller_may_signal, internal, read_only
+from trilogue import App, Client, Context, RetryPolicy, caller_may_signal, internal, read_only, retried
 from trilogue.client import UsageError
 from trilogue.cluster.gateway import Gateway
 
@@ -41,6 +41,7 @@ class Order:
         ctx.emit("waiting for a price")
         return await ctx.receive("price", Decimal)
 
+    @retried(RetryPolicy(attempts=1))
     async def book(self, ctx: Context) -> None:
         await ctx.once("hold", str)
         raise KeyError("seat")

@@ -62,6 +62,7 @@ class Order:
     async def delegate(self, ctx: Context) -> str:
         return await ctx.actor(Order, "child").pay()
 
+    @retried(RetryPolicy(attempts=1))
     async def wait(self, ctx: Context) -> None:
         await self.pay(ctx)
         await ctx.receive("never")

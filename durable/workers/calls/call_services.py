@@ -39,7 +39,7 @@ from trilogue.durable.workers.calls.event_requests import EventRequests
 from trilogue.durable.workers.calls.event_writers import EventWriters
 from trilogue.durable.workers.calls.lost_work import HeldUndoing
 from trilogue.durable.workers.calls.worker_services import Host
-from trilogue.durable.workers.failures.child_stalls import ChildStalls
+from trilogue.durable.workers.failures.child_stalls import ChildStalls, awaits_repetition
 from trilogue.durable.workers.rules.effects import CallHandlerEffect, CallResult, Claiming
 from trilogue.durable.workers.rules.imports import repeating_text
 from trilogue.durable.workers.values.value_transfers import ValueRead
@@ -368,6 +368,8 @@ class CallServices(EventKeys):
             if requests.awaited is not None:
                 result.awaited_positions, requests.awaited_positions = {*requests.awaited_positions}, []
                 result.stall = None if self._stalls is None else self._stalls.report()
+                if (last := self.handled.commit) is not None and last.parked is not None and last.parked.is_stalled:
+                    result.is_repeating = awaits_repetition(requests.attempt.journal)
                 result.seqs_logged = requests.awaited.turns.seqs_logged
                 result.acted_on = requests.awaited.take_acted_on(has_returned=False) or ()
                 self._recount_sends()

@@ -12,7 +12,16 @@ from contextvars import Context
 from trilogue.actors.protocol.format.handler_sessions import Stall
 from trilogue.client.calls.stalls import StallWatchers
 from trilogue.durable.replay.attempt import Attempt
+from trilogue.durable.replay.children.continuing import outstanding_calls
+from trilogue.durable.replay.journal import CallJournal, Kind
 from trilogue.durable.workers.failures.step_failures import FailuresHost
+
+
+def awaits_repetition(journal: CallJournal) -> bool:
+    """Return whether an awaited call has no outcome yet, and an earlier call of that method to that actor is void."""
+    failed = {call[:2] for index, call in enumerate(journal.calls) if journal.is_void(index)}
+    awaited = (index for index, _, _ in outstanding_calls(journal, ()) if journal.get(Kind.HANDED, index) is None)
+    return bool(failed) and any(journal.calls[index][:2] in failed for index in awaited)
 
 
 class ChildStalls:

@@ -971,7 +971,7 @@ class Dispatcher:
         fields = self._worker, self._token, handled.called_us, deaths, is_seized, progress_us, result.failing, result.stall
         claim = _new(Claim, fields)
         parked = last.parked if result.cursor == last.cursor else None
-        if parked is not None and is_further:  # The retry has got past the error, so its callers may wait again.
+        if parked is not None and is_further and not result.is_repeating:  # It has got past the error.
             parked = parked._replace(is_stalled=False)
         commit = commit_after(last, result, state, handled.number + 1, parked, claim)
         if result.is_claim and result.awaited_positions:

@@ -97,6 +97,7 @@ class CallResult:
     deaths: int = 0  # What the claim counts, unless `is_claim`.
     failing: Sequence[Any] = ()  # The claim's `failing`.
     stall: Stall | None = None  # The claim's `stall`.
+    is_repeating: bool = False  # True if a stalled call awaits a child again that has failed, so it is still stalled.
     values: Sequence[ValueWrite] = ()  # The large values to which `sends` and `results` refer, until they are written.
     logs_state: bool = False  # True if the sends leave the commit no room for the state.
     acted_on: Sequence[FailedChild] = ()  # The failures on which the call has acted, until they are closed.

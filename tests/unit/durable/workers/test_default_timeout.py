@@ -7,7 +7,7 @@ from dataclasses import dataclass
 import pytest
 
 from in_process_system import in_system
-from trilogue import App, Context, RetryPolicy, TerminalError
+from trilogue import App, CallStalled, Context, RetryPolicy, TerminalError
 from trilogue.durable.workers.awaiting import sleeping_calls
 
 app = App("job")
@@ -125,9 +125,8 @@ class Busy:
 
     async def last_child(self, ctx: Context) -> None:
         asleep = [ctx.actor(Busy, f"{ctx.id}{k}").sleep() for k in range(3)]
-        await asyncio.gather(
-            ctx.actor(Busy, "park").answer.options(timeout_s=SLOW_S)(), *asleep, ctx.actor(Busy, "last").step()
-        )
+        blocked = ctx.actor(Busy, "park").answer.options(timeout_s=SLOW_S)()  # Its error would stall this call.
+        await asyncio.gather(blocked, *asleep, ctx.actor(Busy, "last").step(), return_exceptions=True)
 
     async def large_journal(self, ctx: Context) -> None:
         await ctx.once("large", asyncio.sleep, 0, bytes(100_000))
@@ -150,7 +149,11 @@ class Busy:
 
     async def meet(self, ctx: Context, other: str, step_s: float, journal_bytes: int) -> None:
         await ctx.once("until both have begun", asyncio.sleep, 1, bytes(journal_bytes))
-        await asyncio.gather(ctx.once("beside", asyncio.sleep, step_s), self.ask(ctx, other))
+        beside = asyncio.ensure_future(ctx.once("beside", asyncio.sleep, step_s))
+        try:
+            await self.ask(ctx, other)
+        finally:
+            beside.cancel()  # A failed attempt would wait for it.
 
 
 @pytest.fixture
@@ -184,4 +187,4 @@ async def test_neither_a_step_nor_a_large_journal_hides_a_deadlock(system, step_
         meets = {other: system.client.actor(Busy, one).meet.options(timeout_s=SLOW_S) for one, other in ("ab", "ba")}
         calls = (meet(other, step_s, journal_bytes) for other, meet in meets.items())
         outcomes = await asyncio.gather(*calls, return_exceptions=True)
-    assert "CallTimeout" in {getattr(one, "type_name", None) for one in outcomes}
+    assert "CallTimeout" in {one.type_name for one in outcomes if isinstance(one, CallStalled)}

@@ -319,6 +319,19 @@ def _cancel(weak: ref[asyncio.Task[Any]], notify: _Notify | None, /, *args: Any,
     return type(task).cancel(task, *args, **kwargs)
 
 
+def intercept_uncancel(task: asyncio.Task[Any], notify: _Notify) -> None:
+    """Tell `notify` when the task's last cancellation is withdrawn, as by a timeout that has ended within the task."""
+    task.uncancel = partial(_uncancel, ref(task), notify)  # type: ignore[method-assign]
+
+
+def _uncancel(weak: ref[asyncio.Task[Any]], notify: _Notify, /) -> int:
+    if (task := weak()) is None:
+        return 0
+    if not (left := type(task).uncancel(task)):
+        notify(task)
+    return left
+
+
 def task_creator() -> tuple[str, FrameType | None]:
     """In a task factory, return the module that is creating the task, and the frame of `as_completed` if it uses that."""
     frame, as_completed = sys._getframe(2), None

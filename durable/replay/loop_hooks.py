@@ -26,6 +26,7 @@ from trilogue.durable.replay.asyncio_internals import (
     intercept_task_factory,
     intercept_threads,
     intercept_timers,
+    intercept_uncancel,
     module_of,
     release_error,
     repair_task_groups,
@@ -96,7 +97,13 @@ class Scope:
                 self.branches.excuse()
             else:
                 self.branches.expressions.task_cancelled(task)
+                intercept_uncancel(task, self._uncancelled)
             self.branches.note_cancellation(task)
+
+    def _uncancelled(self, task: asyncio.Task[Any]) -> None:
+        """The task goes on, as after a timeout within its step or within the worker's wait, so nothing waits for its end."""
+        if self.branches is not None and (branch := self.branches.by_task.get(task)) is not None:
+            self.branches.passed_cancellation(branch)
 
     def time_out(self, expire: Callable[[], object]) -> None:
         """Let a timeout of a branch expire."""

@@ -24,6 +24,7 @@ from trilogue.actors.protocol.format.headers import Content, HeadedBody, body_in
 from trilogue.actors.protocol.messages import Ack
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage, pack_call, unpack_call
 from trilogue.client.calls.outcomes import MESSAGE_CHARACTERS_MAX, Failure, failure_behind, failure_in
+from trilogue.client.calls.tracer import is_muted
 from trilogue.client.outbox.failures import error_in
 from trilogue.client.outbox.outbox import ManyMessages
 from trilogue.values.exceptions import text_of
@@ -62,7 +63,7 @@ class Spans:
     """Creates the spans of one process."""
 
     def __init__(self, tracer_provider: trace.TracerProvider | None) -> None:
-        self._tracer = trace.get_tracer("trilogue", tracer_provider=tracer_provider)
+        self._recording = trace.get_tracer("trilogue", tracer_provider=tracer_provider)
 
     # ------------------------------------------------------------------ the sender's side
 
@@ -178,6 +179,10 @@ class Spans:
             name = f"{operation} {actor_class}.{method}"
             attributes |= {"messaging.destination.template": f"{actor_class}/*", "trilogue.method": method}
         return self._start_span(name, parent, role, attributes)
+
+    @property
+    def _tracer(self) -> trace.Tracer:
+        return trace.NoOpTracer() if is_muted.get() else self._recording
 
     def _start_span(self, name: str, parent: Context | None, role: SpanKind, attributes: Mapping[str, Any]) -> Span:
         span = self._tracer.start_span(name, parent, role, attributes)

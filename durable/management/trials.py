@@ -26,6 +26,7 @@ from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.early_results import Listening
 from trilogue.client.calls.stalls import StallWatchers
+from trilogue.client.calls.tracer import is_muted
 from trilogue.client.commits.commits import HandlerCommit, Parked
 from trilogue.client.commits.forgetting import running_session
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
@@ -203,6 +204,7 @@ class ReplayTrial:
             return note_task(call.handled, task, module)
 
         limit_host.set(self)
+        is_muted.set(True)
         running_session.set(call.session)
         call.scope = loop_hooks.Scope(asyncio.current_task(), follow).enter()
         return await call.run()

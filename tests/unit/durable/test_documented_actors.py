@@ -360,7 +360,7 @@ class Shipping:
 
 
 FIX = "trackng", "tracking"
-WITH_POLICY = "    async def ship(", "    @retried(RetryPolicy(attempts=None))\n    async def ship("
+WITH_POLICY = "attempts=1", "attempts=None"
 
 
 @pytest.fixture
@@ -412,17 +412,21 @@ def test_a_parked_shipment_continues_after_a_fix_and_a_retry(trilogue_system, sh
     assert (system.failures, shipping.counts()) == ([], (1, 1))
 
 
-@pytest.mark.parametrize(("changes", "labels"), [([FIX], 1), ([FIX, ('"buy label"', '"buy label 2"')], 2)])
-def test_a_sleeping_shipment_wakes_with_the_new_code_and_repeats_only_a_renamed_step(
-    trilogue_system, shipping, changes, labels
-):
+@pytest.mark.parametrize("renames", [False, True])
+def test_a_sleeping_shipment_wakes_with_the_new_code_unless_a_step_is_renamed(trilogue_system, shipping, renames):
     system, faulty = trilogue_system, shipping.version()
     system.start(faulty.app)
     handle = system.client.actor(faulty.Shipment, 17).ship.start("Oslo")
     system.advance(hours=1)
-    system.start(shipping.version(*changes).app)
+    if renames:
+        system.allow_failures()
+        system.start(shipping.version(FIX, ('"buy label"', '"buy label 2"')).app)
+        system.advance(hours=1)
+        [failure] = system.failures
+        assert (failure.is_parked, "step 'buy label' is recorded" in failure.error, shipping.counts()) == (True, True, (1, 0))
+    system.start(shipping.version(FIX).app)
     system.advance(hours=1)
-    assert (handle.result(), shipping.counts()) == ("X1", (labels, 1))
+    assert (handle.result(), shipping.counts()) == ("X1", (1, 1))
 
 
 @pytest.mark.parametrize("way", ["command", "listing", "handle"])

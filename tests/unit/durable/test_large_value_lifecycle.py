@@ -26,7 +26,7 @@ from trilogue.durable.catalogue.readable import call_text
 from trilogue.durable.management import operator_commands
 from trilogue.durable.management.timeline.values import arguments_of, result_of
 
-app = App("boxes")
+app = App("boxes", begin="first")
 DATA = random.Random(1).randbytes(2_200_000)
 VALUE = large_value(DATA)
 LONG = "long" * 50

@@ -17,7 +17,7 @@ from trilogue.actors.protocol.errors import UsageError
 from trilogue.durable.replay import asyncio_internals as internals
 from trilogue.durable.replay.asyncio_internals import Waiting
 from trilogue.durable.replay.branches import Branch
-from trilogue.durable.replay.frames import recognizes_finished_frames
+from trilogue.durable.replay.frames import sees_finished_frames
 from trilogue.durable.replay.loop_hooks import Scope
 
 SETTLING_TURNS: Final = 2
@@ -191,10 +191,6 @@ async def _sees_failures(trial: _Trial) -> bool:
     return task.exception() is not None and is_seen and not internals.is_unseen(task)
 
 
-async def _sees_finished_frames(trial: _Trial) -> bool:
-    return recognizes_finished_frames()
-
-
 _TRIALS: Final[dict[str, Callable[[_Trial], Coroutine[Any, Any, bool]]]] = {
     "which code creates a task": _sees_new_tasks,
     "which future a task awaits": _sees_awaited_future,
@@ -212,7 +208,7 @@ _TRIALS: Final[dict[str, Callable[[_Trial], Coroutine[Any, Any, bool]]]] = {
     "which exception a task is handling": _sees_unwinding,
     "the tasks that a failed asyncio.gather leaves": _sees_orphans,
     "whether a task's exception was retrieved": _sees_failures,
-    "whether a frame has finished (gc.is_tracked)": _sees_finished_frames,
+    "whether a frame has finished (gc.is_tracked)": lambda _: sees_finished_frames(),
 }
 """The trials, by what the replay must be able to see."""
 

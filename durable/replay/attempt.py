@@ -128,7 +128,6 @@ class Attempt:
     on_caught: Callable[[], None] | None = None  # Is called when a request has acted on failures.
     must_restart = False  # True if the next attempt is due at once, and this one does not count.
     obstacle: CannotContinue | None = None  # rule 10
-    compensations: Compensations | None = None  # Set once the handler has gone on after an error.
     _last_caught: tuple[BaseException, JournalEntry] | None = None  # rule 7
     _saving: asyncio.TimerHandle | None = None
     _saving_s = 0.0  # When that timer is due.
@@ -158,6 +157,7 @@ class Attempt:
         self._mistake: UsageError | None = None
         self._committed = 0  # A number of entries.
         self._checks = 0  # How often the commit has proved to be the newest.
+        self.compensations = Compensations()
         self._last_ack = LastAck()
         self._checking = SharedWork()
         self._committing = SharedWork()
@@ -346,7 +346,8 @@ class Attempt:
             self.ending.cancel_soon()
         if (root := self.branches.root).last_error is not None:
             release_frames(root.last_error)
-        root.last_error = root.expired = self._mistake = self.compensations = None
+        root.last_error = root.expired = self._mistake = None
+        self.compensations = Compensations()
         if self.is_straight:
             return
         self.branches.failed.clear()
@@ -479,13 +480,8 @@ class Attempt:
 
     def work_requested(self, running: Branch) -> None:
         """Note that the running branch makes a step or a call, which may compensate for an error."""
-        if (handled := self.branches.handled_error(running)) is not None or self.compensations is not None:
-            self._own_compensations().work_requested(handled)
-
-    def _own_compensations(self) -> Compensations:
-        if self.compensations is None:
-            self.compensations = Compensations()
-        return self.compensations
+        if (handled := self.branches.handled_error(running)) is not None or self.compensations.caught:
+            self.compensations.work_requested(handled)
 
     async def replay_failure(self, request: BranchRequest, label: str) -> None:
         """Raise the next recorded failure of the request's subject, if there is one (rules 1 and 4)."""
@@ -511,7 +507,7 @@ class Attempt:
 
     def recurs(self, error: BaseException, label: str, recorded: JournalEntry, revocation: JournalEntry | None) -> None:
         """Note that a branch gets the error of a recorded failure. The entry `revocation` would let its request run again."""
-        self._own_compensations().caught(error)
+        self.compensations.caught.append(error)
         error.add_note(f"In an earlier attempt, {label} failed, and the handler continued with other work.")
         if revocation is not None:
             error.add_note("To run it again, let the call go on anyway, or start it afresh: see `trilogue handlers retry`.")
@@ -648,7 +644,7 @@ class Attempt:
             if failure.follows_stop and failure.error is not None and failure.entry.kind == Kind.FAILED:
                 self._last_caught = failure.error, failure.entry
             if failure.error is not None:
-                self._own_compensations().caught(failure.error)
+                self.compensations.caught.append(failure.error)
             failure.error = failure.traceback = failure.task = None
             if failure.entry.kind in FAILURES:
                 self._replayed[failure.subject] = self._replayed.get(failure.subject, 0) + 1

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from types import FrameType
 
 
-def recognizes_finished_frames() -> bool:
+async def sees_finished_frames() -> bool:
     """Return whether the collector tracks a frame only once it has finished, as in CPython. `release_frames` needs that."""
 
     def own_frame() -> Iterator[FrameType]:

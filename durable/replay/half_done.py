@@ -33,21 +33,17 @@ class Compensations:
     """The errors that one attempt has compensated (rule 2)."""
 
     def __init__(self) -> None:
-        self._caught: list[BaseException] = []
+        self.caught: list[BaseException] = []  # The errors of requests after which the method has gone on.
         self._compensated: dict[int, BaseException] = {}  # By their ids, because an exception need not be hashable.
-
-    def caught(self, error: BaseException) -> None:
-        """Note that the method goes on after a request has raised this error."""
-        self._caught.append(error)
 
     def work_requested(self, handled: BaseException | None) -> None:
         """Note a step or a call. `handled` is the error that its task is handling."""
         if handled is not None:
-            self._caught.append(handled)
-        while self._caught:
-            if id(error := self._caught.pop()) not in self._compensated:
+            self.caught.append(handled)
+        while self.caught:
+            if id(error := self.caught.pop()) not in self._compensated:
                 self._compensated[id(error)] = error
-                self._caught += error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+                self.caught += error.exceptions if isinstance(error, BaseExceptionGroup) else ()
 
     def covers(self, error: BaseException | None, depth: int = 0) -> bool:
         """Return whether the error is compensated."""

@@ -60,24 +60,17 @@ class Inputs:
         reading = self._reader.read(work, is_alone=self._is_alone())
         return StoredInputs(NO_CHECKSUM, reading.before_run(), reading.preview), reading if reading.has_parts else None
 
-    def difference(self, work: partial[Any], stored: StoredInputs) -> InputsDifference | None:
-        """Return how a step's inputs differ from the recorded ones, or None if they are equal as far as those tell."""
+    def difference(self, work: partial[Any], stored: StoredInputs) -> tuple[str, str] | None:
+        """Show a step's recorded and its present inputs, or return None if they are equal as far as the record tells."""
         if stored.digest is None and not (
             stored.arguments and differs_from_checksum(work, stored.arguments, self._surroundings)
         ):
             return None
         reading = self._reader.read(work, is_alone=self._is_alone())
         if stored.digest is None:
-            return InputsDifference("other inputs, of which its record has only a checksum", reading.preview)
+            return "other inputs, of which its record has only a checksum", reading.preview
         if (label := reading.differing(stored.digest)) is None:
             return None
         if (present := reading.preview) == stored.preview:
             present += f"{'; ' if present else ''}{label or 'an argument'} differs where this does not show it"
-        return InputsDifference(stored.preview, present)
-
-
-class InputsDifference(NamedTuple):
-    """The recorded and the present inputs of a step, for people."""
-
-    recorded: str
-    present: str
+        return stored.preview, present

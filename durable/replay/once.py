@@ -201,9 +201,7 @@ class Steps:
         if work.func is not perform and (found := self._inputs.difference(work, stored)) is not None:
             if self._uses[name].has_returned:
                 raise self._used_again(name)
-            self.attempt.premises.differs(
-                name, f"step {name!r} with ({found.recorded})", f"step {name!r} with ({found.present})"
-            )
+            self.attempt.premises.differs(name, *(f"step {name!r} with ({shown})" for shown in found))
 
     def _is_within_another(self, name: str) -> bool:
         """Return whether an earlier attempt has run this step within one that is not running now."""

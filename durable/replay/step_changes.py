@@ -7,7 +7,7 @@
 
 from __future__ import annotations
 
-from functools import cache, partial
+from functools import partial
 from types import FunctionType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -41,6 +41,9 @@ class StepChanges:
     """Watches the state during the steps of one attempt."""
 
     def __init__(self, branches: Branches) -> None:
+        from trilogue.durable.lost_attributes.snapshots import Snapshot  # pydantic would slow down the command line.
+
+        self._snapshot = Snapshot
         self._branches = branches
         self._latest: StateBefore | None = None  # When the last step of a `gather` begins, all its branches have started.
 
@@ -48,7 +51,7 @@ class StepChanges:
         """Note the state as a step begins, or return None if it cannot be compared."""
         if len(self._branches.by_task) > BRANCHES_MAX:
             return None
-        self._latest = StateBefore(state := running_state(), _snapshot_class()(state), self._places())
+        self._latest = StateBefore(state := running_state(), self._snapshot(state), self._places())
         return self._latest
 
     def has_changed(self, before: StateBefore) -> bool:
@@ -68,13 +71,6 @@ class StepChanges:
     def _places(self) -> dict[Branch, object]:
         """Return what each branch waits for. That is None if it is about to run."""
         return {one: one.outcomes if one.is_inside else awaited_by(one) for one in self._branches.by_task.values()}
-
-
-@cache
-def _snapshot_class() -> type[Snapshot]:
-    from trilogue.durable.lost_attributes.snapshots import Snapshot  # pydantic would slow down the command line.
-
-    return Snapshot
 
 
 def changed_text(name: str) -> str:

@@ -356,8 +356,7 @@ class HandlerCall(CallServices):
 
     def _is_accident(self, error: BaseException) -> bool:
         """Return whether the method has neither refused its call with this error, nor compensated for it."""
-        compensations = None if self._requests is None else self._requests.attempt.compensations
-        return not (is_refusal(error) or (compensations is not None and compensations.covers(error)))
+        return not (is_refusal(error) or (self._requests is not None and self._requests.attempt.compensations.covers(error)))
 
     def _keeps_work(self) -> bool:
         """Return whether the event is a call that has done work. If so, copy its message, which retention may remove."""

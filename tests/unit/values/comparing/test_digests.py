@@ -298,7 +298,7 @@ def test_a_client_in_a_variable_of_the_module_does_not_count():
 
 def test_the_actor_counts_only_while_no_other_task_can_change_it():
     first, second = partial(Actor(1)._pay), partial(Actor(2)._pay)
-    assert "self.cents differs" in inputs().difference(second, record(first)).present
+    assert "self.cents differs" in inputs().difference(second, record(first))[1]
     assert inputs(is_alone=False).difference(second, record(first)) is None
     assert inputs().difference(second, record(first, reader=inputs(is_alone=False))) is None
 
@@ -359,7 +359,7 @@ def test_a_difference_shows_both_requests():
 
     difference = inputs().difference(partial(charge, "ann", 25), record(partial(charge, "ann", 10)))
     assert difference == ("account='ann', cents=10", "account='ann', cents=25")
-    assert "argument 1 differs" in inputs().difference(partial(pay, middle(1)), record(partial(pay, middle(2)))).present
+    assert "argument 1 differs" in inputs().difference(partial(pay, middle(1)), record(partial(pay, middle(2))))[1]
 
 
 # ---------------------------------------------------------------------- what release 0.8.0 has stored

@@ -135,6 +135,7 @@ class BranchTimer:
         self.branch.slept_s += self.delay_s
         if not self.is_sleep:
             self.branch.expired = self
+            self._branches.excuse()
         self._callback()
 
     def _unlist(self) -> None:

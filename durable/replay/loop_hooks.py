@@ -105,18 +105,12 @@ class Scope:
         if self.branches is not None and (branch := self.branches.by_task.get(task)) is not None:
             self.branches.passed_cancellation(branch)
 
-    def time_out(self, expire: Callable[[], object]) -> None:
-        """Let a timeout of a branch expire."""
-        if self.branches is not None:
-            self.branches.excuse()
-        expire()
-
     def branch_ended(self, branch: Branch, task: asyncio.Task[Any]) -> None:
         """Note that a task of the handler has ended."""
         if self.branches is not None and not has_returned(task):
             self.branches.note_failure(branch, error_of(task))
-        if self.branches is not None and not task.cancelled() and not has_returned(task):
-            self.branches.excuse()
+            if not task.cancelled():
+                self.branches.excuse()
         release_error(task)
 
     @property
@@ -200,8 +194,6 @@ def _set_timer(
             if not is_sleep or branch.fired < SLEEPS_IN_A_ROW_MAX:
                 branches = scope.own_branches()
                 fire = partial((context or copy_context()).run, callback, *values)
-                if not is_sleep:
-                    fire = partial(scope.time_out, fire)
                 timer = BranchTimer(branches, is_sleep, fire, partial(set_timer, due_s))
                 timer.delay_s = due_s - zero_s()
                 branches.add_timer(timer)

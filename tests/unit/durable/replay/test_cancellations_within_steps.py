@@ -162,7 +162,7 @@ class Job:
                     await survive(mishap)
                 await ctx.once("work", hang_after, mishap)
             except asyncio.CancelledError:
-                ran.clear()
+                await ctx.once("clear", ran.clear)
                 if place == "method":
                     await survive(mishap)
                 await ctx.once("undo", fail_twice, mishap, retry=THRICE)

@@ -121,16 +121,16 @@ def test_a_cancellation_excuses_only_the_calls_that_it_may_concern(method, doors
         assert rung == doors
 
 
+@pytest.mark.parametrize("ending", [["report"], ["report", "join"]], ids=str)
 @pytest.mark.parametrize("shape", ["wait", "as_completed", "loop"])
-def test_tasks_that_a_stop_misses_cause_no_work_during_the_compensation(shape):
-    assert run("tour", shape, ["report"]) == "a b depot"
+def test_tasks_that_a_stop_misses_cause_no_work_during_the_compensation(shape, ending):
+    assert run("tour", shape, ending) == "a b depot"
 
 
 @pytest.mark.parametrize(
     ("shape", "ending", "doors"),
     [
         ("wait", ["join"], "a b c late late late"),
-        ("wait", ["report", "join"], "a b c depot late"),
         ("shield", ["report"], "a b c depot late late late"),
     ],
 )

@@ -8,8 +8,7 @@ from dataclasses import dataclass
 import pytest
 
 from trilogue import App, Context
-from trilogue.client import UsageError
-from trilogue.testing import TestSystem
+from trilogue.testing import HandlerFailed, TestSystem
 
 pytestmark = [pytest.mark.environments("replay", "pythons"), pytest.mark.real_clock]
 
@@ -87,7 +86,7 @@ def test_a_step_that_has_timed_out_runs_once(start, caplog):
         log.append("end")
 
     run(lambda ctx: STARTS[start](work(ctx)), calls=2)
-    assert log == ["slow", "other", "end", "end"] * 2
+    assert log == ["slow", "other", "end", "end", "end"] * 2  # The test system adds a replay to the one after the sleep.
     assert [one.message for one in caplog.records if one.name == "asyncio"] == []
 
 
@@ -101,7 +100,9 @@ def test_a_cancellation_that_does_not_recur_in_an_unfollowed_task_is_an_error():
         except TimeoutError:
             await ctx.once("other", log.append, "other")
 
-    with pytest.raises(UsageError, match="step 'slow' was cancelled in a task that a replay cannot follow"):
+    with pytest.raises(
+        HandlerFailed, match="UsageError: in an earlier attempt, step 'slow' was cancelled in a task that a replay cannot"
+    ):
         run(lambda ctx: STARTS["new context"](work(ctx)))
     assert log == ["slow", "other"]
 

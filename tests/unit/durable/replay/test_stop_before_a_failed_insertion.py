@@ -39,6 +39,10 @@ def test_a_stop_ends_a_call_that_is_parked_by_a_child_which_a_deploy_has_inserte
     assert [one.is_parked for one in system.failures] == [True]
     assert run.handle(1).cancel(running=True)
     system.settle()
+    [parked] = system.failures  # The replay that would compensate differs from the journal too.
+    assert "the replay differs from the journal" in parked.error
+    system.retry(parked.session, anyway=True)
+    system.settle()
     assert app.calls(system.client) == []
 
 
@@ -66,6 +70,7 @@ def test_a_stop_holds_if_a_new_bug_fails_the_replay_before_it(trilogue_system):
     assert handle.cancel(running=True)
     system.settle()
     bugs.clear()
-    app.resume(system.client, app.calls(system.client, status="failed"))
+    assert ([one.is_parked for one in system.failures], effects) == ([True], ["charge"])
+    system.retry("Order/1")
     system.settle()
     assert effects == ["charge", "refund"]

@@ -7,6 +7,7 @@ from decimal import Decimal
 
 import pytest
 
+from trilogue import RetryPolicy, retried
 from trilogue.client import InvalidArguments, InvalidRange, MessageTooLarge, Overloaded, UsageError
 from trilogue.cluster import App, Context, read_only
 from trilogue.testing import TestSystem
@@ -78,6 +79,7 @@ class Order:
             await ctx.sleep("poll", 3600)
             self.log.append(str(ctx.now - began))
 
+    @retried(RetryPolicy(attempts=1))
     async def remind(self, ctx: Context, at: date | datetime) -> datetime:
         await ctx.actor(Order, "child").poll(4)
         await ctx.sleep("reminder", at)

@@ -12,6 +12,7 @@ import pytest
 from pydantic import AfterValidator, BaseModel, Field, FutureDatetime, StrictInt, field_validator, model_validator
 
 from source_patches import fails_without
+from trilogue import RetryPolicy, retried
 from trilogue.client import InvalidArguments, Overloaded
 from trilogue.client.commits import signalling
 from trilogue.cluster import App, Context, read_only
@@ -102,6 +103,7 @@ class SignUp:
         self.visits.append(1)
         await show(ctx, self)
 
+    @retried(RetryPolicy(attempts=1))
     async def fail(self, ctx: Context) -> None:
         await show(ctx, self)
         raise ValueError
@@ -177,6 +179,7 @@ def system(monkeypatch):
 
 
 def assert_stays(system, start):
+    system.replays = False  # This counts the replays that it causes.
     system.crash("after_step", name="mail")
     handle = start()
     system.settle()

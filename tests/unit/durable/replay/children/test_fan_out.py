@@ -31,7 +31,8 @@ class Shelf:
 class Job:
     @retried(RetryPolicy(attempts=1))
     async def run(self, ctx: Context, sizes: list[int], shelves: int, every: int = 1) -> list[int | str]:
-        calls = [ctx.actor(Shelf, k % shelves).add(k, "x" * size) for k, size in enumerate(sizes)]
+        adds = [ctx.actor(Shelf, k % shelves).add for k in range(len(sizes))]
+        calls = [(add.send if k % every else add)(k, "x" * sizes[k]) for k, add in enumerate(adds)]
         outcomes = await asyncio.gather(*calls[::every], return_exceptions=True)
         return [one if isinstance(one, int) else str(one) for one in outcomes]
 

@@ -172,10 +172,21 @@ def leave_calls(old):
     old("workers.stop()")
 
 
+def accept_difference(new, id, cls):
+    """Check that the call is parked for a choice before any new work, and let it go on."""
+    assert new(f"[one.needs_choice for one in parked({id!r}, {cls})], effects[{id!r}]") == [[True], []]
+    new(f"app.resume(client, parked({id!r}, {cls}), anyway=True)")
+    until(new, f"not parked({id!r}, {cls})")
+
+
 @pytest.mark.parametrize("method", WAITING)
 def test_a_waiting_call_takes_the_same_path_and_repeats_nothing(new, method):
     handle = f"stay({method!r}).{method}.handle(1)"
-    assert new(f"{handle}.signal('go', 'thanks'), ending({method!r}, {handle})") == [True, "thanks"]
+    assert new(f"{handle}.signal('go', 'thanks')") is True
+    if method == "with_stamps":
+        assert new(f"ending({method!r}, {handle})") == ["Stay"]
+        accept_difference(new, method, "Stay")
+    assert new(f"ending({method!r}, {handle})") == "thanks"
     assert new(f"effects[{method!r}]") == ["bill"]
 
 
@@ -192,15 +203,12 @@ def test_a_resumed_call_draws_the_same_values_and_then_further_ones(new):
 def test_a_resumed_parent_continues_its_failed_child_under_the_same_keys(new, release, id):
     keys = [f"hotel/Room/{id}/1", f"hotel/Room/{id}/2", f"hotel/Stay/{id}/1"]
     ending = new(f"ending({id!r}, resumed := stay({id!r}).prepare.handle(1).resume())")
-    # Other arguments after a change of the state are a doubt, unless the records have no marks to check that by.
-    if id == "stamped-visited" and release != releases.V0_7:
-        assert ending == ["Stay"]
+    if "stamped" in id:  # The parent passes other stamps in each attempt, and its child then passes them to a step.
         for cls in ("Stay", "Room"):
-            until(new, f"[one.needs_choice for one in parked({id!r}, {cls})] == [True]")
-            assert new(f"effects[{id!r}]") == []
-            new(f"app.resume(client, parked({id!r}, {cls}), anyway=True)")
-        until(new, "resumed.done()")
-        ending = new("resumed.result()")
+            if cls == "Stay" or ending != keys:  # Not every release has recorded enough to compare the child's step.
+                assert ending == [cls]
+                accept_difference(new, id, cls)
+                ending = new(f"ending({id!r}, resumed)")
     assert ending == keys
     assert new(f"effects[{id!r}]") == ["inspect"]
     until(new, f"{id!r} not in [one.id for one in app.calls(client, status='failed')]")

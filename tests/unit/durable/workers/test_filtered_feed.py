@@ -20,8 +20,8 @@ ORDERS = [f"order/{k}" for k in range(8)]
 KEEP_BYTES = 64 * 1024
 
 
-def app_of(handled: list[tuple[str, int]], *patterns: str) -> App:
-    app = App("shop")
+def app_of(handled: list[tuple[str, int]], *patterns: str, begin=None) -> App:
+    app = App("shop", begin=begin)
     for pattern in patterns:
         app.on(pattern)(lambda message, ctx: handled.append((message.session, message.seq)))
     return app
@@ -79,7 +79,7 @@ async def test_a_deploy_with_a_new_handler_gets_the_messages_that_the_old_worker
         for k in range(8):
             await system.client.send(f"chat/{k}", b"")
         await asyncio.sleep(10)
-        async with system.working(app_of(new := [], "order/*", "chat/*"), 1, 2):
+        async with system.working(app_of(new := [], "order/*", "chat/*", begin="first"), 1, 2):
             for k in range(8):
                 await system.client.send(f"chat/{k}", b"")
             old_worker.cancel()
@@ -102,7 +102,7 @@ async def test_added_partitions_filter_their_feeds_too(system: System, fed) -> N
 
 
 def app_with_timers(fired: list[str], delay_s: float = 1) -> App:
-    app = App("shop")
+    app = App("shop", begin=begin)
 
     @app.on("order/*")
     def remind(event, ctx) -> None:

@@ -4,7 +4,7 @@ from unittest import mock
 
 import pytest
 
-from trilogue.client import CallFailed, InvalidArguments
+from trilogue.client import CallFailed, InvalidArguments, NoResult
 
 pytestmark = [pytest.mark.environments("pythons"), pytest.mark.real_clock]
 
@@ -129,34 +129,37 @@ def test_a_method_cannot_catch_its_way_past_what_it_cannot_read(shop):
     assert (outer.result(), shop.paid) == (30, ["quote", "invoice"])
 
 
+@pytest.mark.parametrize("is_rolled_back", [True, False], ids=["rollback", "skip"])
 @pytest.mark.parametrize("edit", ["a renamed parameter", "a step's result", "a signal"])
-def test_a_stop_ends_a_parked_call_and_says_that_it_could_not_compensate(shop, edit, recwarn):
+def test_a_stopped_call_stays_parked_until_it_can_compensate_or_is_skipped(shop, edit, is_rolled_back):
     outer, order = begun(shop)
     shop.deploy(edited(edit))
     signal_and_park(order, "approval")
     shop.reason()
     assert order.cancel(running=True)
-    shop.system.settle()
-    assert "did not compensate" in str(recwarn.pop(RuntimeWarning).message)
-    with pytest.raises(CallFailed, match="stopped"):
+    assert EDITS[edit][2] in shop.reason()
+    if is_rolled_back:
+        shop.deploy(ORDER)
+    else:
+        shop.system.skip("Order/1")
+    with pytest.raises(CallFailed if is_rolled_back else NoResult, match="stopped" if is_rolled_back else "skipped"):
         outer.result()
-    assert (shop.order().create(), shop.paid) == ("tea", ["quote", "invoice"])
+    assert (shop.order().create(), shop.paid) == ("tea", ["quote", "invoice", *["refund"] * is_rolled_back])
 
 
 @pytest.mark.parametrize("is_repeated", [False, True])
-def test_a_stop_that_finds_the_obstacle_waits_for_code_that_can_compensate_unless_it_is_repeated(shop, is_repeated, recwarn):
+def test_a_stop_that_finds_the_obstacle_waits_for_code_that_can_compensate(shop, is_repeated):
     outer, order = begun(shop)
     shop.deploy(edited("a step's result"))
     assert order.cancel(running=True)
     shop.reason()
     if is_repeated:
-        assert order.cancel(running=True)
-        shop.system.settle()
+        order.cancel(running=True)
+        shop.reason()
     shop.deploy(ORDER)
     with pytest.raises(CallFailed, match="stopped"):
         outer.result()
-    has_warned = any(one.category is RuntimeWarning for one in recwarn)
-    assert ("refund" in shop.paid, has_warned) == (not is_repeated, is_repeated)
+    assert "refund" in shop.paid
 
 
 def test_a_client_gets_an_error_for_a_call_that_has_not_begun_and_parks_nothing(shop):

@@ -102,7 +102,7 @@ async def test_added_partitions_filter_their_feeds_too(system: System, fed) -> N
 
 
 def app_with_timers(fired: list[str], delay_s: float = 1) -> App:
-    app = App("shop", begin=begin)
+    app = App("shop")
 
     @app.on("order/*")
     def remind(event, ctx) -> None:

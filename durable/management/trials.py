@@ -41,6 +41,7 @@ from trilogue.durable.handlers.limit_host import GrantedUse, limit_host
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.handlers.running_call import UnreadablePart
 from trilogue.durable.replay import loop_hooks
+from trilogue.durable.replay.attempt import Superseded
 from trilogue.durable.replay.children.host import StopOutcome
 from trilogue.durable.replay.journal import CallJournal, Kind
 from trilogue.durable.replay.step_runs import StepRun
@@ -57,6 +58,8 @@ T = TypeVar("T")
 IDLE_S: Final = 1.0
 """A method that has repeated its journal, and then waits this long for something other than its host, passes."""
 TRIAL_S_MAX: Final = 60.0
+UNWINDING_TURNS_MAX: Final = 32
+"""The turns of the event loop that the tasks of an ended trial get before they are cancelled."""
 ENDING_S_MAX: Final = 1.0
 """How long the tasks of an ended trial get to act on their cancellation."""
 
@@ -124,6 +127,7 @@ class ReplayTrial:
         self._access = access
         self._work = work
         self._halted: asyncio.Future[Exception | None] = self.loop.create_future()
+        self._has_ended = asyncio.Event()
         self._tasks: set[asyncio.Task[Any]] = set()
         handled, commit, state, journal = work
         if not commit.steps:
@@ -171,9 +175,16 @@ class ReplayTrial:
         finally:
             if not attempt.done():
                 self._call.end()
-            for task in self._tasks:
-                task.cancel()
-                task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
+            self._has_ended.set()
+            try:
+                for _ in range(UNWINDING_TURNS_MAX):
+                    if all(task.done() for task in self._tasks):
+                        break
+                    await asyncio.sleep(0)
+            finally:
+                for task in self._tasks:
+                    task.cancel()
+                    task.add_done_callback(lambda ended: ended.cancelled() or ended.exception())
             if running := [task for task in self._tasks if not task.done()]:
                 await asyncio.wait(running, timeout=ENDING_S_MAX)
             self._tasks.clear()  # Their results may be large, and only a garbage collection frees a trial.
@@ -234,8 +245,8 @@ class ReplayTrial:
         """End the trial, or with an `error` the whole check."""
         if not self._halted.done():
             self._halted.set_result(error)
-        while True:  # Only a cancellation ends this.
-            await self.loop.create_future()
+        await self._has_ended.wait()
+        raise Superseded  # As at a suspension. A cancellation would look like a stop to the method.
 
     async def run_step(self, handled: HandledSession, step: StepRun, function: Callable[[], Any]) -> Any:
         await self._pass()

@@ -25,7 +25,7 @@ def test_a_stop_ends_a_call_that_is_parked_by_a_child_which_a_deploy_has_inserte
     class Circular:
         async def run(self, ctx: Context) -> None:
             for number in numbers:
-                await ctx.actor(Phone, "1").text(number)
+                await ctx.actor(Phone, "1").text.options(name=f"text {number}")(number)
             await ctx.receive("go")
 
     system.allow_failures()

@@ -17,6 +17,7 @@ import pytest
 from in_process_system import PARTITIONS, in_system
 from trilogue import App, CallFailed, Context, DurableList
 from trilogue.actors.protocol.ids import partition_of
+from trilogue.client.calls import causes
 from trilogue.client.commits.commit_codec import commit_of
 from trilogue.client.commits.commits import GroupSessionNames
 from trilogue.durable.workers import worker
@@ -114,6 +115,13 @@ async def commits_of_random_calls(system, seed, prefix):
     return [commit._replace(failure_note=commit.failure_note is not None) for commit in commits]  # A note has times.
 
 
+@pytest.fixture
+def equal_causes(monkeypatch):
+    """A cause derives from an actor's name and a time, which differ between twins."""
+    monkeypatch.setattr(causes, "_pack", lambda _: b"")
+
+
+@pytest.mark.usefixtures("equal_causes")
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize(("module", "name"), [(worker, "run_if_simple"), (dispatcher, "plain_commit_after")])
 @in_system

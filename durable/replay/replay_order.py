@@ -109,8 +109,7 @@ class ReplayOrder:
 
     def drop(self, entry: JournalEntry | None) -> None:
         """Take an entry out of the line, wherever it is."""
-        if entry in self.line:
-            assert entry is not None
+        if entry is not None and entry in self.line:
             del self.line[entry]
             self.waiters.pop(entry, None)
             if entry in self.recorded:

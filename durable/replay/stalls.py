@@ -6,7 +6,7 @@ does the first of these that applies:
 1. It lets requests take records of other branches, or replace the records at which it is stalled (``lookup``).
 2. It inserts the work on which the owner may depend although the journal lacks its outcome: a request that has failed and is
    retried, or one that now holds a lock. The branches' *order is lost* from then on, so any work may be what the owner needs.
-3. While an operator's choice is open, it inserts the owner's new steps, and those calls that can replace no record.
+3. While an operator's choice is open and no stop is due, it inserts the owner's new steps, and calls that replace nothing.
 4. It gives the next outcome out of turn, because the method may come to the entry later.
 5. It lets requests replace records that lie elsewhere, because one edit may both move a call and change its arguments.
 6. It abandons the entries. New work then finds the difference (``premises``).
@@ -89,8 +89,10 @@ class Stalls:
             return True
         owner_waits = waiting_of(owner, branches)
         is_locked = owner_waits in (Waiting.LOCK, Waiting.QUEUE)
-        earlier = [one for one in order.deferred if one.wait is None and self._first_place_of(one) < entry.place]
-        unfinished = (one for one in earlier if one.is_retry or (is_locked and self._first_place_of(one)))
+        earlier = [one for one in order.deferred if one.wait is None and self._place_of(_subject_of(one)) < entry.place]
+        if is_stopped := self._journal.is_choice_open and any(isinstance(one, Gate) for one in order.waiters.values()):
+            earlier = [one for one in earlier if not self._journal.origin_of(_subject_of(one)).is_inserted]
+        unfinished = (one for one in earlier if one.is_retry or (is_locked and self._place_of(_subject_of(one))))
         needed = [one for one in unfinished if one.branch is owner or not is_elsewhere]
         if any(waiting_of(one, branches) is Waiting.OTHER for one in branches.by_task.values()):
             is_coming = not (is_elsewhere or needed or is_locked or owner.is_inside) and owner_waits is not Waiting.JOURNAL
@@ -107,7 +109,7 @@ class Stalls:
         self._is_order_lost |= is_locked or any(one.branch is not owner for one in needed)
         if not needed and self._is_order_lost and (awaited is None or isinstance(order.waiters[awaited], Gate)):
             needed = [one for one in order.deferred if one.wait is None or not is_elsewhere]
-        if not needed and self._journal.is_choice_open and entry.subject in self._premises.unreached:
+        if not (needed or is_stopped) and self._journal.is_choice_open and entry.subject in self._premises.unreached:
             needed = [one for one in earlier if owner in one.branch.lineage() and not any(self._replaceable_by(one))]
         for request in needed:
             order.insert(request)
@@ -115,14 +117,8 @@ class Stalls:
             self._skip(entry, awaited)
         return True
 
-    def _first_place_of(self, request: BranchRequest) -> int:
-        """Return where an earlier attempt has made the request, or 0."""
-        record = None if request.wanted is None else request.wanted.record
-        return self._place_of(record.subject if record and request.subject is None else request.subject)
-
     def _place_of(self, subject: Subject | None) -> int:
-        requested = None if subject is None else self._journal.requested.get(subject)
-        return 0 if requested is None else requested.place
+        return 0 if subject is None or (requested := self._journal.requested.get(subject)) is None else requested.place
 
     def _take_records(self, *, is_replacing: bool) -> bool:
         """Give the records at the front of the line to the deferred requests that are equal, or else that replace them."""
@@ -195,3 +191,8 @@ class Stalls:
                 order.drop(one)
         else:
             order.give(awaited)
+
+
+def _subject_of(request: BranchRequest) -> Subject:
+    record = None if request.wanted is None else request.wanted.record
+    return request.subject if request.subject is not None else record.subject if record else -1  # No record has that index.

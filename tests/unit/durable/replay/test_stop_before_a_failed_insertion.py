@@ -74,3 +74,53 @@ def test_a_stop_holds_if_a_new_bug_fails_the_replay_before_it(trilogue_system):
     system.retry("Order/1")
     system.settle()
     assert effects == ["charge", "refund"]
+
+
+@pytest.mark.filterwarnings("ignore::RuntimeWarning")
+@pytest.mark.parametrize("kind", ["step", "child"])
+@pytest.mark.parametrize("order", ["stop anyway", "anyway stop"])
+def test_a_stopped_call_compensates_and_does_not_run_inserted_work(trilogue_system, kind, order):
+    system, app, is_deployed, effects = trilogue_system, App("orders"), [], []
+
+    def audit():
+        effects.append("audit")
+        raise KeyError("bug")
+
+    @app.actor
+    @dataclass
+    class Auditor:
+        async def check(self, ctx: Context) -> None:
+            await ctx.once("audit", audit)
+
+    @app.actor
+    @dataclass
+    class Order:
+        async def place(self, ctx: Context) -> None:
+            await ctx.once("charge", effects.append, "charge")
+            try:
+                if is_deployed:
+                    await (ctx.once("audit", audit) if kind == "step" else ctx.actor(Auditor, "1").check())
+                await ctx.once("pack", effects.append, "pack")
+                await ctx.receive("go")
+            except asyncio.CancelledError:
+                await ctx.once("refund", effects.append, "refund")
+                raise
+
+    system.allow_failures()
+    system.start(app)
+    handle = system.client.actor(Order, "1").place.start()
+    system.settle()
+    is_deployed.append(True)
+    handle.signal("go")
+    system.settle()
+    if order == "anyway stop":
+        system.retry("Order/1", anyway=True)
+        system.advance(minutes=1 if kind == "step" else 180)  # The step is still retried, and the child is parked.
+        assert "audit" in effects
+    effects.clear()
+    assert handle.cancel(running=True)
+    system.settle()
+    if any(one.session == "Order/1" for one in system.failures):
+        system.retry("Order/1", anyway=True)
+    system.settle()
+    assert (effects, app.calls(system.client)) == (["refund"], [])

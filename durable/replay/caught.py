@@ -4,7 +4,8 @@ Cancellations and expired timeouts count as failures. A failure is *held* by the
 exception, its parent holds the failure. A request acts on a failure if:
 
 1. its branch holds the failure, or was created by the holder after that, unless nothing has retrieved the exception;
-2. the failure was caught in any branch: its holder has returned, or has got the exception and is no longer handling any; or
+2. the failure was caught in any branch: its holder has returned, or has got the exception and is no longer handling any.
+   So is a cancellation that ends an unfollowed task while no error is open, because its cause may be an unseen timeout; or
 3. it acts on a cancellation, and the failure has reached a task that is ending with it, as in a `TaskGroup`. Without its
    cause, the cancellation would not recur.
 """
@@ -91,7 +92,9 @@ class OpenFailures:
         """Pass on the failures that the branch holds."""
         for failure in self._by_holder.pop(branch, ()):
             assert branch.task is not None
-            if failure.is_seen and has_returned(branch.task):
+            is_unfollowed_cancellation = not branch.is_followed and failure.entry.kind == Kind.CANCELLED
+            errors = (one for one in islice(reversed(self._all), INSPECTED_FAILURES_MAX) if one.error is not None)
+            if failure.is_seen and (has_returned(branch.task) or (is_unfollowed_cancellation and not any(errors))):
                 self.add(failure, None)
                 continue
             if failure.is_seen:
@@ -110,7 +113,7 @@ class OpenFailures:
             born = holder.born
         others = (one for one in islice(reversed(self._all), INSPECTED_FAILURES_MAX) if one not in found)
         cancelled = max((one.entry.place for one in found if one.entry.kind == Kind.CANCELLED), default=0)
-        acted_on = (one for one in others if _is_caught(one) or (one.entry.place < cancelled and _has_ended_task(one)))
+        acted_on = (one for one in others if _is_caught(one) or (one.entry.place < cancelled and one.task and one.is_seen))
         return sorted([*found, *acted_on], key=lambda failure: failure.entry.place)
 
     def _seen_before(self, holder: Branch, tick: int) -> list[OpenFailure]:
@@ -120,7 +123,3 @@ class OpenFailures:
 def _is_caught(failure: OpenFailure) -> bool:
     assert failure.holder is not None
     return not failure.is_unawaited and not is_unwinding(failure.holder)
-
-
-def _has_ended_task(failure: OpenFailure) -> bool:
-    return failure.task is not None and failure.is_seen

@@ -52,7 +52,7 @@ if sys.version_info >= (3, 14):
     STARTS["eager_start"] = lambda work: asyncio.create_task(work, eager_start=True)
 
 
-def run(method, calls=1):
+def run(method, calls=1, crash_after=None):
     app = App("tasks")
 
     @app.actor
@@ -62,7 +62,9 @@ def run(method, calls=1):
             await method(ctx)
             await ctx.sleep("replay", 600)
 
-    with TestSystem(app) as system:
+    with TestSystem(app, replays=crash_after is None) as system:
+        if crash_after is not None:
+            system.crash("after_step", name=crash_after)
         for _ in range(calls):
             handle = system.client.actor(Job, "1").run.start()
             system.advance(hours=1)
@@ -88,6 +90,29 @@ def test_a_step_that_has_timed_out_runs_once(start, caplog):
     run(lambda ctx: STARTS[start](work(ctx)), calls=2)
     assert log == ["slow", "other", "end", "end", "end"] * 2  # The test system adds a replay to the one after the sleep.
     assert [one.message for one in caplog.records if one.name == "asyncio"] == []
+
+
+@pytest.mark.parametrize("place", ["same task", "parent"])
+def test_a_timeout_in_a_new_context_recurs_after_a_crash_in_the_next_steps(place):
+    log = []
+
+    async def go_on(ctx):
+        await ctx.once("other", log.append, "other")
+        await ctx.once("last", log.append, "last")
+
+    async def work(ctx):
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(ctx.once("slow", slow, log), 4)
+        if place == "same task":
+            await go_on(ctx)
+
+    async def parent(ctx):
+        await STARTS["new context"](work(ctx))
+        if place == "parent":
+            await go_on(ctx)
+
+    run(lambda ctx: asyncio.create_task(parent(ctx)), crash_after="last")
+    assert log == ["slow", "other", "last", "last"]
 
 
 def test_a_cancellation_that_does_not_recur_in_an_unfollowed_task_is_an_error():

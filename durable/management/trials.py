@@ -41,6 +41,7 @@ from trilogue.durable.handlers.limit_host import GrantedUse, limit_host
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.handlers.running_call import UnreadablePart
 from trilogue.durable.replay import loop_hooks
+from trilogue.durable.replay.asyncio_internals import fail_join
 from trilogue.durable.replay.attempt import Superseded
 from trilogue.durable.replay.children.host import StopOutcome
 from trilogue.durable.replay.journal import CallJournal, Kind
@@ -114,6 +115,14 @@ class _TriedCall(HandlerCall):
         self.error = self.error or options.get("error")
         return super().end(*arguments, **options)
 
+    def unwind(self) -> None:
+        """End the call as a suspension does, so that its method does not continue beyond a `gather` or a `wait`."""
+        branches = [] if (attempt := self.begun_attempt) is None else [*attempt.branches.by_task.values()]
+        self.end()
+        for branch in branches:
+            if not (branch.is_inside or branch.is_joining):
+                fail_join(branch, Superseded())
+
 
 class ReplayTrial:
     """One trial. It is also the `Host` of its handler call, and that host's services."""
@@ -174,7 +183,7 @@ class ReplayTrial:
             return None if obstacle is None else self._parking_of(self._call.result_of_failure(obstacle))
         finally:
             if not attempt.done():
-                self._call.end()
+                self._call.unwind()
             self._has_ended.set()
             try:
                 for _ in range(UNWINDING_TURNS_MAX):

@@ -466,6 +466,7 @@ def test_a_call_that_a_deploy_keeps_from_compensating_stays_parked_until_the_rol
 @fails_without(WaitRunner, "unwind", "branch not in self._pending", "False")
 @pytest.mark.parametrize("how", ["gather all", "wait"])
 def test_a_suspension_is_no_result_of_a_branch(system, how):
+    system.replays = False  # The last one would also get to the method's end.
     handle = start(system, "book", how)
     for name in ("hotel", "flight"):
         system.settle()

@@ -39,6 +39,7 @@ from trilogue.durable.handlers.limit_host import GrantedUse, limit_host
 from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.management.replayed_answers import ReplayedAnswers
 from trilogue.durable.replay import loop_hooks
+from trilogue.durable.replay.children.host import StopOutcome
 from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.retries import AWAITS_CODE, Difference
 from trilogue.durable.workers.calls.handler_call import HandlerCall
@@ -304,8 +305,9 @@ class Replay:
     async def group_of(self, session: str) -> None:
         """Name no group, because a replay changes no other actor."""
 
-    async def stop(self, call: OutgoingCall, seq: int) -> None:
+    async def stop(self, call: OutgoingCall, seq: int) -> StopOutcome:
         """Do nothing, because the worker has stopped the call."""
+        return StopOutcome()
 
     async def wait(self, handled: HandledSession, woken: asyncio.Future[None], due_us: int) -> None:
         self._needs_steps = True

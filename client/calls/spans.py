@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from contextvars import ContextVar
 from functools import cache, partial
 from typing import Any, Final, Protocol
 
@@ -24,7 +25,6 @@ from trilogue.actors.protocol.format.headers import Content, HeadedBody, body_in
 from trilogue.actors.protocol.messages import Ack
 from trilogue.client.calls.call_messages import CALL, SCHEDULE, SEND, UNSCHEDULE, CallMessage, pack_call, unpack_call
 from trilogue.client.calls.outcomes import MESSAGE_CHARACTERS_MAX, Failure, failure_behind, failure_in
-from trilogue.client.calls.tracer import is_muted
 from trilogue.client.outbox.failures import error_in
 from trilogue.client.outbox.outbox import ManyMessages
 from trilogue.values.exceptions import text_of
@@ -33,6 +33,7 @@ _W3C: Final = TraceContextTextMapPropagator()
 _OPERATIONS: Final = {CALL: "call", SEND: "send", SCHEDULE: "schedule", UNSCHEDULE: "unschedule"}
 _MESSAGE_ID: Final = "messaging.message.id"
 _DESTINATION: Final = "messaging.destination.name"
+_is_muted = ContextVar("is_muted", default=False)
 
 
 class _Event(Protocol):
@@ -180,9 +181,13 @@ class Spans:
             attributes |= {"messaging.destination.template": f"{actor_class}/*", "trilogue.method": method}
         return self._start_span(name, parent, role, attributes)
 
+    def mute(self) -> None:
+        """Record nothing in the current context, whose code is only tried. Its spans would show work that did not happen."""
+        _is_muted.set(True)
+
     @property
     def _tracer(self) -> trace.Tracer:
-        return trace.NoOpTracer() if is_muted.get() else self._recording
+        return trace.NoOpTracer() if _is_muted.get() else self._recording
 
     def _start_span(self, name: str, parent: Context | None, role: SpanKind, attributes: Mapping[str, Any]) -> Span:
         span = self._tracer.start_span(name, parent, role, attributes)

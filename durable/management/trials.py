@@ -22,11 +22,11 @@ from trilogue.actors.protocol.format.handler_sessions import class_of
 from trilogue.actors.protocol.format.setbacks import Setbacks
 from trilogue.actors.protocol.messages import Message
 from trilogue.actors.runtime.clocks import wall_us
+from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import OutgoingCall
 from trilogue.client.calls.caller import Caller
 from trilogue.client.calls.early_results import Listening
 from trilogue.client.calls.stalls import StallWatchers
-from trilogue.client.calls.tracer import is_muted
 from trilogue.client.commits.commits import HandlerCommit, Parked
 from trilogue.client.commits.forgetting import running_session
 from trilogue.client.commits.partition_io import PartitionAccess, with_partition_for
@@ -224,7 +224,8 @@ class ReplayTrial:
             return note_task(call.handled, task, module)
 
         limit_host.set(self)
-        is_muted.set(True)
+        if tracer.spans is not None:
+            tracer.spans.mute()
         running_session.set(call.session)
         call.scope = loop_hooks.Scope(asyncio.current_task(), follow).enter()
         return await call.run()

@@ -113,6 +113,10 @@ class Premises:
         if is_complete and self.lookup.sends and (self.match_sends is None or self.match_sends() or request is None):
             self.lookup.sends = [one for one in self.lookup.sends if one.taker is None]
             missing += [one.subject for one in self.lookup.sends if one.subject not in self._journal.gone]
+        for subject in self.unreached if self._journal.is_choice_open else ():  # A choice does not cover what has run since.
+            origin = self._journal.origin_of(subject)
+            if origin.is_inserted and (is_complete or (request is not None and origin.branch == request.branch.id)):
+                self.doubt(subject, f"{self._names_of(subject)[1]} has run since the last choice, but is no longer reached")
         if self._journal.is_choice_open and not (self._doubt or self._misplaced):
             self._accept(missing, is_complete)
             return None

@@ -171,8 +171,8 @@ class CallJournal:
         self.calls: list[CallRecord] = []
         self.left: list[CallRecord] = []
         self.failures: dict[Subject, list[JournalEntry]] = {}
-        self.changed: set[Subject] = set()  # This and the next are the accepted differences.
-        self.gone: set[Subject] = set()
+        self.changed: dict[Subject, bool] = {}  # Accepted with other arguments, and whether it had its outcome by then.
+        self.gone: set[Subject] = set()  # Accepted as no longer reached.
         self.is_choice_open = False  # True if the next replay is to accept its differences (``premises``).
         self.requested: dict[Subject, JournalEntry] = {}  # The entries of the kind `REQUESTED`.
         self.timers = 0
@@ -213,8 +213,10 @@ class CallJournal:
                 self.failures[entry.subject] = failures
             self._revoked.add((entry.subject, entry.value))
             self._single.pop((Kind.FIRED, entry.subject), None)
+        elif kind == Kind.ACCEPTED and entry.subject != "" and entry.value:
+            self.changed[entry.subject] = self.get(RETURNED, entry.subject) is not None
         elif kind == Kind.ACCEPTED and entry.subject != "":
-            (self.changed if entry.value else self.gone).add(entry.subject)
+            self.gone.add(entry.subject)
         elif kind in (Kind.ACCEPTED, Kind.CHOSEN, Kind.CHANGED):
             self._single[kind, entry.subject] = entry
             self.is_choice_open = bool(entry.value)

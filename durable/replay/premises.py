@@ -29,7 +29,7 @@ from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.retries import ASKS_CHOICE, CannotContinue, Difference
 
 REASONS_MAX: Final = 8
-_VARYING: Final = re.compile(r"(?<=/)[^\s']+|(?:\w*\d\w*[-.:@]?)+(?<![-.:@])")  # Keys, numbers and ids.
+_VARYING: Final = re.compile(r"(?<=/)[^\s']+|\w{8,}(?:-\w{4}){3}-\w{12}|(?:\w*\d\w*[-.:@]?)+(?<![-.:@])")  # Keys and ids.
 
 
 class Premises:
@@ -63,7 +63,7 @@ class Premises:
         """Give a request this record, or note that it is new."""
         for key in wanted.keys if self._replaced and self._misplaced is None else ():
             own = self._replaced.get((wanted.target, key))
-            if own is not None and own.taker is not None and (record is None or not own.equals(own.taker)):
+            if own and own.taker and (record is None or not own.equals(own.taker)) and not self._is_settled(own.subject):
                 self._note_misplaced(own, own.taker)
         if record is None:
             return
@@ -72,11 +72,15 @@ class Premises:
         series = record.target, wanted.call.branch
         if (place := self.unreached.get(record.subject, 0)) > self._passed.get(series, 0):
             self._passed[series] = place
-        if is_operation and record.subject not in self._journal.changed:
+        if is_operation or record.subject in self._journal.changed:
             if not record.call.name or record.call.name != wanted.call.name:
                 self._replaced |= {(record.target, key): record for key in {*record.keys} - {*wanted.keys}}
             if record.differs_from(wanted):
                 self.differs(record.subject, label_of(record.call), label_of(wanted.call))
+
+    def _is_settled(self, subject: Subject) -> bool:
+        """Return whether a replacement is accepted. A replay that had to await the outcome could not see what follows."""
+        return self._journal.changed.get(subject) == (self._journal.get(RETURNED, subject) is not None)
 
     def _note_misplaced(self, record: Record, taker: Wanted) -> None:
         """Note that a replaced record's own request has come too. To go on would skip one request, and repeat the other."""
@@ -155,7 +159,6 @@ class Premises:
         self._found.clear()
         if is_complete:
             self.unreached.clear()
-            self._replaced.clear()
             self._recorder.add(JournalEntry(Kind.ACCEPTED, "", 0, False))
 
     def _names_of(self, request: Subject | CallRecord) -> tuple[str, str]:
@@ -188,15 +191,8 @@ class Premises:
         for entry in (*revocations, JournalEntry(Kind.ACCEPTED, "", 0, True)):
             self._recorder.add(entry)
 
-    def revocations_for(self, error: BaseException) -> list[JournalEntry]:
-        """Return the entries that revoke the failures behind this error, as far as they precede an operator's choice."""
-        return [revocation for revocation in self._recurred_behind(error) if revocation is not None]
-
-    def needs_waiver(self, error: BaseException) -> bool:
-        """Return whether a recorded failure that no choice follows is behind the error that has ended the method."""
-        return None in self._recurred_behind(error)
-
-    def _recurred_behind(self, error: BaseException) -> list[JournalEntry | None]:
+    def revocations_for(self, error: BaseException) -> list[JournalEntry | None]:
+        """Return the entry that revokes each recorded failure behind this error, or None for one that no choice follows."""
         causes = {id(one) for one in errors_behind(error)} if self._recurred else ()
         return [revocation for recurred, revocation in self._recurred if id(recurred) in causes]
 

@@ -134,7 +134,7 @@ class EventRequests:
 
     def revoke_failures(self, error: BaseException) -> bool:
         """Return whether the next attempt runs a request again whose failure is behind this error (``premises``, rule 5)."""
-        if revocations := self.attempt.premises.revocations_for(error):
+        if revocations := [*filter(None, self.attempt.premises.revocations_for(error))]:
             self.attempt.premises.revoke(revocations)
         return bool(revocations)
 

@@ -282,8 +282,10 @@ class HandlerCall(CallServices):
         if requests is not None and requests.attempt.working and isinstance(error, Exception):
             await self._await_last_steps(requests.attempt)
         if requests is not None and requests.awaited is not None and self._gives_up_children(error):
-            with suppress(Superseded, asyncio.CancelledError):
+            try:
                 await requests.end_children()
+            except (Superseded, asyncio.CancelledError) as ended:
+                release_frames(ended)  # They refer to the task that holds it.
         if self.machine.phase is CallPhase.STOP_DUE and self._obstacle(error) is None:
             may_retry = bool(self.stored_steps) if requests is None else requests.may_reach_stop
             child = failure_behind(error)  # The stop may have closed a child, whose error would end each retry.
@@ -368,7 +370,8 @@ class HandlerCall(CallServices):
     def _cause_of(self, error: BaseException) -> ParkCause:
         if self.unreadable is UnreadablePart.CALL and has_unexpected_field(error):
             return ParkCause.CODE
-        recurs = self._requests is not None and not self.is_over and self._requests.attempt.premises.needs_waiver(error)
+        requests = None if self.is_over else self._requests
+        recurs = requests is not None and None in requests.attempt.premises.revocations_for(error)
         return ParkCause.RECURS if recurs else ParkCause.OTHER
 
     def _obstacle(self, error: BaseException) -> BaseException | None:

@@ -207,6 +207,7 @@ def test_the_reason_shows_the_recorded_and_the_present_request(shop, old, new, r
 
 def test_calls_that_differ_alike_have_one_reason(shop):
     body = "for k in range(9): await step(f'pay {ctx.id} {ctx.uuid()} {k}', PRICE); await day()"
+    body = f"await step('pay 1 30ff4b6c-face-beef-bdbb-ff82aaaa8399 1', PRICE)\n{body}"  # Parts of a UUID may have no digit.
     shop.deploy(method(body.replace("PRICE", "10")))
     for person in ("ann", "bob"):
         shop.order(person).run.start()
@@ -259,6 +260,36 @@ def test_no_choice_lets_an_added_call_take_the_record_of_the_next_one(shop, old)
     shop.deploy(method(old))
     shop.system.advance(days=3)
     assert handle.result() == shop.paid
+
+
+UNFINISHED = {  # The record of the payment of 1 has no outcome, so a call that takes it must wait.
+    "started": "await ctx.actor(Wallet, 'a').charge.start(1); await day()",
+    "started behind a step": "await step('a'); await ctx.actor(Wallet, 'a').charge.start(1); await day()",
+    "collected later": "handle = await ctx.actor(Wallet, 'a').charge.start(1); await day(); await handle.result()",
+}
+
+
+@pytest.mark.parametrize("old", UNFINISHED.values(), ids=UNFINISHED)
+def test_no_choice_lets_an_added_call_take_a_record_whose_outcome_it_must_await(shop, old):
+    handle, _ = accepted_daily(shop, old, f"await call(9); {old}")
+    assert "needs a name" in shop.reason()
+    assert shop.paid == [1]
+    shop.deploy(method(old))
+    shop.system.advance(days=3)
+    assert (handle.done(), shop.paid) == (True, [1])
+
+
+@pytest.mark.parametrize("old", UNFINISHED.values(), ids=UNFINISHED)
+@pytest.mark.parametrize("first", [[], ["await call(9)"]], ids=["at once", "after the advice"])
+def test_a_named_call_can_be_added_before_one_that_has_no_outcome(shop, old, first):
+    handle, _ = accepted_daily(shop, old, *(f"{one}; {old}" for one in (*first, "await call(9, name='m')")))
+    assert (handle.result(), shop.paid) == ([9], [1, 9])
+
+
+def test_a_later_call_may_have_the_former_arguments_of_a_started_one(shop):
+    body = "for amount in {}: await ctx.actor(Wallet, 'a').charge.start(amount); await day(); await day()"
+    handle, choices = accepted_daily(shop, body.format((5, 4)), body.format((6, 5)))
+    assert (handle.done(), choices, shop.paid) == (True, 1, [5, 5])
 
 
 @pytest.mark.parametrize(

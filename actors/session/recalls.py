@@ -89,7 +89,7 @@ class Recalls:
 
 
 def _with_merged_acks(effects: list[Effect]) -> list[Effect]:
-    """Return the effects with one `AckedEffect` for each source."""
+    """Return the effects with one `AckedEffect` for each source. They come last, because a refusal may explain an ack."""
     acks: defaultdict[Source, list[Any]] = defaultdict(list)
     others: list[Effect] = []
     for effect in effects:
@@ -97,4 +97,4 @@ def _with_merged_acks(effects: list[Effect]) -> list[Effect]:
             acks[effect.source] += effect.acks
         else:
             others.append(effect)
-    return [*map(AckedEffect._make, acks.items()), *others]
+    return [*others, *map(AckedEffect._make, acks.items())]

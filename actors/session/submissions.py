@@ -17,14 +17,15 @@ from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite, check_write_ids
 from trilogue.actors.protocol.sequencing.refusals import gap_or_closed_refusal
 from trilogue.actors.protocol.sequencing.restricted_calls import (
+    has_call,
     is_call,
     name_refusal,
     only_calls_text,
     with_marks,
 )
 from trilogue.actors.protocol.sequencing.sequencer_events import (
+    SUBMITTED_AFTER,
     SUBMITTED_BODIES,
-    SUBMITTED_FIELDS,
     SUBMITTED_TIMES,
     AckedEffect,
     NumbersAbandonedEvent,
@@ -52,9 +53,9 @@ class Submissions:
         """Serve SUBMIT."""
         if len(message) != 2 or type(runs := message[1]) is not list:  # the hot path: `match` would take 0.6 µs more
             raise UnknownShape
-        has_columns = check_runs(runs, self._partition.limits)
+        check_runs(runs, self._partition.limits)
         if connection.principal is None:
-            self._submit(connection, runs, has_columns)
+            self._submit(connection, runs)
         else:
             runs = self._allowed(connection, runs)
             self._classes.when_known(connection, _sessions_of(runs), partial(self._submit_restricted, connection, runs))
@@ -67,25 +68,25 @@ class Submissions:
             count, text = _admitted(run, self._classes.is_guarded(connection, run[0]))
             if text:
                 refusals += _refusals_after(run, count, Code.NOT_A_CALL, text)
-                run = [*run[:SUBMITTED_TIMES], *(column[:count] for column in run[SUBMITTED_TIMES:])]
+                columns = (column and column[:count] for column in run[SUBMITTED_TIMES:SUBMITTED_AFTER])
+                run = [*run[:SUBMITTED_TIMES], *columns, *run[SUBMITTED_AFTER:]]
             if count:
-                admitted.append(with_marks(run) if _has_call(run) else run)
+                admitted.append(with_marks(run) if has_call(run[0], run[SUBMITTED_BODIES]) else run)
         self._forbid(connection, refusals)
-        self._submit(connection, admitted, any(len(run) > SUBMITTED_FIELDS for run in admitted))
+        self._submit(connection, admitted)
 
-    def _submit(self, connection: Connection, runs: list[Any], has_columns: bool) -> None:
+    def _submit(self, connection: Connection, runs: list[Any]) -> None:
         partition = self._partition
         if refusal := partition.closed_to(connection) or partition.log.space.refusal:
             self._refuse_for_now(connection, runs, refusal)
             return
         sequencer = partition.sequencer
-        submit = sequencer.submit_any if has_columns else sequencer.submit
         partition.counts.lookups += len(runs)
         cold_runs = sequencer.cold_runs
-        if effects := submit(connection, runs, partition.time.now_us()):
+        if effects := sequencer.submit(connection, runs, partition.time.now_us()):
             partition.run_effects(effects)
         if sequencer.cold_runs > cold_runs:
-            connection.yield_to_loop()  # a new sender costs ten times as much CPU as a known one
+            connection.yield_to_loop()  # A run of an uncached session costs several times as much as another.
         partition.cutter.cut_soon()
 
     def write(self, connection: Connection, request: int, arguments: list[Any]) -> None:
@@ -93,12 +94,11 @@ class Submissions:
         if [*map(type, arguments)] != [list]:
             raise UnknownShape
         [runs] = arguments
-        has_columns = check_runs(runs, self._partition.limits)
-        if has_columns:
-            check_write_ids(runs)
+        check_runs(runs, self._partition.limits)
+        check_write_ids(runs)
         write = PendingWrite(connection, request, runs)
         if connection.principal is None:
-            self._write(write, runs, has_columns)
+            self._write(write, runs)
         else:
             self._classes.when_known(connection, _sessions_of(runs), partial(self._write_restricted, write, runs))
 
@@ -110,10 +110,10 @@ class Submissions:
             if text:
                 write.asker.refuse(write.request, Code.FORBIDDEN, text)
                 return
-        runs = [with_marks(run) if _has_call(run) else run for run in runs]
-        self._write(write, runs, any(len(run) > SUBMITTED_FIELDS for run in runs))
+        runs = [with_marks(run) if has_call(run[0], run[SUBMITTED_BODIES]) else run for run in runs]
+        self._write(write, runs)
 
-    def _write(self, write: PendingWrite, runs: list[Any], has_columns: bool) -> None:
+    def _write(self, write: PendingWrite, runs: list[Any]) -> None:
         partition = self._partition
         if refusal := partition.closed_to(write.asker):
             write.asker.refuse(write.request, Code.UNAVAILABLE, refusal)
@@ -122,8 +122,7 @@ class Submissions:
             partition.counts.refusals[Code.FULL.name] += len(runs)
             write.asker.refuse(write.request, Code.FULL, refusal)
             return
-        submit = partition.sequencer.submit_any if has_columns else partition.sequencer.submit
-        partition.run_effects(submit(write, runs, partition.time.now_us()))
+        partition.run_effects(partition.sequencer.submit(write, runs, partition.time.now_us()))
         partition.cutter.cut_soon()
         partition.counts.lookups += len(runs)
 
@@ -196,10 +195,6 @@ class Submissions:
 
 def _sessions_of(runs: list[Any]) -> list[str]:
     return [session for session, *_ in runs]
-
-
-def _has_call(run: list[Any]) -> bool:
-    return "/" in run[0] and any(is_call(run[0], body) for body in run[SUBMITTED_BODIES])
 
 
 def _admitted(run: list[Any], is_guarded: bool) -> tuple[int, str]:

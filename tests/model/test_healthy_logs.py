@@ -149,7 +149,7 @@ class History:
             return
         sender_id = self.rng.choice(SENDERS)
         run = [session, sender_id, self.last_n[session, sender_id] + 1, [1] * len(bodies), bodies, *keys]
-        assert self.sequencer.submit_any(None, [run], self.now_us) == []
+        assert self.sequencer.submit(None, [run], self.now_us) == []
         self.last_n[session, sender_id] += len(bodies)
 
     def send(self, session):

@@ -12,7 +12,9 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Mapping, Sequence
+from itertools import chain
 from typing import Any, Final
 
 import msgpack
@@ -29,7 +31,9 @@ CLIENT_HEADER: Final = "trilogue-id"
 
 
 _LONG_MAP: Final = b"\xdf"
+_DIGEST_MARK: Final = b"\0"  # No packed map begins with it.
 _TRACE_CONTEXT: Final = frozenset({"traceparent", "tracestate"})
+_pack_checked: Final = msgpack.Packer(autoreset=True).pack
 
 Headers = Mapping[str, str]
 BatchHeaders = Headers | Sequence[Headers | None] | None
@@ -90,12 +94,17 @@ def unpack_headers(packed: bytes) -> dict[str, str]:
 def compared_headers(packed: bytes) -> bytes:
     """Return a digest of the headers that a repeat must share with its original, in any order (rule 4). Empty if none."""
     pairs = sorted(pair for pair in unpack_headers(packed).items() if pair[0] not in _TRACE_CONTEXT)
-    return digest_of(msgpack.packb(pairs)) if pairs else b""
+    return _DIGEST_MARK + digest_of(msgpack.packb(pairs)) if pairs else b""
 
 
 def drops_headers(repeat: bytes, original: bytes | None) -> bool:
-    """Return whether an ack would lose a repeat's headers. `original` is `compared_headers`, or None if they are gone."""
-    return original is not None and compared_headers(repeat) not in (b"", original)
+    """Return whether an ack would lose a repeat's headers.
+
+    `original` is packed headers or their `compared_headers`, or None if they are gone.
+    """
+    if original is None or not repeat or repeat == original:
+        return False
+    return compared_headers(repeat) not in (b"", original if original.startswith(_DIGEST_MARK) else compared_headers(original))
 
 
 def with_import_mark(packed: bytes) -> bytes:
@@ -118,11 +127,25 @@ def check_packed(column: list[Any]) -> None:
     """Raise `ProtocolError` unless each item is valid output of `pack_headers`. Readers can then trust the headers."""
     if {*map(type, column)} != {bytes}:
         raise ProtocolError("the headers of a submitted run are not packed")
+    distinct = [*{*column}.difference((b"",))]
     try:
-        if any(pack_headers(unpack_headers(packed)) != packed for packed in {*column}):
+        maps = [*map(msgpack.unpackb, distinct)]
+        if not _are_small_maps_of_text(maps, distinct):
+            deque(map(pack_headers, maps), 0)
+        if not all(maps) or [*map(_pack_checked, maps)] != distinct:
             raise ValueError("they are not in their shortest encoding")
     except (ValueError, msgpack.exceptions.UnpackException) as error:
         raise ProtocolError(f"a submitted run has invalid headers: {error}") from None
+
+
+def _are_small_maps_of_text(maps: list[Any], packed: list[bytes]) -> bool:
+    """Return True only if `pack_headers` accepts all of them. This takes no Python call for each map."""
+    if {*map(type, maps)} != {dict} or max(map(len, maps)) > HEADERS_MAX or max(map(len, packed)) > HEADERS_BYTES_MAX:
+        return False
+    names = {*chain.from_iterable(maps)}
+    if {*map(type, chain(names, chain.from_iterable(map(dict.values, maps))))} != {str}:
+        return False
+    return "" not in names and max(map(len, map(str.encode, names))) <= HEADER_NAME_BYTES_MAX
 
 
 def body_in(content: Content) -> bytes:

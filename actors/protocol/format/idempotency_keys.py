@@ -7,7 +7,7 @@
    logged as an alias of that seq, so that the sender's numbering has no gap.
 3. A message that repeats a key with a different body or different headers is refused permanently. Dropping it would lose it
    silently, and storing it would break the key's guarantee. Both are compared by a 128-bit digest. The headers of a call, or
-   of an original that is erased or trimmed, may not be compared.
+   of an original that is erased or trimmed, may not be compared. The refused message's n is logged as a skip.
 4. A duplicate does not extend a key's lifetime.
 5. Deleting a message with its session frees its key, unless it is a call. Trimming or erasing it does not.
 6. The lifetime of a call's key starts when the call ends. A store reports that start in place of `stored_at_us`
@@ -23,8 +23,10 @@ from typing import NamedTuple
 DIGEST_BYTES = 16
 ERASED_DIGEST = b""
 """What `digest_of` returns for a body that was erased after its key had expired. Compaction keeps no digest of it."""
-UNREAD_HEADERS = b"?"
-"""In `KnownKey.headers`: the original must be read before a repeat is compared with it. An index does not keep headers."""
+UNREAD_HEADERS = b"\0?"
+"""In `KnownKey.headers`: the original must be read before a repeat is compared with it. An index does not keep headers.
+It has the form of a `compared_headers` that equals no other."""
+_new_hasher = blake2b(digest_size=DIGEST_BYTES).copy  # Copying skips the constructor's slow parsing of its arguments.
 
 
 class KnownKey(NamedTuple):
@@ -38,7 +40,7 @@ class KnownKey(NamedTuple):
     stored_at_us: int
     digest: bytes
     record: int = 0
-    headers: bytes | None = None  # The message's `compared_headers`, `UNREAD_HEADERS`, or None if any headers count as equal.
+    headers: bytes | None = None  # As `drops_headers` takes them, or `UNREAD_HEADERS`.
 
 
 NO_MESSAGE = KnownKey(0, 0, b"")
@@ -47,7 +49,11 @@ NO_MESSAGE = KnownKey(0, 0, b"")
 
 def digest_of(body: bytes | str) -> bytes:
     """Return the digest used to compare bodies. If `body` is a `str`, it is already the hex digest of an erased body."""
-    return bytes.fromhex(body) if isinstance(body, str) else blake2b(body, digest_size=DIGEST_BYTES).digest()
+    if isinstance(body, str):
+        return bytes.fromhex(body)
+    hasher = _new_hasher()
+    hasher.update(body)
+    return hasher.digest()
 
 
 def is_honoured(known: KnownKey | None, over_us: int, deleted_upto: int = 0) -> bool:

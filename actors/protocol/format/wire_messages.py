@@ -66,7 +66,8 @@ class MessageType(IntEnum):
     # syncs are slow, `pace_us` follows: the interval at which the partition sends frames (``timing.slow_syncs``). Without runs,
     # it only shows that the SessionActor is alive (``session.signs_of_life``)
     ACKED = 13
-    # [epoch, [[session, sender_id, first_n, count, code, text, expected_n] …]]: these runs were not stored
+    # [epoch, [[session, sender_id, first_n, count, code, text, expected_n] …]]: these runs were not stored. Since version 16,
+    # the SessionActor skips a number that it refuses with CONFLICTING_KEY, and an ACKED with seq 0 follows
     REFUSED = 14
     # [[subscription …], [Run …]]: committed runs of one session, in seq order, for all these subscriptions of the connection
     DELIVER = 15
@@ -86,7 +87,8 @@ class MessageType(IntEnum):
     # ---------------------------------------------------------------- a client to a SessionActor
 
     # [[session, sender_id, first_n, [sent_at_us …], [body …]] …]: store these runs. A run with keys has a sixth item, [key or
-    # None …]. A seventh item may follow: [packed headers …] (``headers``)
+    # None …]. A seventh item may follow: [packed headers …] (``headers``). Since version 16, either may be None, and an eighth
+    # item may name a predecessor, [sender_id, n]: the run is out of order unless the session has that number
     SUBMIT = 21
     # [[session, sender_id, n] …]: these numbers were abandoned. The log skips them, and each is ACKED with seq 0
     GIVE_UP = 22

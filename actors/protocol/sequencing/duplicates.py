@@ -5,7 +5,8 @@
    `REPEATED_KEY`. If the original was trimmed, there is no body to compare, and the retry is acked with the original's seq.
 2. A message with a different body is refused permanently. The other messages of its run are not affected. A
    conditional write is also refused if another call has taken its number (``conditional_writes``).
-3. If no store could be read, the retry is refused temporarily.
+3. If a message's number was skipped and its key belongs to another message, the refusal of that key precedes the ack.
+4. If no store could be read, the retry is refused temporarily.
 """
 
 from __future__ import annotations
@@ -15,6 +16,8 @@ from trilogue.actors.protocol.format.records import Alias, Numbered, Run, Trimme
 from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.sequencing.sequencer_events import AckedEffect, Effect, RefusedEffect, Retry, RunRefusal
+
+_SKIPPED = 0, None
 
 
 def resolve_retry(retry: Retry, records: list[Numbered] | None) -> list[Effect]:
@@ -37,7 +40,7 @@ def resolve_retry(retry: Retry, records: list[Numbered] | None) -> list[Effect]:
             originals[record.n] = (record.seq, record.digest)
             aliases.add(record.n)
         else:
-            originals[record.n] = (0, None)
+            originals[record.n] = _SKIPPED
     acks: list[tuple[str, str, int, int, int, int]] = []
     refusals: list[RunRefusal] = []
     for n, body in enumerate(retry.bodies, retry.first_n):
@@ -57,4 +60,6 @@ def resolve_retry(retry: Retry, records: list[Numbered] | None) -> list[Effect]:
                 continue
         acks.append((session, sender_id, n, 1, seq, duplicate))
     effects: list[Effect] = [AckedEffect(retry.source, acks)] if acks else []
+    if conflicts := [one for one in retry.conflicts if one.first_n >= retry.first_n and originals.get(one.first_n) == _SKIPPED]:
+        effects.insert(0, RefusedEffect(retry.source, conflicts))
     return effects + ([RefusedEffect(retry.source, refusals)] if refusals else [])

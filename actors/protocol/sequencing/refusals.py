@@ -13,8 +13,9 @@ from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.ids import check_sender_id, check_session, partition_of
 from trilogue.actors.protocol.sequencing.sequencer_events import RunRefusal
 
-SENDERS_CHECKED_MAX = 1_024
-_check_sender_id = lru_cache(SENDERS_CHECKED_MAX)(check_sender_id)  # Cached, because one sender often opens many sessions.
+SENDERS_CHECKED_MAX = 16_384
+checked_sender_id = lru_cache(SENDERS_CHECKED_MAX)(check_sender_id)
+"""Like `check_sender_id`. One sender often opens many sessions, whose states then share one copy of its name."""
 
 
 def invalid_names_refusal(
@@ -26,7 +27,7 @@ def invalid_names_refusal(
     except UsageError as error:
         return RunRefusal(session, sender_id, first_n, count, Code.INVALID_SESSION, str(error), first_n)
     try:
-        _check_sender_id(sender_id)
+        checked_sender_id(sender_id)
     except UsageError as error:
         return RunRefusal(session, sender_id, first_n, count, Code.INVALID_SENDER, str(error), first_n)
     if not owns(session):
@@ -40,17 +41,23 @@ def too_large_text(size_bytes: int, body_bytes_max: int) -> str:
     return f"a body of {size_bytes} bytes: {body_bytes_max} at most; send it in parts or keep it elsewhere"
 
 
-def too_large(
-    session: str, sender_id: str, first_n: int, bodies: list[bytes], body_bytes_max: int
-) -> tuple[int, list[RunRefusal]]:
-    """Return the number of messages before the first oversized one, and refusals for that message and all later ones."""
-    at = next(k for k, body in enumerate(bodies) if len(body) > body_bytes_max)
-    text = too_large_text(len(bodies[at]), body_bytes_max)
+def too_large(session: str, sender_id: str, first_n: int, sizes: list[int], body_bytes_max: int) -> list[RunRefusal]:
+    """Return refusals for the first oversized message and for all later ones, or [] if no message is oversized."""
+    if max(sizes) <= body_bytes_max:
+        return []
+    at = next(k for k, size in enumerate(sizes) if size > body_bytes_max)
+    text = too_large_text(sizes[at], body_bytes_max)
     refusals = [RunRefusal(session, sender_id, first_n + at, 1, Code.MESSAGE_TOO_LARGE, text, first_n + at)]
-    if rest := len(bodies) - at - 1:
+    if rest := len(sizes) - at - 1:
         text = f"number {first_n + at} was refused and must be given up first"
         refusals.append(RunRefusal(session, sender_id, first_n + at + 1, rest, Code.OUT_OF_ORDER, text, first_n + at))
-    return at, refusals
+    return refusals
+
+
+def overtaking(session: str, sender_id: str, n: int, count: int, expected: int) -> RunRefusal:
+    """Refuse a run as out of order, because its predecessor has no number yet."""
+    text = "an earlier message of this client to the session is missing"
+    return RunRefusal(session, sender_id, n, count, Code.OUT_OF_ORDER, text, expected)
 
 
 def unavailable(session: str, sender_id: str, n: int, count: int) -> RunRefusal:

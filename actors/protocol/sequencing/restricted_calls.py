@@ -20,7 +20,12 @@ from trilogue.actors.protocol.errors import InvalidHeaders
 from trilogue.actors.protocol.format.headers import pack_headers, unpack_headers
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey, is_honoured
 from trilogue.actors.protocol.ids import has_epochs, sender_of
-from trilogue.actors.protocol.sequencing.sequencer_events import SUBMITTED_BODIES, SUBMITTED_HEADERS, SUBMITTED_KEYS
+from trilogue.actors.protocol.sequencing.sequencer_events import (
+    SUBMITTED_AFTER,
+    SUBMITTED_BODIES,
+    SUBMITTED_KEYS,
+    optional_items,
+)
 
 _MARK_NAME: Final = "trilogue-restricted"
 _MARK: Final = pack_headers({_MARK_NAME: ""})
@@ -37,6 +42,11 @@ _AWAITED_STARTS: Final = b"\x96\x01", b"\x95\x01"
 def is_call(session: str, body: bytes) -> bool:
     """Return whether a worker might read this message as a call (rule 2). ``trilogue.client.calls`` defines the format."""
     return "/" in session and _CALL_START.match(body) is not None
+
+
+def has_call(session: str, bodies: list[bytes]) -> bool:
+    """Return whether `is_call` holds for any of these messages."""
+    return "/" in session and any(map(_CALL_START.match, bodies))
 
 
 def is_awaited_call(body: bytes) -> bool:
@@ -67,10 +77,10 @@ def marked(packed: bytes) -> bytes:
 def with_marks(run: list[Any]) -> list[Any]:
     """Return a submitted run in which each call has the mark."""
     session, bodies = run[0], run[SUBMITTED_BODIES]
-    keys = run[SUBMITTED_KEYS] if len(run) > SUBMITTED_KEYS else [None] * len(bodies)
-    headers = run[SUBMITTED_HEADERS] if len(run) > SUBMITTED_HEADERS else [b""] * len(bodies)
-    column = [marked(packed) if is_call(session, body) else packed for body, packed in zip(bodies, headers, strict=True)]
-    return [*run[:SUBMITTED_KEYS], keys, column]
+    keys, headers, _ = optional_items(run)
+    pairs = zip(bodies, headers or [b""] * len(bodies), strict=True)
+    column = [marked(packed) if is_call(session, body) else packed for body, packed in pairs]
+    return [*run[:SUBMITTED_KEYS], keys, column, *run[SUBMITTED_AFTER:]]
 
 
 def is_restricted(sender_id: str, packed: bytes) -> bool:
@@ -84,7 +94,7 @@ def own_keys(run: list[Any]) -> list[str | None]:
     The forms are stored, so this mapping must never change.
     """
     session, sender_id, _, _, bodies, keys, *_ = run
-    if "/" not in session or not any(keys):
+    if not has_call(session, bodies):
         return []
     owned = [
         _OWN_KEY_PREFIX + blake2b(f"{sender_of(sender_id)}\n{key}".encode(), digest_size=16).hexdigest()
@@ -104,12 +114,13 @@ def keys_to_use(run: list[Any], owned: Sequence[str | None], known: Mapping[str,
     def is_used(key: str) -> bool:
         return is_honoured(known.get(key), over_us)
 
-    keys = [*run[SUBMITTED_KEYS]]
+    keys, headers, _ = optional_items(run)
+    keys = [*keys]
     for at, own in enumerate(owned):
         if own is None:
             continue
         key = keys[at]
-        has_mark = len(run) > SUBMITTED_HEADERS and _MARK_ENTRY in run[SUBMITTED_HEADERS][at]
+        has_mark = headers is not None and _MARK_ENTRY in headers[at]
         if is_used(own) or (has_mark and (key.startswith(_OWN_KEY_PREFIX) or not is_used(key))):
             keys[at] = own
     return keys

@@ -12,18 +12,17 @@ in memory. Rules, in the order in which they are applied:
    resubmits its own uncommitted run, one ack covers both submissions and no store is queried.
 2. If a sender is new to the session, the sender and session names are validated first, and the session must belong to this
    partition. A run that starts above `last_n + 1` is refused with the expected number, and nothing of it is stored.
+   So is a run whose *predecessor*, an earlier message of the same client under another sender, has no number yet.
 3. A run that starts at `last_n + 1` is checked against the limits *before* it gets the session's next seqs.
 4. An abandoned number becomes a *skip*, which consumes its n but no seq. A message that repeats an idempotency key becomes an
-   *alias* of the original's seq or is refused permanently (``idempotency_keys``). If the key's state is not in memory, rule 0
-   applies.
+   *alias* of the original's seq, or is refused permanently and becomes a skip (``idempotency_keys``). Either way, its run
+   continues. If the key's state is not in memory, rule 0 applies.
 5. An ack is sent when the frame that contains the run is committed, never earlier (G1).
 6. Readers see a session up to its last committed seq (G7).
 7. Trims, low watermarks and clock jumps are records without a sender number. `RecordCommittedEffect` reports their commit.
 8. A closed session accepts no new runs. Mutations, imports and moves also follow rule 0, and are then decided by
    ``mutations``, ``placements`` and ``copies``.
 9. A commit updates the cache of recent messages (``message_cache``) before any of its effects is returned.
-10. A new message with headers is refused unless every store can read them. Headers are ignored when a retry or a repeated key
-    is compared with its original (``headers``).
 
 `submit` and `committed` run for every frame, so they take plain arguments. Going through the events of `handle` would cost 4.4
 µs for a single message instead of 2.7.
@@ -34,20 +33,32 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterator, Sequence
 from itertools import accumulate, groupby
+from operator import add
 from typing import Any, Final
 
-from trilogue.actors.protocol.format.headers import Content, HeadedBody, body_in, compared_headers, drops_headers, joined, split
-from trilogue.actors.protocol.format.idempotency_keys import NO_MESSAGE, UNREAD_HEADERS, KnownKey, digest_of, new_upto
+from trilogue.actors.protocol.errors import UsageError
+from trilogue.actors.protocol.format.headers import drops_headers
+from trilogue.actors.protocol.format.idempotency_keys import (
+    NO_MESSAGE,
+    UNREAD_HEADERS,
+    KnownKey,
+    digest_of,
+    is_honoured,
+    new_upto,
+)
 from trilogue.actors.protocol.format.records import (
     ALIAS,
     BODIES,
     CLEARED,
     EXPIRY,
+    FIRST_N,
+    FIRST_SEQ,
     FLOOR,
     FOLD,
     GONE,
     JUMPS,
     KEYED,
+    KEYS,
     KIND,
     REVISED,
     RUN,
@@ -64,10 +75,9 @@ from trilogue.actors.protocol.format.records import (
     Skip,
     TrimmedRun,
     Unnumbered,
-    readable_run,
 )
 from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code
-from trilogue.actors.protocol.ids import has_epochs, partition_of
+from trilogue.actors.protocol.ids import check_session, has_epochs, partition_of
 from trilogue.actors.protocol.invariants import violated
 from trilogue.actors.protocol.limits import KIB, Limits
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
@@ -77,17 +87,19 @@ from trilogue.actors.protocol.sequencing.message_cache import Tails
 from trilogue.actors.protocol.sequencing.mutations import Mutation, MutationOutcome, MutationResult, decide
 from trilogue.actors.protocol.sequencing.placements import Placement, decide_placement
 from trilogue.actors.protocol.sequencing.refusals import (
+    checked_sender_id,
     gap_or_closed_refusal,
     invalid_names_refusal,
+    overtaking,
     too_large,
     unavailable,
 )
-from trilogue.actors.protocol.sequencing.restricted_calls import is_call, keys_to_use, own_keys
+from trilogue.actors.protocol.sequencing.restricted_calls import has_call, is_call, keys_to_use, own_keys
 from trilogue.actors.protocol.sequencing.sequencer_events import (
+    SUBMITTED_AFTER,
     SUBMITTED_BODIES,
     SUBMITTED_FIELDS,
     SUBMITTED_HEADERS,
-    SUBMITTED_KEYS,
     AckedEffect,
     Effect,
     Event,
@@ -108,8 +120,15 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
     RunRefusal,
     Source,
     SubmittedEvent,
+    optional_items,
 )
-from trilogue.actors.protocol.sequencing.session_cache import InMemory, SessionState, SessionStates, with_expired_keys_unused
+from trilogue.actors.protocol.sequencing.session_cache import (
+    InMemory,
+    Parked,
+    SessionState,
+    SessionStates,
+    with_expired_keys_unused,
+)
 from trilogue.actors.protocol.timing.log_clock import Times, ago
 
 RECORD_OVERHEAD_BYTES = 640
@@ -195,7 +214,7 @@ class Sequencer:
         """Process one event and return the resulting effects."""
         match event:
             case SubmittedEvent(source, runs, now_us):
-                return self.submit_any(source, runs, now_us)
+                return self.submit(source, runs, now_us)
             case FrameCommittedEvent(upto):
                 return self.committed(upto)
             case RecalledEvent(retry, records):
@@ -251,139 +270,173 @@ class Sequencer:
         return self._last_stored_at_us
 
     def submit(self, source: Source, runs: list[list[Any]], now_us: int) -> list[Effect]:
-        """Assign seqs to runs without keys. This is the hot path, so it loops over runs, not over messages."""
-        refusals: list[RunRefusal] = []
+        """Assign seqs to the new messages of runs that `check_runs` has validated."""
         effects: list[Effect] = []
-        hot, awaited = self._states.hot, self._states.awaited
-        waiting = self._waiting
-        waiting_from = self._waiting_from
-        sizes = self._waiting_sizes
-        number = self._cut_records + len(waiting)
-        body_bytes_max = self._limits.body_bytes_max
-        stored_at_us = self._last_stored_at_us
-        if now_us > stored_at_us and not self.is_clock_held:
-            stored_at_us = self._last_stored_at_us = now_us
-        total = 0
-        for session, sender_id, first_n, sent_at_us, bodies in runs:
-            count = len(bodies)
-            state = hot.get(session)
-            last_n = state.last_n.get(sender_id) if state is not None else None
-            if state is None or last_n is None or (awaited and session in awaited):
-                item = [session, sender_id, first_n, sent_at_us, bodies]
-                state = self._unknown(source, item, count, refusals)
-                if state is None:
-                    continue
-                last_n = 0
-            if first_n <= last_n:
-                known = min(count, last_n - first_n + 1)
-                effects += self._retry(Retry(source, session, sender_id, first_n, bodies[:known]))
-                if known == count:
-                    continue
-                first_n, count = last_n + 1, count - known
-                sent_at_us, bodies = sent_at_us[known:], bodies[known:]
-            if first_n > last_n + 1 or state.properties.closed:
-                refusals.append(gap_or_closed_refusal(session, sender_id, first_n, count, last_n + 1))
-                continue
-            size = len(bodies[0]) if count == 1 else sum(map(len, bodies))
-            if size > body_bytes_max and max(map(len, bodies)) > body_bytes_max:
-                count, refused = too_large(session, sender_id, first_n, bodies, body_bytes_max)
-                refusals += refused
-                if count == 0:
-                    continue
-                sent_at_us, bodies = sent_at_us[:count], bodies[:count]
-                size = sum(map(len, bodies))
-            size += MESSAGE_OVERHEAD_BYTES * count + RECORD_OVERHEAD_BYTES
-            if size > self._run_bytes_max:
-                text = f"a run of {size} bytes: {self._run_bytes_max} at most; submit it in parts"
-                refusals.append(RunRefusal(session, sender_id, first_n, count, Code.MALFORMED, text, first_n))
-                continue
-            waiting.append((RUN, session, sender_id, first_n, state.last_seq + 1, stored_at_us, sent_at_us, bodies))
-            waiting_from.append(source)
-            number += 1
-            state.last_record = number
-            state.last_seq += count
-            state.last_n[sender_id] = first_n + count - 1
-            hot.move_to_end(session)
-            sizes.append(size)
-            total += size
-        self.waiting_bytes += total
+        refusals: list[RunRefusal] = []
+        if now_us > self._last_stored_at_us and not self.is_clock_held:
+            self._last_stored_at_us = now_us
+        self._number_runs(source, runs, effects, refusals, False)
         if self._states.to_ask:
             effects += self._states.ask()
         if refusals:
             effects.append(RefusedEffect(source, refusals))
         return effects
 
-    def submit_any(self, source: Source, runs: list[list[Any]], now_us: int) -> list[Effect]:
-        """Assign seqs to runs that may have idempotency keys or headers. `submit` is the faster path for runs without them."""
-        effects: list[Effect] = []
-        for keyed, row in groupby(runs, lambda run: len(run) > SUBMITTED_FIELDS):
-            if not keyed:
-                effects += self.submit(source, [*row], now_us)
-                continue
-            for run in row:
-                effects += self._submit_keyed(source, run, now_us)
-        return effects
+    def _number_runs(
+        self, source: Source, runs: list[list[Any]], effects: list[Effect], refusals: list[RunRefusal], are_decided: bool
+    ) -> None:
+        """Queue each run that is plainly new, next and within the limits as a record, and pass any other to `_decide`.
 
-    def _submit_keyed(self, source: Source, run: list[Any], now_us: int) -> list[Effect]:
-        session, sender_id, first_n, sent_at_us, bodies, keys, *headers = run
-        contents = joined(bodies, *headers) if headers else bodies
-        now_us = self._stored_at(now_us)
+        This is the hot path. It makes no call for a run of a cached sender, unless the run has keys.
+        """
         states = self._states
-        refusals: list[RunRefusal] = []
-        state = states.hot.get(session)
-        unknown = state is None or sender_id not in state.last_n or session in states.awaited
-        write_id = keys[0] if type(source) is PendingWrite else None
-        owned = [] if write_id else own_keys(run)
-        wanted = [*keys, *owned] if owned else keys
-        if write_id and state is not None and first_n > state.last_n.get(sender_id, first_n):
-            wanted = []  # The number is free, so the id is unused.
-        over_us = ago(self._jumps, now_us, self._key_honoured_us)
-        if owned and state is not None and state.keys and session not in states.awaited:
-            states.doubt_keys(state, wanted, self._committed_records, self._committed, over_us)
-        if state is None or unknown or states.lacks(state, wanted):
-            state = self._unknown(source, run, len(bodies), refusals, wanted)
-            if state is None:
-                return [*states.ask(), *([RefusedEffect(source, refusals)] if refusals else [])]
-        effects: list[Effect] = []
-        freed_upto = state.properties.after
-        if any(owned):  # A call's key outlasts the deletion of its message.
-            keys, freed_upto = keys_to_use(run, owned, state.keys or {}, over_us), 0
-        last_n = state.last_n[sender_id]
-        if (known := min(len(bodies), last_n - first_n + 1)) > 0:
-            is_foreign = write_id is not None and not (state.keys or {}).get(write_id, NO_MESSAGE).seq
-            effects += self._retry(Retry(source, session, sender_id, first_n, bodies[:known], is_foreign))
-            first_n += known
-            sent_at_us = sent_at_us[known:]
-            bodies = bodies[known:]
-            keys = keys[known:]
-            contents = contents[known:]
-        expected = last_n + 1
-        at = 0
-        end = 0
-        while at < len(bodies) and first_n + at == expected:
-            known_keys = state.keys or {}
-            end = new_upto(keys, at, known_keys, over_us, freed_upto)
-            if end > at:
-                before = len(self._waiting)
-                new = [session, sender_id, expected, sent_at_us[at:end], contents[at:end]]
-                effects += self.submit(source, [new], now_us)
-                numbered = self._finish_run(state, keys[at:]) if len(self._waiting) > before else 0
-                at = at + numbered if numbered == end - at else end
-                expected += numbered
+        hot, awaited = states.hot, states.awaited
+        waiting = self._waiting
+        waiting_from = self._waiting_from
+        sizes = self._waiting_sizes
+        cut_records = self._cut_records
+        body_bytes_max, run_bytes_max = self._limits.body_bytes_max, self._run_bytes_max
+        now_us = self._last_stored_at_us
+        total = 0
+        for run in runs:
+            if (fields := len(run)) == SUBMITTED_FIELDS:
+                session, sender_id, first_n, sent_at_us, bodies = run
+                keys = headers = after = None
+            elif fields == SUBMITTED_AFTER:
+                session, sender_id, first_n, sent_at_us, bodies, keys, headers = run
+                after = None
+            elif fields == SUBMITTED_HEADERS:
+                session, sender_id, first_n, sent_at_us, bodies, keys = run
+                headers = after = None
+            else:
+                session, sender_id, first_n, sent_at_us, bodies, keys, headers, after = run
+            state = hot.get(session)
+            if state is None or sender_id not in state.last_n or (awaited and session in awaited):
+                state = self._admit(session, sender_id)
+                if state is None:
+                    self._decide(source, run, effects, refusals)
+                    continue
+            last_n = state.last_n
+            count = len(bodies)
+            content_bytes = len(bodies[0]) if count == 1 else sum(map(len, bodies))
+            if headers:
+                if headers_bytes := len(headers[0]) if count == 1 else sum(map(len, headers)):
+                    content_bytes += headers_bytes
+                else:
+                    headers = None
+            size = content_bytes + MESSAGE_OVERHEAD_BYTES * count + RECORD_OVERHEAD_BYTES
+            if keys and not any(keys):
+                keys = None
+            if (
+                first_n != last_n[sender_id] + 1
+                or (after and last_n.get(after[0], 0) < after[1])
+                or content_bytes > body_bytes_max
+                or size > run_bytes_max
+                or state.properties.closed
+                or (keys and (has_call(session, bodies) or not states.are_unused(session, state, keys)))
+            ) and not are_decided:
+                self._decide(source, run, effects, refusals)
                 continue
-            original = known_keys[keys[at]]
-            if other := _difference(session, contents[at], original):
-                key = run[SUBMITTED_KEYS][at - len(bodies)]  # As the sender gave it.
-                text = f"key {key!r} was used in session {session!r} for {other}: use a new key"
-                refusals.append(RunRefusal(session, sender_id, expected, 1, Code.CONFLICTING_KEY, text, original.seq))
-                at += 1
-                break
-            self._number(source, state, (ALIAS, session, sender_id, expected, original.seq, now_us, original.digest))
+            seq = state.last_seq + 1
+            state.last_seq += count
+            state.last_record = cut_records + len(waiting) + 1
+            last_n[sender_id] = first_n + count - 1
+            hot.move_to_end(session)
+            if keys:
+                size += states.note_new_keys(session, state, keys, bodies, headers, now_us)
+                record = (KEYED, session, sender_id, first_n, seq, now_us, sent_at_us, bodies, keys)
+                waiting.append((*record, headers) if headers else record)
+            elif headers:
+                waiting.append((RUN, session, sender_id, first_n, seq, now_us, sent_at_us, bodies, headers))
+            else:
+                waiting.append((RUN, session, sender_id, first_n, seq, now_us, sent_at_us, bodies))
+            waiting_from.append(source)
+            sizes.append(size)
+            total += size
+        self.waiting_bytes += total
+
+    def _decide(self, source: Source, run: list[Any], effects: list[Effect], refusals: list[RunRefusal]) -> None:
+        """Apply all rules to one run. Its new parts go back to `_number_runs`."""
+        session, sender_id, first_n, _, bodies, *_ = run
+        keys, _, after = optional_items(run)
+        keys = keys if keys and any(keys) else []
+        write_id = keys[0] if keys and type(source) is PendingWrite else None
+        owned = own_keys(run) if keys and not write_id else []
+        over_us = ago(self._jumps, self._last_stored_at_us, self._key_honoured_us) if keys else 0
+        if (state := self._state_for_run(source, run, [*keys, *owned], write_id, over_us, refusals)) is None:
+            return
+        freed_upto = state.properties.after
+        if owned:  # A call's key outlasts the deletion of its message.
+            keys, freed_upto = keys_to_use(run, owned, state.keys or {}, over_us), 0
+        count = len(bodies)
+        at = max(0, min(count, state.last_n[sender_id] - first_n + 1))
+        if at:
+            known = state.keys or {}
+            is_foreign = write_id is not None and not known.get(write_id, NO_MESSAGE).seq
+            used = [k for k, key in enumerate(keys[:at]) if key and is_honoured(known.get(key), over_us, freed_upto)]
+            conflicts = () if write_id else (*filter(None, [_conflict(run, k, known[keys[k]]) for k in used]),)
+            effects += self._retry(Retry(source, session, sender_id, first_n, bodies[:at], is_foreign, conflicts))
+        if at < count and after and state.last_n.get(after[0], 0) < after[1]:
+            refusals.append(overtaking(session, sender_id, first_n + at, count - at, state.last_n[sender_id] + 1))
+            return
+        while at < count and (n := first_n + at) == state.last_n[sender_id] + 1:
+            end = new_upto(keys, at, state.keys or {}, over_us, freed_upto) if keys else count
+            if end > at:
+                refusals += self._number_new(source, state, run, keys, slice(at, end))
+                at = end
+                continue
+            original = (state.keys or {})[keys[at]]
+            if (conflict := _conflict(run, at, original)) is None:
+                alias = (ALIAS, session, sender_id, n, original.seq, self._last_stored_at_us, original.digest)
+                self._number(source, state, alias)
+            else:
+                refusals.append(conflict)
+                if not write_id:  # The number of a refused write stays free.
+                    self._number(source, state, (SKIP, session, sender_id, n, self._last_stored_at_us))
             at += 1
-            expected += 1
-        if at < len(bodies):
-            refusals.append(gap_or_closed_refusal(session, sender_id, first_n + at, len(bodies) - at, expected))
-        return [*effects, RefusedEffect(source, refusals)] if refusals else effects
+        if at < count:
+            refusals.append(gap_or_closed_refusal(session, sender_id, first_n + at, count - at, state.last_n[sender_id] + 1))
+
+    def _state_for_run(
+        self, source: Source, run: list[Any], keys: list[Any], write_id: str | None, over_us: int, refusals: list[RunRefusal]
+    ) -> SessionState | None:
+        """Like `_state_for`. `keys` are the run's keys, followed by their own forms if it has calls."""
+        session, sender_id, first_n, _, bodies, *_ = run
+        states = self._states
+        if keys and (state := states.hot.get(session)) is not None:
+            last_n = state.last_n.get(sender_id, first_n)
+            if write_id and first_n > last_n:
+                keys = []  # The number is free, so the id is unused.
+            elif session not in states.awaited:
+                if first_n > last_n + 1:
+                    keys = []  # The run is out of order, whatever its keys are.
+                elif len(keys) > len(bodies) and state.keys:
+                    states.doubt_keys(state, keys, self._committed_records, self._committed, over_us)
+        return self._state_for(source, run, len(bodies), refusals, keys)
+
+    def _number_new(
+        self, source: Source, state: SessionState, run: list[Any], keys: list[Any], part: slice
+    ) -> list[RunRefusal]:
+        """Number a part of a run whose messages are new and next, as far as the limits allow. Return the refusals."""
+        session, sender_id, first_n, sent_at_us, bodies, *_ = run
+        _, headers, _ = optional_items(run)
+        first_n += part.start
+        sizes = [*map(len, bodies[part])]
+        if state.properties.closed:
+            return [gap_or_closed_refusal(session, sender_id, first_n, len(sizes), first_n)]
+        if headers:
+            sizes = [*map(add, sizes, map(len, headers[part]))]
+        refusals = too_large(session, sender_id, first_n, sizes, self._limits.body_bytes_max)
+        count = refusals[0].first_n - first_n if refusals else len(sizes)
+        size = sum(sizes[:count]) + MESSAGE_OVERHEAD_BYTES * count + RECORD_OVERHEAD_BYTES
+        if size > self._run_bytes_max:
+            text = f"a run of {size} bytes: {self._run_bytes_max} at most; submit it in parts"
+            refusals.append(RunRefusal(session, sender_id, first_n, count, Code.MALFORMED, text, first_n))
+        elif count:
+            part = slice(part.start, part.start + count)
+            new = [session, sender_id, first_n, sent_at_us[part], bodies[part], keys[part], headers and headers[part]]
+            self._number_runs(source, [new], [], [], True)
+        return refusals
 
     def mutate(self, source: Source, mutation: Mutation, now_us: int) -> list[Effect]:
         """Apply or refuse a mutation whose names have already been validated."""
@@ -393,7 +446,7 @@ class Sequencer:
         state = states.find(session)
         size = mutation.size_bytes + (4 if mutation.form else 3) * RECORD_OVERHEAD_BYTES
         if state is None or session in states.awaited or (sender_id and not state.whole and sender_id not in state.last_n):
-            states.park(session, sender_id, source, mutation, size)
+            states.park(session, Parked(source, mutation, size, [sender_id] if sender_id else []))
             return [*states.ask()]
         now_us = self._stored_at(now_us)
         answer, records = decide(mutation, state.last_seq, state.last_n.get(sender_id, 0), state.properties, now_us)
@@ -417,10 +470,9 @@ class Sequencer:
         if placement.is_probe and states.is_new(session):
             return [MutationDecidedEffect(source, Mutation(session), MutationResult(MutationOutcome.MISSING))]
         state = states.find(session)
-        unknown = [one for one in placement.sender_ids if state is None or not (state.whole or one in state.last_n)]
-        if state is None or unknown or session in states.awaited:
-            states.park(session, "", source, placement, size)
-            states.awaited[session].senders.update(dict.fromkeys(unknown))
+        sender_ids = [*placement.sender_ids]
+        if state is None or session in states.awaited or not (state.whole or state.last_n.keys() >= {*sender_ids}):
+            states.park(session, Parked(source, placement, size, sender_ids))
             return [*states.ask()]
         now_us = self._stored_at(now_us)
         decision = decide_placement(
@@ -494,27 +546,6 @@ class Sequencer:
         self._decided.append((state.last_record, response))
         return []
 
-    def _finish_run(self, state: SessionState, keys: list[str | None]) -> int:
-        """Attach the keys and headers to the most recently numbered run, and return its message count."""
-        record = self._waiting[-1]
-        _, session, _, _, first_seq, stored_at_us, _, contents = record
-        bodies, headers = split(contents)
-        record = self._waiting[-1] = (*record[:BODIES], bodies)
-        keys = keys[: len(bodies)]
-        if any(key is not None for key in keys):
-            self._waiting[-1] = (KEYED, *record[SESSION:], keys)
-            size = sum(len(key.encode()) + 3 for key in keys if key is not None)
-            self._waiting_sizes[-1] += size
-            self.waiting_bytes += size
-            for k, (key, body) in enumerate(zip(keys, bodies, strict=True)):
-                if key is not None:
-                    compared = compared_headers(headers[k]) if headers else b""
-                    known = KnownKey(first_seq + k, stored_at_us, digest_of(body), state.last_record, compared)
-                    self._states.note_key(session, state, key, known)
-        if headers:
-            self._waiting[-1] += (headers,)
-        return len(bodies)
-
     def _number(self, source: Source, state: SessionState, record: tuple[Any, ...]) -> None:
         """Queue a record that consumes one sender number but no seq."""
         _, session, sender_id, n, *_ = record
@@ -536,32 +567,41 @@ class Sequencer:
         self._waiting_sizes.append(size)
         self.waiting_bytes += size
 
-    def _unknown(
+    def _admit(self, session: str, sender_id: str) -> SessionState | None:
+        """Return the session's state with this sender in it, or None if a name is invalid or must be looked up."""
+        states = self._states
+        try:
+            sender_id = checked_sender_id(sender_id)
+            if session not in states.hot:
+                if partition_of(check_session(session), self._partitions) != self._partition:
+                    return None
+                self.cold_runs += 1
+        except UsageError:
+            return None
+        return states.admit(session, sender_id)
+
+    def _state_for(
         self, source: Source, item: list[Any], count: int, refusals: list[RunRefusal], keys: Sequence[str | None] = ()
     ) -> SessionState | None:
-        """Handle a run or abandoned number whose session, sender or keys are not cached or are being looked up.
+        """Return the state in which a run or an abandoned number can be decided, which has its sender and these keys.
 
-        If the sender is known to be new, return the session's state. If the item's names are invalid, refuse it. If its state
-        is still unknown, queue it for a lookup.
+        Otherwise refuse the item if its names are invalid, or queue it for a lookup.
         """
         session, sender_id, n, *_ = item
-        if (refusal := invalid_names_refusal(session, sender_id, n, count, self.owns, self._partitions)) is not None:
-            refusals.append(refusal)
-            return None
         states = self._states
-        was_cached = session in states.hot
-        state = states.find(session)
-        if state is not None and session not in states.awaited and not (keys and states.lacks(state, keys)):
-            if sender_id in state.last_n:
-                return state
-            if state.whole:
-                self.cold_runs += not was_cached
-                states.add_sender(session, sender_id)
-                return state
+        state = states.hot.get(session)
+        if state is None or sender_id not in state.last_n or session in states.awaited:
+            if (refusal := invalid_names_refusal(session, sender_id, n, count, self.owns, self._partitions)) is not None:
+                refusals.append(refusal)
+                return None
+            state = states.admit(session, sender_id)
+        if state is not None and not (keys and any(states.lacking_keys(session, state, keys))):
+            return state
         self.cold_runs += 1
-        size = sum(len(key) for key in keys if key is not None)
-        size += sum(sum(map(len, item[column])) for column in (SUBMITTED_BODIES, SUBMITTED_HEADERS) if column < len(item))
-        states.park(session, sender_id, source, item, size + MESSAGE_OVERHEAD_BYTES * count + RECORD_OVERHEAD_BYTES, keys)
+        size = MESSAGE_OVERHEAD_BYTES * count + RECORD_OVERHEAD_BYTES
+        for column in item[SUBMITTED_BODIES:SUBMITTED_AFTER]:
+            size += sum(map(len, filter(None, column or ())))
+        states.park(session, Parked(source, item, size, (sender_id,), keys))
         return None
 
     def _give_up(self, source: Source, numbers: list[list[Any]], now_us: int) -> list[Effect]:
@@ -570,11 +610,8 @@ class Sequencer:
         self._stored_at(now_us)
         states = self._states
         for session, sender_id, n in numbers:
-            state = states.hot.get(session)
-            if state is None or sender_id not in state.last_n or session in states.awaited:
-                state = self._unknown(source, [session, sender_id, n], 1, refusals)
-                if state is None:
-                    continue
+            if (state := self._state_for(source, [session, sender_id, n], 1, refusals)) is None:
+                continue
             last_n = state.last_n[sender_id]
             if n <= last_n:
                 effects += self._retry(Retry(source, session, sender_id, n, [None]))
@@ -616,11 +653,13 @@ class Sequencer:
             elif kind is Placement:
                 effects += [effect for placement in items for effect in self.place(source, placement, event.now_us)]
             elif kind is SubmittedEvent:
-                effects += self.submit_any(source, items, event.now_us)
+                effects += self.submit(source, items, event.now_us)
             else:
                 effects += self._give_up(source, items, event.now_us)
+        states.ask_again()
         effects += states.loaded(ready)
-        self._evict()
+        if states.is_overfull:
+            self._evict()
         return [*effects, *states.ask()]
 
     def _evict(self) -> None:
@@ -629,14 +668,12 @@ class Sequencer:
         if crowded := states.crowded:
             uncommitted = [self._waiting, *(records for _, records, _ in self._in_frames)]
             busy = {(one[SESSION], one[SENDER_ID]) for records in uncommitted for one in records if one[SESSION] in crowded}
-            # Keep the senders of a waiting placement cached, because loading them all may take several lookups.
+            # Loading the senders of the next submission may take several lookups.
             for session in crowded & states.awaited.keys():
-                parked = (item for _, item in states.awaited[session].parked if isinstance(item, Placement))
-                busy.update((session, sender_id) for placement in parked for sender_id in placement.sender_ids)
+                busy.update((session, sender_id) for one in states.awaited[session].parked[:1] for sender_id in one.senders)
             states.drop_senders(busy, self._committed)
-        if states.full_of_keys:
-            over_us = ago(self._jumps, self._last_stored_at_us, self._key_honoured_us)
-            states.drop_keys(self._committed_records, self._committed, over_us)
+        over_us = ago(self._jumps, self._last_stored_at_us, self._key_honoured_us)
+        states.drop_keys(self._committed_records, self._committed, over_us)
         if states.too_many:
             states.evict(self._committed_records, self._committed)
 
@@ -664,11 +701,9 @@ class Sequencer:
                 at += 1
                 if size >= target:
                     break
-            self._waiting = records[at:]
-            self._waiting_from = sources[at:]
-            self._waiting_sizes = self._waiting_sizes[at:]
             self.waiting_bytes -= size
             records, sources = records[:at], sources[:at]
+            del self._waiting[:at], self._waiting_from[:at], self._waiting_sizes[:at]
         self._last_cut = index
         self._cut_records += len(records)
         self._in_frames.append((index, records, sources))
@@ -692,23 +727,15 @@ class Sequencer:
             ack: tuple[str, str, int, int, int, int]
             for record, source in zip(records, sources, strict=True):
                 kind = record[KIND]
-                if kind == RUN:  # the hot path, which makes no call for a run
-                    plain = record if len(record) == RUN_FIELDS else record[:RUN_FIELDS]
-                    _, session, sender_id, first_n, first_seq, _, _, bodies = plain
-                    count = len(bodies)
+                if kind == RUN or kind == KEYED:  # noqa: SIM109  # the hot path, which makes no call for a run
+                    session = record[SESSION]
+                    first_seq = record[FIRST_SEQ]
+                    count = len(record[BODIES])
                     messages += count
                     sessions[session].committed_seq = first_seq + count - 1
-                    ack = (session, sender_id, first_n, count, first_seq, False)
-                    readable.append(record)  # type: ignore[arg-type]  # a plain tuple shaped like a Run saves 0.3 µs
-                    if source is _MUTATION:
-                        continue
-                elif kind == KEYED:
-                    run = readable_run(record)
-                    last_seq = run.first_seq + len(run.bodies) - 1
-                    sessions[run.session].committed_seq = last_seq
-                    ack = (run.session, run.sender_id, run.first_n, len(run.bodies), run.first_seq, False)
-                    messages += len(run.bodies)
-                    readable.append(run)
+                    ack = (session, record[SENDER_ID], record[FIRST_N], count, first_seq, False)
+                    run: Any = record if kind == RUN else (RUN, *record[SESSION:RUN_FIELDS], *record[KEYS + 1 :])
+                    readable.append(run)  # A plain tuple in the shape of a `Run` saves 0.3 µs.
                     if source is _MUTATION:
                         continue
                 elif source is _MUTATION:
@@ -739,7 +766,7 @@ class Sequencer:
             effects.append(_new(ReadableEffect, (readable,)))
         if self._retries:
             effects += map(RecallEffect, self._take_due_retries())
-        if self._states.too_many or self._states.crowded or self._states.full_of_keys:
+        if self._states.is_overfull:
             self._evict()
         return effects
 
@@ -814,12 +841,18 @@ class Sequencer:
         self._retries[key] = max(due, due_before), max(before, retry, key=lambda one: len(one.bodies))
 
 
-def _difference(session: str, repeat: Content, original: KnownKey) -> str:
-    """Describe the original of a repeated key if it is not the same message, or return ""."""
-    if digest_of(body := body_in(repeat)) != original.digest:
-        return "another message"
-    differs = isinstance(repeat, HeadedBody) and drops_headers(repeat.headers, original.headers) and not is_call(session, body)
-    return "a message with other headers" if differs else ""
+def _conflict(run: list[Any], at: int, original: KnownKey) -> RunRefusal | None:
+    """Return the refusal of the run's message `at`, unless it is the same message as the original of its key."""
+    session, sender_id, first_n, _, bodies, keys, *_ = run
+    headers = run[SUBMITTED_HEADERS] if len(run) > SUBMITTED_HEADERS else None
+    if digest_of(bodies[at]) != original.digest:
+        other = "another message"
+    elif headers and drops_headers(headers[at], original.headers) and not is_call(session, bodies[at]):
+        other = "a message with other headers"
+    else:
+        return None
+    text = f"key {keys[at]!r} was used in session {session!r} for {other}: use a new key"
+    return RunRefusal(session, sender_id, first_n + at, 1, Code.CONFLICTING_KEY, text, original.seq)
 
 
 def _unavailable(item: list[Any]) -> RunRefusal:
@@ -828,14 +861,14 @@ def _unavailable(item: list[Any]) -> RunRefusal:
     return unavailable(session, sender_id, n, len(item[SUBMITTED_BODIES]) if len(item) >= SUBMITTED_FIELDS else 1)
 
 
-def _group_parked(parked: list[tuple[Source, Any]]) -> Iterator[tuple[Source, type, list[Any]]]:
+def _group_parked(parked: list[Parked]) -> Iterator[tuple[Source, type, list[Any]]]:
     """Group consecutive waiting items by source and by kind (run, abandoned number or mutation), preserving their order."""
 
-    def source_and_kind(waiting: tuple[Source, Any]) -> tuple[Source, type]:
-        source, item = waiting
+    def source_and_kind(waiting: Parked) -> tuple[Source, type]:
+        source, item = waiting.source, waiting.item
         if isinstance(item, Mutation | Placement):
             return source, type(item)
         return source, SubmittedEvent if len(item) >= SUBMITTED_FIELDS else NumbersAbandonedEvent
 
     for (source, kind), row in groupby(parked, key=source_and_kind):
-        yield source, kind, [item for _, item in row]
+        yield source, kind, [one.item for one in row]

@@ -9,7 +9,7 @@ from trilogue.actors.protocol.errors import InvalidKey, ProtocolError
 from trilogue.actors.protocol.format.headers import check_packed
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey
 from trilogue.actors.protocol.format.records import NO_PROPERTIES, Numbered, Properties, Run, Unnumbered
-from trilogue.actors.protocol.ids import check_key
+from trilogue.actors.protocol.ids import KEY_BYTES_MAX, check_key
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.sequencing.mutations import Mutation, MutationResult
 
@@ -18,8 +18,7 @@ Source = Hashable
 
 
 class SubmittedEvent(NamedTuple):
-    """A client has submitted runs. Each is [session, sender_id, first_n, [sent_at_us …], [body …]], plus a sixth item [key or
-    None …] if any of its messages has a key. `check_runs` has validated their shape."""
+    """A client has submitted runs, in the forms of `MessageType.SUBMIT`. `check_runs` has validated their shape."""
 
     source: Source
     runs: list[list[Any]]
@@ -152,6 +151,7 @@ class Retry(NamedTuple):
     first_n: int
     bodies: list[bytes] | list[None]  # None if the sender abandoned this message number
     is_foreign: bool = False  # True if the write id shows that another call has stored this number.
+    conflicts: tuple[RunRefusal, ...] = ()  # The refusals of those messages whose keys belong to other messages.
 
     @property
     def last_n(self) -> int:
@@ -215,27 +215,44 @@ SUBMITTED_TIMES: Final = 3
 SUBMITTED_BODIES: Final = 4
 SUBMITTED_KEYS: Final = 5
 SUBMITTED_HEADERS: Final = 6
-"""The positions of a submitted run's columns (`SubmittedEvent`). A run with headers also has keys, which may all be None."""
+SUBMITTED_AFTER: Final = 7
+"""The positions of a submitted run's items."""
+PREDECESSORS_SINCE: Final = 16
+"""The first wire version in which a run may name a predecessor, and have None in place of its keys or headers."""
 
 _BYTES = {bytes}
 _INTS = {int}
+_ABSENT: Final = (None, None, None)
 _UNKNOWN_SHAPE = "a submitted run has an unknown shape"
 
 
-def check_runs(runs: list[Any], limits: Limits) -> bool:
-    """Validate the shape of submitted runs, but not their names. Return whether any has keys or headers.
+def optional_items(run: list[Any]) -> list[Any]:
+    """Return a submitted run's keys, headers and predecessor. Each is None if the run does not have that item."""
+    return [*run, *_ABSENT][SUBMITTED_KEYS : SUBMITTED_AFTER + 1]
 
-    Raises `ProtocolError`. This is the hot path, so a run without keys or headers is checked without further calls.
+
+def check_runs(runs: list[Any], limits: Limits) -> None:
+    """Validate the shape of submitted runs, but not their names. Raises `ProtocolError`.
+
+    This is the hot path, so it makes no call for a run, and checks the keys and headers of all runs together.
     """
     run_messages_max = limits.run_messages_max
-    keyed = False
+    all_keys: list[Any] = []
+    all_headers: list[Any] = []
     for run in runs:
         if type(run) is not list:
             raise ProtocolError(_UNKNOWN_SHAPE)
-        if is_plain := len(run) == SUBMITTED_FIELDS:
+        if (fields := len(run)) == SUBMITTED_FIELDS:
             session, sender_id, first_n, sent_at_us, bodies = run
-        elif len(run) - 1 in (SUBMITTED_KEYS, SUBMITTED_HEADERS):
-            session, sender_id, first_n, sent_at_us, bodies = run[:SUBMITTED_FIELDS]
+        elif fields == SUBMITTED_AFTER:
+            session, sender_id, first_n, sent_at_us, bodies, keys, headers = run
+        elif fields == SUBMITTED_HEADERS:
+            session, sender_id, first_n, sent_at_us, bodies, keys = run
+            headers = None
+        elif fields == SUBMITTED_AFTER + 1:
+            session, sender_id, first_n, sent_at_us, bodies, keys, headers, after = run
+            if type(after) is not list or len(after) != 2 or type(after[0]) is not str or type(after[1]) is not int:
+                raise ProtocolError(_UNKNOWN_SHAPE)
         else:
             raise ProtocolError(_UNKNOWN_SHAPE)
         if type(session) is not str or type(sender_id) is not str or type(first_n) is not int or first_n <= 0:
@@ -249,34 +266,31 @@ def check_runs(runs: list[Any], limits: Limits) -> bool:
                 raise ProtocolError(_UNKNOWN_SHAPE)
         elif {*map(type, bodies)} != _BYTES or {*map(type, sent_at_us)} != _INTS:  # An empty run fails here too.
             raise ProtocolError(_UNKNOWN_SHAPE)
-        if not is_plain:
-            _check_keys_and_headers(run, count, limits)
-            keyed = True
-    return keyed
+        if fields == SUBMITTED_FIELDS:
+            continue
+        if keys is not None:
+            if type(keys) is not list or len(keys) != count or (count > limits.keyed_run_messages_max and any(keys)):
+                raise ProtocolError(_UNKNOWN_SHAPE)
+            all_keys += keys
+        if headers is not None:
+            if type(headers) is not list or len(headers) != count:
+                raise ProtocolError(_UNKNOWN_SHAPE)
+            all_headers += headers
+    if all_keys:
+        _check_keys([key for key in all_keys if key is not None])
+    if all_headers:
+        check_packed(all_headers)
 
 
 def has_keys(run: list[Any]) -> bool:
-    """Return whether a submitted run uses idempotency keys. A column of None that only precedes the headers does not count."""
-    if len(run) > SUBMITTED_HEADERS:
-        return bool(run[SUBMITTED_KEYS].count(None) < len(run[SUBMITTED_KEYS]))
-    return len(run) > SUBMITTED_KEYS
+    """Return whether a submitted run uses idempotency keys."""
+    return len(run) > SUBMITTED_KEYS and any(run[SUBMITTED_KEYS] or ())
 
 
-def _check_keys_and_headers(run: list[Any], count: int, limits: Limits) -> None:
-    if not all(type(column) is list and len(column) == count for column in run[SUBMITTED_FIELDS:]):
-        raise ProtocolError(_UNKNOWN_SHAPE)
-    if has_keys(run):
-        _check_keys(run[SUBMITTED_KEYS], limits)
-    if len(run) > SUBMITTED_HEADERS:
-        check_packed(run[SUBMITTED_HEADERS])
-
-
-def _check_keys(keys: list[Any], limits: Limits) -> None:
-    if len(keys) > limits.keyed_run_messages_max:
-        raise ProtocolError(_UNKNOWN_SHAPE)
+def _check_keys(keys: list[Any]) -> None:
     try:
         for key in keys:
-            if key is not None:
+            if type(key) is not str or not key.isascii() or not 0 < len(key) <= KEY_BYTES_MAX:
                 check_key(key)
     except InvalidKey as error:
         raise ProtocolError(str(error)) from None

@@ -9,10 +9,12 @@ A session is *hot* while its state is cached, and *cold* otherwise. Rules:
    a session has too many senders, the oldest are evicted and the state is no longer whole.
 3. To serve a lookup, a store must have the log up to frame `covers_upto`. All records of evicted sessions and senders lie in
    those frames. An evicted session's records are usually old, so a lookup need not wait until the newest frames are indexed.
-4. While a session is being looked up, its submissions wait in order.
+4. While a session is being looked up, its submissions wait in a queue. A lookup asks for the names that the first of them need.
+   Its result releases them up to the first one that needs more, so the work for a result does not grow with the queue.
 5. A cached state is newer than a lookup's result. For a cached session, the result supplies only the missing senders and keys.
-6. Idempotency keys follow the same rules as senders, with `keys_whole` in place of `whole`. Evicting an expired key changes
-   neither `keys_whole` nor `covers_upto`, unless it may be a call's key, which a store can renew.
+6. Idempotency keys follow the same rules as senders, with `keys_whole` in place of `whole`. The evicted keys of such a state go
+   into a Bloom filter (``evicted_keys``), so that its new keys still need no lookup. Evicting an expired key changes neither
+   the filter nor `covers_upto`, unless it may be a call's key, which a store can renew.
 7. At most `states_names_max` names (of sessions, senders and keys) are being looked up at any time. Further names wait, and are
    then requested together.
 """
@@ -21,15 +23,17 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import OrderedDict, deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice
 from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.format.handler_sessions import may_be_actor
-from trilogue.actors.protocol.format.idempotency_keys import NO_MESSAGE, UNREAD_HEADERS, KnownKey
+from trilogue.actors.protocol.format.headers import compared_headers
+from trilogue.actors.protocol.format.idempotency_keys import NO_MESSAGE, UNREAD_HEADERS, KnownKey, digest_of
 from trilogue.actors.protocol.format.records import NO_PROPERTIES
 from trilogue.actors.protocol.invariants import require
 from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.sequencing.evicted_keys import EvictedKeys
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     HeadsLoadedEffect,
     LookupEffect,
@@ -50,6 +54,12 @@ HOT_PER_NEW_SESSION = 1_024
 time lookups have found `sessions_hot_max` / HOT_PER_NEW_SESSION new sessions."""
 EVICTIONS_KEPT_MAX = 64
 """How many eviction passes remember their `_Committed`. A session stays cached for about 16 passes after its last record."""
+FILTER_WORDS_PER_HOT_KEY = 8
+"""Sets the size of the filter of evicted keys, which is 8 MiB by default."""
+KEPT_HEADERS_BYTES_MAX = 160
+"""A cached key keeps its message's headers up to this size. Longer ones are kept as a digest, which takes 3 µs to compute."""
+
+_new = tuple.__new__
 
 
 class _Committed(NamedTuple):
@@ -68,6 +78,7 @@ class SessionState:
     __slots__ = (
         "committed_seq",
         "deleted_upto",
+        "filter_round",
         "held",
         "keys",
         "keys_whole",
@@ -85,7 +96,8 @@ class SessionState:
         self.properties = NO_PROPERTIES
         self.deleted_upto = 0
         self.keys: dict[str, KnownKey] | None = None  # allocated on first use, because most sessions have no keys
-        self.keys_whole = keys_whole
+        self.keys_whole = keys_whole  # whether each key is cached, or is in the filter of evicted keys
+        self.filter_round = 0  # the round in which that filter got the session's first key, if it has
         self.last_record = 0  # k if the session's newest record is the k-th that this process has logged
         self.held = 0  # the number of waiting requests that need this state; it is not evicted until they finish
 
@@ -111,22 +123,32 @@ class _Waiter:
         self.held: list[SessionState] = []
 
 
+class Parked(NamedTuple):
+    """A submission that waits for a lookup, with the senders and keys that are needed to decide it."""
+
+    source: Source
+    item: Any
+    size_bytes: int
+    senders: Sequence[str]
+    keys: Sequence[str | None] = ()
+
+
 class _Awaited:
     """A session whose lookup is queued or in flight."""
 
-    __slots__ = ("keys", "parked", "senders", "size_bytes", "waiters")
+    __slots__ = ("parked", "senders", "waiters")
 
     def __init__(self) -> None:
-        self.senders: dict[str, None] = {}  # the senders to look up
-        self.keys: dict[str, None] = {}  # the keys to look up
-        self.parked: list[tuple[Source, Any]] = []  # submissions that wait for the lookup
+        self.senders: list[str] = []  # those that the waiters need
+        self.parked: list[Parked] = []
         self.waiters: list[_Waiter] = []
-        self.size_bytes = 0
 
 
-def _is_incomplete(cached: KnownKey | None, keys_whole: bool) -> bool:
-    """Return whether a key must be looked up, given its cached entry."""
-    return not keys_whole if cached is None else cached.headers == UNREAD_HEADERS
+def _lacking_senders(state: SessionState | None, senders: Sequence[str]) -> Sequence[str]:
+    """Return those of the senders that must be looked up."""
+    if state is None:
+        return senders
+    return () if state.whole else [one for one in senders if one not in state.last_n]
 
 
 def with_expired_keys_unused(asked: SessionStateQuery, told: StoredSessionState, over_us: int) -> StoredSessionState:
@@ -151,11 +173,14 @@ class SessionStates:
         self.eviction_passes = 0
         self.uncached = UncachedNames(max(1, limits.sessions_hot_max // HOT_PER_NEW_SESSION))
         self._limits = limits
-        self._sessions_max, self._senders_max, self._keys_max = (
-            most + most // EXCESS_SHARE for most in (limits.sessions_hot_max, limits.senders_hot_max, limits.keys_hot_max)
+        self._sessions_max, self._senders_max = (
+            most + most // EXCESS_SHARE for most in (limits.sessions_hot_max, limits.senders_hot_max)
         )
         self._senders = 0  # the total across all states
         self._keys = 0  # the total across all states
+        self._with_keys = OrderedDict[str, SessionState]()  # the states with cached keys, in the order in which they lose them
+        self._evicted_keys = EvictedKeys(FILTER_WORDS_PER_HOT_KEY * limits.keys_hot_max)
+        self._unreleased: dict[str, list[Parked]] = {}  # from `told` until `ask_again`
         self._asked: dict[str, int] = {}  # {session: the number of names in its outstanding query}
         self._asked_names = 0
         self._evictions: deque[_Committed] = deque(maxlen=EVICTIONS_KEPT_MAX)
@@ -169,24 +194,25 @@ class SessionStates:
             state = self.hot[session] = SessionState(0, {}, True, True)
         return state
 
+    def admit(self, session: str, sender_id: str) -> SessionState | None:
+        """Return the session's state with this sender in it, or None if that needs a lookup, or must wait for one."""
+        state = self.find(session)
+        if state is None or session in self.awaited:
+            return None
+        if sender_id not in state.last_n:
+            if not state.whole:
+                return None
+            self.add_sender(session, sender_id)
+        return state
+
     def is_new(self, session: str) -> bool:
         """Return True only if the session has no record. Unlike `find`, this caches nothing."""
         return session not in self.hot and session not in self.awaited and self.uncached.excludes(session)
 
-    def park(
-        self, session: str, sender_id: str, source: Source, item: Any, size_bytes: int, keys: Iterable[str | None] = ()
-    ) -> None:
-        """Hold `item` until the session has been looked up, together with this sender and these keys."""
-        awaited = self._await(session)
-        state = self.hot.get(session)
-        if sender_id and (state is None or sender_id not in state.last_n):
-            awaited.senders[sender_id] = None
-        if keys:
-            known = state.keys or {} if state is not None else {}
-            awaited.keys.update((key, None) for key in keys if key is not None and _is_incomplete(known.get(key), False))
-        awaited.parked.append((source, item))
-        awaited.size_bytes += size_bytes
-        self.parked_bytes += size_bytes
+    def park(self, session: str, one: Parked) -> None:
+        """Hold a submission until the session has been looked up, together with the submission's senders and keys."""
+        self._await(session).parked.append(one)
+        self.parked_bytes += one.size_bytes
 
     def want(self, waiter: Any, sessions: list[str]) -> list[HeadsLoadedEffect]:
         """Return the last readable seq of each session, as a result for `waiter`. If any session is uncached, queue its lookup
@@ -209,7 +235,7 @@ class SessionStates:
         one.missing = len(senders)
         for session, sender_ids in senders.items():
             awaited = self._await(session)
-            awaited.senders.update(dict.fromkeys(sorted(sender_ids)))
+            awaited.senders += sorted(sender_ids)
             awaited.waiters.append(one)
 
     def _await(self, session: str) -> _Awaited:
@@ -227,25 +253,38 @@ class SessionStates:
         asked: list[SessionStateQuery] = []
         while self.to_ask and room > 1:
             session = self.to_ask.popleft()
-            awaited = self.awaited[session]
-            senders = [*awaited.senders][: room - 1]  # The others go in a later lookup.
-            keys = [*awaited.keys]
-            if keys:
-                keys = keys[: max(room - 1 - len(senders), room // 2)]
-                senders = senders[: room - 1 - len(keys)]
+            senders, keys = self._next_names(session, room - 1)
             asked.append(SessionStateQuery(session, senders, keys))
             self._asked[session] = names = 1 + len(senders) + len(keys)
             room -= names
         self._asked_names = self._limits.states_names_max - room
         return [LookupEffect(self.covers_upto, asked)] if asked else []
 
+    def _next_names(self, session: str, names_max: int) -> tuple[list[str], list[str]]:
+        """Return the first senders and keys that the waiting requests need. The others go in a later lookup."""
+        awaited, state = self.awaited[session], self.hot.get(session)
+        senders = dict.fromkeys(_lacking_senders(state, awaited.senders)[:names_max]) if awaited.senders else {}
+        keys: dict[str, None] = {}
+        keys_max = self._limits.session_keys_hot_max  # Other sessions' lookups wait for this one.
+        for one in awaited.parked:
+            for sender_id in _lacking_senders(state, one.senders):
+                if len(senders) + len(keys) < names_max:
+                    senders[sender_id] = None
+            if one.keys:
+                room = min(names_max - len(senders), keys_max) - len(keys)
+                keys.update(dict.fromkeys(islice(self.lacking_keys(session, state, one.keys), max(0, room))))
+            if len(senders) + len(keys) >= names_max or len(keys) >= keys_max:
+                break
+        return [*senders], [*keys]
+
     # ------------------------------------------------------------------ lookup results
 
-    def told(
-        self, asked: list[SessionStateQuery], told: list[StoredSessionState]
-    ) -> tuple[list[tuple[Source, Any]], list[_Waiter]]:
-        """Apply a store's lookup results. Return the waiting submissions in order, and the waiters that can now proceed."""
-        parked: list[tuple[Source, Any]] = []
+    def told(self, asked: list[SessionStateQuery], told: list[StoredSessionState]) -> tuple[list[Parked], list[_Waiter]]:
+        """Apply a store's lookup results. Return the submissions, in order, and the waiters that can now proceed.
+
+        Call `ask_again` after those submissions have been handled.
+        """
+        parked: list[Parked] = []
         ready: list[_Waiter] = []
         for (session, senders, keys), answer in zip(asked, told, strict=True):
             last_seq, last_n, whole, stored_keys, keys_whole, properties = answer
@@ -258,9 +297,9 @@ class SessionStates:
                 self._senders += len(last_n)
                 for key, known in stored_keys.items():
                     self.note_key(session, state, key, known)
-            elif keys_whole and not state.keys_whole:
+            elif keys_whole and (state.filter_round or not state.keys_whole):
                 # The store has sent all the keys that it knows. Newer keys are cached, because none is evicted during a lookup.
-                state.keys_whole = True
+                state.keys_whole, state.filter_round = True, 0
                 for key, known in stored_keys.items():
                     if key not in (state.keys or ()):
                         self.note_key(session, state, key, known)
@@ -275,7 +314,7 @@ class SessionStates:
                     self._senders += 1
             if len(state.last_n) > self._limits.session_senders_hot_max:
                 self.crowded.add(session)
-            parked += awaited.parked
+            parked += self._take_decidable(session, state, awaited.parked)
             for one in awaited.waiters:
                 if not one.over:
                     one.missing -= 1
@@ -285,9 +324,29 @@ class SessionStates:
                         ready.append(one)
         return parked, ready
 
-    def lookup_failed(self, asked: list[SessionStateQuery]) -> tuple[list[tuple[Source, Any]], list[HeadsLoadedEffect]]:
+    def _take_decidable(self, session: str, state: SessionState, queue: list[Parked]) -> list[Parked]:
+        """Remove and return the first submissions of the queue, as far as they need no further lookup."""
+        taken: list[Parked] = []
+        for one in queue:
+            if _lacking_senders(state, one.senders) or (one.keys and any(self.lacking_keys(session, state, one.keys))):
+                self._unreleased[session] = queue
+                break
+            taken.append(one)
+            self.parked_bytes -= one.size_bytes
+        del queue[: len(taken)]
+        return taken
+
+    def ask_again(self) -> None:
+        """Queue a lookup for the submissions that `told` has not released. They follow those that were parked again."""
+        for session, queue in self._unreleased.items():
+            awaited = self._await(session)
+            queue[:0] = awaited.parked
+            awaited.parked = queue
+        self._unreleased.clear()
+
+    def lookup_failed(self, asked: list[SessionStateQuery]) -> tuple[list[Parked], list[HeadsLoadedEffect]]:
         """Handle a failed lookup. Return the submissions that waited for it, and a failure for each waiting request."""
-        parked: list[tuple[Source, Any]] = []
+        parked: list[Parked] = []
         failed: list[HeadsLoadedEffect] = []
         for session, _, _ in asked:
             awaited = self._answered(session)
@@ -296,6 +355,7 @@ class SessionStates:
                 if not one.over:
                     self._release(one)
                     failed.append(HeadsLoadedEffect(one.waiter, None))
+        self.parked_bytes -= sum(one.size_bytes for one in parked)
         return parked, failed
 
     def loaded(self, ready: Iterable[_Waiter]) -> list[HeadsLoadedEffect]:
@@ -304,9 +364,7 @@ class SessionStates:
 
     def _answered(self, session: str) -> _Awaited:
         self._asked_names -= self._asked.pop(session)
-        awaited = self.awaited.pop(session)
-        self.parked_bytes -= awaited.size_bytes
-        return awaited
+        return self.awaited.pop(session)
 
     def _loaded(self, one: _Waiter) -> HeadsLoadedEffect:
         heads: list[int] = []
@@ -323,21 +381,68 @@ class SessionStates:
 
     # ------------------------------------------------------------------ keys
 
-    @staticmethod
-    def lacks(state: SessionState, keys: Iterable[str | None]) -> bool:
-        """Return whether any of these keys must be looked up in a store."""
-        known = state.keys or {}
-        return any(key is not None and _is_incomplete(known.get(key), state.keys_whole) for key in keys)
+    def lacking_keys(self, session: str, state: SessionState | None, keys: Iterable[str | None]) -> Iterator[str]:
+        """Yield those of the keys that must be looked up in a store."""
+        known = (state and state.keys) or {}
+        for key in filter(None, keys):
+            if (cached := known.get(key)) is not None:
+                if cached.headers == UNREAD_HEADERS:
+                    yield key
+            elif state is None or self._may_be_stored(session, state, key):
+                yield key
+
+    def are_unused(self, session: str, state: SessionState, keys: list[str | None]) -> bool:
+        """Return True only if no message has used any of these keys, and none of them occurs twice."""
+        known = state.keys
+        for key in keys:
+            if key is None:
+                continue
+            if known is not None and key in known:
+                if known[key].seq:
+                    return False
+            elif (state.filter_round or not state.keys_whole) and self._may_be_stored(session, state, key):
+                return False
+        return len(keys) == 1 or len({*keys, None}) - 1 == len(keys) - keys.count(None)
+
+    def _may_be_stored(self, session: str, state: SessionState, key: str) -> bool:
+        """Return whether a message may have used a key that is not cached."""
+        return not state.keys_whole or (
+            state.filter_round > 0 and self._evicted_keys.may_have(session, key, state.filter_round)
+        )
 
     def note_key(self, session: str, state: SessionState, key: str, known: KnownKey) -> None:
         """Cache which message of the session used this key, or `NO_MESSAGE` if no message did."""
         if state.keys is None:
             state.keys = {}
-        if state.keys.pop(key, None) is None:
-            self._keys += 1
-        state.keys[key] = known  # Insert at the end, because the oldest keys are evicted first.
+            self._with_keys[session] = state
+        self._keys += key not in state.keys
+        state.keys[key] = known
         if len(state.keys) > self._limits.session_keys_hot_max:
             self.full_of_keys.add(session)
+
+    def note_new_keys(
+        self, session: str, state: SessionState, keys: list[Any], bodies: list[bytes], headers: list[bytes] | None, now_us: int
+    ) -> int:
+        """Cache the keys of the session's last record. Return an upper bound on their size in a frame, in bytes."""
+        known = state.keys
+        if known is None:
+            known = state.keys = {}
+            self._with_keys[session] = state
+        before = len(known)
+        size = 0
+        at = -len(keys)
+        for key in keys:
+            if key is not None:
+                packed = headers[at] if headers else b""
+                if len(packed) > KEPT_HEADERS_BYTES_MAX:
+                    packed = compared_headers(packed)
+                known[key] = _new(KnownKey, (state.last_seq + 1 + at, now_us, digest_of(bodies[at]), state.last_record, packed))
+                size += len(key.encode()) + 3
+            at += 1
+        self._keys += len(known) - before
+        if len(known) > self._limits.session_keys_hot_max:
+            self.full_of_keys.add(session)
+        return size
 
     def doubt_keys(
         self, state: SessionState, keys: Iterable[str | None], committed_records: int, committed_upto: int, over_us: int
@@ -357,26 +462,53 @@ class SessionStates:
                 return
 
     def drop_keys(self, committed_records: int, committed_upto: int, over_us: int) -> None:
-        """For each session with too many cached keys, evict the oldest half, except keys of uncommitted records. Skip sessions
-        that are being looked up, because the lookup result will be merged with their cached keys."""
+        """Evict the oldest half of the keys of each session that has too many. If the total is still too high, evict all keys
+        of one session after another, until it is 1/16 below its limit. The sessions stay cached."""
         most = self._limits.session_keys_hot_max
         for session in sorted(self.full_of_keys):
-            state = self.hot.get(session)
-            known = state.keys if state is not None else None
-            if state is None or known is None:
+            if (state := self.hot.get(session)) is not None:
+                self._drop_keys_of(session, state, (most + 1) // 2, committed_records, committed_upto, over_us)
+            if state is None or len(state.keys or ()) <= most:
                 self.full_of_keys.discard(session)
-                continue
-            if session in self.awaited:
-                continue
-            evictable = (key for key, one in known.items() if one.record <= committed_records)
-            for key in [*islice(evictable, max(0, len(known) - (most + 1) // 2))]:
-                one = known.pop(key)
-                self._keys -= 1
-                if one.seq and (one.stored_at_us > over_us or may_be_actor(session)):
-                    state.keys_whole = False
-                    self.covers_upto = max(committed_upto, self.covers_upto)
-            if len(known) <= most:
-                self.full_of_keys.discard(session)
+        if self._keys <= (total := self._limits.keys_hot_max):
+            return
+        passes = min(PINNED_AT_ONCE, len(self._with_keys))
+        while passes and self._with_keys and self._keys > total - total // 16:
+            session, state = self._with_keys.popitem(last=False)
+            self._drop_keys_of(session, state, 0, committed_records, committed_upto, over_us)
+            if state.keys:
+                self._with_keys[session] = state
+                passes -= 1
+            else:
+                state.keys = None
+
+    def _drop_keys_of(
+        self, session: str, state: SessionState, kept: int, committed_records: int, committed_upto: int, over_us: int
+    ) -> None:
+        """Evict the oldest keys, up to the first one of an uncommitted record, until only `kept` remain."""
+        known = state.keys
+        if not known or session in self._asked:  # The lookup's result will be merged with the cached keys.
+            return
+        # Loading the keys of the next submission may take several lookups.
+        awaited = self.awaited.get(session)
+        needed = {*awaited.parked[0].keys} if awaited is not None and awaited.parked else ()
+        expired_us = -1 if may_be_actor(session) else over_us
+        old: list[str] = []
+        used: list[str] = []
+        for key, (seq, stored_at_us, _, record, _) in islice(known.items(), max(0, len(known) - kept)):
+            if record > committed_records:
+                break
+            if key not in needed:
+                old.append(key)
+                if seq and stored_at_us > expired_us:
+                    used.append(key)
+        deque(map(known.pop, old), 0)
+        self._keys -= len(old)
+        if used:
+            self.covers_upto = max(committed_upto, self.covers_upto)
+            if state.keys_whole and state.filter_round in (0, self._evicted_keys.round):
+                self._evicted_keys.add(session, used)
+                state.filter_round = state.filter_round or self._evicted_keys.round
 
     # ------------------------------------------------------------------ eviction
 
@@ -420,17 +552,24 @@ class SessionStates:
 
     @property
     def too_many(self) -> bool:
-        """True if the cache exceeds a limit, so that states must be evicted."""
+        """True if the cache exceeds its limit on sessions or senders, so that states must be evicted."""
+        return len(self.hot) > self._limits.sessions_hot_max or self._senders > self._limits.senders_hot_max
+
+    @property
+    def is_overfull(self) -> bool:
+        """True if the cache exceeds any limit. Every commit asks this, so it makes no calls."""
         limits = self._limits
-        return (
-            len(self.hot) > limits.sessions_hot_max
+        return bool(
+            self.crowded
+            or self.full_of_keys
+            or len(self.hot) > limits.sessions_hot_max
             or self._senders > limits.senders_hot_max
             or self._keys > limits.keys_hot_max
         )
 
     @property
     def _has_room(self) -> bool:
-        return len(self.hot) <= self._sessions_max and self._senders <= self._senders_max and self._keys <= self._keys_max
+        return len(self.hot) <= self._sessions_max and self._senders <= self._senders_max
 
     def evict(self, committed_records: int, committed_upto: int) -> None:
         """Evict session states until all counts are 1/16 below their limits. The margin keeps evictions rare, and with them the
@@ -439,24 +578,28 @@ class SessionStates:
         hot = self.hot
         sessions = limits.sessions_hot_max - limits.sessions_hot_max // 16
         senders = limits.senders_hot_max - limits.senders_hot_max // 16
-        keys = limits.keys_hot_max - limits.keys_hot_max // 16
+        evicted: list[str] = []
         passes = min(PINNED_AT_ONCE, len(hot))
         last_record = 0  # the newest record of any evicted state
-        while passes and (len(hot) > sessions or self._senders > senders or self._keys > keys):
+        while passes and (len(hot) > sessions or self._senders > senders):
             session, state = hot.popitem(last=False)
             if state.last_record > committed_records or state.held or session in self.awaited:
                 hot[session] = state
                 passes -= 1
                 continue
-            self.uncached.add((session,))
+            evicted.append(session)
             if state.deleted_upto:
                 self.evicted_deletions[session] = state.deleted_upto
                 self.evicted_deletions.move_to_end(session)
                 if len(self.evicted_deletions) > EVICTED_DELETIONS_MAX:
                     self.evicted_deletions.popitem(last=False)
             self._senders -= len(state.last_n)
-            self._keys -= len(state.keys or ())
-            last_record = max(state.last_record, last_record)
+            if state.keys is not None:
+                self._keys -= len(state.keys)
+                del self._with_keys[session]
+            if state.last_record > last_record:
+                last_record = state.last_record
+        self.uncached.add(evicted)
         self.eviction_passes += 1
         evictions = self._evictions
         evictions.append(_Committed(committed_records, committed_upto))

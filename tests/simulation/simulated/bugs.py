@@ -399,7 +399,7 @@ def _seq_starts_again(self: Any, asked: Any, told: Any, believe: Any = SessionSt
 
 
 def _retry_as_new(self: Any, source: Any, runs: list[Any], now_us: int, submit: Any = Sequencer.submit) -> list[Any]:
-    for session, sender_id, first_n, _, _ in runs:
+    for session, sender_id, first_n, *_ in runs:
         state = self._states.hot.get(session)
         if state is not None and first_n <= state.last_n.get(sender_id, 0):
             state.last_n[sender_id] = first_n - 1
@@ -410,7 +410,7 @@ def _retry_as_new(self: Any, source: Any, runs: list[Any], now_us: int, submit: 
 def _refuse_first(self: Any, source: Any, runs: list[Any], now_us: int, submit: Any = Sequencer.submit) -> list[Any]:
     effects: list[Any] = []
     for run in runs:
-        session, sender_id, first_n, _, bodies = run
+        session, sender_id, first_n, _, bodies, *_ = run
         state = self._states.hot.get(session)
         last_n = state.last_n.get(sender_id) if state is not None else None
         expected = (last_n or 0) + 1
@@ -423,7 +423,7 @@ def _refuse_first(self: Any, source: Any, runs: list[Any], now_us: int, submit: 
 
 
 def _holes_in_n(self: Any, source: Any, runs: list[Any], now_us: int, submit: Any = Sequencer.submit) -> list[Any]:
-    for session, sender_id, first_n, _, _ in runs:
+    for session, sender_id, first_n, *_ in runs:
         state = self._states.hot.get(session)
         if state is not None and sender_id in state.last_n and first_n > state.last_n.get(sender_id, 0) + 1:
             state.last_n[sender_id] = first_n - 1
@@ -616,7 +616,7 @@ def _skip_whatever_it_is(self: Any, source: Any, numbers: Any, now_us: int, give
     return effects
 
 
-def _nothing_is_lacking(state: Any, keys: Any) -> bool:
+def _never_stored(self: Any, session: str, state: Any, key: str) -> bool:
     return False
 
 
@@ -989,7 +989,7 @@ OWN: dict[str, Bug] = {
     ),
     "keys_forgotten": Bug(
         "a writer knows only the keys received since its takeover",
-        [(SessionStates, "lacks", staticmethod(_nothing_is_lacking))],
+        [(SessionStates, "_may_be_stored", _never_stored)],
         "keys",
         50,
     ),
@@ -1019,7 +1019,7 @@ OWN: dict[str, Bug] = {
     ),
     "any_body_under_a_key": Bug(
         "a repeated key with another body is answered with the first one's seq",
-        [(sequencer, "digest_of", lambda body: b"")],
+        [(module, "digest_of", lambda body: b"") for module in (sequencer, session_cache)],
         "keys",
         50,
     ),

@@ -56,7 +56,7 @@ class Partition:
         bodies, keys = [body for body, _ in messages], [key for _, key in messages]
         run = [session, sender_id, first_n, [5] * len(bodies), bodies, keys]
         check_runs([run], self.limits)
-        return self.settle(self.writer.submit_any("c", [run], self.now_us))
+        return self.settle(self.writer.submit("c", [run], self.now_us))
 
     def settle(self, effects: list[Any]) -> list[Any]:
         """Respond to all store queries, commit everything, and return the responses to the client."""
@@ -136,7 +136,7 @@ def test_duplicate_of_an_uncommitted_keyed_message_commits_after_the_original(pa
     partition.submit(BOB, 1, (b"0", None))
     for sender_id in (ANN, BOB):
         run = ["s", sender_id, 2, [5], [b"pay"], ["k"]]
-        for effect in partition.writer.submit_any("c", [run], partition.now_us):
+        for effect in partition.writer.submit("c", [run], partition.now_us):
             assert isinstance(effect, LookupEffect)
             told = [partition.told(*question) for question in effect.asked]
             assert not partition.writer.handle(LookupResultEvent(effect.asked, told, partition.now_us))
@@ -145,17 +145,25 @@ def test_duplicate_of_an_uncommitted_keyed_message_commits_after_the_original(pa
 
 
 @pytest.mark.guarantee("G8")
-def test_message_that_reuses_a_key_with_another_body_blocks_later_messages_until_it_is_given_up(partition: Partition) -> None:
+def test_message_that_reuses_a_key_with_another_body_is_refused_and_its_run_continues(partition: Partition) -> None:
     partition.submit(ANN, 1, (b"pay", "k"))
-    heard = partition.submit(ANN, 2, (b"a", None), (b"other", "k"), (b"b", None), (b"c", "l"))
-    assert heard[0][2:5] == (3, 1, Code.CONFLICTING_KEY)
-    assert "was used in session 's' for another message" in heard[0].text
-    assert (heard[1].first_n, heard[1].messages, heard[1].code, heard[1].expected_n) == (4, 2, Code.OUT_OF_ORDER, 3)
-    assert heard[2] == ("s", ANN, 2, 1, 2, False)
-    assert partition.settle(partition.writer.handle(NumbersAbandonedEvent("c", [["s", ANN, 3]], 5))) == [
-        ("s", ANN, 3, 1, 0, False)
-    ]
-    assert partition.submit(ANN, 4, (b"b", None), (b"c", "l")) == [("s", ANN, 4, 2, 3, False)]
+    refusal, *acks = partition.submit(ANN, 2, (b"a", None), (b"other", "k"), (b"b", None), (b"c", "l"))
+    assert (refusal.first_n, refusal.messages, refusal.code, refusal.expected_n) == (3, 1, Code.CONFLICTING_KEY, 1)
+    assert "was used in session 's' for another message" in refusal.text
+    assert [ack[2:5] for ack in acks] == [(2, 1, 2), (3, 1, 0), (4, 2, 3)]
+    [ack] = partition.settle(partition.writer.handle(NumbersAbandonedEvent("c", [["s", ANN, 3]], 5)))
+    assert ack[2:5] == (3, 1, 0), "a client may still give the number up"
+
+
+@pytest.mark.guarantee("G5", "G8")
+def test_retry_of_a_message_with_a_conflicting_key_is_refused_again_before_its_ack(partition: Partition) -> None:
+    partition.submit(ANN, 1, (b"pay", "k"))
+    run = (b"a", "j"), (b"other", "k"), (b"b", None)
+    first, *_ = partition.submit(ANN, 2, *run)
+    partition.take_over()
+    refusal, *acks = partition.submit(ANN, 2, *run)
+    assert refusal == first
+    assert [ack[2:5] for ack in acks] == [(2, 1, 2), (3, 1, 0), (4, 1, 3)]
 
 
 @pytest.mark.guarantee("G5")
@@ -174,6 +182,7 @@ def test_out_of_order_run_with_keys_is_refused_entirely(partition: Partition) ->
     (refusal,) = partition.submit(ANN, 3, (b"pay", "k"), (b"next", None))
     assert (refusal.code, refusal.first_n, refusal.messages, refusal.expected_n) == (Code.OUT_OF_ORDER, 3, 2, 2)
     assert len(partition.log) == 1
+    assert partition.asked == [["k"]], "its keys are not looked up"
 
 
 @pytest.mark.guarantee("G8")
@@ -277,6 +286,5 @@ def test_submitted_keys_must_be_short_and_one_per_message(keys: Any) -> None:
     with pytest.raises(ProtocolError):
         check_runs([["s", ANN, 1, [5], [b"a"], keys]], DEFAULT_LIMITS)
     with pytest.raises(ProtocolError):
-        check_runs([["s", ANN, 1, [5] * 3, [b"a"] * 3, [None] * 3]], FEW)
-    assert check_runs([["s", ANN, 1, [5], [b"a"], ["k"]]], DEFAULT_LIMITS)
-    assert not check_runs([["s", ANN, 1, [5], [b"a"]]], DEFAULT_LIMITS)
+        check_runs([["s", ANN, 1, [5] * 3, [b"a"] * 3, ["k", None, None]]], FEW)
+    check_runs([["s", ANN, 1, [5], [b"a"], ["k"]]], DEFAULT_LIMITS)

@@ -51,6 +51,7 @@ from trilogue.client.outbox.outbox import ManyMessages, with_headers
 from trilogue.client.outbox.submit_pacing import PIPELINE_MESSAGES_MIN
 from trilogue.client.ownership import CLOSED, new_loop
 from trilogue.client.reading.following import OnTrimmed, PatternSubscription
+from trilogue.client.reading.page_steps import Stretch, messages_in, table_in
 from trilogue.client.reading.subscriptions import MissedMessages, OnChange, Sessions, Subscription
 
 if TYPE_CHECKING:
@@ -786,6 +787,21 @@ class SyncPatternSubscription(Iterator[Message]):
         while (source._steps and not source._is_closed and self._pid == ownership.pid) or self._client._call(source._fill):
             if (message := source._take()) is not None:
                 return message
+        raise StopIteration
+
+    def batch(self) -> list[Message]:
+        """See `PatternSubscription.batch`. Raises `StopIteration` at the end."""
+        return self._next_batch(messages_in)
+
+    def table(self) -> pyarrow.Table:
+        """See `PatternSubscription.table`. Raises `StopIteration` at the end."""
+        return self._next_batch(table_in)
+
+    def _next_batch(self, convert: Callable[[list[Stretch | Message]], Result]) -> Result:
+        """The batch is taken in the caller's thread, so that an interrupted wait loses no message."""
+        while self._client._call(self._source._fill):
+            if (batch := self._source._take_batch(convert)) is not None:
+                return batch
         raise StopIteration
 
     def __enter__(self) -> SyncPatternSubscription:

@@ -33,6 +33,7 @@ from trilogue.actors.index.disk_index import DiskIndex, DiskIndexDamaged
 from trilogue.actors.index.entries import POSITION_BITS, EditEntry, IndexPart, RecordLocation
 from trilogue.actors.index.entries import ReadRecord as ReadRecord
 from trilogue.actors.index.recent import Recent, RecentSession, TrimOrEdit
+from trilogue.actors.index.revised import maybe_revised
 from trilogue.actors.index.session_folds import SessionFolds
 from trilogue.actors.protocol.format.body_forms import FORM_REVISION_MAX, FORM_SENDER_ID, BodyForm, form_numbers
 from trilogue.actors.protocol.format.folds import SenderRange
@@ -716,20 +717,10 @@ class PartitionIndex:
                 floor = max(floor, upto)
         return before, floor
 
-    def revised_since(self, frame: int) -> Callable[[str], bool]:
-        """Return a predicate that tells whether a session's messages in this frame may have been removed or edited.
-
-        The predicate needs no SQL query: it returns True for every session if the on-disk index may hold a trim or an edit in
-        this frame or a later one. Earlier ones cannot affect the frame. The predicate is valid until the index changes.
-        """
-        disk_index = self._disk_index
-        floor, expiries = self.watermarks
-        revising = {*disk_index.filled("trims", self.partition), *disk_index.filled("edits", self.partition)}
-        reached = [floor, *(rule.upto for rules in expiries for rule in rules)]
-        if frame <= max(reached + [one.upto for one in disk_index.segments if one.id in revising]):
-            return lambda _: True
-        old, new = self.leaving or self.recent, self.recent
-        return lambda session: session in new.trims or session in new.edits or session in old.trims or session in old.edits
+    def maybe_revised(self, frame: int, sessions: set[str]) -> set[str]:
+        """Return at least those of the sessions that have a removed or an edited message in this frame."""
+        memories = [*filter(None, (self.leaving, self.recent))]
+        return maybe_revised(sessions, frame, self.watermarks, memories, self._disk_index, self.partition)
 
     def first_available(self, session: str) -> int:
         """Return the session's lowest untrimmed seq, or its next seq if all messages are trimmed."""

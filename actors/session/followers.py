@@ -28,7 +28,7 @@ from typing import Any
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.server import respond_later
 from trilogue.actors.protocol.delivery.pattern_index import PatternIndex
-from trilogue.actors.protocol.delivery.pattern_pages import FilterKey, PageBuilder, PageQuery
+from trilogue.actors.protocol.delivery.pattern_pages import FilterKey, PageBuilder, PageQuery, page_for
 from trilogue.actors.protocol.errors import InvalidRange, Unavailable
 from trilogue.actors.protocol.format.marks import Mark
 from trilogue.actors.protocol.format.records import EXPIRY, FLOOR, KIND, SESSION, TRIM, Run
@@ -158,7 +158,7 @@ class Followers:
             if known is not None:
                 await self._marks.check(known)
             page = await self._next_page(connection, query) if query.size_bytes else None
-            response = [self._partition.last_frame_with_records, page]
+            response = [self._partition.last_frame_with_records, page and page_for(connection.version, page)]
             connection.reply(request, response if known is None else [*response, self._marks.newest()])
         except InvalidRange as error:
             connection.refuse(request, Code.INVALID_RANGE, str(error))

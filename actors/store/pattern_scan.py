@@ -16,6 +16,7 @@ import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache, partial
 from itertools import chain
+from operator import itemgetter
 from typing import Any
 
 from trilogue.actors.index.partition import PartitionIndex, ReadRecord
@@ -25,12 +26,30 @@ from trilogue.actors.protocol.delivery.pattern_pages import (
     PageBuilder,
     PageQuery,
     RemovedMessages,
+    Runs,
     gap_of,
+    unpack_arrays,
 )
 from trilogue.actors.protocol.format.compacted_frame import payload_of_records
 from trilogue.actors.protocol.format.frames import SPAN_VERSION, version_in
 from trilogue.actors.protocol.format.inherited_frames import counted_runs
-from trilogue.actors.protocol.format.records import Run, TrimmedRun, TrimRecord, part_of, unpack_records
+from trilogue.actors.protocol.format.records import (
+    EDIT,
+    GONE,
+    INHERITED,
+    KEYED,
+    KEYS,
+    KIND,
+    OMITTED,
+    RUN,
+    SESSION,
+    TRIM,
+    Run,
+    TrimmedRun,
+    TrimRecord,
+    part_of,
+    unpack_records,
+)
 from trilogue.actors.protocol.format.spans import last_index_of, span_of
 from trilogue.actors.protocol.format.watermarks import Rules, Watermarks
 from trilogue.actors.protocol.ids import HIDDEN
@@ -85,7 +104,6 @@ class PatternScan:
     ) -> None:
         self._index = index
         self._read = read
-        self._query = query
         self._builder = PageBuilder(query, has_time)
         self._baseline_frame = baseline[0] if baseline else 0
         self._removed = cache(index.removed)
@@ -100,18 +118,48 @@ class PatternScan:
             return builder.page
         while (number := builder.position.frame + 1) <= last:
             frame = read_frame(number)
+            size_bytes = builder.size_bytes
             if version_in(frame) == SPAN_VERSION and (span := span_of(frame)) is not None:
                 upto = min(last, span.link.last)
                 builder.pass_over(upto, span.messages_in(number, upto))
-            else:
-                records = unpack_records(payload_of_records(frame))
-                current = partial(self._current, number, self._index.revised_since(number))
-                changes = records if number > self._baseline_frame else ()
-                if not builder.add(number, counted_runs(records), current, changes, partial(self._changed, last)):
-                    break
-            if not builder.has_time():
+            elif not self._add(number, payload_of_records(frame), last):
+                break
+            # If another such frame does not fit, the page ends here, so that the next page need not decode that frame again.
+            if builder.room_bytes < builder.size_bytes - size_bytes or not builder.has_time():
                 break
         return builder.page
+
+    def _add(self, number: int, payload: memoryview, last: int) -> bool:
+        """Add a frame's records, which the index has validated. Return False if the page has ended."""
+        runs: Runs = unpack_arrays(payload)
+        kinds = {*map(itemgetter(KIND), runs)}
+        if kinds & {INHERITED, OMITTED}:
+            runs = [*counted_runs(unpack_records(payload))]
+        elif kinds != {RUN}:
+            runs = [
+                (RUN, *one[SESSION:KEYS], *one[KEYS + 1 :]) if one[KIND] == KEYED else one
+                for one in runs
+                if one[KIND] in (RUN, KEYED, GONE)
+            ]
+        has_changes = self._builder.changes is not None and number > self._baseline_frame and kinds & {EDIT, TRIM}
+        return self._builder.add(
+            number,
+            runs,
+            partial(self._current, number),
+            partial(self._revised_among, number),
+            unpack_records(payload) if has_changes else (),
+            partial(self._changed, last),
+            payload if kinds == {RUN} else b"",
+        )
+
+    def _revised_among(self, frame: int, sessions: set[str]) -> set[str]:
+        """Return the sessions that may have an edited or removed message in this frame."""
+
+        def is_revised(session: str) -> bool:
+            before, floor = self._removed(session)
+            return before > 1 or frame <= floor or self._last_edited(session) > 0
+
+        return {*filter(is_revised, self._index.maybe_revised(frame, sessions))}
 
     def _sweep(self, changes: ChangePosition, last: int, read_frame: Callable[[int], bytes]) -> bool:
         """Fill the page with the sessions that retention has shortened. Return False if the reader knows of them all."""
@@ -152,16 +200,10 @@ class PatternScan:
         runs = self._index.runs(session, record.seq - 1, 1, 1, self._read)
         return gap_of(session, 1, 0, runs) if isinstance(runs, int) else runs[0]
 
-    def _current(
-        self, frame: int, is_revised: Callable[[str], bool], run: Run | TrimmedRun, skip: int
-    ) -> Iterable[Run | RemovedMessages | int]:
+    def _current(self, frame: int, run: Run | TrimmedRun, skip: int) -> Iterable[Run | RemovedMessages | int]:
         if isinstance(run, TrimmedRun) and not run.session:
-            return (run.messages - skip,)
-        if skip or isinstance(run, TrimmedRun) or is_revised(run.session):
-            return self._revised(frame, run, skip)
-        return (run,)
-
-    def _revised(self, frame: int, run: Run | TrimmedRun, skip: int) -> Iterable[Run | RemovedMessages | int]:
+            yield run.messages - skip
+            return
         session = run.session
         first = run.first_seq + skip
         end = run.first_seq + (run.messages if isinstance(run, TrimmedRun) else len(run.bodies))
@@ -178,6 +220,6 @@ class PatternScan:
         if isinstance(run, Run) and kept < end:
             rest = part_of(run, kept, end - kept)
             if kept <= self._last_edited(session):
-                yield from self._index.with_edits(rest, self._query.size_bytes - self._builder.size_bytes, self._read)
+                yield from self._index.with_edits(rest, self._builder.room_bytes, self._read)
             else:
                 yield rest

@@ -1,6 +1,6 @@
 """`PatternSubscription`: the messages of all sessions that match a pattern, with one cursor. Rules:
 
-1. One task per partition requests pages (``pattern_source``). The task requests the next page only when the program has started
+1. One task per partition requests pages (``pattern_source``). The task takes the next page only when the program has started
    to read the previous one. So a slow program holds a bounded number of pages, and the system buffers nothing for it.
 2. Each request names the position after the previous page. So a retry neither repeats nor skips a message, even if it goes to
    another writer.
@@ -9,81 +9,41 @@
 5. A division ends all tasks. Once the program has read their pages, each new partition continues at its ancestor's position.
 6. With `changes`, a position also has the numbers of a `ChangePosition` (``pattern_changes``). An edit is one more message,
    and a removal one more `HistoryTrimmed`.
+7. Runs stay packed until the program asks for them as single messages, as a batch or as a table (``page_steps``).
 """
 
 from __future__ import annotations
 
 import asyncio
 import inspect
-import math
+import random
 from collections import deque
 from collections.abc import Callable, Coroutine
-from functools import partial
-from itertools import count, repeat
+from contextlib import aclosing
 from types import TracebackType
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from trilogue.actors.net.request_strategies import retry_until
-from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition, PageChange
-from trilogue.actors.protocol.delivery.pattern_pages import Filters, LogPosition, RemovedMessages
-from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError, UsageError
+from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition
+from trilogue.actors.protocol.delivery.pattern_pages import Filters, LogPosition
+from trilogue.actors.protocol.errors import HistoryTrimmed, TrilogueError, Unavailable, UsageError
 from trilogue.actors.protocol.format.marks import Mark
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Message
+from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.routes import Divided
 from trilogue.client.ownership import ClientOwner
 from trilogue.client.reading.bulk import BulkReader
 from trilogue.client.reading.cursors import NOW, START, Position, cursor_text, inherited, parse_cursor
-from trilogue.client.reading.pattern_source import MarkedSpan, MessagePage, PatternSource, open_sources, sources_in
+from trilogue.client.reading.page_steps import Step, Stretch, messages_in, position_of, steps_of, table_in
+from trilogue.client.reading.pattern_source import MarkedSpan, PackedPage, PatternSource, open_sources, sources_in
+
+if TYPE_CHECKING:
+    import pyarrow
 
 OnTrimmed = Callable[[HistoryTrimmed], object] | None
-
-Step = tuple[int, Position, Message | HistoryTrimmed | None]
-"""One step of the iteration: (partition, new position, item to return). If the item is None, only the position advances."""
-
-
-def steps_of(partition: int, page: MessagePage) -> list[Step]:
-    """Convert a page to `Step` tuples. Consecutive ranges of trimmed messages become one `HistoryTrimmed`."""
-    steps: list[Step] = []
-    changes = page.changes.at() if page.changes is not None else ()
-    for frame, passed, entry in page.entries:
-        if isinstance(entry, RemovedMessages):
-            _add_gap(steps, partition, (frame, passed + entry.messages, *changes), entry)
-        elif isinstance(entry, PageChange):
-            position = frame, passed, *ChangePosition(*changes).at(entry.key)
-            if isinstance(entry.item, RemovedMessages):
-                _add_gap(steps, partition, position, entry.item)
-            else:
-                steps.append((partition, position, entry.item))
-        elif len(entry) == 1 and not changes:
-            steps.append((partition, (frame, passed + 1), entry[0]))
-        else:
-            steps += zip(repeat(partition), zip(repeat(frame), count(passed + 1), *map(repeat, changes)), entry)
-    # The last step also moves to the end of the page.
-    steps[-1:] = [(partition, _position(page.end, page.changes), _last_item(steps))]
-    return steps
-
-
-def _position(position: LogPosition, changes: ChangePosition | None) -> Position:
-    return *position, *(changes or ())
-
-
-def _add_gap(steps: list[Step], partition: int, position: Position, gap: RemovedMessages) -> None:
-    if isinstance(error := _last_item(steps), HistoryTrimmed):
-        error.gone[gap.session] = gap.first_available
-        steps.pop()
-    else:
-        error = HistoryTrimmed(gap.session, gap.first_seq, gap.first_available)
-    steps.append((partition, position, error))
-
-
-def _last_item(steps: list[Step]) -> Message | HistoryTrimmed | None:
-    if not steps:
-        return None
-    _, _, item = steps[-1]
-    return item
+Batch = TypeVar("Batch")
 
 
 class FollowingParts(Protocol):
@@ -132,8 +92,8 @@ class PatternSubscription:
         self._is_divided = False
         self._filters = filters
         self._size_bytes = size_bytes or self._links.limits.credit_bytes_max
-        self._steps: deque[Step] = deque()  # The rest of the page that the program is reading.
-        self._pages: deque[tuple[int, MessagePage, asyncio.Event]] = deque()  # At most one for each partition.
+        self._steps: list[Step] = []  # The rest of the page that the program is reading, last step first.
+        self._pages: deque[tuple[int, PackedPage, asyncio.Event]] = deque()  # At most one for each partition.
         self._running: set[asyncio.Task[None]] = set()
         self._changed = asyncio.Event()
         self._error: BaseException | None = None
@@ -166,16 +126,20 @@ class PatternSubscription:
 
         Raises `StopAsyncIteration` at the end.
         """
-        messages = [await self.__anext__()]
-        steps = self._steps
-        while steps:
-            partition, position, message = steps[0]
-            if not isinstance(message, Message):
-                break
-            steps.popleft()
-            self._positions[partition] = position
-            messages.append(message)
-        return messages
+        return await self._next_batch(messages_in)
+
+    async def table(self) -> pyarrow.Table:
+        """Like `batch`, but return the messages as the rows of an Arrow table, which is several times faster.
+
+        The table has at least one row, and the columns of `Client.table`. Its names are plain strings, not dictionaries.
+        """
+        return await self._next_batch(table_in)
+
+    async def _next_batch(self, convert: Callable[[list[Stretch | Message]], Batch]) -> Batch:
+        while await self._fill():
+            if (batch := self._take_batch(convert)) is not None:
+                return batch
+        raise StopAsyncIteration
 
     async def __aenter__(self) -> PatternSubscription:
         """Wait until the starting point is fixed in every partition."""
@@ -207,18 +171,37 @@ class PatternSubscription:
 
         No function is called after the position advances, so a signal handler cannot interrupt there and lose the message.
         """
-        partition, position, item = self._steps[0]
+        partition, position, item = self._steps[-1]
+        if isinstance(item, Stretch):
+            self._steps[-1:] = item.steps(partition, position)[::-1]
+            return None
         if isinstance(item, HistoryTrimmed):
             if self._on_trimmed is not None:
                 self._on_trimmed(item)
             self._positions[partition] = position
-            del self._steps[0]
+            del self._steps[-1]
             if self._on_trimmed is None:
                 raise item
             return None
         self._positions[partition] = position
-        del self._steps[0]
+        del self._steps[-1]
         return item
+
+    def _take_batch(self, convert: Callable[[list[Stretch | Message]], Batch]) -> Batch | None:
+        """Like `_take`, for all messages before the next gap. If the next step has no message, take only that."""
+        items: list[Stretch | Message] = []
+        for _, _, item in reversed(self._steps):
+            if not isinstance(item, Stretch | Message):
+                break
+            items.append(item)
+        if not items:
+            self._take()
+            return None
+        batch = convert(items)
+        partition, position, _ = self._steps[left := len(self._steps) - len(items)]
+        self._positions[partition] = position
+        del self._steps[left:]
+        return batch
 
     async def _fill(self) -> bool:
         """Wait until there are steps, and return False at the end of the iteration."""
@@ -229,7 +212,7 @@ class PatternSubscription:
             if self._pages:
                 partition, page, started = self._pages.popleft()
                 self._marks[partition] = max(self._marks[partition], page.mark)
-                self._steps.extend(steps_of(partition, page))
+                self._steps = steps_of(partition, page)[::-1]
                 started.set()
                 await asyncio.sleep(0)  # Request the next page before the program works on this one.
             elif self._error is not None:
@@ -295,24 +278,31 @@ class PatternSubscription:
     def _read(self, opened: list[tuple[PatternSource, MarkedSpan]]) -> None:
         self._spans = [marked for _, marked in opened]
         self._marks = [one.start_mark for one in self._spans]
-        self._positions = [_position(one.span.start, one.span.changes) for one in self._spans]
+        self._positions = [position_of(one.span.start, one.span.changes) for one in self._spans]
         for partition, (source, marked) in enumerate(opened):
             self._spawn((self._read_live if self._is_live else self._read_stored)(partition, source, marked))
 
     async def _read_stored(self, partition: int, source: PatternSource, marked: MarkedSpan) -> None:
-        async for page in source.stored_messages(marked.span):
-            await self._offer(partition, await source.marked(page, marked.last_mark))
+        if marked.span.start.frame < marked.span.last:
+            async with aclosing(source.stored_pages(marked.span, marked.last_mark)) as pages:
+                async for page in pages:
+                    await self._offer(partition, page)
 
     async def _read_live(self, partition: int, source: PatternSource, marked: MarkedSpan) -> None:
-        position, changes = marked.span.start, marked.span.changes
-        mark = marked.start_mark
+        span, mark, _ = marked
+        failures = 0
         while True:
-            page = await retry_until(math.inf, partial(source.next, position, mark, marked.span.baseline, changes))
-            position, changes = page.end, page.changes
-            mark = max(mark, page.mark)
-            await self._offer(partition, page)
+            try:
+                async with aclosing(source.next_pages(span, mark)) as pages:
+                    async for page in pages:
+                        span = span._replace(start=page.end, changes=page.changes)
+                        mark, failures = max(mark, page.mark), 0
+                        await self._offer(partition, page)
+            except Unavailable:
+                failures += 1
+                await asyncio.sleep(reconnect_after_s(failures, random.random()))
 
-    async def _offer(self, partition: int, page: MessagePage) -> None:
+    async def _offer(self, partition: int, page: PackedPage) -> None:
         started = asyncio.Event()
         self._pages.append((partition, page, started))
         self._changed.set()

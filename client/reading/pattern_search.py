@@ -10,6 +10,7 @@ from typing import Final
 
 from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, RemovedMessages
 from trilogue.actors.protocol.format.marks import Mark
+from trilogue.actors.protocol.format.records import messages_of_all
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.connection.links import Links
@@ -48,8 +49,8 @@ async def _last_messages(source: PatternSource, last: int, count: int) -> list[M
     while last > expired and len(found) < count:
         window = deque[Message](maxlen=count - len(found))
         above = max(expired, last - frames)
-        async for page in source.stored_messages(LogSpan(LogPosition(above), last)):
-            window.extend(message for *_, entry in page.entries if isinstance(entry, list) for message in entry)
+        async for page in source.stored(LogSpan(LogPosition(above), last)):
+            window += messages_of_all(run for *_, run in page.entries if not isinstance(run, RemovedMessages))
         found = [*window, *found]
         last = above
         frames = min(2 * frames, WINDOW_FRAMES_MAX)

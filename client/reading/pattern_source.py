@@ -1,6 +1,7 @@
 """Reads the messages that match a pattern from one partition, in pages.
 
-New messages come from the SessionActor's feed, and older messages from a store.
+New messages come from the SessionActor's feed, and older messages from a store. A store builds the next page while the reader
+works on the previous one.
 
 A reader notices a restore by its marks (``protocol.format.marks``). The SessionActor checks the reader's mark before it serves
 a page from the feed. For a page from a store, a mark of the last requested frame is taken before the read, and checked after.
@@ -10,10 +11,12 @@ A page shows edits and removals from later frames too, so a reader of changes ke
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
+from contextlib import aclosing
+from itertools import islice
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition, PageChange
+from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition
 from trilogue.actors.protocol.delivery.pattern_pages import (
     FILTER_CHARACTERS_MAX,
     PATTERNS_MAX,
@@ -22,15 +25,16 @@ from trilogue.actors.protocol.delivery.pattern_pages import (
     PageQuery,
     RemovedMessages,
     is_large,
+    unpacked_entries,
 )
 from trilogue.actors.protocol.errors import InvalidSession, ProtocolError
 from trilogue.actors.protocol.format.marks import NO_MARK, Mark
-from trilogue.actors.protocol.format.records import EDIT, GONE, Run, messages_of_all, unpack_items, unpack_record
+from trilogue.actors.protocol.format.records import GONE, KIND, Run, run_of
 from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.globs import literal_parts
 from trilogue.actors.protocol.ids import HIDDEN
 from trilogue.actors.protocol.layout import Layout
-from trilogue.actors.protocol.messages import Message
+from trilogue.actors.runtime.tasks import cancel_and_wait
 from trilogue.client.connection.links import Links
 from trilogue.client.reading.bulk import BulkReader
 from trilogue.client.reading.cursors import NOW, START, Cursor, SavedPosition
@@ -43,7 +47,7 @@ class PatternPage(NamedTuple, Generic[Entry]):
     """A page of matching messages, and of gaps where messages were removed, in log order.
 
     Each entry is (frame, passed, item). Its first two fields are the `LogPosition` before the item. `end` is the position after
-    the page, and `mark` vouches for it. Only a reader of changes gets `changes`, and its `Entry` may be a `PageChange`.
+    the page, and `mark` vouches for it. Only a reader of changes gets `changes`.
     """
 
     entries: list[tuple[int, int, Entry | RemovedMessages]]
@@ -52,7 +56,8 @@ class PatternPage(NamedTuple, Generic[Entry]):
     changes: ChangePosition | None = None
 
 
-MessagePage = PatternPage[list[Message] | PageChange]
+PackedPage = PatternPage[Any]
+"""A page whose items, apart from the gaps, are as `PageBuilder` has sent them."""
 
 
 class LogSpan(NamedTuple):
@@ -84,9 +89,10 @@ class LogOrigin(NamedTuple):
 
 def check_patterns(patterns: object) -> list[str]:
     """Return one pattern or several as a list. Raises `InvalidSession` unless all are valid."""
-    listed: list[Any] = [*patterns] if isinstance(patterns, Iterable) and not isinstance(patterns, str | bytes) else [patterns]
+    is_several = isinstance(patterns, Iterable) and not isinstance(patterns, str | bytes)
+    listed: list[Any] = [*islice(patterns, PATTERNS_MAX + 1)] if is_several else [patterns]  # type: ignore[call-overload]
     if not 0 < len(listed) <= PATTERNS_MAX:
-        raise InvalidSession(f"pass 1 to {PATTERNS_MAX} patterns, not {len(listed)}")
+        raise InvalidSession(f"pass 1 to {PATTERNS_MAX} patterns, not {'more' if listed else 'none'}")
     for pattern in listed:
         is_text = isinstance(pattern, str) and pattern.encode(errors="replace").decode() == pattern
         if not is_text or not pattern:
@@ -98,28 +104,12 @@ def check_patterns(patterns: object) -> list[str]:
     return listed
 
 
-def _as_run(item: Any) -> Run:
-    """Decode an entry of a store's page as a run."""
-    if not isinstance(run := unpack_record(item), Run):
-        raise ValueError("a record is not a run")
-    return run
-
-
-def _as_messages(item: Any) -> list[Message] | PageChange:
-    """Decode an entry of any page as its messages, or as a change whose item is a message or a gap."""
-    if type(item) is not bytes and item[0] == EDIT:
-        _, (digest, revision), changed = item
-        decoded = RemovedMessages(*changed) if changed[0] == GONE else messages_of_all((changed,))[0]
-        return PageChange(EDIT, (digest, revision), decoded)
-    return messages_of_all(unpack_items(item) if type(item) is bytes else (item,))
-
-
-def _page_of(response: Any, decode: Callable[[Any], Entry]) -> PatternPage[Entry]:
+def _page_of(response: Any) -> PackedPage:
     try:
         entries, end, *changes = response
-        # A hot path: an item is a packed chunk or a record's array, so its kind is read by index, before it is decoded.
         parsed = [
-            (frame, passed, RemovedMessages(*item) if item[0] == GONE else decode(item)) for frame, passed, item in entries
+            (frame, passed, RemovedMessages(*item) if type(item) is not bytes and item[KIND] == GONE else item)
+            for frame, passed, item in entries
         ]
         return PatternPage(parsed, LogPosition(*end), NO_MARK, ChangePosition(*changes[0]) if changes else None)
     except (ValueError, TypeError, IndexError) as error:
@@ -180,7 +170,7 @@ class PatternSource:
             known = max(known, await find(frame, last_mark))
         return MarkedSpan(span, known, last_mark)
 
-    async def marked(self, page: MessagePage, last_mark: Mark) -> MessagePage:
+    async def marked(self, page: PackedPage, last_mark: Mark) -> PackedPage:
         """Return a store's page with its mark. `last_mark` must vouch for the page, and be older than the request for it."""
         frame = page.end.last_frame_read if page.changes is None else None
         return page._replace(mark=await self.marks.at(frame, last_mark))
@@ -190,43 +180,50 @@ class PatternSource:
         stores = self._bulk.stores_of(self._log, self._host)
         return await stores.ask(_origin_of, MessageType.ORIGIN)
 
-    def stored(self, span: LogSpan) -> AsyncGenerator[PatternPage[Run], None]:
+    async def stored(self, span: LogSpan) -> AsyncGenerator[PatternPage[Run], None]:
         """Read the frames of `span` from a store, and yield the matching runs in pages."""
-        return self._stored(span, _as_run)
-
-    def stored_messages(self, span: LogSpan) -> AsyncGenerator[MessagePage, None]:
-        """Like `stored`, with messages in place of runs."""
-        return self._stored(span, _as_messages)
-
-    async def _stored(self, span: LogSpan, decode: Callable[[Any], Entry]) -> AsyncGenerator[PatternPage[Entry], None]:
-        position, changes = span.start, span.changes
+        position = span.start
         while position.frame < span.last:
-            page = await self._scan(self._query(position, changes), span.last, span.baseline, decode)
-            position, changes = page.end, page.changes
-            yield page
+            page = await self._scan(self._query(position, None), span.last, span.baseline)
+            position = page.end
+            entries = unpacked_entries(page.entries)
+            yield page._replace(entries=[(*at, one if type(one) is not list else run_of(one)) for *at, one in entries])  # type: ignore[misc]
+
+    async def stored_pages(self, span: LogSpan, last_mark: Mark) -> AsyncGenerator[PackedPage, None]:
+        """Read the frames of `span` from a store, and yield at least one page. `last_mark` must vouch for `span.last`."""
+
+        def request(position: LogPosition, changes: ChangePosition | None) -> asyncio.Task[PackedPage]:
+            return asyncio.ensure_future(self._scan(self._query(position, changes), span.last, span.baseline))
+
+        coming = [request(span.start, span.changes)]
+        try:
+            while coming:
+                page = await coming[0]
+                coming = [request(page.end, page.changes)] if page.end.frame < span.last else []
+                yield await self.marked(page, last_mark)
+        finally:
+            await cancel_and_wait(coming)
 
     def _query(self, position: LogPosition, changes: ChangePosition | None) -> PageQuery:
         return PageQuery(position, self._filters, self._size_bytes, changes)
 
-    async def next(
-        self, position: LogPosition, known: Mark, baseline: Sequence[int], changes: ChangePosition | None = None
-    ) -> MessagePage:
-        """Return the page after `position`, whose mark is `known`. If nothing follows yet, wait for at most `feed_wait_ms`."""
+    async def next_pages(self, span: LogSpan, known: Mark) -> AsyncGenerator[PackedPage, None]:
+        """Yield one or more pages after `span.start`, whose mark is `known`. Wait for at most `feed_wait_ms` for a message."""
         link = self._links.link(self._log)
-        query = self._query(position, changes)
+        query = self._query(span.start, span.changes)
         await link.readable(self._links.deadline())
         last, page, newest = await link.poll(self._links.limits.feed_wait_ms, MessageType.FOLLOW, query.item, known)
-        last_mark = Mark.of(newest)
-        if page is None:
-            return await self.marked(await self._scan(query, last, baseline, _as_messages), last_mark)
-        return _page_of(page, _as_messages)._replace(mark=last_mark)
+        if page is not None:
+            yield _page_of(page)._replace(mark=Mark.of(newest))
+            return
+        async with aclosing(self.stored_pages(span._replace(last=last), Mark.of(newest))) as pages:
+            async for stored in pages:
+                yield stored
 
-    async def _scan(
-        self, query: PageQuery, last: int, baseline: Sequence[int], decode: Callable[[Any], Entry]
-    ) -> PatternPage[Entry]:
+    async def _scan(self, query: PageQuery, last: int, baseline: Sequence[int]) -> PackedPage:
         # The stores are looked up for each page, so that the page reflects every edit and trim committed until now.
         stores = self._bulk.stores_of(self._log, self._host)
-        return await stores.ask(lambda response: _page_of(response, decode), MessageType.SCAN, query.item, last, baseline)
+        return await stores.ask(_page_of, MessageType.SCAN, query.item, last, baseline)
 
 
 def sources_in(links: Links, bulk: BulkReader, layout: Layout, filters: Filters, size_bytes: int) -> list[PatternSource]:

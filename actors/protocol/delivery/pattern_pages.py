@@ -7,15 +7,22 @@
 4. Removed messages appear in a page as a `RemovedMessages`, in their place in the log.
 5. A page normally ends between two runs. It ends inside a run if the run's edited bodies are too large for the page. Every page
    advances the reader's position, unless the reader is at the end of the log.
-6. The feed keeps its runs packed, in `Chunk`s. A chunk is decoded only if the page takes some of its messages but not all.
+6. A page has its runs in packed form, and only the reader decodes them. A frame of a store, or a `Chunk` of the feed, is passed
+   on as it is if the page takes all of it. Otherwise its runs are selected in bulk. Only those of revised sessions, and
+   those in which a page begins or ends, are handled one by one.
 7. If a reader asks for changes, a store's pages also have the edits and removals (``pattern_changes``).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import cached_property, lru_cache
+from itertools import accumulate, compress, repeat
+from operator import itemgetter
 from typing import Any, Final, NamedTuple
+
+import msgpack
 
 from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition, PageChange, changes_in
 from trilogue.actors.protocol.errors import ProtocolError
@@ -23,6 +30,7 @@ from trilogue.actors.protocol.format.records import (
     BODIES,
     EDIT,
     GONE,
+    KIND,
     SESSION,
     Run,
     TrimmedRun,
@@ -31,7 +39,6 @@ from trilogue.actors.protocol.format.records import (
     part_of,
     run_of,
     size_of,
-    unpack_items,
 )
 from trilogue.actors.protocol.globs import Globs, are_cheap, compile_globs, not_plain
 from trilogue.actors.protocol.ids import HIDDEN
@@ -49,19 +56,27 @@ LARGE_GLOB_CHARACTERS_MAX: Final = 32_768
 MESSAGE_OVERHEAD_BYTES: Final = 128
 """The bytes that each message counts towards a page's size, besides its body and headers. A whole gap counts this once."""
 RUNS_MIN: Final = 1024
-"""The number of runs between checks of a page's time limit.
+"""The number of runs of revised sessions between checks of a page's time limit.
 
 The number is large because ending a page inside a frame is costly: the next page must decode that frame again.
 """
 COSTLY_RUNS_MIN: Final = 2
-"""Replaces `RUNS_MIN` if the filters are costly to match."""
+"""The number of any runs between those checks, if the filters are costly to match."""
 CHUNK_RUNS_MAX: Final = 256
 NUMBER_END: Final = 1 << 62
+SCATTERED: Final = 0
+"""The kind of `ScatteredRuns`. No record has it."""
+PACKED_PAGES_SINCE: Final = 16
+"""The first wire version whose readers take packed runs in any page."""
 
 Filters = Sequence[Sequence[str]]
 """Lists of shell patterns. A session passes if it matches some pattern of every list."""
 FilterKey = tuple[tuple[str, ...], ...]
 """`Filters` in a hashable form."""
+Runs = Sequence[Sequence[Any]]
+"""Runs as plain arrays, in the form that readers receive. Those of a store may also be trimmed runs."""
+
+_kind_of, _session_of, _bodies_of = itemgetter(KIND), itemgetter(SESSION), itemgetter(BODIES)
 
 
 class LogPosition(NamedTuple):
@@ -86,6 +101,14 @@ class RemovedMessages(NamedTuple):
     first_available: int
 
 
+class ScatteredRuns(NamedTuple):
+    """Packed runs that have other messages between them. `places` has the `LogPosition.passed` before each run."""
+
+    kind: int
+    runs: bytes
+    places: Sequence[int]
+
+
 class Chunk(NamedTuple):
     """Consecutive runs in packed form.
 
@@ -97,14 +120,54 @@ class Chunk(NamedTuple):
     messages: int
 
 
-def chunks_of(runs: Sequence[Sequence[Any]]) -> list[Chunk]:
-    """Pack runs into chunks. Each run is an array in the form that readers receive."""
+def unpack_arrays(packed: bytes | memoryview) -> Runs:
+    """Decode packed records without validation. Tuples take half the time of lists, which the garbage collector must track."""
+    arrays: Runs = msgpack.unpackb(packed, use_list=False)
+    return arrays
+
+
+def _has_hidden(sessions: Iterable[str]) -> bool:
+    return any(map(str.startswith, sessions, repeat(HIDDEN)))
+
+
+def _visible(runs: Runs) -> Runs:
+    return [run for run in runs if not run[SESSION].startswith(HIDDEN)]
+
+
+def chunks_of(runs: Runs) -> list[Chunk]:
+    """Pack runs into chunks."""
     chunks = []
     for first in range(0, len(runs), CHUNK_RUNS_MAX):
         some = [*runs[first : first + CHUNK_RUNS_MAX]]
-        messages = sum([len(run[BODIES]) for run in some if not run[SESSION].startswith(HIDDEN)])
-        chunks.append(Chunk(pack_records(some), pack_records([run[SESSION] for run in some]), messages))
+        sessions = [*map(_session_of, some)]
+        messages = sum(map(len, map(_bodies_of, _visible(some) if _has_hidden(sessions) else some)))
+        chunks.append(Chunk(pack_records(some), pack_records(sessions), messages))
     return chunks
+
+
+def places_of(runs: Runs, passed: int) -> list[int]:
+    """Return the `LogPosition.passed` before each of these consecutive runs, and after the last."""
+    counts: Iterable[int] = map(len, map(_bodies_of, runs))
+    if GONE in map(_kind_of, runs):
+        counts = [TrimmedRun._make(run).messages if run[KIND] == GONE else len(run[BODIES]) for run in runs]
+    return [*accumulate(counts, initial=passed)]
+
+
+def unpacked_entries(entries: Iterable[Sequence[Any]]) -> Iterator[tuple[int, int, Any]]:
+    """Yield the entries of a page, with each packed run as a `Run` in an entry of its own."""
+    for frame, passed, item in entries:
+        if type(item) is not bytes and item[KIND] != SCATTERED:
+            yield frame, passed, item
+            continue
+        packed, places = (item, ()) if type(item) is bytes else item[1:]
+        runs = msgpack.unpackb(packed)
+        yield from zip(repeat(frame), places or places_of(runs, passed), map(run_of, runs), strict=False)
+
+
+def page_for(version: int, page: list[Any]) -> list[Any]:
+    """Return a page in the form that a reader of this wire version takes."""
+    entries, *rest = page
+    return page if version >= PACKED_PAGES_SINCE else [[*unpacked_entries(entries)], *rest]
 
 
 class PageQuery(NamedTuple):
@@ -155,6 +218,8 @@ Current = Callable[[Run | TrimmedRun, int], Iterable[Run | RemovedMessages | int
 
 The result may stop before the end of the run. An int in the result is a count of messages that the page omits.
 """
+RevisedAmong = Callable[[set[str]], Collection[str]]
+"""A function that returns those of the sessions whose runs need `Current`."""
 Changed = Callable[[Edit | TrimRecord], Run | RemovedMessages | None]
 """A function that returns what a reader of changes gets for a record, if anything."""
 
@@ -177,17 +242,8 @@ def _is_filter(item: Any) -> bool:
 
 
 @lru_cache(maxsize=256)
-def _compiled(filters: FilterKey) -> Globs:
-    parts = [compile_globs(patterns) for patterns in filters if "*" not in patterns]
-    tests = [part.matches for part in parts]
-
-    def passes(session: str) -> bool:
-        for test in tests:
-            if not test(session):
-                return False
-        return not session.startswith(HIDDEN)
-
-    return Globs(passes, any(part.is_costly for part in parts))
+def _compiled(filters: FilterKey) -> list[Globs]:
+    return [compile_globs(patterns) for patterns in filters if "*" not in patterns]
 
 
 def gap_of(session: str, first_seq: int, messages: int, first_available: int) -> RemovedMessages:
@@ -200,18 +256,22 @@ def _unchanged(run: Run | TrimmedRun, skip: int) -> tuple[Run]:
     return (part_of(run, run.first_seq + skip, len(run.bodies) - skip) if skip else run,)
 
 
+def _none_revised(_: set[str]) -> Collection[str]:
+    return ()
+
+
 class PageBuilder:
     """Collects one page.
 
     Each entry is (frame, passed, item), where `frame` and `passed` give the position before the item. An item is a run, a gap,
-    the packed runs of a chunk, or a `PageChange`.
+    the bytes of consecutive packed runs, `ScatteredRuns`, or a `PageChange`.
     """
 
     def __init__(self, query: PageQuery, has_time: Callable[[], bool]) -> None:
         """The page ends early once `has_time` returns False."""
         self.position = query.position
         self.has_time = has_time
-        self.entries: list[tuple[int, int, Run | RemovedMessages | PageChange | bytes]] = []
+        self.entries: list[tuple[int, int, Run | RemovedMessages | PageChange | ScatteredRuns | bytes]] = []
         self.changes = query.changes
         self._changes_frame = query.position.frame  # The key in `changes` is valid only while the position has this frame.
         self.size_bytes = 0
@@ -219,36 +279,54 @@ class PageBuilder:
         self._query = query
 
     @cached_property
-    def _globs(self) -> Globs:
+    def _globs(self) -> list[Globs]:
         """The compiled filters. A page without runs to check does not need them."""
         return _compiled(self._query.key)
 
     @property
+    def _is_costly(self) -> bool:
+        return any(one.is_costly for one in self._globs)
+
+    @property
+    def room_bytes(self) -> int:
+        """How much the page may still grow."""
+        return self._bytes_max - self.size_bytes
+
+    @property
     def is_full(self) -> bool:
         """Whether the page has reached its size."""
-        return bool(self.entries) and self.size_bytes >= self._bytes_max
+        return bool(self.entries) and self.room_bytes <= 0
 
     def matches(self, session: str) -> bool:
         """Return whether the session passes the filters."""
-        return bool(self._globs.matches(session))
+        return not session.startswith(HIDDEN) and bool(self._passing({session}))
 
     def may_match(self, sessions: Iterable[str]) -> bool:
         """Return False if none of the sessions passes the filters. Costly filters are assumed to pass."""
-        return any(self._globs.is_costly or self._globs.matches(session) for session in sessions)
+        return any(self._is_costly or self.matches(session) for session in sessions)
+
+    def _passing(self, sessions: set[str]) -> set[str]:
+        """Return the sessions that pass the filters, which may be internal ones."""
+        for one in self._globs:
+            sessions = {*filter(one.matches, sessions)}
+        return sessions
 
     def add(
         self,
         upto: int,
-        runs: Iterable[Run | TrimmedRun],
+        runs: Runs,
         current: Current = _unchanged,
+        revised: RevisedAmong = _none_revised,
         records: Iterable[object] = (),
         changed: Changed = lambda _: None,
+        packed: bytes | memoryview = b"",
     ) -> bool:
         """Add `runs`, which come from the frames `position.frame` + 1 to `upto`. Return False if the page has ended.
 
-        A reader of changes then gets those among `records`, which must be the records of a single frame.
+        A reader of changes then gets those among `records`, which must be the records of a single frame. `packed` is
+        either empty, or exactly `runs` in packed form.
         """
-        if (counted := self._add_runs(runs, 0, current)) is None:
+        if (counted := self._add_runs(runs, 0, packed, current, revised)) is None:
             return False
         frame, passed = self.position
         if self.changes is not None and not self._add_changes(LogPosition(frame, max(passed, counted)), records, changed):
@@ -260,7 +338,7 @@ class PageBuilder:
         """Add the changes that follow the frame's last message, which ends at `before`. Return False if the page has ended."""
         assert self.changes is not None
         after = self.changes.key if before.frame == self._changes_frame else (0, 0)
-        for key, record in changes_in(records, self._globs.matches):
+        for key, record in changes_in(records, self.matches):
             if key <= after:
                 continue
             if (item := changed(record)) is not None:
@@ -278,79 +356,121 @@ class PageBuilder:
         frame, skip = self.position
         counted = 0
         is_first = True
-        passes, is_costly = self._globs
+        is_costly = self._is_costly
         for chunk in chunks:
             start = counted
             counted += chunk.messages
             if counted <= skip:
                 continue
-            if not is_first and not self.has_time():
-                self.position = LogPosition(frame, start)
+            size_bytes = len(chunk.runs) + MESSAGE_OVERHEAD_BYTES * chunk.messages
+            fits = size_bytes <= self.room_bytes
+            if (not is_first and not self.has_time()) or (not fits and self.room_bytes < self.size_bytes):
+                self.position = LogPosition(frame, max(start, skip))
                 return False
             is_first = False
-            # Costly filters are applied run by run, so that the page can end inside the chunk.
-            matches = [] if is_costly else [*map(passes, unpack_items(chunk.sessions))]
-            if not is_costly and not any(matches):
-                continue
-            size_bytes = len(chunk.runs) + MESSAGE_OVERHEAD_BYTES * chunk.messages
-            if is_costly or start < skip or self.size_bytes + size_bytes >= self._bytes_max:
-                if self._add_runs(map(run_of, unpack_items(chunk.runs)), start, _unchanged) is None:
-                    return False
-            elif all(matches):
-                self.entries.append((frame, start, chunk.runs))
-                self.size_bytes += size_bytes
-            else:
-                self._add_matches(zip(unpack_items(chunk.runs), matches, strict=True), start)
+            if not is_costly:
+                sessions = {*msgpack.unpackb(chunk.sessions)}
+                if not (passing := self._passing(sessions)):
+                    continue
+                if fits and start >= skip and len(passing) == len(sessions) and not _has_hidden(sessions):
+                    self.entries.append((frame, start, chunk.runs))
+                    self.size_bytes += size_bytes
+                    continue
+            if self._add_runs(unpack_arrays(chunk.runs), start, b"", _unchanged, _none_revised) is None:
+                return False
         self.position = LogPosition(upto, max(0, skip - counted))
         return True
 
-    def _add_matches(self, runs: Iterable[tuple[list[Any], object]], counted: int) -> None:
-        """Add the runs that match the filters. All of `runs` must lie after the position, and must fit the page."""
-        frame = self.position.frame
-        entries = self.entries
-        for item, is_match in runs:
-            if is_match:
-                entries.append((frame, counted, run := run_of(item)))
-                self.size_bytes += size_of(run) + MESSAGE_OVERHEAD_BYTES * len(item[BODIES])
-            if is_match or not item[SESSION].startswith(HIDDEN):
-                counted += len(item[BODIES])
-
-    def _add_runs(self, runs: Iterable[Run | TrimmedRun], counted: int, current: Current) -> int | None:
+    def _add_runs(
+        self, runs: Runs, counted: int, packed: bytes | memoryview, current: Current, revised: RevisedAmong
+    ) -> int | None:
         """Add runs to the page. If the page ends among them, set `position` and return None.
 
         `counted` is the number of messages between frame `position.frame` and these runs. If the page does not end, return
         `counted` plus the messages in these runs.
         """
         frame, skip = self.position
-        taken = 0
-        matches, is_costly = self._globs
-        runs_min = COSTLY_RUNS_MIN if is_costly else RUNS_MIN
-        entries = self.entries
-        for run in runs:
-            if run.session.startswith(HIDDEN):
-                continue
-            start = counted
-            counted += run.messages if isinstance(run, TrimmedRun) else len(run.bodies)
-            if counted <= skip:
-                continue
-            taken += 1
-            at = max(start, skip) if matches(run.session) else counted
-            for part in current(run, at - start) if at < counted else ():
-                if isinstance(part, int):
-                    at += part
-                    continue
-                entries.append((frame, at, part))
-                if isinstance(part, RemovedMessages):
-                    at += part.messages
-                    self.size_bytes += MESSAGE_OVERHEAD_BYTES
-                else:
-                    at += len(part.bodies)
-                    self.size_bytes += size_of(part) + MESSAGE_OVERHEAD_BYTES * len(part.bodies)
-            is_late = not taken % runs_min and not self.has_time()
-            if at < counted or (entries and self.size_bytes >= self._bytes_max) or is_late:
-                self.position = LogPosition(frame, at)
+        if _has_hidden(map(_session_of, runs)):
+            runs, packed = _visible(runs), b""
+        places = places_of(runs, counted)
+        step = COSTLY_RUNS_MIN if runs and self._is_costly else max(1, len(runs))
+        begin = max(0, bisect_right(places, skip) - 1)
+        for first in range(begin, len(runs), step):
+            if first > begin and not self.has_time():
+                end: int | None = places[first]
+            else:
+                some = runs[first : first + step]
+                whole = packed if len(some) == len(runs) else b""
+                end = self._add_passing(some, places[first : first + step + 1], whole, current, revised)
+            if end is not None:
+                self.position = LogPosition(frame, max(end, skip))
                 return None
-        return counted
+        return places[-1]
+
+    def _add_passing(
+        self, runs: Runs, places: list[int], packed: bytes | memoryview, current: Current, revised: RevisedAmong
+    ) -> int | None:
+        """Add the runs that pass the filters. If the page ends among them, return the `passed` at which it does."""
+        sessions = [*map(_session_of, runs)]
+        passing = self._passing(distinct := {*sessions})
+        starts, ends = places[:-1], places[1:]
+        if len(passing) < len(distinct):
+            mask = [*map(passing.__contains__, sessions)]
+            runs, starts, ends, packed = [*compress(runs, mask)], [*compress(starts, mask)], [*compress(ends, mask)], b""
+        singly: list[int] = []  # The indexes of the runs that need `current`.
+        if (changed := revised(passing)) or GONE in map(_kind_of, runs):
+            singly = [k for k, run in enumerate(runs) if run[KIND] == GONE or run[SESSION] in changed]
+        if runs and starts[0] < self.position.passed and 0 not in singly[:1]:
+            singly.insert(0, 0)
+        at = taken = 0
+        while at < len(runs):
+            stop = singly[k] if (k := bisect_left(singly, at)) < len(singly) else len(runs)
+            if at < stop:
+                at += self._add_packed(runs[at:stop], starts[at:stop], ends[at:stop], b"" if singly else packed)
+                if at == len(runs):
+                    break
+                if at < stop and self.entries:
+                    return starts[at]
+            if self.is_full:
+                return starts[at]
+            end = self._add_one(runs[at], starts[at], current)
+            taken += 1
+            if end < ends[at] or self.is_full or (not taken % RUNS_MIN and not self.has_time()):
+                return end
+            at, packed = at + 1, b""
+        return None
+
+    def _add_packed(self, runs: Runs, starts: list[int], ends: list[int], packed: bytes | memoryview) -> int:
+        """Add as many of the runs as fit, in one entry, and return their number."""
+        count, room_bytes = len(runs), self.room_bytes
+        while count and room_bytes > 0:
+            packed = packed or pack_records([*runs[:count]])
+            messages = sum(ends[:count]) - sum(starts[:count])
+            if (size_bytes := len(packed) + MESSAGE_OVERHEAD_BYTES * messages) <= room_bytes:
+                is_dense = ends[count - 1] - starts[0] == messages
+                item = bytes(packed) if is_dense else ScatteredRuns(SCATTERED, bytes(packed), starts[:count])
+                self.entries.append((self.position.frame, starts[0], item))
+                self.size_bytes += size_bytes
+                return count
+            count, packed = count * room_bytes * 7 // (size_bytes * 8), b""  # Less than their share, as runs differ in size.
+        return 0
+
+    def _add_one(self, run: Sequence[Any], start: int, current: Current) -> int:
+        """Add a run in its current form, whatever its size. Return the `passed` after the part that was added."""
+        frame, skip = self.position
+        at = max(start, skip)
+        for part in current(TrimmedRun._make(run) if run[KIND] == GONE else run_of(run), at - start):
+            if isinstance(part, int):
+                at += part
+                continue
+            self.entries.append((frame, at, part))
+            if isinstance(part, RemovedMessages):
+                at += part.messages
+                self.size_bytes += MESSAGE_OVERHEAD_BYTES
+            else:
+                at += len(part.bodies)
+                self.size_bytes += size_of(part) + MESSAGE_OVERHEAD_BYTES * len(part.bodies)
+        return at
 
     def pass_over(self, upto: int, messages: int | None = 0) -> None:
         """Advance the position to frame `upto`, over this many omitted messages. None stands for all that it has passed."""

@@ -86,6 +86,8 @@ BODIES: Final = 7
 KEYS: Final = 8  # only in a KEYED record
 RUN_FIELDS: Final = 8
 """The length of a `Run`. A record with keys or headers is longer."""
+SHORT_RUN_MESSAGES_MAX: Final = 8
+"""Up to this length, a loop expands a run faster than `messages_of`. With many sessions or senders, most runs are short."""
 
 
 class Run(NamedTuple):
@@ -520,14 +522,25 @@ def messages_of_all(runs: Iterable[Sequence[Any]]) -> list[Message]:
     messages: list[Message] = []
     known_id = sender = None
     for run in runs:
-        if len(run) != RUN_FIELDS or run[KIND] != RUN or len(run[BODIES]) != 1:
+        if len(run) == RUN_FIELDS:
+            kind, session, sender_id, n, seq, stored_at_us, sent_at_us, bodies = run
+            headers = None
+        else:
+            kind, session, sender_id, n, seq, stored_at_us, sent_at_us, bodies, headers = run
+        if kind != RUN or not len(sent_at_us) == len(bodies) <= SHORT_RUN_MESSAGES_MAX:
             messages += messages_of(run)  # type: ignore[arg-type]
             continue
-        # With many sessions, most runs have only one message.
-        _, session, sender_id, n, seq, stored_at_us, (sent_at_us,), (body,) = run
         if sender_id != known_id:
             known_id, sender = sender_id, sender_of(sender_id)
-        messages.append(_new(Message, (session, seq, sender, known_id, n, body, sent_at_us, stored_at_us, "")))
+        k = 0
+        for body in bodies:
+            fields = session, seq + k, sender, known_id, n + k, body, sent_at_us[k], stored_at_us, ""
+            if headers and headers[k]:
+                messages.append(headed := _new(MessageWithHeaders, fields))
+                headed.packed_headers = headers[k]
+            else:
+                messages.append(_new(Message, fields))
+            k += 1  # noqa: SIM113  # `enumerate` would cost a fifth more for a run of one message.
     return messages
 
 

@@ -215,7 +215,8 @@ class MessageType(IntEnum):
     # [id, `PageQuery`] -> [the last committed frame with records, page or None]: a pattern reader's long poll to a
     # SessionActor. A page is [[[frame, passed, Run or Gap] …], [frame, passed]]. Each frame and `passed` form a position in the
     # log: `passed` messages after that frame (``pattern_pages``). A SessionActor may put several packed runs in place of one
-    # Run. If the page is None, the client must query a store. The request may end with a `Mark` to check. The response then
+    # Run. Since version 16, so may a store, and both may send `ScatteredRuns`.
+    # If the page is None, the client must query a store. The request may end with a `Mark` to check. The response then
     # ends with the mark of the last committed frame. A query may end with a `ChangePosition`. Its page then ends with one too,
     # and may have changes (``pattern_changes``)
     FOLLOW = 118

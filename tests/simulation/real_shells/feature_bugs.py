@@ -19,7 +19,7 @@ from trilogue.actors.session.list_and_seek import SessionSearch
 from trilogue.actors.session.log_time import LogTime
 from trilogue.actors.store import pattern_scan
 from trilogue.client import Client
-from trilogue.client.reading import following
+from trilogue.client.reading import page_steps
 from trilogue.client.reading.pattern_source import PatternSource
 
 SEEDS_MAX = 40
@@ -48,9 +48,9 @@ class _KeepsOneLess(ExpiryRule):
 
 
 FEATURE_BUGS: dict[str, tuple[str, Patch]] = {
-    "a cursor lies before its message": ("repeated", (following, "count", lambda first: itertools.count(first - 1))),
+    "a cursor lies before its message": ("repeated", (page_steps, "count", lambda first: itertools.count(first - 1))),
     "a store reports no gap": ("skipped", (pattern_scan, "gap_of", lambda _session, _first, messages, _available: messages)),
-    "a pattern matches every session": ("foreign", (pattern_pages, "_compiled", lambda _: (bool, False))),
+    "a pattern matches every session": ("foreign", (pattern_pages, "_compiled", lambda _: [])),
     "a read to the end omits the last frames": ("incomplete", (PatternSource, "stored", _ends_early)),
     "a store ignores edits": ("body", (PartitionIndex, "last_edited", lambda *_: 0)),
     "a store omits headers": ("headers", (pattern_scan, "part_of", lambda *part: Run(*part_of(*part)[:8]))),

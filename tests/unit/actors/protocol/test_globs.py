@@ -9,7 +9,7 @@ from fnmatch import fnmatchcase
 
 import pytest
 
-from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, PageBuilder, PageQuery, chunks_of
+from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, PageBuilder, PageQuery, chunks_of, unpacked_entries
 from trilogue.actors.protocol.format.records import Run
 from trilogue.actors.protocol.format.watermarks import ExpiryRule, Watermarks
 from trilogue.actors.protocol.globs import Automaton, matcher
@@ -77,4 +77,4 @@ def test_a_page_with_costly_patterns_ends_inside_a_chunk_when_its_time_is_over()
         positions.append(builder.position)
         entries += builder.entries
     assert len(positions) > 100
-    assert [(passed, run.session) for _, passed, run in entries] == [(200, name)]
+    assert [(passed, run.session) for _, passed, run in unpacked_entries(entries)] == [(200, name)]

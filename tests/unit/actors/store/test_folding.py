@@ -5,7 +5,7 @@ import pytest
 from folding_stores import Log, Store
 from sizes import full_size
 from trilogue.actors.index import authors
-from trilogue.actors.protocol.delivery.pattern_pages import RemovedMessages
+from trilogue.actors.protocol.delivery.pattern_pages import RemovedMessages, unpacked_entries
 from trilogue.actors.protocol.errors import Corrupt
 from trilogue.actors.protocol.format import folds
 from trilogue.actors.protocol.format.compacted_frame import header_of, payload_of_records
@@ -71,7 +71,7 @@ def followed(store, log, position):
     messages, gaps = [], set()
     while position[0] < log.last:
         entries, position = store.ask(MessageType.SCAN, log.last, [[*position], [["*"]], 4096], log.last, [])
-        for *_, item in entries:
+        for *_, item in unpacked_entries(entries):
             if isinstance(item, RemovedMessages):
                 assert all(session != item.session for session, _ in messages)
                 gaps.add(item.session)
@@ -324,7 +324,7 @@ def catch_up(store, log, copy, place, pages):
     while position[0] < log.last and (pages := pages - 1) >= 0:
         query = [[*position], [["*"]], 4096, [*changes]]
         entries, position, changes = store.ask(MessageType.SCAN, log.last, query, log.last, [])
-        for item in (getattr(item, "item", item) for *_, item in entries):
+        for item in (getattr(item, "item", item) for *_, item in unpacked_entries(entries)):
             if isinstance(item, RemovedMessages):
                 for key in [(name, seq) for name, seq in copy if name == item.session and seq < item.first_available]:
                     del copy[key]

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from indexed_log import FOR_EVER, SENDERS, Log
-from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, PageQuery, RemovedMessages
+from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, PageQuery, RemovedMessages, unpacked_entries
 from trilogue.actors.protocol.format.records import EDIT, EXPIRY, FLOOR, RUN, TRIM
 from trilogue.actors.store.pattern_scan import PatternScan
 
@@ -41,5 +41,23 @@ def test_a_scan_reflects_later_edits_and_deletions_of_a_message(
     log.append([(RUN, "s", SENDERS[0], 2, 2, 5, [7], [b"later"])])
     scan = PatternScan(log.index(keeper), log.read, PageQuery(LogPosition(), [["s"]], 10_000), (), lambda: True)
     entries, end = scan.page(4, log.frame)
-    assert [None if isinstance(entry, RemovedMessages) else entry.bodies[0] for *_, entry in entries] == [first, b"later"]
+    found = [None if isinstance(entry, RemovedMessages) else entry.bodies[0] for *_, entry in unpacked_entries(entries)]
+    assert found == [first, b"later"]
     assert end == (4, 0)
+
+
+@pytest.mark.parametrize("is_on_disk", [False, True])
+@pytest.mark.parametrize("edited", [1, 40])
+def test_only_the_revised_sessions_of_a_frame_are_looked_up_and_unpacked(edited: int, is_on_disk: bool) -> None:
+    log, names = Log([]), [f"s{k:02}" for k in range(50)]
+    log.append([(RUN, name, SENDERS[0], 1, 1, 5, [7], [b"old"]) for name in names])
+    log.append([(EDIT, name, 1, 1, 5, b"new") for name in names[5 : 5 + edited]] + [(EXPIRY, [["other*", 2, 0]], 5)])
+    index = log.index(keeper := log.keeper())
+    if is_on_disk:
+        keeper.tidy(FOR_EVER, rest=True)
+    assert index.maybe_revised(2, {*names}) == {*names[5 : 5 + edited]}
+    assert "s44" in index.maybe_revised(2, {"s00", "s44"}) or edited == 1
+    entries, _ = PatternScan(index, log.read, PageQuery(LogPosition(), [["s*"]], 1 << 20), (), lambda: True).page(3, log.frame)
+    assert len(entries) == edited + 2
+    bodies = [run.bodies[0] for *_, run in unpacked_entries(entries)]
+    assert bodies == [b"old"] * 5 + [b"new"] * edited + [b"old"] * (45 - edited)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 from collections import Counter
 from collections.abc import AsyncIterable
 from typing import Any
@@ -301,6 +302,12 @@ async def test_bad_patterns_and_cursors_are_refused_with_their_cause(system: Sys
         with pytest.raises(InvalidRange, match=cause):
             await anext(client.follow("*", cursor_text(cluster, [LogPosition(frame)] * 2)))
     assert await all_of(client.follow("*", f" {cursor}\n", live=False)) == []
+
+
+@in_system
+async def test_an_endless_generator_of_patterns_is_refused(system: System) -> None:
+    with pytest.raises(InvalidSession, match="1 to 256 patterns"):
+        system.client.follow(f"chat-{k}" for k in itertools.count())
 
 
 @in_system

@@ -67,6 +67,9 @@ class World:
                 return [gap_of(run.session, run.first_seq + skip, run.messages - skip, 0)]
             return [part_of(run, run.first_seq + skip, self.random.randint(1, len(run.bodies) - skip))]
 
+        def revised(sessions: set[str]) -> set[str]:
+            return {name for name in sorted(sessions) if self.random.random() < 0.4}
+
         query = PageQuery(position, [["*"], ["chat-*", "$*", "~*"]], self.random.choice((1, 500, 10_000)))
         builder = PageBuilder(query, lambda: self.random.random() < 0.95)
         builder.pass_over(self.index.skip(query.key, position))
@@ -75,15 +78,19 @@ class World:
         self.index.remove(query.key, "reader", self.now_ms)
         is_fed = self.feeds.fill(builder, len(self.frames), self.now_ms, may_serve=self.random.random() < 0.9)
         for number in () if is_fed else range(builder.position.frame + 1, len(self.frames) + 1):
-            if not builder.add(number, self.frames[number - 1], current) or self.random.random() < 0.2:
+            if not builder.add(number, self.frames[number - 1], current, revised) or self.random.random() < 0.2:
                 break
         for *_, entry in builder.entries:
-            self.served["packed" if isinstance(entry, bytes) else "feed" if is_fed else "store"] += 1
+            self.served["feed" if is_fed else "store"] += 1
+            self.served[type(entry).__name__] += 1
         return builder
 
 
 def unpacked(builder: PageBuilder) -> Iterator[tuple[int, int, Run | RemovedMessages]]:
     for frame, passed, entry in builder.entries:
+        if isinstance(entry, pattern_pages.ScatteredRuns):
+            yield from ((frame, at, Run(*run)) for at, run in zip(entry.places, msgpack.unpackb(entry.runs), strict=True))
+            continue
         if not isinstance(entry, bytes):
             yield frame, passed, entry
             continue
@@ -121,7 +128,8 @@ def test_every_message_is_delivered_once_in_order_or_reported_as_a_gap(monkeypat
             position = read_part_of_a_page(world, position, got)
         assert got == {name: world.heads[name] for name in got}, f"seed {seed}"
         served += world.served
-    assert min(served["packed"], served["feed"], served["store"], served["skipped"]) > 200
+    assert min(served["bytes"], served["Run"], served["feed"], served["store"], served["skipped"]) > 200
+    assert served["ScatteredRuns"] > 10
 
 
 def test_workers_and_pattern_readers_get_the_same_runs_of_a_large_commit() -> None:

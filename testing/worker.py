@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple, TypeVar, cast
 
-from trilogue.actors.protocol.delivery.feed_filters import feed_filter
+from trilogue.actors.protocol.delivery.feed_filters import FeedFilters
 from trilogue.actors.protocol.delivery.feeds import WorkerSlot
 from trilogue.actors.protocol.delivery.named_limits import LimitSettings
 from trilogue.actors.protocol.errors import ClientClosed, TrilogueError
@@ -327,12 +327,12 @@ class ProbedPartition(_PartitionWorker):
 
         The feed omits frames that have no work for the group, so this method reads the remaining frames from the log.
         """
-        wants = feed_filter(self._patterns)
+        filters = FeedFilters([self._patterns])
         try:
             upto = await self._access.committed()
             while (above := max(self._checked, self._dispatcher.progress.seen_frame or 0)) < upto:
                 last, runs = await self._access.frames(above, upto)
-                if any(wants(run[SESSION]) for run in runs) and not self._dispatcher.progress.has_seen(last):
+                if any(filters[run[SESSION]] for run in runs) and not self._dispatcher.progress.has_seen(last):
                     return False
                 self._checked = last
         except ClientClosed:  # The worker has crashed or stopped meanwhile.

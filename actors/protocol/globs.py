@@ -153,17 +153,20 @@ class Automaton:
     """Follows all positions in all globs at once, as the bits of one integer (the Shift-And algorithm).
 
     A glob has one bit for its start, and one for each token other than `*`. A bit is set if the glob matches the characters so
-    far up to that token. A character's *mask* has the bits of the tokens that match it.
+    far up to that token. A character's *mask* has the bits of the tokens that match it. If `is_backward`, names are read from
+    their end, which sooner excludes globs that begin with `*`.
     """
 
-    def __init__(self, patterns: Iterable[str]) -> None:
+    def __init__(self, patterns: Iterable[str], *, is_backward: bool = False) -> None:
+        self._step = -1 if is_backward else 1
+        self._numbers: dict[int, int] = {}  # The position of each glob among the patterns, by its last bit.
         self._starts = self._ends = self._stars = 0
         changes: list[int] = []  # Each is a code point and a bit: from that code point on, the masks differ in that bit.
         known: dict[str, list[int]] = {}
         bit = 0
         for pattern in patterns:
             self._starts |= 1 << bit
-            for token in tokens_of(pattern):
+            for token in tokens_of(pattern)[:: self._step]:
                 if token == "*":
                     self._stars |= 1 << bit
                     continue
@@ -172,6 +175,7 @@ class Automaton:
                     known[token] = codes_of(token)
                 changes += [code << _BIT_BITS | bit for code in known[token]]
             self._ends |= 1 << bit
+            self._numbers[bit] = len(self._numbers)
             bit += 1
         self._changes = array("Q", sorted(changes))
         self._masks: dict[str, int] = {}
@@ -183,13 +187,22 @@ class Automaton:
         """Return whether any glob matches the name."""
         return bool(self._state_after(name) & self._ends)
 
+    def matching(self, name: str) -> list[int]:
+        """Return the positions of all patterns that match the name."""
+        found = []
+        ends = self._state_after(name) & self._ends
+        while ends:
+            found.append(self._numbers[bit := ends.bit_length() - 1])
+            ends ^= 1 << bit
+        return found
+
     def may_continue(self, prefix: str) -> bool:
         """Return whether any glob matches the prefix, and has a token or a `*` left for more characters."""
         return bool(self._state_after(prefix) & (~self._ends | self._stars))
 
     def _state_after(self, text: str) -> int:
         state, stars, masks = self._starts, self._stars, self._masks
-        for character in text:
+        for character in text[:: self._step]:
             if (mask := masks.get(character)) is None:
                 if len(masks) >= MASKS_CACHED_MAX:
                     masks.clear()

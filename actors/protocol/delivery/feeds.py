@@ -21,8 +21,9 @@ only decides which worker does the work, so two simultaneous owners duplicate wo
    The feed has no changes, so a reader that asks for those reads from a store even if there is no new message.
 7. After a takeover, the workers reconnect one by one, and the placement for some of them differs from that for all. So for
    `REGROUP_MS`, those that have just served this partition keep it among themselves.
-8. A request concerns only its worker, and a commit only the owners. All workers of a group are *reviewed* only when one of them
-   comes, goes or recovers, and otherwise every `REVIEW_MS`. So workers that serve other partitions add no cost to a commit.
+8. A request concerns only its worker, and a commit only the owners in the groups that want its runs. All workers of a group are
+   *reviewed* only when one of them comes, goes or recovers, and otherwise every `REVIEW_MS`. So idle apps, and workers that
+   serve other partitions, add no cost to a commit.
 9. A worker that names its patterns gets only the runs that concern it (``feed_filters``). Runs that concern no worker are kept
    only for pattern readers.
 10. A response that *skips* runs, of other shares or other patterns, makes the worker write a checkpoint. A successor must read
@@ -40,7 +41,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import msgpack
 
-from trilogue.actors.protocol.delivery.feed_filters import FeedFilter, feed_filter
+from trilogue.actors.protocol.delivery.feed_filters import FeedFilters, unpack_patterns
 from trilogue.actors.protocol.delivery.pattern_pages import Chunk, PageBuilder, chunks_of
 from trilogue.actors.protocol.delivery.shares import ALL_SHARES, divide, share_of
 from trilogue.actors.protocol.format.handler_sessions import ALARMS as ALARMS
@@ -119,7 +120,7 @@ class _Commit(NamedTuple):
 
     after: int
     upto: int
-    by_filter: dict[FeedFilter | None, _PackedRuns]
+    by_filter: dict[bytes | None, _PackedRuns]
     chunks: list[Chunk]
     size_bytes: int
 
@@ -129,8 +130,7 @@ class _Follower:
     source: Hashable
     slot: WorkerSlot
     came_at: int  # the last committed frame when the worker connected, or changed its patterns
-    patterns: bytes | None = None  # packed
-    wants: FeedFilter | None = None
+    patterns: bytes | None = None  # its filter
     since_ms: int = 0  # the time of its last request or response
     request: int | None = None
     asked_above: int | None = None  # the frame that its request names
@@ -200,7 +200,9 @@ class Feeds:
         self._revised = OrderedDict[str, int]()  # the last frame that revised each session, in ascending order
         self._all_revised = 0  # the last frame that may have revised any other session
         self._gap = 0  # the last frame with seqs that pattern readers cannot get here: an imported gap, or runs of rule 9
-        self._filters: set[FeedFilter | None] = set()  # those of all workers
+        self._groups_by_filter: dict[bytes | None, set[str]] = {}  # for all workers
+        self._filters: FeedFilters | None = None  # built by the first commit after a change
+        self._unreviewed_bytes = 0  # what the feed has gained since all groups were last answered
         self._last_with_runs = 0  # the last frame with runs that rule 5 admits
         self._log_bytes = 0
         self._followed_until_ms = 0
@@ -221,14 +223,12 @@ class Feeds:
         If the packed `patterns` are malformed, this raises `ProtocolError` and changes nothing.
         """
         one = self.groups[slot.group].get(source) if slot.group in self.groups else None
-        if one is not None and patterns == one.patterns:
-            wants = one.wants
-        else:
-            wants = None if patterns is None else feed_filter(patterns)
+        if patterns is not None and (one is None or patterns != one.patterns):
+            unpack_patterns(patterns)
         self._keep(committed)
         if one is None:
-            one = self.groups.setdefault(slot.group, {})[source] = _Follower(source, slot, committed, patterns, wants)
-            self._filters.add(wants)
+            one = self.groups.setdefault(slot.group, {})[source] = _Follower(source, slot, committed, patterns)
+            self._collect_filters()
             self._regrouped_ms = self._regrouped_ms or now_ms + REGROUP_MS
             if above is not None and self._partitions > 1:
                 one.preferred_until_ms = self._regrouped_ms
@@ -236,7 +236,7 @@ class Feeds:
         elif one.blocked or now_ms - one.since_ms >= self._limits.feed_silent_ms:
             self._reviews.pop(slot.group, None)
         if patterns != one.patterns:
-            one.came_at, one.patterns, one.wants = committed, patterns, wants
+            one.came_at, one.patterns = committed, patterns
             self._collect_filters()
         one.request = request
         one.version = version
@@ -270,15 +270,14 @@ class Feeds:
         if not (new_runs := in_feed(runs)):
             return []
         self._last_with_runs = upto
-        by_filter: dict[FeedFilter | None, _PackedRuns] = {}
+        by_filter: dict[bytes | None, _PackedRuns] = {}
         chunks = chunks_of(new_runs) if now_ms < self._followed_until_ms else []
         size_bytes = 0
         if chunks:
             size_bytes = sum([len(chunk.runs) + len(chunk.sessions) + 2 * PAGE_OVERHEAD_BYTES for chunk in chunks])
             by_filter[None] = _PackedRuns([chunk.runs for chunk in chunks], size_bytes, {})
-        for wants in self._filters:
-            if not (wanted := new_runs if wants is None else [run for run in new_runs if wants(run[SESSION])]):
-                continue
+        wanted_by = self._wanted(new_runs)
+        for wants, wanted in wanted_by.items():
             key = None if len(wanted) == len(new_runs) else wants  # The filters that pass all runs share one copy.
             if key not in by_filter:
                 page = pack_records(wanted)
@@ -291,10 +290,30 @@ class Feeds:
             return []
         self._commits.append(_Commit(after, upto, by_filter, chunks, size_bytes))
         self._bytes += size_bytes
+        self._unreviewed_bytes += size_bytes
         while self._bytes > self._limits.feed_bytes_max:
             _, self._dropped, _, _, size_bytes = self._commits.popleft()
             self._bytes -= size_bytes
-        return self._all_answers(now_ms)
+        # The other groups pass over these commits at the next tick, or in time before the commits leave the memory.
+        if not self.groups or self._unreviewed_bytes > self._limits.feed_bytes_max // 4:
+            return self._all_answers(now_ms)
+        groups = {group for wants in wanted_by for group in self._groups_by_filter[wants]}
+        return [fed for group in sorted(groups) for fed in self._answers(group, now_ms)]
+
+    def _wanted(self, runs: list[Sequence[Any]]) -> dict[bytes | None, list[Sequence[Any]]]:
+        """Return the runs that pass each of the workers' filters, if any do."""
+        wanted: dict[bytes | None, list[Sequence[Any]]] = {None: runs} if None in self._groups_by_filter else {}
+        if len(wanted) == len(self._groups_by_filter):
+            return wanted
+        if (filters := self._filters) is None:
+            filters = self._filters = FeedFilters(filter(None, self._groups_by_filter))
+        for run in runs:
+            for wants in filters[run[SESSION]]:
+                if wants in wanted:
+                    wanted[wants].append(run)
+                else:
+                    wanted[wants] = [run]
+        return wanted
 
     def lost(self, source: Hashable, now_ms: int) -> list[FeedResponse]:
         """Remove the workers of a closed connection."""
@@ -306,7 +325,12 @@ class Feeds:
         return self.tick(now_ms)
 
     def _collect_filters(self) -> None:
-        self._filters = {one.wants for followers in self.groups.values() for one in followers.values()}
+        before, self._groups_by_filter = self._groups_by_filter, {}
+        for group, followers in self.groups.items():
+            for one in followers.values():
+                self._groups_by_filter.setdefault(one.patterns, set()).add(group)
+        if before.keys() != self._groups_by_filter.keys():
+            self._filters = None
 
     def revised(self, upto: int, session: str | None = None, *, is_gap: bool = False) -> None:
         """Note that a frame up to `upto` has trimmed, edited or deleted messages of this session, or of any (rule 6)."""
@@ -369,6 +393,7 @@ class Feeds:
         return self._all_answers(now_ms)
 
     def _all_answers(self, now_ms: int) -> list[FeedResponse]:
+        self._unreviewed_bytes = 0
         if not self.groups and now_ms >= self._followed_until_ms:
             self.is_kept = False
             self._bytes = 0
@@ -483,7 +508,7 @@ class Feeds:
         room = self._limits.history_bytes_max
         last = above
         for commit in reversed([*takewhile(lambda one: one.upto > above, reversed(self._commits))]):
-            if (runs := commit.by_filter.get(one.wants)) is not None:
+            if (runs := commit.by_filter.get(one.patterns)) is not None:
                 packed = runs.pages_of(shares)
                 room -= runs.size_bytes if shares == ALL_SHARES else sum(map(len, packed)) + PAGE_OVERHEAD_BYTES * len(packed)
                 if room < 0:

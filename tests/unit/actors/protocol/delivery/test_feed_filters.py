@@ -9,7 +9,8 @@ from typing import Any
 import msgpack
 import pytest
 
-from trilogue.actors.protocol.delivery.feed_filters import pack_patterns
+from counted_work import lines_run
+from trilogue.actors.protocol.delivery.feed_filters import FeedFilters, pack_patterns
 from trilogue.actors.protocol.delivery.feeds import RESCAN_BYTES, FeedResponse, Feeds, WorkerSlot
 from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, PageBuilder, PageQuery
 from trilogue.actors.protocol.delivery.shares import share_of
@@ -155,3 +156,46 @@ def test_each_response_has_exactly_the_runs_of_its_frames_that_match_its_pattern
                 above[name] = fed.upto
             shares[name] = fed.shares
     assert compared > 10
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_filters_that_are_matched_together_each_pass_what_their_own_patterns_match(seed):
+    dice = random.Random(seed)
+    tokens = ["a", "b", "*", "*", "?", "[ab]", "[!a]", "[", "]"]
+    apps = [["".join(dice.choices(tokens, k=dice.randint(1, 5))) for _ in range(3)] for _ in range(12)]
+    apps.append([*(f"name-{k}" for k in range(300)), "ab*", "b"])
+    packed = [pack_patterns(f"app-{k}", patterns) for k, patterns in enumerate(apps)]
+    filters = FeedFilters(packed)
+    for _ in range(200):
+        name = "".join(dice.choices("aab[]", k=dice.randint(1, 5)))
+        expected = [one for one, patterns in zip(packed, apps, strict=True) if any(fnmatchcase(name, p) for p in patterns)]
+        assert sorted(filters[name]) == sorted(expected)
+
+
+@pytest.mark.parametrize("pattern", ["*/orders-{}/created", "*/orders-{}/*", "tenant-*/orders-{}", "orders-{}-*"])
+@pytest.mark.parametrize("runs_per_commit", [1, 100])
+def test_the_work_for_a_message_does_not_grow_with_the_number_of_idle_apps(pattern, runs_per_commit):
+    def work(apps):
+        feeds = Feeds(0, DEFAULT_LIMITS)
+        for app in range(apps + 1):
+            packed = pack_patterns(f"app-{app}", [pattern.format(app), "*/invoices/paid"] if app else ["busy"])
+            for above in (None, 0):
+                feeds.ask(app, 1, WorkerSlot(f"app-{app}", "w", 0, 1), above, 0, 0, 15, packed)
+
+        def commit(frames):
+            for frame in frames:
+                sessions = [f"tenant-{frame}{k}/devices/temperature" for k in range(runs_per_commit)]
+                feeds.committed(frame, map(run, ["busy", *sessions]), 0)
+
+        commit(range(1, 11))
+        return lines_run(commit, range(11, 21))
+
+    assert work(30) <= 1.1 * work(1)
+
+
+def test_an_idle_app_needs_no_store_although_a_busy_one_has_filled_the_memory_between_two_ticks():
+    feeds = waiting(["idle"])
+    ask(feeds, ["busy"], None, 0, "h/b")
+    for frame in range(1, 3 * DEFAULT_LIMITS.feed_bytes_max // MIB):
+        assert feeds.committed(frame, [run("busy", bytes(MIB))], 0) == []
+    assert [runs_of(fed) for fed in feeds.committed(frame + 1, [run("idle")], 0)] == [[run("idle")]]

@@ -13,9 +13,9 @@
    whole file is deleted.
 6. SQLite syncs its write-ahead log before each checkpoint (`synchronous=NORMAL`). A power failure can therefore lose the newest
    segments, but it never leaves a partial segment.
-7. The last `index_filters_max` segments written by this process keep a Bloom filter of their sessions in memory (``filters``).
-   To search for a session, SQLite does one lookup in each segment that has no filter. Those segments are few: once merging has
-   caught up, each level has fewer than `index_merge_segments_max`.
+7. The last `index_filters_max` segments written by this process keep a Bloom filter of their sessions and keys in memory
+   (``filters``). To search for a name, SQLite does one lookup in each segment that has no filter. Those segments are few: once
+   merging has caught up, each level has fewer than `index_merge_segments_max`.
 8. Apart from that search, queries read only the rows that they return. Queries use `CROSS JOIN` to keep SQLite from reordering
    a join.
 
@@ -24,14 +24,14 @@
               clock, as msgpack), floor and expiries (the fields of `Watermarks`; the latter as msgpack)
     parts     (segment, session, first_seq, at) -> last_seq, entries: up to `PART_ENTRIES` packed entries (``entries``).
               Since format 8, a session's last row in a flush has 8 more bytes after its entries: the time of `last_seq`
-    senders   (segment, session, sender_id, first_n) -> last_n, and the `parts` row that holds these sender numbers
-    keys      (segment, session, key, seq) -> stored_at_us, digest: the idempotency keys of the session's messages
+    senders   (segment, session, sender_id, first_n) -> last_n, and the `parts` row that holds `first_n`. The other numbers
+              may be in the next rows, unless another sender in those rows has the same CRC
     trims     (segment, session, before): the session's messages below this seq are trimmed
     properties (segment, session, revision) -> the session's properties, as msgpack
     edits     (segment, session, revision) -> seq, and the edit's location (`EditEntry`)
     counted   one row: the compactor's counts of reclaimable bytes (``manager``)
 
-The modules ``bundles`` and ``folds`` have further tables, and ``disk_writer`` changes the file.
+The modules ``bundles``, ``old_keys`` and ``folds`` have further tables, and ``disk_writer`` changes the file.
 """
 
 from __future__ import annotations
@@ -41,27 +41,29 @@ import sqlite3
 from collections.abc import Iterator
 from heapq import merge
 from itertools import chain
+from math import inf
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 import msgpack
 from zlib_ng.zlib_ng import crc32
 
-from trilogue.actors.index.bundles import FORMAT_WITH_BUNDLES, DiskBundles, SmallSession
+from trilogue.actors.index.bundles import FORMAT_WITH_BUNDLES, DiskBundles
 from trilogue.actors.index.entries import (
     ENTRY_BYTES,
     POSITION_BITS,
     EditEntry,
     IndexPart,
     RecordLocation,
+    SessionEntries,
     sender_crc,
 )
 from trilogue.actors.index.filters import Filter, SegmentFilter, candidate_segments
 from trilogue.actors.index.folds import DiskFolds
+from trilogue.actors.index.old_keys import BundlesAndKeyRows
 from trilogue.actors.index.rows import DiskIndexDamaged as DiskIndexDamaged
 from trilogue.actors.index.rows import crc_of
 from trilogue.actors.protocol.errors import NewerFormat
-from trilogue.actors.protocol.format.idempotency_keys import KnownKey
 from trilogue.actors.protocol.format.records import NO_PROPERTIES, Properties
 from trilogue.actors.protocol.format.watermarks import Watermarks
 from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES, just_after
@@ -74,6 +76,8 @@ PAGE_BYTES: Final = 8192
 CACHE_KIB: Final = 8192
 PART_ENTRIES: Final = 40
 """The number of index entries per row of the table `parts`: as many as fit in one SQLite page together with the row's key."""
+CACHED_SENDERS_MAX: Final = 32_768
+CACHED_QUERIES_MIN: Final = 4
 
 
 _SCHEMA: Final = (
@@ -126,8 +130,9 @@ _PARTS_FROM: Final = (
     "SELECT first_seq, at, last_seq, entries, crc FROM parts WHERE segment = ?1 AND session = ?2 AND first_seq >= coalesce("
     "(SELECT max(first_seq) FROM parts WHERE segment = ?1 AND session = ?2 AND first_seq <= ?3), 0) ORDER BY first_seq, at"
 )
-_ONE_PART: Final = (
-    "SELECT first_seq, at, last_seq, entries, crc FROM parts WHERE segment = ? AND session = ? AND first_seq = ? AND at = ?"
+_PARTS_AT: Final = (
+    "SELECT first_seq, at, last_seq, entries, crc FROM parts WHERE segment = ? AND session = ? AND (first_seq, at) >= (?, ?)"
+    " ORDER BY first_seq, at"
 )
 _SENDER_BELOW: Final = (
     "SELECT sender_id, first_n, last_n, first_seq, at, crc FROM senders WHERE segment = ? AND session = ? AND sender_id < ?"
@@ -141,17 +146,6 @@ _NUMBERS: Final = (
     "SELECT sender_id, first_n, last_n, first_seq, at, crc FROM senders WHERE segment = ?1 AND session = ?2 AND sender_id = ?3"
     " AND first_n <= ?5 AND first_n >= coalesce((SELECT max(first_n) FROM senders WHERE segment = ?1 AND session = ?2"
     " AND sender_id = ?3 AND first_n <= ?4), 0) ORDER BY first_n"
-)
-_NEWEST_OF_KEY: Final = (
-    "SELECT key, seq, stored_at_us, digest, crc FROM keys WHERE segment = ? AND session = ? AND key = ?"
-    " ORDER BY seq DESC LIMIT 1"
-)
-_SOME_KEYS: Final = (
-    "SELECT key, seq, stored_at_us, digest, crc FROM keys WHERE segment = ? AND session = ? ORDER BY key, seq LIMIT ?"
-)
-_KEYS_AFTER: Final = (
-    "SELECT session, key, max(seq), stored_at_us, digest, crc FROM keys WHERE segment = ? AND (session, key) > (?, ?)"
-    " GROUP BY session, key ORDER BY session, key LIMIT ?"
 )
 _TRIMS: Final = (
     "SELECT before, trims.crc FROM segments CROSS JOIN trims ON segment = id AND session = ?2 WHERE partition = ?1"
@@ -219,12 +213,16 @@ class DiskIndex:
         self.path = path
         self.database = database
         self.folds = DiskFolds(database)
-        self.bundles = DiskBundles(database)
+        self.bundles = DiskBundles(database, "bundles")
+        self.key_bundles = BundlesAndKeyRows(database, "key_bundles")
         self.segments: list[Segment] = []  # The live segments, oldest first.
-        # Bloom filters of session names, oldest first. A partition's filters cover its newest segments, without gaps.
+        # Bloom filters, oldest first. A partition's filters cover its newest segments, without gaps.
         self.filters: list[Filter] = []
         self._filled: dict[tuple[str, int], list[int]] = {}  # (table, partition) -> the segments with rows in that table
         self._filtered: dict[int, tuple[int, list[SegmentFilter]]] = {}  # Caches `_filters_of` per partition.
+        # A writer looks a session up again for each new idempotency key, so the results of long searches for senders are kept.
+        self._senders: dict[tuple[Any, ...], dict[str, int]] = {}
+        self._cached_senders = 0
 
     @classmethod
     def open(cls, path: Path | None, mark: str) -> DiskIndex:
@@ -278,7 +276,7 @@ class DiskIndex:
 
     def segments_with(self, partition: int, session: str) -> list[int]:
         """Return the ids of the segments that hold the session, oldest first. Rare false positives are possible."""
-        upto, filters = self._filtered.get(partition) or self._filtered.setdefault(partition, self._filters_of(partition))
+        upto, filters = self._filtered.get(partition) or self._filters_of(partition)
         if not upto:
             return candidate_segments(filters, session) if filters else []
         older = [id_ for (id_,) in self.database.execute(_SEGMENTS_WITH, (partition, session, upto))]
@@ -299,7 +297,7 @@ class DiskIndex:
             else:
                 found += [SegmentFilter(segment.id, one.words) for one in filters if below < one.upto <= segment.upto]
             below = segment.upto
-        return upto, found
+        return self._filtered.setdefault(partition, (upto, found))
 
     def names_between(self, segment: int, low: str, high: str, *, by_properties: bool = False) -> Iterator[str]:
         """Yield the segment's session names from `low` up to, but excluding, `high`, in order and each once.
@@ -340,49 +338,81 @@ class DiskIndex:
             yield from self._parts(_PARTS_FROM, segment, session, seq)
 
     def senders(self, segments: list[int], session: str, count: int) -> dict[str, int]:
-        """Return up to `count` of the session's senders, each with the `n` of its last message."""
+        """Return up to `count` of the session's senders, each with the `n` of its last message. Do not change the result."""
+        if (cached := self._senders.get(asked := (session, count, *segments))) is not None:
+            return cached
         found: dict[str, int] = {}
+        queries = 0
         for segment in reversed(segments):
-            if len(found) < count and (small := self.bundles.find(segment, session)):
-                found.setdefault(small.only_sender, small.last_n)
+            if len(found) < count and (small := self.small(segment, session)):
+                found = small.last_ns() | found
                 continue
             below = ABOVE_ALL_NAMES
             while len(found) < count and (row := self._one(_SENDER_BELOW, segment, session, below)):
                 below, *_ = row
+                queries += 1
                 if below not in found:
                     found[below] = self._last_n(session, row)
+        if queries >= CACHED_QUERIES_MIN:
+            if self._cached_senders >= CACHED_SENDERS_MAX:
+                self.forget_senders()
+            self._senders[asked] = found
+            self._cached_senders += len(found) + CACHED_QUERIES_MIN
         return found
+
+    def forget_senders(self) -> None:
+        """Empty the cache of `senders`. That is required when a segment loses rows."""
+        self._senders.clear()
+        self._cached_senders = 0
+
+    def small(self, segment: int, session: str) -> SessionEntries | None:
+        """Return the session's entries in a segment, if they are in a bundle."""
+        fields = self.bundles.find(segment, session)
+        return tuple.__new__(SessionEntries, fields) if fields is not None else None
 
     def last_n(self, segments: list[int], session: str, sender_id: str) -> int:
         """Return the `n` of the sender's last message in the session, or 0 if the sender has no message there."""
         for segment in reversed(segments):
-            if (small := self.bundles.find(segment, session)) and small.only_sender == sender_id:
-                return small.last_n
-            if row := self._one(_NEWEST_OF_SENDER, segment, session, sender_id):
+            if small := self.small(segment, session):
+                if sender_id in small.sender_ids:
+                    return small.last_ns()[sender_id]
+            elif row := self._one(_NEWEST_OF_SENDER, segment, session, sender_id):
                 return self._last_n(session, row)
         return 0
 
     def numbers(self, segments: list[int], session: str, sender_id: str, first_n: int, last_n: int) -> Iterator[RecordLocation]:
-        """Yield, in order, the locations of the sender's records whose `n` is between `first_n` and `last_n`."""
+        """Yield, in order, the locations of the sender's records whose `n` is between `first_n` and `last_n`.
+
+        Those of another sender with the same CRC may be among them.
+        """
         crc = sender_crc(sender_id)
         for segment in segments:
-            for part in self._parts_with_numbers(segment, session, sender_id, first_n, last_n):
-                for location in part.places():
-                    if location.sender == crc and location.first_n <= last_n and location.last_n >= first_n:
-                        yield location
-
-    def _parts_with_numbers(self, segment: int, session: str, sender_id: str, first_n: int, last_n: int) -> Iterator[IndexPart]:
-        if (small := self.bundles.find(segment, session)) and small.only_sender == sender_id:
-            yield small.part
-            return
-        for row in self.database.execute(_NUMBERS, (segment, session, sender_id, first_n, last_n)).fetchall():
-            if self._last_n(session, row) < first_n:
+            if small := self.small(segment, session):
+                yield from (one for one in small.part.places_of(crc) if one.first_n <= last_n and one.last_n >= first_n)
                 continue
-            *_, first_seq, at, _ = row
-            part = self._one(_ONE_PART, segment, session, first_seq, at)
-            if part is None:
-                raise DiskIndexDamaged("a row of `senders` refers to a missing row of `parts`")
-            yield self._part(session, part)
+            for row in self.database.execute(_NUMBERS, (segment, session, sender_id, first_n, last_n)).fetchall():
+                _, own_first_n, _, first_seq, at, _ = row
+                if (own_last_n := self._last_n(session, row)) >= first_n:
+                    wanted = max(first_n, own_first_n), min(last_n, own_last_n)
+                    yield from self._numbers_from(segment, session, (first_seq, at), crc, *wanted)
+
+    def _numbers_from(
+        self, segment: int, session: str, start: tuple[int, int], crc: int, first_n: int, last_n: int
+    ) -> list[RecordLocation]:
+        """Return the locations of numbers that one row of `senders` has. `start` is the key of its first row of `parts`."""
+        found: list[RecordLocation] = []
+        next_seq = 0
+        for row in self.database.execute(_PARTS_AT, (segment, session, *start)):
+            part = self._part(session, row)
+            # A purge may have deleted the first parts.
+            if not (part.first_seq == next_seq if next_seq else row[:2] == start or self.folds.partitions):
+                break
+            next_seq = part.last_seq + 1
+            own = part.places_of(crc)
+            found += [one for one in own if one.first_n <= last_n and one.last_n >= first_n]
+            if any(one.last_n >= last_n for one in own):
+                return found
+        raise DiskIndexDamaged("a row of `senders` refers to a missing row of `parts`")
 
     def trimmed(self, partition: int, session: str) -> int:
         """Return the seq below which the session's messages are trimmed, or 0 if it was never trimmed."""
@@ -419,6 +449,7 @@ class DiskIndex:
         self.segments = sorted(segments, key=lambda one: one.upto)
         self._filled = {}
         self._filtered = {}
+        self.forget_senders()
 
     def add_filter(self, new: Filter, most: int) -> None:
         """Add the filter of a newly written segment, keeping only the newest `most` filters."""
@@ -470,36 +501,33 @@ class DiskIndex:
         for segment in segments:
             yield from self._parts(_FIRST_BEHIND, segment, session, at)
 
-    def key(self, segments: list[int], session: str, key: str) -> KnownKey | None:
-        """Return the session's newest message with this idempotency key, or None if there is none."""
-        for segment in reversed(segments):
-            if row := self._one(_NEWEST_OF_KEY, segment, session, key):
-                return self._known_key(session, row)
-        return None
+    def keys(self, partition: int, segments: list[int], names: list[str]) -> dict[str, bytes]:
+        """Return the newest value of each of these idempotency keys (``keys``) that the segments have."""
+        _, filters = self._filtered.get(partition) or self._filters_of(partition)
+        filtered = {one.segment for one in filters}
+        unfiltered = [one for one in segments if one not in filtered and one in self.key_bundles.segments]
+        filters = [one for one in filters if one.segment in segments and one.segment in self.key_bundles.segments]
+        found: dict[str, bytes] = {}
+        for name in names if unfiltered or filters else ():
+            for segment in reversed(unfiltered + candidate_segments(filters, name)):
+                if value := self.key_bundles.find(segment, name):
+                    found[name] = value
+                    break
+        return found
 
-    def keys(self, segments: list[int], session: str, count: int) -> tuple[dict[str, KnownKey], bool]:
-        """Return (the session's idempotency keys, True if no key was left out). Reads at most `count` keys per segment."""
-        found: dict[str, KnownKey] = {}
-        whole = True
-        for segment in segments:
-            rows = self.database.execute(_SOME_KEYS, (segment, session, count + 1)).fetchall()
-            whole = whole and len(rows) <= count
-            for row in rows:
-                key, *_ = row
-                found[key] = self._known_key(session, row)
-        return found, whole
+    def keys_between(self, segments: list[int], low: str, high: str, count: float = inf) -> dict[str, bytes]:
+        """Return the newest values of the keys with names from `low` up to, but excluding, `high`.
 
-    def keys_after(self, segment: int, after: tuple[str, str], count: int) -> list[tuple[str, str, KnownKey]]:
-        """Return the segment's first `count` keys that follow this (session, key), each with its newest message."""
-        rows = self.database.execute(_KEYS_AFTER, (segment, *after, count)).fetchall()
-        return [(session, row[0], self._known_key(session, (*row,))) for session, *row in rows]
-
-    @staticmethod
-    def _known_key(session: str, row: tuple[Any, ...]) -> KnownKey:
-        key, seq, stored_at_us, digest, crc = row
-        if crc_of(session, key, seq, stored_at_us, digest) != crc:
-            raise DiskIndexDamaged(f"a key of session {session!r} fails its CRC")
-        return KnownKey(seq, stored_at_us, digest)
+        If there are more than `count`, each segment contributes at least its first `count` + 1.
+        """
+        found: dict[str, bytes] = {}
+        for segment in filter(self.key_bundles.segments.__contains__, segments):
+            left = count
+            for bundle in self.key_bundles.between(segment, low, high):
+                found |= bundle
+                if (left := left - len(bundle)) < 0:
+                    break
+        return found
 
     def written_in(self, partition: int, frame_index: int) -> Iterator[tuple[str, str, list[RecordLocation]]]:
         """Yield (session, sender_id, record locations) for one frame. Scans all rows of the frame's segment."""
@@ -516,13 +544,14 @@ class DiskIndex:
                 if own := [location for location in locations if location.sender == sender_crc(sender_id)]:
                     yield session, sender_id, own
         for bundle in self.bundles.between(segment, "", ABOVE_ALL_NAMES) if segment is not None else ():
-            for session, small in zip(bundle, map(SmallSession._make, bundle.values()), strict=True):
-                if own := [location for location in small.part.places() if location.frame_index == frame_index]:
-                    yield session, small.only_sender, own
+            for session, small in zip(bundle, map(SessionEntries._make, bundle.values()), strict=True):
+                for sender_id, location in zip(small.sender_ids, small.part.places(), strict=True):
+                    if location.frame_index == frame_index:
+                        yield session, sender_id, [location]
 
     def _parts(self, query: str, segment: int, session: str, *arguments: int) -> Iterator[IndexPart]:
         """Yield the session's only part if it is in a bundle, and otherwise the parts that the query selects."""
-        if small := self.bundles.find(segment, session):
+        if small := self.small(segment, session):
             yield small.part
         else:
             for row in self.database.execute(query, (segment, session, *arguments)):

@@ -3,26 +3,23 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Callable, Generator, Iterable, Iterator
-from heapq import merge
-from itertools import islice, starmap
+from collections.abc import Callable, Collection, Generator, Iterable, Iterator
+from functools import partial
+from itertools import chain, groupby, islice
 from typing import Any, Final
 
 import msgpack
 from zlib_ng.zlib_ng import crc32
 
-from trilogue.actors.index.bundles import BUNDLE_SESSIONS_MAX, BUNDLED_BYTES_MAX, SLICE_BUNDLES, Bundle, SmallSession
+from trilogue.actors.index.bundles import BUNDLED_ENTRIES_MAX, FORMAT_WITH_BUNDLES, Bundle, schema_of
 from trilogue.actors.index.disk_index import PART_ENTRIES, DiskIndex, Segment, part_crc
-from trilogue.actors.index.entries import (
-    ENTRY_BYTES,
-    POSITION_BITS,
-    seq_at,
-    unpack_entry,
-)
+from trilogue.actors.index.entries import ENTRY_BYTES, POSITION_BITS, SessionEntries, sender_crc, seq_at, unpack_entry
 from trilogue.actors.index.filters import Filter
 from trilogue.actors.index.folds import CountedFold
-from trilogue.actors.index.recent import Recent, RecentSession
-from trilogue.actors.index.rows import SLICE_ROWS, Job, crc_of, insert, segments_in, transaction
+from trilogue.actors.index.keys import key_range, key_value, known_key, split_key_name
+from trilogue.actors.index.recent import Recent
+from trilogue.actors.index.recent_sessions import RecentSessions
+from trilogue.actors.index.rows import SLICE_ROWS, Job, add_tables, crc_of, has_table, insert, segments_in, transaction
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.name_filter import ABOVE_ALL_NAMES, just_after
 from trilogue.actors.protocol.timing.log_clock import expiry_cutoff_us
@@ -30,7 +27,12 @@ from trilogue.actors.runtime.clocks import wall_us
 
 LEVELS_MAX: Final = 3
 MERGE_ROWS: Final = 1024
-SORTED_AT_ONCE: Final = 1024
+SORTED_AT_ONCE: Final = 4096
+SPANNED_PARTS_MAX: Final = 64
+"""A row of `senders` spans one row of `parts` for each sender of the session, up to this many."""
+BUNDLED_SESSION_BYTES: Final = 110
+BUNDLED_KEY_BYTES: Final = 36
+"""About what a session takes in a bundle apart from its entries, and what a key takes apart from its name."""
 FREE_SHARE: Final = 4
 """The file is shrunk when more than 1 / FREE_SHARE of its pages are free."""
 FREE_PAGES_MIN: Final = 64
@@ -43,6 +45,7 @@ _TABLES: Final = {
     "properties": "session, revision, says, crc",
     "edits": "session, seq, erases, revision, frame, start, size, record_crc, crc",
 }
+_COPIED: Final = [table for table in _TABLES if table != "keys"]
 
 
 class DiskIndexWriter:
@@ -58,7 +61,8 @@ class DiskIndexWriter:
         self._key_kept_us = limits.key_kept_us
         self._database = disk_index.database
         self._bundles = disk_index.bundles
-        there = disk_index.bundles.segments.union(*(segments_in(self._database, table) for table in _TABLES))
+        self._keys = disk_index.key_bundles
+        there = self._bundles.segments.union(self._keys.segments, *(segments_in(self._database, table) for table in _TABLES))
         self._garbage = there - {segment.id for segment in disk_index.segments}
         self._has_swept = True  # Rows were deleted, so the file may have free pages.
         self._merged: Segment | None = None  # The target of the latest merge.
@@ -66,6 +70,8 @@ class DiskIndexWriter:
 
     def _new_id(self) -> int:
         """Allocate an id for a new segment. Rows with this id count as orphaned until the segment becomes live (rule 2)."""
+        if not has_table(self._database, "key_bundles"):
+            add_tables(self._database, [schema_of("bundles"), schema_of("key_bundles")], FORMAT_WITH_BUNDLES)
         self._next_id += 1
         self._garbage.add(self._next_id - 1)
         return self._next_id - 1
@@ -77,8 +83,19 @@ class DiskIndexWriter:
         floor, expiries = recent.watermarks
         newest = recent.upto, recent.frame_crc, recent.last_stored_at_us, floor
         segment = Segment(self._new_id(), partition, 0, *newest, msgpack.packb(recent.jumps), msgpack.packb(expiries))
-        names = yield from _sorted(recent.sessions)
+        known_keys = recent.sessions.known_keys
+        before = self._disk_index.newest(partition)
+        made = Filter.empty(partition, before.upto if before else 0, segment.upto, len(recent.sessions) + len(known_keys))
+        names: list[str] = []
+        for some in _sorted(recent.sessions):
+            made.add(some)
+            names += some
+            yield
         yield from self._insert_sessions(segment.id, names, recent.sessions)
+        for some in _sorted(known_keys):
+            made.add(some)
+            self._add_keys(segment.id, some, known_keys)
+            yield
         trims = ((segment.id, name, before, crc_of(name, before)) for name, before in sorted(recent.trims.items()))
         yield from self._insert("trims", trims)
         packed = ((name, one.revision, msgpack.packb(one)) for name, one in sorted(recent.properties.items()))
@@ -88,11 +105,6 @@ class DiskIndexWriter:
         yield from self._insert("edits", ((segment.id, *row, crc_of(*row)) for row in edits))
         folds = [(name, entry) for name, entries in sorted(recent.folds.items()) for entry in entries]
         yield from self._disk_index.folds.write(partition, folds)
-        before = self._disk_index.newest(partition)
-        made = Filter.empty(partition, before.upto if before is not None else 0, segment.upto, len(names))
-        for first in range(0, len(names), SORTED_AT_ONCE):
-            made.add(names[first : first + SORTED_AT_ONCE])
-            yield
         self._register(segment, [])
         self._disk_index.add_filter(made, self._filters_max)
 
@@ -115,27 +127,35 @@ class DiskIndexWriter:
         while after is not None:
             after = self._copy_bundles(ids, new.id, after)
             yield
-        for table in _TABLES:
+        for table in _COPIED:
             after = ""
             while after is not None:
-                only = f" AND stored_at_us > {keys_over_us}" if table == "keys" else ""
-                start, after = after, self._copy(table, ids, new.id, after, only)
+                after = self._copy(table, ids, new.id, after)
                 yield
-                if table == "keys":
-                    yield from self._copy_call_keys(ids, new, start, after or ABOVE_ALL_NAMES, keys_over_us)
+        after = "" if self._keys.segments.intersection(ids) else None
+        while after is not None:
+            after = yield from self._copy_keys(ids, new, after, keys_over_us)
+            yield
         self._register(new, old)
 
-    def _copy_call_keys(self, old: list[int], new: Segment, after: str, last: str, over_us: int) -> Job:
-        """Copy the old keys that calls still need (``call_keys``), for the sessions after `after` and up to `last`."""
-        if self._keys_released_upto is None:
-            return
-        old_keys = f"FROM keys WHERE segment IN ({_list(old)}) AND stored_at_us <= {over_us}"
-        sessions = f"SELECT session, max(seq) {old_keys} AND session > ? AND session <= ? GROUP BY session"
-        copy = f"INSERT OR IGNORE INTO keys SELECT ?, {_TABLES['keys']} {old_keys} AND session = ? AND seq > ?"
-        for session, last_seq in self._database.execute(sessions, (after, last)).fetchall():
-            if last_seq > (released := self._keys_released_upto(new.partition, session, over_us)):
-                self._database.execute(copy, (new.id, session, released))
-            yield
+    def _copy_keys(self, old: list[int], new: Segment, after: str, over_us: int) -> Generator[None, None, str | None]:
+        """Like `_copy`, for the keys. Those stored by `over_us` are dropped, unless calls need them (``call_keys``)."""
+        end = self._keys.end_of_slice(old, after)
+        low, high = just_after(after), just_after(end) if end is not None else ABOVE_ALL_NAMES
+        keys = self._disk_index.keys_between(old, low, high)
+        valid_from = key_value(0, max(0, over_us + 1), b"")
+        if keys and min(keys.values()) < valid_from:
+            dropped = sorted(name for name, value in keys.items() if value < valid_from)
+            needed = set[str]()
+            for session, names in groupby(dropped, lambda name: split_key_name(name)[0]) if self._keys_released_upto else ():
+                assert self._keys_released_upto is not None
+                released = self._keys_released_upto(new.partition, session, over_us)
+                needed.update(name for name in names if known_key(keys[name]).seq > released)
+                yield
+            keys = self._disk_index.keys_between(old, low, high)  # A purge may have come in between.
+            keys = {name: value for name, value in keys.items() if value >= valid_from or name in needed}
+        self._add_keys(new.id, sorted(keys), keys)
+        return end
 
     def sweep(self) -> Job | None:
         """Return a job that deletes orphaned rows, or None if there are none."""
@@ -143,6 +163,7 @@ class DiskIndexWriter:
 
     def _sweep(self, segment: int) -> Job:
         yield from self._bundles.sweep(segment)
+        yield from self._keys.sweep(segment)
         for table in _TABLES:
             after: str | None = ""
             while after is not None:
@@ -182,10 +203,14 @@ class DiskIndexWriter:
         """Delete the entries that pending folds cover, also from what a running merge has copied."""
         disk_index = self._disk_index
         segments = [one.id for one in (*disk_index.segments, self._merged) if one is not None and one.partition == partition]
-        if bundled := self._bundles.segments.intersection(segments):
-            with transaction(self._database):
-                places = ((segment, fold.session) for fold in folds for segment in bundled)
-                self._unbundle([(*place, small) for place in places if (small := self._bundles.take(*place))])
+        disk_index.forget_senders()
+        with transaction(self._database):
+            for session, entry, _ in folds:
+                for segment in self._bundles.segments.intersection(segments):
+                    if self._bundles.find(segment, session):
+                        self._unbundle(segment, self._bundles.take(segment, session, just_after(session)).items())
+                for segment in self._keys.segments.intersection(segments):
+                    self._keys.take(segment, *key_range(session), partial(_is_before, entry.before))
         tables = [table for table in _TABLES if table == "parts" or disk_index.filled(table, partition)]
         disk_index.folds.purge(partition, folds, segments, tables)
         self._has_swept = True
@@ -201,77 +226,76 @@ class DiskIndexWriter:
             insert(self._database, f"INSERT INTO {table}", some)
             yield
 
-    def _insert_sessions(self, segment: int, names: list[str], sessions: dict[str, RecentSession]) -> Job:
-        """Fill the tables of entries and keys in one pass, because each visit of a session misses the processor's caches."""
-        parts: list[tuple[Any, ...]] = []
-        senders: list[tuple[Any, ...]] = []
-        keys: list[tuple[Any, ...]] = []
-        tables = {"parts": parts, "senders": senders, "keys": keys}
-        small: Bundle = {}
-        for name in names:
-            entry = sessions[name]
-            is_plain = entry.only_sender is not None and entry.keys is None
-            if is_plain and len(entry.entries) <= BUNDLED_BYTES_MAX:
-                small[name] = entry.entries, entry.last_seq, entry.last_stored_at_us, entry.only_sender
-                if len(small) >= BUNDLE_SESSIONS_MAX * SLICE_BUNDLES:
-                    self._bundles.add(segment, small)
-                    small.clear()
-                    yield
-                continue
-            if is_plain and len(entry.entries) <= PART_ENTRIES * ENTRY_BYTES:
-                part, sender = _only_rows(segment, name, entry)
-                parts.append(part)
-                senders.append(sender)
-                if len(parts) >= SLICE_ROWS or len(senders) >= SLICE_ROWS:
-                    yield from self._insert_slices(tables)
-                continue
-            for rows, build in (parts, _part_rows), (senders, _sender_rows), (keys, _key_rows):
-                for row in build(segment, name, entry):
-                    rows.append(row)
-                    if len(rows) >= SLICE_ROWS:
-                        yield from self._insert_slices(tables)
-        self._bundles.add(segment, small)
+    def _insert_sessions(self, segment: int, names: list[str], sessions: RecentSessions) -> Job:
+        from trilogue.actors.index import bulk
+
+        tables: dict[str, list[tuple[Any, ...]]] = {"parts": [], "senders": []}
+        most_bytes = BUNDLED_ENTRIES_MAX * ENTRY_BYTES
+        for small in bulk.in_name_order(sessions, names):
+            for name in [name for name, fields in small.items() if len(fields[0]) > most_bytes]:
+                entry = SessionEntries._make(small.pop(name))
+                for table, build in ("parts", _part_rows), ("senders", _sender_rows):
+                    rows = tables[table]
+                    for row in build(segment, name, entry):
+                        rows.append(row)
+                        if len(rows) >= SLICE_ROWS:  # Each other length would need its own prepared statement.
+                            insert(self._database, f"INSERT INTO {table}", rows)
+                            rows.clear()
+                            yield
+            self._add_small(segment, [*small], small.values())
+            yield
         for table, rows in tables.items():
             yield from self._insert(table, iter(rows))
 
-    def _insert_slices(self, tables: dict[str, list[tuple[Any, ...]]]) -> Job:
-        """Write and empty the full lists. Each other length would need its own prepared statement."""
-        for table, rows in tables.items():
-            if len(rows) >= SLICE_ROWS:
-                insert(self._database, f"INSERT INTO {table}", rows)
-                rows.clear()
-        yield
+    def _add_small(self, segment: int, names: list[str], values: Collection[Any]) -> None:
+        # A sender's id takes about as much as an entry.
+        sizes = [BUNDLED_SESSION_BYTES + len(entries) * (1 if type(senders) is str else 2) for entries, _, _, senders in values]
+        self._bundles.add(segment, names, values, sizes)
 
-    def _unbundle(self, sessions: list[tuple[int, str, SmallSession]]) -> None:
-        """Write rows of `parts` and `senders` for small sessions, which are given with their segments and names."""
-        rows = [*starmap(_only_rows, sessions)]
-        insert(self._database, "INSERT OR IGNORE INTO parts", [part for part, _ in rows])
-        insert(self._database, "INSERT OR IGNORE INTO senders", [sender for _, sender in rows])
+    def _add_keys(self, segment: int, names: list[str], keys: dict[str, bytes]) -> None:
+        self._keys.add(segment, names, map(keys.__getitem__, names), map(BUNDLED_KEY_BYTES.__add__, map(len, names)))
+
+    def _unbundle(self, segment: int, sessions: Iterable[tuple[str, Any]]) -> None:
+        """Write rows of `parts` and `senders` for small sessions, which are given with their names."""
+        entries = [(name, SessionEntries._make(fields)) for name, fields in sessions]
+        for table, build in ("parts", _part_rows), ("senders", _sender_rows):
+            insert(self._database, f"INSERT OR IGNORE INTO {table}", [row for one in entries for row in build(segment, *one)])
 
     def _copy_bundles(self, old: list[int], new: int, after: str) -> str | None:
-        """Like `_copy`, for the bundles. A session that several of the old segments have is no longer small."""
+        """Like `_copy`, for the bundles. The entries of a session in several segments are joined, if it stays small."""
         ends = self._end_of_slice("parts", old, after), self._bundles.end_of_slice(old, after)
         end = min(filter(None, ends), default=None)
         low, high = just_after(after), just_after(end) if end is not None else ABOVE_ALL_NAMES
         within = f"WHERE segment IN ({_list(old)}) AND session >= ?1 AND session < ?2"
         in_rows = f"SELECT session FROM parts {within} UNION SELECT session FROM senders {within}"
         large = {name for (name,) in self._database.execute(in_rows, (low, high))}
-        found = [bundle for segment in old for bundle in self._bundles.between(segment, low, high)]
         small: Bundle = {}
-        for bundle in found:
-            large |= bundle.keys() & small.keys()
+        unbundled: list[tuple[str, Any]] = []
+        for bundle in chain.from_iterable(self._bundles.between(segment, low, high) for segment in old):
+            joined = {}
+            for name in bundle.keys() & small.keys():
+                earlier, later = SessionEntries._make(small[name]), SessionEntries._make(bundle[name])
+                is_small = len(earlier.entries) + len(later.entries) <= BUNDLED_ENTRIES_MAX * ENTRY_BYTES
+                if is_small and seq_at(later.entries, 0) == earlier.last_seq + 1:  # Folding can leave a gap.
+                    joined[name] = earlier.followed_by(later)
+                else:
+                    unbundled.append((name, earlier))
+                    large.add(name)
             small |= bundle
-        self._unbundle([(new, name, SmallSession._make(bundle[name])) for bundle in found for name in bundle.keys() & large])
-        self._bundles.add(new, {name: small[name] for name in sorted(small) if name not in large})
+            small |= joined
+        unbundled += [(name, small.pop(name)) for name in sorted(large & small.keys())]
+        self._unbundle(new, unbundled)
+        names = sorted(small)
+        self._add_small(new, names, [*map(small.__getitem__, names)])
         return end
 
-    def _copy(self, table: str, old: list[int], new: int, after: str, only: str) -> str | None:
+    def _copy(self, table: str, old: list[int], new: int, after: str) -> str | None:
         """Do one step of a merge: copy the rows of a few sessions from the segments `old` to the segment `new`.
 
         Starts after the session name `after`. Returns the last name copied, or None if no sessions remain.
         """
         end = self._end_of_slice(table, old, after)
-        until = only if end is None else f"{only} AND session <= ?3"
+        until = "" if end is None else "AND session <= ?3"
         columns = _TABLES[table]
         self._database.execute(
             f"INSERT OR IGNORE INTO {table} SELECT ?1, {columns} FROM {table}"
@@ -306,46 +330,39 @@ class DiskIndexWriter:
         self._disk_index.use([segment for segment in self._disk_index.segments if segment not in gone])
 
 
-def _sorted(names: Iterable[str]) -> Generator[None, None, list[str]]:
-    """Sort the names in small steps. Inserting in sorted order writes each page of the file only once."""
+def _sorted(names: Iterable[str]) -> Iterator[list[str]]:
+    """Yield the names in order, a few at a time. Each step is short, so the first ones yield nothing.
+
+    Inserting in sorted order writes each page of the file only once.
+    """
     all_names = iter(names)
-    some: list[list[str]] = []
+    parts: list[list[str]] = []
     while part := sorted(islice(all_names, SORTED_AT_ONCE)):
-        some.append(part)
-        yield
-    ordered: list[str] = []
-    merged = merge(*some)
-    while part := list(islice(merged, SORTED_AT_ONCE)):
-        ordered += part
-        yield
-    return ordered
+        parts.append(part)
+        yield []
+    # About `SORTED_AT_ONCE` names lie between two limits, and at most twice as many.
+    stride = max(1, SORTED_AT_ONCE // max(1, len(parts)))
+    samples = sorted(chain.from_iterable(part[stride - 1 :: stride] for part in parts))
+    starts = [0] * len(parts)
+    for limit in (*samples[len(parts) :: max(1, len(parts))], None):
+        ends = [len(part) if limit is None else bisect_left(part, limit) for part in parts]
+        yield sorted(chain.from_iterable(map(list.__getitem__, parts, map(slice, starts, ends))))
+        starts = ends
+
+
+def _is_before(seq: int, key: bytes) -> bool:
+    return known_key(key).seq < seq
 
 
 def _list(ids: Iterable[int]) -> str:
     return ", ".join(map(str, ids))
 
 
-def _only_rows(segment: int, session: str, entry: RecentSession | SmallSession) -> tuple[tuple[Any, ...], tuple[Any, ...]]:
-    """Return the rows of `parts` and `senders` for a session that has one of each."""
-    entries, last_seq, sender_id = entry.entries, entry.last_seq, entry.only_sender
-    first_seq, first_n, frame_index, offset, _, _, _ = unpack_entry(entries)
-    seq, n, _, _, _, _, _ = unpack_entry(entries, -ENTRY_BYTES)
-    last_n = n + last_seq - seq if last_seq > seq else n
-    at = frame_index << POSITION_BITS | offset
-    packed = entries + entry.last_stored_at_us.to_bytes(8, "little", signed=True)
-    # These are the texts that `crc_of` checks. They share their parts, which halves the time.
-    name, place = repr(session), f"{first_seq}, {at}"
-    crc_of_part = crc32(packed, crc32(f"({name}, {place}, {last_seq})".encode()))
-    crc_of_sender = crc32(f"({name}, {sender_id!r}, {first_n}, {last_n}, {place})".encode())
-    part = segment, session, first_seq, at, last_seq, packed, crc_of_part
-    return part, (segment, session, sender_id, first_n, last_n, first_seq, at, crc_of_sender)
-
-
-def _part_rows(segment: int, session: str, entry: RecentSession) -> Iterator[tuple[Any, ...]]:
+def _part_rows(segment: int, session: str, entry: SessionEntries) -> Iterator[tuple[Any, ...]]:
     entries = entry.entries
     for start in range(0, len(entries), PART_ENTRIES * ENTRY_BYTES):
         end = start + PART_ENTRIES * ENTRY_BYTES
-        some = entries[start:end]  # SQLite binds a bytearray faster than bytes.
+        some = bytearray(entries[start:end])  # SQLite binds a bytearray faster than bytes.
         if end < len(entries):
             last_seq = seq_at(entries, end) - 1
         else:
@@ -356,25 +373,24 @@ def _part_rows(segment: int, session: str, entry: RecentSession) -> Iterator[tup
         yield segment, session, first_seq, at, last_seq, some, part_crc(session, first_seq, at, last_seq, some)
 
 
-def _sender_rows(segment: int, session: str, entry: RecentSession) -> Iterator[tuple[Any, ...]]:
-    """Yield one row for each sender in each row of `parts`."""
-    entries = entry.entries
-    for sender_id, own in entry.senders.items():
-        done = 0
-        while done < len(own):
-            first = own[done]
-            head = first - first % PART_ENTRIES
-            done = bisect_left(own, head + PART_ENTRIES, done)
-            end = (own[done - 1] + 1) * ENTRY_BYTES
-            first_seq, first_n, frame_index, offset, _, _, _ = unpack_entry(entries, head * ENTRY_BYTES)
-            if first != head:
-                _, first_n, _, _, _, _, _ = unpack_entry(entries, first * ENTRY_BYTES)
+def _sender_rows(segment: int, session: str, entry: SessionEntries) -> Iterator[tuple[Any, ...]]:
+    """Yield one row for each sender in each span of rows of `parts`, so that many senders do not mean a row for each entry."""
+    entries, sender_ids = entry.entries, entry.sender_ids
+    distinct = {entry.senders} if isinstance(entry.senders, str) else {*sender_ids}
+    is_ambiguous = len({*map(sender_crc, distinct)}) < len(distinct)
+    span = PART_ENTRIES * (1 if is_ambiguous else min(len(distinct), SPANNED_PARTS_MAX))
+    name = repr(session)
+    for start in range(0, len(sender_ids), span):
+        some = sender_ids[start : start + span]
+        positions = range(start, start + len(some))
+        firsts = dict(zip(reversed(some), reversed(positions), strict=True))
+        for sender_id, last in sorted(dict(zip(some, positions, strict=True)).items()):
+            first, end = firsts[sender_id], (last + 1) * ENTRY_BYTES
+            first_seq, _, frame_index, offset, _, _, _ = unpack_entry(entries, (first - first % PART_ENTRIES) * ENTRY_BYTES)
+            _, first_n, _, _, _, _, _ = unpack_entry(entries, first * ENTRY_BYTES)
             seq, n, _, _, _, _, _ = unpack_entry(entries, end - ENTRY_BYTES)
             messages = (seq_at(entries, end) if end < len(entries) else entry.last_seq + 1) - seq
-            row = session, sender_id, first_n, n + (messages or 1) - 1, first_seq, frame_index << POSITION_BITS | offset
-            yield (segment, *row, crc_of(*row))
-
-
-def _key_rows(segment: int, session: str, entry: RecentSession) -> Iterator[tuple[Any, ...]]:
-    for key, (seq, stored_at_us, digest, *_) in sorted((entry.keys or {}).items()):
-        yield (segment, session, key, seq, stored_at_us, digest, crc_of(session, key, seq, stored_at_us, digest))
+            last_n, at = n + (messages or 1) - 1, frame_index << POSITION_BITS | offset
+            # This is the text that `crc_of` checks, built in half the time.
+            crc = crc32(f"({name}, {sender_id!r}, {first_n}, {last_n}, {first_seq}, {at})".encode())
+            yield segment, session, sender_id, first_n, last_n, first_seq, at, crc

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterator, Sequence
+from itertools import count
 from typing import Final, NamedTuple
 
 from zlib_ng.zlib_ng import crc32
@@ -22,6 +23,7 @@ _ENTRY: Final = struct.Struct("<QQQIIII")
 ENTRY_BYTES: Final = _ENTRY.size
 _FIRST_SEQ: Final = struct.Struct("<Q")
 _FIRST_SEQ_FIELD: Final = 0  # in an unpacked entry
+_SENDER_BYTES: Final = 4  # An entry ends with its sender.
 POSITION_BITS: Final = 24  # Enough for any byte offset within a frame.
 
 _new = tuple.__new__
@@ -135,6 +137,14 @@ class IndexPart(NamedTuple):
         """Return the frame of each entry whose first seq is at least `first` and below `before`."""
         return [frame_index for seq, _, frame_index, _, _, _, _ in _ENTRY.iter_unpack(self.entries) if first <= seq < before]
 
+    def places_of(self, sender: int) -> list[RecordLocation]:
+        """Unpack the entries with this `sender_crc`."""
+        found, packed, at = [], sender.to_bytes(_SENDER_BYTES, "little"), -1
+        while (at := self.entries.find(packed, at + 1)) >= 0:
+            if at % ENTRY_BYTES == ENTRY_BYTES - _SENDER_BYTES:
+                found.append(self.place(at // ENTRY_BYTES))
+        return found
+
     def places(self, first: int = 0) -> Iterator[RecordLocation]:
         """Unpack the entries from number `first` on."""
         fields = _ENTRY.unpack_from(self.entries, first * ENTRY_BYTES)
@@ -143,6 +153,37 @@ class IndexPart(NamedTuple):
             yield _new(RecordLocation, (*fields, following[_FIRST_SEQ_FIELD] - fields[_FIRST_SEQ_FIELD]))
             fields = following
         yield _new(RecordLocation, (*fields, self.last_seq + 1 - fields[_FIRST_SEQ_FIELD]))
+
+
+class SessionEntries(NamedTuple):
+    """All entries of one session in an index segment, with their senders."""
+
+    entries: bytes
+    last_seq: int
+    last_stored_at_us: int
+    senders: str | Sequence[str]  # The id of the only sender, or one for each entry.
+
+    @property
+    def part(self) -> IndexPart:
+        """The entries."""
+        return IndexPart(self.entries, self.last_seq, self.last_stored_at_us)
+
+    @property
+    def sender_ids(self) -> Sequence[str]:
+        """The sender of each entry."""
+        return [self.senders] * (len(self.entries) // ENTRY_BYTES) if isinstance(self.senders, str) else self.senders
+
+    def last_ns(self) -> dict[str, int]:
+        """Return each sender with the `n` of its last message."""
+        part = self.part
+        last = {self.senders: len(part) - 1} if isinstance(self.senders, str) else dict(zip(self.senders, count()))
+        return {sender_id: part.place(k).last_n for sender_id, k in last.items()}
+
+    def followed_by(self, later: SessionEntries) -> SessionEntries:
+        """Append the entries of the next segment."""
+        is_same = isinstance(self.senders, str) and self.senders == later.senders
+        senders = self.senders if is_same else (*self.sender_ids, *later.sender_ids)
+        return SessionEntries(self.entries + later.entries, later.last_seq, later.last_stored_at_us, senders)
 
 
 def seq_at(entries: bytes | bytearray, at: int) -> int:

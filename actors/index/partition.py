@@ -32,7 +32,9 @@ from trilogue.actors.index.decoded_runs import DecodedRuns
 from trilogue.actors.index.disk_index import DiskIndex, DiskIndexDamaged
 from trilogue.actors.index.entries import POSITION_BITS, EditEntry, IndexPart, RecordLocation
 from trilogue.actors.index.entries import ReadRecord as ReadRecord
-from trilogue.actors.index.recent import Recent, RecentSession, TrimOrEdit
+from trilogue.actors.index.keys import key_name, key_range, known_key, split_key_name
+from trilogue.actors.index.recent import Recent, TrimOrEdit
+from trilogue.actors.index.recent_sessions import RecentSession
 from trilogue.actors.index.revised import maybe_revised
 from trilogue.actors.index.session_folds import SessionFolds
 from trilogue.actors.protocol.format.body_forms import FORM_REVISION_MAX, FORM_SENDER_ID, BodyForm, form_numbers
@@ -210,9 +212,11 @@ class PartitionIndex:
     def _state(self, segments: list[int], session: str, asked: list[str], keys: list[str], senders_max: int) -> list[Any]:
         disk_index = self._disk_index
         memory = self._in_memory(session)
-        last_n = disk_index.senders(segments, session, senders_max + 1)
+        last_n: dict[str, int] = {}
         for entry in memory:
-            last_n.update((sender_id, entry.last_n(sender_id)) for sender_id in islice(entry.senders, senders_max + 1))
+            last_n |= entry.last_ns(senders_max + 1)
+        if segments and len(last_n) <= senders_max:
+            last_n = disk_index.senders(segments, session, senders_max + 1) | last_n
         if self.has_folds:
             folded = self.folds.senders(session, senders_max + 1)
             last_n.update((sender_id, max(n, last_n.get(sender_id, 0))) for sender_id, n in folded.items())
@@ -221,7 +225,7 @@ class PartitionIndex:
             last_n = {sender_id: n for sender_id in asked if (n := self._last_n(segments, memory, session, sender_id))}
         last_seq = disk_index.last_seq(segments, session)
         for entry in memory:
-            if (first_seq := entry.part.first_seq) != last_seq + 1 and first_seq > self.trimmed(session):
+            if (first_seq := entry.first_seq) != last_seq + 1 and first_seq > self.trimmed(session):
                 raise DiskIndexDamaged(f"session {session!r} has a hole after seq {last_seq}")
             last_seq = entry.last_seq
         state = [last_seq, last_n, whole, *self._keys(segments, memory, session, keys)]
@@ -249,46 +253,57 @@ class PartitionIndex:
         """
         if not asked:
             return {}, False
-        found, whole = self._disk_index.keys(segments, session, KEYS_WHOLE)
-        whole = whole and len(found) + sum(len(entry.keys or ()) for entry in memory) <= KEYS_WHOLE
-        if not whole:
-            there = ((key, self._disk_index.key(segments, session, key)) for key in asked)
-            found = {key: known for key, known in there if known is not None}
-        for entry in memory:
-            known_keys = entry.keys or {}
-            found.update(known_keys if whole else {key: known_keys[key] for key in asked if key in known_keys})
-        return {key: [known.seq, known.stored_at_us, known.digest] for key, known in found.items()}, whole
+        low, high = key_range(session)
+        found = self._all_keys(segments, memory, low, high)
+        if not (whole := found is not None):
+            names = [low + key for key in asked]
+            found = self._disk_index.keys(self.partition, segments, names)
+            for entry in memory:
+                found |= entry.keys(names)
+        return {name[len(low) :]: [*known_key(value)[:3]] for name, value in (found or {}).items()}, whole
+
+    def _all_keys(self, segments: list[int], memory: list[RecentSession], low: str, high: str) -> dict[str, bytes] | None:
+        """Return the values of a session's keys by their names, or None if there may be more than `KEYS_WHOLE`."""
+        names = [entry.key_names(KEYS_WHOLE + 1) for entry in memory]
+        if (room := KEYS_WHOLE - sum(map(len, names))) < 0:
+            return None
+        found = self._disk_index.keys_between(segments, low, high, room)
+        if len(found) > room:
+            return None
+        for entry, own in zip(memory, names, strict=True):
+            found |= entry.keys(own)
+        return found
 
     def _last_n(self, segments: list[int], memory: list[RecentSession], session: str, sender_id: str) -> int:
         folded = self.folds.last_n(session, sender_id)
         for entry in reversed(memory):
-            if sender_id in entry.senders:
-                return max(folded, entry.last_n(sender_id))
+            if last_n := entry.last_n(sender_id):
+                return max(folded, last_n)
         return max(folded, self._disk_index.last_n(segments, session, sender_id))
 
     def has_keys(self, session: str) -> bool:
         """Return whether the index has an idempotency key of the session, which may have expired."""
         disk_index = self._disk_index
-        segments = disk_index.filled("keys", self.partition) and disk_index.segments_with(self.partition, session)
-        found, _ = disk_index.keys(segments, session, 1)
-        return bool(found) or any(entry.keys for entry in self._in_memory(session))
+        segments = disk_index.segments_with(self.partition, session) if disk_index.key_bundles.segments else []
+        in_memory = any(entry.key_names(1) for entry in self._in_memory(session))
+        return in_memory or bool(disk_index.keys_between(segments, *key_range(session), 0))
 
     def unfolded_senders(self, session: str, count: int) -> set[str]:
         """Return the senders that have index entries in the session: all of them, or at least `count`."""
         flushed = self._disk_index.senders(self._disk_index.segments_with(self.partition, session), session, count)
-        return {*flushed}.union(*(entry.senders for entry in self._in_memory(session)))
+        return {*flushed}.union(*(entry.last_ns(count) for entry in self._in_memory(session)))
 
     # ------------------------------------------------------------------ all sessions
 
     def sessions(self, above: str, count: int, may_continue: MayContinue) -> list[Any]:
         """Build the SESSIONS response: up to `count` sessions with names after `above`, and the name at which to continue."""
         found: list[list[Any]] = []
-        for examined, (name, _) in enumerate(self.names_between(just_after(above), ABOVE_ALL_NAMES)):
+        for examined, (name, segments) in enumerate(self.names_between(just_after(above), ABOVE_ALL_NAMES)):
             if examined == count or (examined and not may_continue(examined)):
                 return [found, above]
             above = name
-            if last_seq := self.last_seq(name):
-                found.append([name, self.first_available(name), last_seq])
+            if (part := self.newest_part(name, segments)) is not None and part.last_seq:
+                found.append([name, self.first_available(name), part.last_seq])
         return [found, ""]
 
     def names_between(self, low: str, high: str) -> Iterator[tuple[str, list[int]]]:
@@ -309,9 +324,13 @@ class PartitionIndex:
 
         The properties are searched too, because a session that was created without messages has no index entries.
         """
+        return self.names_with_properties(start, count, (name for name, _ in self.names_between(start, ABOVE_ALL_NAMES)))
+
+    def names_with_properties(self, start: str, count: int, others: Iterable[str] = ()) -> list[Any]:
+        """Build the WITH_PROPERTIES response, which is like that of `known_names`. `others` are further names, in order."""
         end = ABOVE_ALL_NAMES
         disk_index = self._disk_index
-        sources: list[Iterable[str]] = [(name for name, _ in self.names_between(start, end))]
+        sources = [others]
         in_memory = filter(None, (self.leaving, self.recent))
         sources += (nsmallest(count + 1, (name for name in one.properties if name >= start)) for one in in_memory)
         segments = (one.id for one in disk_index.segments if one.partition == self.partition)
@@ -321,18 +340,18 @@ class PartitionIndex:
 
     def keys_after(self, after: tuple[str, str], count: int) -> list[tuple[str, str, KnownKey]]:
         """Return the first `count` idempotency keys that follow this (session, key), each with its newest message."""
-        disk_index = self._disk_index
-        segments = (one.id for one in disk_index.segments if one.partition == self.partition)
-        found = [one for segment in segments for one in disk_index.keys_after(segment, after, count)]
+        low = just_after(key_name(*after))
+        segments = [one.id for one in self._disk_index.segments if one.partition == self.partition]
+        found = self._disk_index.keys_between(segments, low, ABOVE_ALL_NAMES, count)
         for recent in filter(None, (self.leaving, self.recent)):
-            keys = ((name, *key) for name, entry in recent.sessions.items() if entry.keys for key in entry.keys.items())
-            found += nsmallest(count, (one for one in keys if one[:2] > after))
-        return [*{one[:2]: one for one in sorted(found)}.values()][:count]
+            keys = recent.sessions.known_keys
+            found |= {name: keys[name] for name in nsmallest(count, filter(low.__le__, keys))}
+        return [(*split_key_name(name), known_key(found[name])) for name in sorted(found)[:count]]
 
     def newest_part(self, session: str, segments: list[int] | None = None) -> IndexPart | None:
         """Return the session's last index entries, or None if it has none. Passing `segments` saves a search for them."""
         for entry in reversed(self._in_memory(session)):
-            return entry.part
+            return entry.newest_part
         disk_index = self._disk_index
         return disk_index.newest_part(segments or disk_index.segments_with(self.partition, session), session)
 
@@ -496,12 +515,12 @@ class PartitionIndex:
 
     def _parts_from(self, session: str, seq: int, segments: list[int] | None) -> Iterator[IndexPart]:
         memory = self._in_memory(session)
-        if not memory or seq < memory[0].part.first_seq:
+        if not memory or seq < memory[0].first_seq:
             if segments is None:
                 segments = self._disk_index.segments_with(self.partition, session)
             yield from self._disk_index.parts(segments, session, seq)
         for entry in memory:
-            yield entry.part
+            yield entry.part_from(seq)
 
     # ------------------------------------------------------------------ edited messages
 
@@ -687,8 +706,8 @@ class PartitionIndex:
         found: list[tuple[int, list[Any]]] = []
         for memory in (self.leaving, self.recent):
             for session, entry in memory.sessions.items() if memory is not None else ():
-                for sender_id, own in entry.senders.items():
-                    found += _records_without_bodies(frame_index, session, sender_id, map(entry.part.place, own))
+                for sender_id, location in entry.written_in(frame_index):
+                    found += _records_without_bodies(frame_index, session, sender_id, [location])
         for session, sender_id, locations in self._disk_index.written_in(self.partition, frame_index):
             found += _records_without_bodies(frame_index, session, sender_id, locations)
         omitted = [[OMITTED, [], self.upto, 0]] if self.has_folds else []  # The entries of folded records are missing.
@@ -736,7 +755,8 @@ class PartitionIndex:
         at = (floor + 1 << POSITION_BITS) - 1  # The highest log location in frame `floor`.
         segments = [one.id for one in self._disk_index.segments if one.partition == self.partition and one.upto > floor]
         for part in chain(
-            self._disk_index.parts_behind(segments, session, at), (entry.part for entry in self._in_memory(session))
+            self._disk_index.parts_behind(segments, session, at),
+            (entry.part_after(floor) for entry in self._in_memory(session)),
         ):
             first = bisect_right(range(len(part)), at, key=lambda k: part.place(k).at)
             for location in map(part.place, range(first, len(part))):

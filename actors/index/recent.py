@@ -4,24 +4,27 @@
 2. A session's seqs have no gaps (G3). The module ``partition`` checks that there is also no gap between the on-disk index and
    this one. The exception is a log from which folding has removed records: all seqs before a gap then count as trimmed.
 3. `size_bytes` grows with each frame, up to `limits.index_recent_bytes_max`.
+4. A frame with many runs is indexed as columns (``bulk``). Any other frame is indexed record by record, with the same result.
 """
 
 from __future__ import annotations
 
-from array import array
-from bisect import bisect_left, bisect_right, insort
+from bisect import bisect_left, insort
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any, NamedTuple
 
+import msgpack
 from zlib_ng.zlib_ng import crc32
 
-from trilogue.actors.index.entries import ENTRY_BYTES, EditEntry, FoldEntry, IndexPart, RecordLocation, pack_entry, sender_crc
+from trilogue.actors.index.entries import EditEntry, FoldEntry
+from trilogue.actors.index.keys import key_name, key_value
 from trilogue.actors.index.long_records import crc_of_lone_record, unpacker_for_index
+from trilogue.actors.index.recent_sessions import RecentSessions
 from trilogue.actors.protocol.format.compacted_frame import is_compacted, records_at
 from trilogue.actors.protocol.format.folds import FoldedNumbers
-from trilogue.actors.protocol.format.idempotency_keys import KnownKey, digest_of
+from trilogue.actors.protocol.format.idempotency_keys import digest_of
 from trilogue.actors.protocol.format.records import (
     BODIES,
     KEYED,
@@ -52,14 +55,11 @@ from trilogue.actors.protocol.messages import Edit
 from trilogue.actors.protocol.timing.log_clock import Times
 
 # Memory per indexed item, measured with tracemalloc on CPython 3.11, using names of 20 and 40 characters.
-SESSION_BYTES = 330
-SENDERS_BYTES = 280  # Added when a session gets its second sender.
-SENDER_BYTES = 140
-RECORD_BYTES = ENTRY_BYTES + 8
-KEY_BYTES = 330
 TRIM_BYTES = 200
 EDIT_BYTES = 400  # A session's properties are counted at this size too.
 
+BULK_RECORDS_MIN = 128
+"""From this many records on, the fixed cost of a frame's columns is less than what they save."""
 PAST_WATERMARKS_MAX = 256
 INSERTED_NAMES_MAX = 256
 """Up to this many new names are inserted into the sorted list one by one, which is faster than sorting it again."""
@@ -85,75 +85,13 @@ class TrimOrEdit(NamedTuple):
     before: int
 
 
-class RecentSession:
-    """One session's index entries in log order, and their senders."""
-
-    __slots__ = ("_positions", "entries", "keys", "last_seq", "last_stored_at_us", "only_sender")
-
-    def __init__(self, last_seq: int, sender_id: str) -> None:
-        self.last_seq = last_seq
-        self.last_stored_at_us = 0
-        self.entries = bytearray()
-        self.only_sender: str | None = sender_id  # Most sessions have one sender, and need no `_positions`.
-        self._positions: dict[str, array[int]]
-        self.keys: dict[str, KnownKey] | None = None  # Idempotency keys, or None until the first one is added.
-
-    @property
-    def senders(self) -> Mapping[str, Sequence[int]]:
-        """The positions of each sender's entries."""
-        if self.only_sender is None:
-            return self._positions
-        return {self.only_sender: range(len(self.entries) // ENTRY_BYTES)}
-
-    def note_sender(self, sender_id: str) -> int:
-        """Note the sender of the next entry, who is not `only_sender`. Return the additional memory in bytes."""
-        size = 0
-        count = len(self.entries) // ENTRY_BYTES
-        if self.only_sender is not None:
-            self._positions = {self.only_sender: array("I", range(count))}
-            self.only_sender = None
-            size = SENDERS_BYTES
-        if (own := self._positions.get(sender_id)) is None:
-            own = self._positions[sender_id] = array("I")
-            size += SENDER_BYTES
-        own.append(count)
-        return size
-
-    def note_keys(self, first_seq: int, stored_at_us: int, keyed: Iterable[tuple[int, str, bytes]]) -> int:
-        """Add a run's keys, each given as (message offset, key, digest). Return the additional memory in bytes."""
-        known = self.keys = self.keys or {}
-        size = 0
-        for k, key, digest in keyed:
-            known.pop(key, None)  # Reinsert, so that the newest key is last.
-            known[key] = KnownKey(first_seq + k, stored_at_us, digest)
-            size += KEY_BYTES + len(key)
-        return size
-
-    @property
-    def part(self) -> IndexPart:
-        """All entries of the session."""
-        return IndexPart(self.entries, self.last_seq, self.last_stored_at_us)
-
-    def last_n(self, sender_id: str) -> int:
-        """Return the `n` of the sender's last message. The sender must have an index entry in this session."""
-        return self.part.place(self.senders[sender_id][-1]).last_n
-
-    def numbers(self, sender_id: str, first_n: int, last_n: int) -> Iterator[RecordLocation]:
-        """Return the locations of the sender's records whose `n` is between `first_n` and `last_n`."""
-        own = self.senders.get(sender_id, ())
-        part = self.part
-        start = max(0, bisect_right(own, first_n, key=lambda k: part.place(k).first_n) - 1)
-        end = bisect_left(own, last_n + 1, key=lambda k: part.place(k).first_n)
-        return (location for location in map(part.place, own[start:end]) if location.last_n >= first_n)
-
-
 class Recent:
     """The in-memory index of the frames from `after + 1` to `upto`."""
 
     __slots__ = (
         "_is_first",
         "_last_trim",
-        "_sender_crcs",
+        "_other_bytes",
         "_sorted_names",
         "changes",
         "edits",
@@ -166,7 +104,6 @@ class Recent:
         "past_watermarks",
         "properties",
         "sessions",
-        "size_bytes",
         "trims",
         "upto",
         "watermarks",
@@ -179,7 +116,7 @@ class Recent:
         self.frame_crc = 0  # The CRC of the frame at `upto`.
         self.last_stored_at_us = last_stored_at_us
         self.jumps = jumps  # Jumps of the log clock.
-        self.sessions: dict[str, RecentSession] = {}
+        self.sessions = RecentSessions()
         self.trims: dict[str, int] = {}  # session -> the seq below which its messages are trimmed
         self.properties: dict[str, Properties] = {}
         self.edits: dict[str, list[EditEntry]] = {}  # Each list is sorted.
@@ -191,9 +128,13 @@ class Recent:
         self.past_watermarks = deque([(after, watermarks)], PAST_WATERMARKS_MAX)  # (frame, the watermarks after it)
         self.changes: list[TrimOrEdit] = []  # Trims and edits that the compactor has not consumed yet.
         self._last_trim = 0, "", 0  # (frame index, session, before) of the newest TRIM record
-        self.size_bytes = 0
-        self._sender_crcs: dict[str, tuple[str, int]] = {}  # sender_id -> (shared copy of the string, CRC)
+        self._other_bytes = 0  # The memory of all but `sessions`.
         self._sorted_names: list[str] = []  # Updated only when sessions are listed, to keep indexing fast.
+
+    @property
+    def size_bytes(self) -> int:
+        """The approximate memory usage in bytes."""
+        return self.sessions.size_bytes + self._other_bytes
 
     def successor(self) -> Recent:
         """Return an empty index of the following frames. It takes over what the compactor has not consumed yet."""
@@ -209,7 +150,9 @@ class Recent:
     def names_between(self, low: str, high: str) -> Iterator[str]:
         """Yield the session names from `low` up to, but excluding, `high`, in order."""
         names = self._sorted_names
-        new = [*islice(reversed(self.sessions), len(self.sessions) - len(names))]  # The dict only grows, so new names are last.
+        new = [
+            *islice(reversed(self.sessions.numbers), len(self.sessions) - len(names))
+        ]  # The dict only grows, so new names are last.
         if len(new) > INSERTED_NAMES_MAX:
             names += reversed(new)
             names.sort()
@@ -219,16 +162,44 @@ class Recent:
         return map(names.__getitem__, range(bisect_left(names, low), bisect_left(names, high)))
 
     def take(self, frame: bytes, last_seq_before: LastSeq, trimmed_before: TrimmedBefore) -> None:
-        """Index the next frame. This is the index's hot path, so plain message runs are not converted to records."""
+        """Index the next frame."""
         at = records_at(frame)
+        if not (_has_many_records(frame, at) and self._take_columns(frame, trimmed_before)):
+            self._take_records(frame, at, last_seq_before, trimmed_before)
+        self.upto = last_index_of(frame, self.upto + 1)
+        self.frame_crc = int.from_bytes(frame[at - 4 : at], "little")
+
+    def _take_columns(self, frame: bytes, trimmed_before: TrimmedBefore) -> bool:
+        """Index all runs at once. Return False, with nothing changed, if their entries depend on other records or on a gap."""
+        from trilogue.actors.index import bulk, run_columns
+
+        if is_compacted(frame) or self.whole_from > self.upto:
+            return False
+        records = run_columns.FrameRecords(frame)
+        unnumbered = []
+        for start, size, crc in records.others():
+            record = unpack_record(msgpack.unpackb(frame[start : start + size]))
+            if not isinstance(record, Unnumbered) or isinstance(record, Inherited | Omitted):
+                return False
+            unnumbered.append((record, (start, size, crc)))
+        if (runs := records.runs()) is None:
+            return False
+        if not bulk.add_runs(self.sessions, runs, frame, self.upto + 1, is_first=self._is_first):
+            return False
+        self.last_stored_at_us = max(self.last_stored_at_us, int(runs.stored_at_us.max()))
+        for record, where in unnumbered:
+            self._other_bytes += self._take_unnumbered(record, where, trimmed_before)
+        return True
+
+    def _take_records(self, frame: bytes, at: int, last_seq_before: LastSeq, trimmed_before: TrimmedBefore) -> None:
+        """Index one record after the other. Each lone send passes here, so plain runs are not converted to records."""
         unpacker = unpacker_for_index(frame)
         view = memoryview(frame)
         unpack = unpacker.unpack
         tell = unpacker.tell
         sessions = self.sessions
-        shared_id, id_crc = "", 0  # The previous record's sender. The CRC of "" is 0.
+        known_id, sender = None, 0  # The previous record's sender, and its number.
         frame_index = self.upto + 1
-        size = 0
         count = unpacker.read_array_header()
         compacted = is_compacted(frame)
         end = at + tell()
@@ -240,13 +211,12 @@ class Recent:
                 _, session, sender_id, first_n, first_seq, stored_at_us, _, bodies = item
                 messages = len(bodies)
                 record = None
-            elif isinstance(record := unpack_record(item), Run):
+            elif isinstance(record := _without_headers(item) or unpack_record(item), Run):
                 _, session, sender_id, first_n, first_seq, stored_at_us, _, bodies = record[:RUN_FIELDS]
                 messages = len(bodies)
             elif isinstance(record, Unnumbered):
-                self.last_stored_at_us = max(record.stored_at_us, self.last_stored_at_us)
                 compacted = compacted or isinstance(record, Inherited)  # The parent's frame may have been compacted.
-                size += self._take_unnumbered(record, (start, end - start, crc), trimmed_before)
+                self._other_bytes += self._take_unnumbered(record, (start, end - start, crc), trimmed_before)
                 continue
             elif isinstance(record, TrimmedRun):
                 _, session, sender_id, first_n, first_seq, stored_at_us, messages, _ = record
@@ -256,45 +226,29 @@ class Recent:
                 first_n = record.n
                 stored_at_us = record.stored_at_us
                 messages = 0
-                known = sessions.get(session)
-                first_seq = (known.last_seq if known is not None else last_seq_before(session)) + 1
+                first_seq = last_seq_before(session) + 1
             if stored_at_us > self.last_stored_at_us:
                 self.last_stored_at_us = stored_at_us
-            if sender_id != shared_id:
-                shared_id, id_crc = self._sender_crcs.get(sender_id) or self._new_sender(sender_id)
-            entry = sessions.get(session)
-            if entry is None:
+            if sender_id != known_id:
+                known_id, sender = sender_id, sessions.sender_number(sender_id)
+            if (number := sessions.numbers.get(session)) is None:
                 last_seq = 0 if self._is_first else first_seq - 1
                 if self.whole_from >= frame_index:  # Look for a gap.
                     last_seq = last_seq_before(session)
-                entry = sessions[session] = RecentSession(last_seq, shared_id)
-                size += SESSION_BYTES + 2 * len(session)
-            if first_seq != entry.last_seq + 1:
-                entry = self._after_gap(session, shared_id, first_seq, entry.last_seq)
-            if messages:
-                entry.last_seq += messages
-                entry.last_stored_at_us = stored_at_us
-            if entry.only_sender is not shared_id:
-                size += entry.note_sender(shared_id)
-            entry.entries += pack_entry(first_seq, first_n, frame_index, start, end - start, crc, id_crc)
-            size += RECORD_BYTES
+                number = sessions.begin(session, last_seq, sender)
+            if first_seq != sessions.last_seqs[number] + 1:
+                self._after_gap(session, sender, first_seq)
+            sessions.add(number, sender, first_n, messages, stored_at_us, frame_index, start, end - start, crc)
             if item[KIND] != RUN or compacted:
-                size += self._take_keys_and_erasures(entry, record or Run(*item), item, first_seq, compacted=compacted)
-        self.upto = last_index_of(frame, frame_index)
-        self.frame_crc = int.from_bytes(frame[at - 4 : at], "little")
-        self.size_bytes += size
+                self._take_keys_and_erasures(number, record or Run(*item), item, compacted=compacted)
 
-    def _new_sender(self, sender_id: str) -> tuple[str, int]:
-        """Return the copy of the id that all sessions share, and its CRC."""
-        return self._sender_crcs.setdefault(sender_id, (sender_id, sender_crc(sender_id)))
-
-    def _after_gap(self, session: str, sender_id: str, first_seq: int, last_seq: int) -> RecentSession:
+    def _after_gap(self, session: str, sender: int, first_seq: int) -> None:
         """Begin a session again after removed records (rule 2). The fold that covers them also covers its earlier entries."""
-        if first_seq <= last_seq or not self.whole_from:
+        number = self.sessions.numbers[session]
+        if first_seq <= self.sessions.last_seqs[number] or not self.whole_from:
             violated("session {!r} has a gap at seq {}", session, first_seq)
-        self.size_bytes += self._raise_trim(session, first_seq)
-        entry = self.sessions[session] = RecentSession(first_seq - 1, sender_id)
-        return entry
+        self._other_bytes += self._raise_trim(session, first_seq)
+        self.sessions.begin_again(number, first_seq - 1, sender)
 
     def _raise_trim(self, session: str, before: int) -> int:
         """Note that the session's seqs below `before` are trimmed. Return the memory added, in bytes."""
@@ -308,17 +262,17 @@ class Recent:
         self.folds.setdefault(fold.session, []).append(entry)
         return self._raise_trim(fold.session, fold.before) + EDIT_BYTES + TRIM_BYTES * len(senders)
 
-    def _take_keys_and_erasures(
-        self, entry: RecentSession, record: Record, item: list[Any], first_seq: int, *, compacted: bool
-    ) -> int:
-        """Index a record's idempotency keys, and mark its bodiless messages as erased. Return the added memory in bytes."""
-        size = 0
-        if item[KIND] == KEYED or (isinstance(record, TrimmedRun) and record.keyed):
-            size += entry.note_keys(first_seq, record.stored_at_us, _keyed(record, item))
+    def _take_keys_and_erasures(self, number: int, record: Record, item: list[Any], *, compacted: bool) -> None:
+        """Index a record's idempotency keys, and mark its bodiless messages as erased. `number` is that of its session."""
+        if isinstance(record, TrimmedRun) or (isinstance(record, Run) and item[KIND] == KEYED):
+            session, first_seq, stored_at_us = record.session, record.first_seq, record.stored_at_us
+            keys = _keyed(record, item)
+            self.sessions.add_keys(
+                number, [(key_name(session, key), key_value(first_seq + k, stored_at_us, digest)) for k, key, digest in keys]
+            )
         if compacted and isinstance(record, Run) and str in map(type, item[BODIES]):
-            seqs = [seq for seq, body in enumerate(item[BODIES], first_seq) if type(body) is str]
-            size += sum(self._take_edit(record.session, EditEntry(seq, 1, -seq, self.upto + 1)) for seq in seqs)
-        return size
+            seqs = [seq for seq, body in enumerate(item[BODIES], record.first_seq) if type(body) is str]
+            self._other_bytes += sum(self._take_edit(record.session, EditEntry(seq, 1, -seq, self.upto + 1)) for seq in seqs)
 
     def _note_watermarks(self, frame_index: int) -> None:
         if self.past_watermarks[-1][0] == frame_index:
@@ -337,6 +291,7 @@ class Recent:
     def _take_unnumbered(self, record: Unnumbered, where: tuple[int, int, int], trimmed_before: TrimmedBefore) -> int:
         """Index a record without an `n`, such as a trim. `where` is (offset, size, CRC). Return the memory added, in bytes."""
         frame_index = self.upto + 1
+        self.last_stored_at_us = max(record.stored_at_us, self.last_stored_at_us)
         if isinstance(record, Revised):
             self.properties[record.session] = record.properties
             # A session's deletion appears in the log as a TRIM record followed by its properties in the same frame.
@@ -374,6 +329,20 @@ class Recent:
             return 0
         self.changes.append(TrimOrEdit(frame_index, session, first, before))
         return self._raise_trim(session, before)
+
+
+def _has_many_records(frame: bytes, at: int) -> bool:
+    """Return whether the msgpack array at this offset has at least `BULK_RECORDS_MIN` items."""
+    first = frame[at]
+    return (
+        first & 0xF if first < 0xA0 else int.from_bytes(frame[at + 1 : at + (3 if first == 0xDC else 5)])
+    ) >= BULK_RECORDS_MIN
+
+
+def _without_headers(item: Any) -> Run | None:
+    """Convert a RUN with headers, which the index does not need. Return None for any other record."""
+    is_headed = type(item) is list and len(item) == RUN_FIELDS + 1 and is_plain_run(run := item[:RUN_FIELDS])
+    return tuple.__new__(Run, run) if is_headed else None
 
 
 def _keyed(record: Record, item: list[Any]) -> Iterator[tuple[int, str, bytes]]:

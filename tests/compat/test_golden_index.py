@@ -21,7 +21,7 @@ def test_an_index_of_format_10_opens_with_its_bundled_sessions(release, tmp_path
             assert database.execute("PRAGMA user_version").fetchall() == [(10,)]
             [(mark,)] = database.execute("SELECT mark FROM identity")
         with closing(DiskIndex.open(path, mark)) as index:
-            bundled = ((name, index.bundles.find(segment.id, name)) for segment in index.segments for name in heads)
-            found |= {(name, small.last_seq, small.last_n) for name, small in bundled if small}
+            bundled = ((name, index.small(segment.id, name)) for segment in index.segments for name in heads)
+            found |= {(name, small.last_seq, *small.last_ns().values()) for name, small in bundled if small}
     assert len(heads) == 120
     assert found >= {(name, head, head) for name, head in heads.items()}

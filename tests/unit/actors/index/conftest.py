@@ -6,21 +6,24 @@ from collections.abc import Iterator
 
 import pytest
 
-from trilogue.actors.index import bundles, disk_writer
-from trilogue.actors.index.entries import ENTRY_BYTES
+from trilogue.actors.index import bulk, bundles, disk_writer, old_keys, recent_sessions
 
 
 @pytest.fixture(autouse=True, scope="module")
 def small_segments() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
-        for name, value in {
-            "SLICE_ROWS": 2,
-            "MERGE_ROWS": 4,
-            "PART_ENTRIES": 2,
-            "BUNDLED_BYTES_MAX": 2 * ENTRY_BYTES,
-            "BUNDLE_SESSIONS_MAX": 2,
-            "SLICE_BUNDLES": 2,
-        }.items():
-            patch.setattr(disk_writer, name, value)
-            patch.setattr(bundles, name, value, raising=False)
+        for module, name, value in (
+            (bulk, "SLICE_ENTRIES", 5),
+            (bundles, "BUNDLE_BYTES_MAX", 350),
+            (bundles, "SLICE_BUNDLES", 2),
+            (disk_writer, "BUNDLED_ENTRIES_MAX", 2),
+            (disk_writer, "MERGE_ROWS", 4),
+            (disk_writer, "PART_ENTRIES", 2),
+            (disk_writer, "SLICE_ROWS", 2),
+            (disk_writer, "SORTED_AT_ONCE", 8),
+            (old_keys, "SLICE_ROWS", 3),
+            (recent_sessions, "FIRST_ENTRIES", 2),
+            (recent_sessions, "KEPT_ENTRIES_MIN", 3),
+        ):
+            patch.setattr(module, name, value)
         yield

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from indexed_log import FOR_EVER, SENDERS, SMALL, Log
-from trilogue.actors.index import bundles, disk_writer
+from trilogue.actors.index import bulk, bundles, disk_writer
 from trilogue.actors.index.disk_index import FILE, DiskIndexDamaged
 from trilogue.actors.index.disk_writer import DiskIndexWriter
 from trilogue.actors.index.entries import FoldEntry
@@ -75,9 +75,9 @@ def test_answers_are_the_same_after_flushes_merges_and_a_loss_of_the_filters(fra
 
 
 def test_a_flush_and_a_merge_write_one_row_for_many_new_sessions(monkeypatch):
-    for module in (bundles, disk_writer):
-        monkeypatch.setattr(module, "BUNDLE_SESSIONS_MAX", 20)
-        monkeypatch.setattr(module, "SLICE_BUNDLES", 10)
+    monkeypatch.setattr(bundles, "BUNDLE_BYTES_MAX", 3000)
+    monkeypatch.setattr(bundles, "SLICE_BUNDLES", 10)
+    monkeypatch.setattr(bulk, "SLICE_ENTRIES", 200)
     log, _ = log_of([[(f"{k} in {frame}", SENDERS[0]) for k in range(1000)] for frame in range(2)])
     flush_each_frame(log, keeper := log.keeper(), merges=True)
     assert [segment.level for segment in keeper.disk_index.segments] == [1]
@@ -114,12 +114,13 @@ def test_a_purge_that_fails_on_a_full_disk_hides_no_session(monkeypatch):
     assert_has(keeper.of(0), log, runs)
 
 
-def test_a_listing_reads_each_bundle_once():
+def test_a_listing_reads_each_bundle_once(monkeypatch):
+    monkeypatch.setattr(bulk, "SLICE_ENTRIES", 200)
     log, _ = log_of([[(f"{k:03}", SENDERS[0]) for k in range(200)]])
     flush_each_frame(log, keeper := log.keeper(), merges=False)
     keeper.disk_index.database.set_trace_callback((statements := []).append)
     assert len(keeper.of(0).sessions("", 999, lambda _: True)[0]) == 200
-    assert sum("FROM bundles" in statement for statement in statements) <= 200 // bundles.BUNDLE_SESSIONS_MAX + 1
+    assert sum("FROM bundles" in statement for statement in statements) <= 200 // 2 + 1
 
 
 def test_bundles_are_read_after_a_restart_and_an_interrupted_merge_leaves_none_behind(tmp_path):
@@ -133,7 +134,7 @@ def test_bundles_are_read_after_a_restart_and_an_interrupted_merge_leaves_none_b
         assert_has(again.of(0), log, runs)
         database = again.disk_index.database
         assert [*database.execute("SELECT DISTINCT segment FROM bundles")] == [(one.id,) for one in again.disk_index.segments]
-        assert [*database.execute("PRAGMA user_version")] == [(10,)], "an earlier release must not use this file"
+        assert [*database.execute("PRAGMA user_version")] == [(11,)], "an earlier release must not use this file"
 
 
 @pytest.mark.parametrize("change", ["sessions = zeroblob(length(sessions))", "first = 'b'", "last = 'b'"])

@@ -216,7 +216,8 @@ def test_merging_leaves_few_index_segments_and_they_never_overlap(log: Log) -> N
     assert all(levels.count(level) < 2 for level in range(3))
     held = {
         row[0]
-        for table in ("parts", "senders", "keys")
+        for table in ("parts", "senders", "bundles", "key_bundles")
+        if segments
         for row in keeper.disk_index.database.execute(f"SELECT segment FROM {table}")
     }
     assert held <= {segment.id for segment in segments}, "what was merged is removed"
@@ -243,10 +244,10 @@ def test_last_n_of_a_sender_is_found_both_in_memory_and_on_disk() -> None:
 
 
 def test_two_senders_whose_ids_have_the_same_crc_are_distinguished(monkeypatch: pytest.MonkeyPatch) -> None:
-    from trilogue.actors.index import disk_index, recent
+    from trilogue.actors.index import disk_index, disk_writer, recent_sessions
 
-    monkeypatch.setattr(disk_index, "sender_crc", lambda _: 5)
-    monkeypatch.setattr(recent, "sender_crc", lambda _: 5)
+    for module in (disk_index, disk_writer, recent_sessions):
+        monkeypatch.setattr(module, "sender_crc", lambda _: 5)
     log = Log([(0, 0, 2), (0, 1, 2), (0, 0, 1)])
     keeper = log.keeper()
     index = log.index(keeper)

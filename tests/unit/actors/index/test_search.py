@@ -103,7 +103,7 @@ def test_a_listing_reads_no_records(flushes):
 
 def test_a_listing_falls_back_to_the_journal_for_timestamps_missing_from_the_index(monkeypatch):
     """An index of format 7 has no bundles, and lacks the time of a session's last message."""
-    monkeypatch.setattr(disk_writer, "BUNDLED_BYTES_MAX", 0)
+    monkeypatch.setattr(disk_writer, "BUNDLED_ENTRIES_MAX", 0)
     log = Log([])
     log.append([(RUN, "s", SENDERS[0], 1, 1, 17, [0], [b""])])
     index = log.index(keeper := log.keeper())

@@ -1,0 +1,293 @@
+"""With many short sessions, senders, headers and keys, the index answers as a scan of the records would.
+
+Frames are indexed as columns, record by record, or in both ways by turns.
+"""
+
+import contextlib
+import cProfile
+import gc
+import hashlib
+import random
+import sqlite3
+import zlib
+from collections import Counter, defaultdict
+
+import pytest
+
+from indexed_log import FOR_EVER, SMALL, Log
+from trilogue.actors.index import bulk, bundles, disk_writer, recent
+from trilogue.actors.index.disk_index import FILE, DiskIndexDamaged
+from trilogue.actors.index.manager import IndexManager
+from trilogue.actors.index.rows import crc_of
+from trilogue.actors.protocol.errors import ProtocolError
+from trilogue.actors.protocol.format.records import KEYED, RUN, SKIP, TRIM
+from trilogue.actors.protocol.invariants import InvariantBroken
+from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
+
+LOTS = 1 << 30
+NOW_US = 4_000_000_000_000_000
+ODD_NAMES = ["a", "a\0", "a\0\0b", "a\0\1", "a\1", "ü" * 16, "🎈" * 63, "x" * 31, "x" * 32, "x" * 255]
+FIRST_NS = [1, 1, 126, 254, 65_534, 2**32 - 1, 2**62]
+
+
+class Traffic(Log):
+    """Seeded frames, and what each session has got."""
+
+    def __init__(self, seed):
+        super().__init__([])
+        self.frames.clear()
+        self.rng = rng = random.Random(seed)
+        self.rooms = rng.sample(ODD_NAMES, 4)
+        self.senders = [f"{'s' * rng.randrange(1, 60)}{k}/{'0' * 32}" for k in range(rng.choice([1, 3, 12]))]
+        self.share_with_keys = rng.choice([0, 0.3, 1])
+        self.runs, self.next_n, self.heads = defaultdict(list), defaultdict(dict), Counter()
+        self.known, self.trims = defaultdict(dict), {}
+
+    def add_frame(self):
+        rng = self.rng
+        kinds = [self._run] * 12 + rng.choice([[], [], [self._trim], [self._skip]])
+        self.append([rng.choice(kinds)() for _ in range(rng.choice([1, 5, 40]))])
+
+    def _numbers(self, count):
+        rng = self.rng
+        session = rng.choice(self.rooms) if rng.random() < 0.5 else f"order-{len(self.frames) * 4 + rng.randrange(12)}"
+        sender_id = rng.choice(self.senders)
+        n = self.next_n[session].get(sender_id) or rng.choice(FIRST_NS)
+        self.next_n[session][sender_id] = n + count
+        return session, sender_id, n
+
+    def _skip(self):
+        return [SKIP, *self._numbers(1), NOW_US]
+
+    def _trim(self):
+        self.trims["trimmed"] = before = self.trims.get("trimmed", 1) + 1
+        return [TRIM, "trimmed", before, NOW_US]
+
+    def _run(self):
+        rng = self.rng
+        count = rng.choice([1, 1, 1, 1, 2, 16])
+        session, sender_id, n = self._numbers(count)
+        seq, time_us = self.heads[session] + 1, NOW_US + len(self.frames)
+        self.heads[session] += count
+        bodies = [rng.choice([b"", b"\x98\x01\xa1a", rng.randbytes(300)]) for _ in range(count)]
+        run = [RUN, session, sender_id, n, seq, time_us, [rng.choice([0, NOW_US])] * count, bodies]
+        headers = [[b"\x81\xa1h\xa1v"] * count] * rng.randrange(2)
+        self.runs[session].append((*run, *headers))
+        if rng.random() >= self.share_with_keys:
+            return run + headers
+        keys = [rng.choice([None, "again", "\0\0", f"key-{seq + k}", f"ü{seq + k}"]) for k in range(count)]
+        for k, key in enumerate(keys):
+            if key is not None:
+                self.known[session][key] = [seq + k, time_us, hashlib.blake2b(bodies[k], digest_size=16).digest()]
+        return [KEYED, *run[1:], keys, *headers]
+
+    def read(self, session, place):
+        record = super().read(session, place)
+        assert zlib.crc32(record) == place.crc
+        return record
+
+    def check(self, index):
+        assert [name for name, _ in index.names_between("", "\U0010ffff")] == sorted(self.next_n)
+        assert index.trimmed("trimmed") == self.trims.get("trimmed", 0)
+        keys = sorted((session, key, fields) for session, own in self.known.items() for key, fields in own.items())
+        paged = []
+        while page := index.keys_after(paged[-1][:2] if paged else ("", ""), 25):
+            paged += [(session, key, [*known[:3]]) for session, key, known in page]
+        assert paged == keys
+        for session in self.next_n:
+            self._check_state(index, session)
+            assert [tuple(run) for run in index.runs(session, 0, LOTS, LOTS, self.read)] == self.runs[session]
+            for run in self.rng.sample(self.runs[session], min(4, len(self.runs[session]))):
+                [found] = index.recall(session, run[2], run[3], run[3], self.read)
+                assert (found.first_seq, found.bodies) == (run[4], run[7][:1])
+            for sender_id in self.next_n[session]:
+                recalled = index.recall(session, sender_id, 1, 2**63 - 1, self.read)
+                own = [run[4] for run in self.runs[session] if run[2] == sender_id]
+                assert [one.first_seq for one in recalled if one.kind == RUN] == own
+
+    def _check_state(self, index, session):
+        last_ns, known = {one: n - 1 for one, n in self.next_n[session].items()}, self.known[session]
+        asked = ["again", "\0\0", "key-3", "never"]
+        for senders_max in (2, 64):
+            [state] = index.states([SessionStateQuery(session, self.senders[:2], asked)], senders_max, LOTS)[2]
+            whole = len(last_ns) <= senders_max
+            listed = {one: n for one, n in last_ns.items() if whole or one in self.senders[:2]}
+            assert state[:3] == [self.heads[session], listed, whole]
+            assert state[3] == {key: fields for key, fields in known.items() if state[4] or key in asked}
+        assert index.has_keys(session) == bool(known)
+
+
+@pytest.mark.guarantee("G3", "G5")
+@pytest.mark.parametrize("seed", range(24))
+def test_answers_match_the_records_in_memory_on_disk_after_merges_and_after_restarts(seed, tmp_path, monkeypatch):
+    monkeypatch.setattr(recent, "BULK_RECORDS_MIN", (1, 10, LOTS)[seed % 3])
+    monkeypatch.setattr(disk_writer, "BUNDLED_ENTRIES_MAX", (2, 12)[seed % 2])
+    log = Traffic(seed)
+    keeper = log.keeper(tmp_path)
+    for turn in range(12):
+        log.add_frame()
+        index = log.index(keeper)
+        if turn % 4 == 3:
+            log.check(index)
+        if (chance := log.rng.random()) < 0.4:
+            keeper.tidy(FOR_EVER, rest=True)
+        elif chance < 0.5:
+            keeper.close()
+            keeper = log.keeper(tmp_path)
+    log.check(log.index(keeper))
+    keeper.close()
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_columns_and_single_records_give_the_same_index(seed, monkeypatch):
+    log = Traffic(seed)
+    for _ in range(8):
+        log.add_frame()
+    dumps = []
+    for records_min in (1, LOTS):
+        monkeypatch.setattr(recent, "BULK_RECORDS_MIN", records_min)
+        size_bytes = log.index(keeper := log.keeper()).size_bytes
+        keeper.tidy(FOR_EVER, rest=True)
+        dumps.append([size_bytes, *keeper.disk_index.database.iterdump()])
+    assert dumps[0] == dumps[1]
+
+
+def frame_of_runs(pairs, seq=1):
+    return [[RUN, session, sender_id, seq, seq, NOW_US, [0], [b""], [b"\x80"]] for session, sender_id in pairs]
+
+
+@pytest.mark.guarantee("G3")
+@pytest.mark.parametrize("gap", [("new", 2), ("old-7", 3), ("old-7", 1), ("other-7", 3)])
+def test_a_gap_among_many_runs_breaks_an_invariant(gap):
+    log = Log([])
+    log.append(frame_of_runs((f"old-{k}", "ann") for k in range(200)))
+    log.append(frame_of_runs((f"other-{k}", "ann") for k in range(200)) + frame_of_runs([(gap[0], "ann")], gap[1]))
+    with pytest.raises(InvariantBroken, match=f"'{gap[0]}' has a gap at seq {gap[1]}"):
+        log.index()
+
+
+@pytest.mark.parametrize(("field", "value"), [(1, b"s"), (2, None), (3, 0), (4, -1), (5, "now"), (6, []), (6, 7)])
+def test_a_malformed_run_among_many_is_refused(field, value):
+    log, records = Log([]), frame_of_runs((f"s-{k}", "ann") for k in range(200))
+    records[-1][field] = value
+    log.append(records)
+    with pytest.raises(ProtocolError, match="unknown shape"):
+        log.index()
+
+
+@pytest.mark.parametrize("sessions", [5, 1200], ids=["rooms", "orders"])
+def test_indexing_and_flushing_need_far_fewer_python_calls_and_objects_than_there_are_runs(sessions, monkeypatch):
+    for module, name, value in (
+        (bulk, "SLICE_ENTRIES", 4096),
+        (bundles, "BUNDLE_BYTES_MAX", 3800),
+        (disk_writer, "BUNDLED_ENTRIES_MAX", 64),
+        (disk_writer, "PART_ENTRIES", 40),
+        (disk_writer, "SLICE_ROWS", 128),
+        (disk_writer, "SORTED_AT_ONCE", 4096),
+    ):
+        monkeypatch.setattr(module, name, value)
+    log, heads, rng = Log([]), Counter(), random.Random(1)
+    for _ in range(2):
+        records = []
+        for _ in range(3000):
+            heads[name := f"s-{rng.randrange(sessions)}"] += 1
+            records += frame_of_runs([(name, f"user-{rng.randrange(20)}")], heads[name])
+        log.append(records)
+    keeper = IndexManager(None, "mark", log.crc_at, SMALL)
+    objects = len(gc.get_objects())
+    with cProfile.Profile(builtins=False) as profile:
+        log.index(keeper)
+        assert len(gc.get_objects()) - objects < 100
+        keeper.tidy(FOR_EVER, rest=True)
+    assert sum(one.callcount for one in profile.getstats()) < 2000
+    assert keeper.disk_index.database.total_changes < 400
+
+
+@pytest.mark.parametrize("senders", [1, 5])
+def test_the_first_queries_for_the_end_of_a_session_do_not_grow_with_its_length(senders):
+    def function_calls(length):
+        log = Log([])
+        log.append([[RUN, "s", f"user-{k % senders}", 1 + k // senders, 1 + k, 5, [0], [b""]] for k in range(length)])
+        index, n = log.index(), length // senders
+        with cProfile.Profile() as profile:
+            assert index.states([SessionStateQuery("s", [], [])], 64, LOTS)[2][0][1]["user-0"] == n
+            assert len(index.runs("s", length - 20, 20, LOTS, log.read)) == 20
+            assert len(index.recall("s", "user-0", n - 2, n, log.read)) == 3
+        return sum(one.callcount for one in profile.getstats())
+
+    assert function_calls(5000) < 2 * function_calls(500)
+
+
+def room_on_disk(directory):
+    """Return a log whose session has three senders, so that a row of `senders` spans three rows of `parts`."""
+    log = Log([])
+    log.append([[RUN, "s", f"user-{k % 3}", 1 + k // 3, 1 + k, 5, [0], [b""]] for k in range(12)])
+    with contextlib.closing(log.keeper(directory)) as keeper:
+        log.index(keeper)
+        keeper.tidy(FOR_EVER, rest=True)
+    return log
+
+
+@pytest.mark.guarantee("G5")
+@pytest.mark.parametrize("first_seq", [1, 3])
+def test_a_missing_row_does_not_hide_the_original_of_a_retry(tmp_path, first_seq):
+    log = room_on_disk(tmp_path)
+    with contextlib.closing(sqlite3.connect(tmp_path / FILE, isolation_level=None)) as database:
+        assert database.execute("DELETE FROM parts WHERE first_seq = ?", (first_seq,)).rowcount == 1
+    with contextlib.closing(log.keeper(tmp_path)) as keeper, pytest.raises(DiskIndexDamaged, match="missing row"):
+        keeper.of(0).recall("s", "user-0", 1, 2, log.read)
+
+
+@pytest.mark.guarantee("G5")
+def test_senders_with_the_same_crc_are_told_apart_in_a_long_session():
+    twins = "plumless", "buckeroo"
+    assert zlib.crc32(twins[0].encode()) == zlib.crc32(twins[1].encode())
+    log, ns = Log([]), Counter()
+    senders = [twins[0], twins[1], twins[1], twins[0], "ann", "ann"] * 2
+    log.append([[RUN, "s", one, ns.update([one]) or ns[one], seq, 5, [0], [b""]] for seq, one in enumerate(senders, 1)])
+    index = log.index(keeper := log.keeper())
+    keeper.tidy(FOR_EVER, rest=True)
+    for one in twins:
+        seqs = [seq for seq, sender_id in enumerate(senders, 1) if sender_id == one]
+        assert [run.first_seq for run in index.recall("s", one, 1, 4, log.read)] == seqs
+        assert [index.recall("s", one, n, n, log.read)[0].first_seq for n in range(1, 5)] == seqs
+
+
+def test_repeated_lookups_of_new_keys_in_a_crowded_session_need_few_queries():
+    log = Log([])
+    log.append([[KEYED, "s", f"user-{k}", 1, 1 + k, NOW_US, [0], [b""], [f"key-{k}"]] for k in range(50)])
+    index = log.index(keeper := log.keeper())
+    keeper.tidy(FOR_EVER, rest=True)
+    log.append([[KEYED, "s", "user-0", 2 + k, 51 + k, NOW_US, [0], [b""], [f"late-{k}"]] for k in range(70)])
+    query = [SessionStateQuery("s", [], ["key-7", *(f"new-{k}" for k in range(500))])]
+    first = log.index(keeper).states(query, 64, LOTS)
+    keeper.disk_index.database.set_trace_callback((statements := []).append)
+    assert index.states(query, 64, LOTS) == first
+    assert [*first[2][0][3]] == ["key-7"]
+    assert len(statements) < 25
+
+
+@pytest.mark.guarantee("G5")
+@pytest.mark.parametrize("seed", [5, 7, 9])
+def test_keys_that_have_a_row_each_are_found_and_merged(seed, tmp_path):
+    """That is how an index of format 10 has them."""
+    log = Traffic(seed)
+    log.share_with_keys = 1
+    for _ in range(6):
+        log.add_frame()
+    with contextlib.closing(log.keeper(tmp_path)) as keeper:
+        log.index(keeper)
+        keeper.tidy(FOR_EVER, rest=True)
+        rows = [(session, key, *fields) for session, own in log.known.items() for key, fields in own.items()]
+        database = keeper.disk_index.database
+        database.executescript("DROP TABLE key_bundles; PRAGMA user_version = 10")
+        database.executemany("INSERT INTO keys VALUES (1, ?, ?, ?, ?, ?, ?)", [(*row, crc_of(*row)) for row in rows])
+    with contextlib.closing(log.keeper(tmp_path)) as keeper:
+        log.check(keeper.of(0))
+        log.add_frame()
+        log.index(keeper)
+        keeper.tidy(FOR_EVER, rest=True)
+        log.check(keeper.of(0))
+        assert rows
+        assert keeper.disk_index.database.execute("SELECT * FROM keys").fetchall() == []
+        assert keeper.disk_index.database.execute("PRAGMA user_version").fetchall() == [(11,)]

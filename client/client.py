@@ -63,11 +63,12 @@ from trilogue.client.direct.batches import bodies_of
 from trilogue.client.direct.erasing_senders import erase_sent_by
 from trilogue.client.direct.unread_counts import UnreadCount
 from trilogue.client.handler_writes import check_write, running_handler
-from trilogue.client.outbox.bulk_input import Keys, read_messages
+from trilogue.client.outbox.bulk_input import Keys, Messages, Senders, read_messages
+from trilogue.client.outbox.bulk_posts import Waiter
 from trilogue.client.outbox.deadlines import Deadlines, check_deadline
 from trilogue.client.outbox.failures import AnyFuture, error_in, is_seen, mark_seen
 from trilogue.client.outbox.outbox import ManyMessages, Outbox, as_bytes, check_size, with_headers
-from trilogue.client.outbox.sender_queue import SenderQueue, Waiter
+from trilogue.client.outbox.session_queue import SessionQueue
 from trilogue.client.outbox.sqlite_file import OutboxOnDisk
 from trilogue.client.outbox.submit_pacing import Pacer
 from trilogue.client.ownership import CLOSED, LOOP_ENDED, NOT_OPEN, ClientOwner, new_loop
@@ -176,14 +177,14 @@ class Client:
     ) -> asyncio.Future[Ack]:
         """Enqueue `body` for `session`, and immediately return a future for its `Ack`.
 
-        One sender's messages in one session are stored in call order (G4), each exactly once (G5). Cancelling the future only
-        stops the waiting. The future fails with `ConflictingRetry` if the message's number is already used, with `ProofOfLoss`
-        if the system has lost acked messages, and with `ClientClosed` or `Unsent` if the client closes first. `body` is bytes;
-        a bytearray or memoryview is copied. The program need not keep the future: a failure that it has not retrieved is raised
-        by the next `flush` or `close`.
+        This client's messages to one session are stored in call order, whoever their senders are (G4), each exactly once (G5).
+        Cancelling the future only stops the waiting. The future fails with `ConflictingRetry` if the message's number is
+        already used, with `ProofOfLoss` if the system has lost acked messages, and with `ClientClosed` or `Unsent` if the
+        client closes first. `body` is bytes; a bytearray or memoryview is copied. The program need not keep the future: a
+        failure that it has not retrieved is raised by the next `flush` or `close`.
 
         By default a message never times out. With `deadline_s`, a message that is unacked after that many seconds is given up:
-        no process sends it again, and the sender's later messages still follow. If the message was never sent, the future fails
+        no process sends it again, and later messages still follow. If the message was never sent, the future fails
         with `GivenUp` immediately. If it was in flight, the client waits up to one more second for its outcome, and returns the
         `Ack` if it was stored. `GivenUp.may_be_stored` is false if the message is certainly not stored. It is true if there was
         no response; the message is then stored once or not at all. Deadlines do not survive a crash: the next client that opens
@@ -218,7 +219,7 @@ class Client:
             ) as traced:
                 queue = self._outbox.enqueue(session, traced, sender, future, time_ns() // 1000, key)
         if deadline_s is not None:
-            self._watch(queue, future, deadline_s)
+            self._watch(queue, deadline_s)
         return future
 
     async def send(
@@ -251,23 +252,28 @@ class Client:
             ) as traced:
                 queue = self._outbox.enqueue(session, traced, sender, future, time_ns() // 1000, key, True)
         if deadline_s is not None:
-            self._watch(queue, future, deadline_s)
+            self._watch(queue, deadline_s)
         return await future
 
     def post_many(
         self,
-        messages: Iterable[tuple[str, bytes]],
+        messages: Messages,
         *,
-        sender: str | None = None,
+        sender: Senders = None,
         deadline_s: float | None = None,
         keys: Keys = None,
         headers: BatchHeaders = None,
-    ) -> asyncio.Future[Sequence[Ack]]:
-        """Enqueue pairs of a session and a body, and immediately return one future for their acks, in the same order.
+    ) -> asyncio.Future[list[Ack]]:
+        """Enqueue pairs of a session and a body, and immediately return one future for the list of their acks, in order.
 
         The effect is that of one `post` for each pair, with all its guarantees, but it costs less. The messages are not stored
-        atomically; `send_batch` does that within one session. `sender` and `deadline_s` apply to each message. `keys` is a list
-        with an idempotency key or None for each message. `headers` is one mapping for all messages, or a list with one each.
+        atomically; `send_batch` does that within one session. `sender` is one name for all messages, or a list with a name or
+        None for each. `keys` is a list with an idempotency key or None for each message. `headers` is one mapping for all
+        messages, or a list with one each. `deadline_s` applies to each message.
+
+        `messages` may also be a `pyarrow.Table` or `RecordBatch` with the columns `session` and `body` (binary). Its optional
+        columns `sender`, `key` and `headers` (a map or a struct of strings) take the place of those lists. The other columns
+        that `table` returns are ignored, and any further one raises `InvalidBatch`.
 
         The future is done when every message has its outcome. If any was refused, given up or left over at `close`, it fails
         with `PostsFailed`, which has each message's error or ack. Cancelling the future only stops the waiting.
@@ -282,13 +288,13 @@ class Client:
         self._owner.check_open()
         if deadline_s is not None:
             deadline_s = check_deadline(deadline_s)
-        many = read_messages(messages, keys, headers, self._limits)
-        future: asyncio.Future[Sequence[Ack]] = self._loop.create_future()
+        many = read_messages(messages, sender, keys, headers, self._limits)
+        future: asyncio.Future[list[Ack]] = self._loop.create_future()
         if tracer.spans is None:
-            self._enqueue_many(many, sender, future, deadline_s)
+            self._enqueue_many(many, future, deadline_s)
         else:
             with tracer.spans.sending_many_until(future, many, self._limits.body_bytes_max) as traced:
-                self._enqueue_many(traced, sender, future, deadline_s)
+                self._enqueue_many(traced, future, deadline_s)
         return future
 
     async def write(
@@ -335,8 +341,7 @@ class Client:
         `expected_seq`, the batch is stored only if the session's last seq equals it (0 for a new or deleted session). If not,
         the call raises `UnexpectedSeq`, which has the actual `last_seq`.
 
-        The batch bypasses the outbox, but is stored after the messages that this client has already posted to the session under
-        the same sender.
+        The batch bypasses the outbox, but is stored after the messages that this client has already posted to the session.
 
         After `Unavailable` or a cancellation, the batch may have been stored, so repeat the call. If it was stored, the acks
         have the original seqs and `duplicate` is true, even if the session's last seq has changed. To recognize a repeat, this
@@ -352,7 +357,7 @@ class Client:
         name = self._outbox.writer(session, sender)
         return await parts_of(self).batches.send(session, bodies_of(bodies), name, expected_seq, key, headers)
 
-    def cancel(self, future: asyncio.Future[Ack] | asyncio.Future[Sequence[Ack]]) -> bool:
+    def cancel(self, future: asyncio.Future[Ack] | asyncio.Future[list[Ack]]) -> bool:
         """Give up the message of a future from `post`, if the message has not been sent yet.
 
         Returns True, also on repeated calls, if the message will never be stored. The future then fails with `GivenUp`. With an
@@ -367,16 +372,11 @@ class Client:
     async def drain(self) -> None:
         """Wait until the outbox has room for a message of any size. If the outbox is full, wait until it is half empty.
 
-        After `post_many` has raised `Overloaded`, also wait until there is room for the messages of that call.
+        After `post_many` has raised `Overloaded`, also wait until there is room for the messages of that call. Concurrent calls
+        return in the order in which they began.
         """
         self._owner.check_open()
-        outbox = self._outbox
-        if not outbox.has_room:
-            while not outbox.is_half_empty:
-                drained: asyncio.Future[None] = self._loop.create_future()
-                outbox.drainers.append(drained)
-                await drained
-        outbox.wanted_room = None
+        await self._outbox.drains.drain()
 
     async def saved(self) -> None:
         """Wait until all messages posted so far are durable in the outbox file (G10). Raises `OutboxUnusable`."""
@@ -652,7 +652,7 @@ class Client:
         calls still hold. Later
         messages get later seqs. The stores remove the bodies from their files within about `erase_every_ms`. Handlers skip the
         deleted messages and keep their states; use `forget` to delete those too. The deletion needs the right to trim. It takes
-        effect after the messages that this client has already posted to the session under the same sender.
+        effect after the messages that this client has already posted to the session.
 
         Raises `UsageError` if the session is an actor with a schedule or a call that has begun, or if its handler has an
         unfinished child, and `UnexpectedSeq` if `expected_seq` is not the last seq. Nothing was deleted then.
@@ -1057,17 +1057,21 @@ class Client:
 
     def _poll_soon(self, pacer: Pacer) -> None:
         if not self._polled:
-            self._loop.call_soon(self._poll, self._outbox.messages_added)
+            self._loop.call_soon(self._poll, self._outbox.last_ticket, self._outbox.bulk_calls)
         self._polled.append(pacer)
 
-    def _poll(self, added_before: int) -> None:
+    def _poll(self, added_before: int, calls_before: int) -> None:
         """Ask the pacers that have had a response whether the last iteration of the event loop has ended their delay."""
         self._outbox.save()
-        added = self._outbox.messages_added
+        added, calls = self._outbox.last_ticket, self._outbox.bulk_calls
         polled = self._polled
-        self._polled = [pacer for pacer in polled if not pacer.is_ready(has_outbox_grown=added > added_before)]
+        self._polled = [
+            pacer
+            for pacer in polled
+            if not pacer.is_ready(has_outbox_grown=added > added_before, has_new_bulk=calls > calls_before)
+        ]
         if self._polled:
-            self._loop.call_soon(self._poll, added)
+            self._loop.call_soon(self._poll, added, calls)
         if len(self._polled) < len(polled):
             self._pump()
 
@@ -1088,21 +1092,19 @@ class Client:
             await asyncio.sleep(0)  # Let the tasks that await the failed messages retrieve their errors.
         return error
 
-    def _watch(self, queue: SenderQueue, waiter: Waiter, deadline_s: float, passed_s: float = 0.0) -> None:
-        """Give up the sender queue's newest message after `deadline_s` seconds, of which `passed_s` have already elapsed."""
+    def _watch(self, queue: SessionQueue, deadline_s: float, passed_s: float = 0.0) -> None:
+        """Give up the queue's newest message after `deadline_s` seconds, of which `passed_s` have already elapsed."""
         due = self._loop.time() + deadline_s - passed_s
-        self._deadlines.watch(queue, waiter, due, deadline_s)
+        self._deadlines.watch(queue, queue.last_ticket, due, deadline_s)
         self._due.at(due)
 
-    def _enqueue_many(
-        self, many: ManyMessages, sender: str | None, future: Waiter, deadline_s: float | None, passed_s: float = 0.0
-    ) -> None:
+    def _enqueue_many(self, many: ManyMessages, future: Waiter, deadline_s: float | None, passed_s: float = 0.0) -> None:
         watch = None
         if deadline_s is not None:  # All messages are due at the same time, so none is sent after an earlier one was given up.
             due = self._loop.time() + deadline_s - passed_s
             watch = partial(self._deadlines.watch, due=due, deadline_s=deadline_s)
             self._due.at(due)
-        self._outbox.enqueue_many(many, sender, future, time_ns() // 1000, watch)
+        self._outbox.enqueue_many(many, future, time_ns() // 1000, watch)
 
     def _expire(self) -> None:
         due = self._deadlines.expire(self._loop.time())

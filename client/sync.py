@@ -44,7 +44,7 @@ from trilogue.client.connection.state import ClientState
 from trilogue.client.direct.batches import bodies_of
 from trilogue.client.direct.unread_counts import UnreadCount
 from trilogue.client.handler_writes import check_write, running_handler
-from trilogue.client.outbox.bulk_input import Keys, read_messages
+from trilogue.client.outbox.bulk_input import Keys, Messages, Senders, read_messages
 from trilogue.client.outbox.deadlines import check_deadline
 from trilogue.client.outbox.failures import PostFuture
 from trilogue.client.outbox.outbox import ManyMessages, with_headers
@@ -67,7 +67,7 @@ PATCHED_LATER = "gevent has patched this process since this client was opened: p
 CLOSING_LOOK_S = 0.01
 
 _QueuedPost = tuple[str, Content | ManyMessages, str | None, Future[Any], str | None, float | None, float]
-"""Session, content, sender, future, key, deadline_s and the time of the call. `ManyMessages` has its own sessions and keys."""
+"""Session, content, sender, future, key, deadline_s and the time of the call. `ManyMessages` has its own names and keys."""
 
 
 class SyncClient:
@@ -152,26 +152,26 @@ class SyncClient:
 
     def post_many(
         self,
-        messages: Iterable[tuple[str, bytes]],
+        messages: Messages,
         *,
-        sender: str | None = None,
+        sender: Senders = None,
         deadline_s: float | None = None,
         keys: Keys = None,
         headers: BatchHeaders = None,
-    ) -> Future[Sequence[Ack]]:
-        """Enqueue pairs of a session and a body, and return one future for their acks immediately. See `Client.post_many`."""
+    ) -> Future[list[Ack]]:
+        """Enqueue pairs of a session and a body, or an Arrow table, and return one future at once. See `Client.post_many`."""
         check_write("post_many")
         loop = self._running()
         if deadline_s is not None:
             deadline_s = check_deadline(deadline_s)
-        many = read_messages(messages, keys, headers, self._client._limits)
-        self._client._outbox.check_sessions(many.sessions, sender)
-        future: Future[Sequence[Ack]] = PostFuture()
+        many = read_messages(messages, sender, keys, headers, self._client._limits)
+        self._client._outbox.check_names(many)
+        future: Future[list[Ack]] = PostFuture()
         if tracer.spans is None:
-            self._queue(loop, "", many, sender, future, None, deadline_s)
+            self._queue(loop, "", many, None, future, None, deadline_s)
         else:
             with tracer.spans.sending_many_until(future, many, self._client._limits.body_bytes_max) as traced:
-                self._queue(loop, "", traced, sender, future, None, deadline_s)
+                self._queue(loop, "", traced, None, future, None, deadline_s)
         return future
 
     def _queue(
@@ -238,7 +238,7 @@ class SyncClient:
         send = partial(self._client.send_batch, session, bodies_of(bodies))  # Consume a generator in the caller's thread.
         return self._call(lambda: send(expected_seq=expected_seq, key=key, sender=sender, headers=headers))
 
-    def cancel(self, future: Future[Ack] | Future[Sequence[Ack]]) -> bool:
+    def cancel(self, future: Future[Ack] | Future[list[Ack]]) -> bool:
         """Give up a posted message if it has not been sent yet. See `Client.cancel`."""
 
         async def cancel() -> bool:
@@ -623,14 +623,14 @@ class SyncClient:
                     continue
                 try:
                     if isinstance(body, ManyMessages):
-                        self._client._enqueue_many(body, sender, future, deadline_s, monotonic() - at)
+                        self._client._enqueue_many(body, future, deadline_s, monotonic() - at)
                         continue
                     queue = self._client._outbox.enqueue(session, body, sender, future, time_ns() // 1000, key)
                     if is_awaited and queue.flow is not None:
                         queue.flow.pacer.awaited = queue.flow.pacer.awaited or 1
                         queue.mark_urgent()
                     if deadline_s is not None:
-                        self._client._watch(queue, future, deadline_s, monotonic() - at)
+                        self._client._watch(queue, deadline_s, monotonic() - at)
                 except Exception as error:
                     where = "a call of post_many" if isinstance(body, ManyMessages) else f"a message in session {session!r}"
                     self._client._outbox.failures.fail_as(where, future, error)

@@ -270,9 +270,9 @@ class Limits(FixedLimits):
     body_bytes_max: int = 2 * MIB  # Maximum size of a message body.
     outbox_messages_max: int = 65_536  # Maximum number of unacknowledged messages in an outbox.
     outbox_bytes_max: int = 64 * MIB  # Maximum size of the unacknowledged messages in an outbox.
-    send_linger_ms: int = 25  # A busy client batches `send` messages for up to this long.
-    # A busy client batches `post` messages for a time proportional to the sessions with waiting messages: this long for 1,500.
-    # If it posts to several partitions without a pause, it takes this long for each of them, up to 16.
+    send_linger_ms: int = 25  # A busy client batches `send` messages, and those with a deadline, for up to this long.
+    # A busy client batches `post` messages for up to this long. If it posts to several partitions without a pause, it takes
+    # this long for each of them, up to 16.
     post_linger_ms: int = 100
     settle_ms: int = 1_000  # How long a client waits for an abandoned message's outcome before it raises `GivenUp`.
     # Target size of a submission.
@@ -285,7 +285,7 @@ class Limits(FixedLimits):
     writes_at_once_max: int = 8  # Concurrent WRITE requests to one partition.
     outbox_commit_bytes_max: int = 4 * MIB  # Target total size of the messages in one outbox file transaction.
     outbox_tidy_ms: int = 1_000  # An idle outbox deletes acked and refused messages from its file after this delay.
-    lanes_max: int = 131_072  # An outbox has one queue per session and sender. At this many, it evicts the idle ones.
+    lanes_max: int = 131_072  # An outbox numbers each sender in each session. At this many, it evicts the idle ones.
 
     # Reading
     history_messages_max: int = 10_000  # Maximum number of messages in a page of history.

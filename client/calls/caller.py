@@ -51,7 +51,8 @@ from trilogue.client.calls.stalls import PATIENCE_S, StallWatchers, stalled_erro
 from trilogue.client.calls.transfers import NOTICE, NOTICE_BYTES, Transfers
 from trilogue.client.connection.links import Links, PartitionLink
 from trilogue.client.connection.queries import History
-from trilogue.client.outbox.outbox import Outbox, SenderQueue, check_size
+from trilogue.client.outbox.outbox import Outbox, check_size
+from trilogue.client.outbox.session_queue import SessionQueue
 
 DEFAULT_SENDER: Final = "caller"
 REMIND_S: Final = 5.0
@@ -136,7 +137,7 @@ class _Wait:
         self.is_patient = False  # True if a stall does not end it.
         self.stall: tuple[float, Stall] | None = None  # With the time at which that ends it.
         self.is_listed = False  # True once a reminder has listed the call (rule 3).
-        self.queue: SenderQueue | None = None  # Set if this client has sent the call.
+        self.queue: SessionQueue | None = None  # Set if this client has sent the call.
         self.original: OriginalCall | None = None  # Set if the call has a key.
         self.round = 0  # Identifies the group of calls in which the `Pacer` counts this call's result as outstanding.
 

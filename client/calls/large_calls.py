@@ -43,7 +43,7 @@ from trilogue.client.calls.large_values import (
 )
 from trilogue.client.connection.links import Links
 from trilogue.client.outbox.outbox import Outbox
-from trilogue.client.outbox.sender_queue import Attachment, SenderQueue
+from trilogue.client.outbox.session_queue import Attachment, SessionQueue
 from trilogue.values.value_format import VALUE_BYTES_MAX, over_limit_text
 
 FRESH_US: Final = 300_000_000
@@ -163,20 +163,21 @@ class LargeCalls:
         arguments = await self._values.read_arguments(session, ref)
         return None if arguments is None else call._replace(arguments=arguments)
 
-    def _prepare(self, queue: SenderQueue, place: int) -> bool:
+    def _prepare(self, queue: SessionQueue, ticket: int) -> bool:
         """Implement `Outbox.prepare`. It uses the wall clock, which also runs while the machine is suspended."""
         assert queue.attachments is not None
-        attachment = queue.attachments[place]
+        attachment = queue.attachments[ticket]
         if abs(wall_us() - attachment.written_us) < FRESH_US:
             return True
         if not attachment.is_being_written:
             attachment.is_being_written = True
-            ref = ref_of_body(body_in(queue.bodies[place - queue.shift - queue.first_n]))
+            message = queue.find(ticket)
+            ref = message and ref_of_body(message.body)
             assert ref is not None
-            self._tasks.spawn(self._write(queue, place, attachment, ref), "trilogue-arguments")
+            self._tasks.spawn(self._write(queue, ticket, attachment, ref), "trilogue-arguments")
         return False
 
-    async def _write(self, queue: SenderQueue, place: int, attachment: Attachment, ref: ValueRef) -> None:
+    async def _write(self, queue: SessionQueue, ticket: int, attachment: Attachment, ref: ValueRef) -> None:
         session = queue.session
 
         async def once() -> None:
@@ -191,8 +192,8 @@ class LargeCalls:
         except ProofOfLoss:
             return  # The client closes itself, and an outbox file keeps the call.
         except TrilogueError as error:
-            if place in (queue.attachments or ()):
-                queue.flow.give_up(queue, [place - queue.shift], error.with_traceback(None))
+            if ticket in (queue.attachments or ()):
+                queue.flow.give_up(queue, [ticket], error.with_traceback(None))
         finally:
             self.troubles.pop(session, None)
         attachment.is_being_written = False

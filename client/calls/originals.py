@@ -19,7 +19,8 @@ from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.runtime.clocks import wall_us
-from trilogue.client.outbox.sender_queue import SenderQueue, Waiter
+from trilogue.client.outbox.bulk_posts import Waiter
+from trilogue.client.outbox.session_queue import SessionQueue
 
 KEPT_US: Final = 10_000_000
 KEPT_CALLS_MAX: Final = 65_536
@@ -47,7 +48,7 @@ class OriginalCall:
         self.identity = identity
         self.keeps_outcome = keeps_outcome
         self.waits: dict[Waiter, bool] = {}  # {a caller that waits for the ack: whether it has joined}
-        self.queue: SenderQueue | None = None  # Set while the message is in the outbox.
+        self.queue: SessionQueue | None = None  # Set while the message is in the outbox.
         self.ack: Ack | None = None
         self.outcome = b""
         self.requested_s = -math.inf  # When the SessionActor was last asked for the result, in event loop time.
@@ -96,7 +97,7 @@ class Originals:
         if (original := self.calls.get(identity)) is None or self._is_closed:
             return None
         if (queue := original.queue) is not None:  # A message that is about to fail must not fail its repeat.
-            return None if queue.refusals or queue.conflicted or queue.stopped is not None else original
+            return None if queue.refusals or queue.conflicted else original
         return original if abs(wall_us() - original.kept_us) < KEPT_US else None
 
     def keep(self, original: OriginalCall) -> None:

@@ -9,7 +9,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Iterator, Mapping
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from contextvars import ContextVar
 from functools import cache, partial
@@ -118,8 +118,13 @@ class Spans:
         with _ending_with(future, span):
             if own := _headers_of(span):
                 add_trace = cache(partial(_headers_with, own))
-                contents = [_with_headers(one, add_trace, bytes_max) for one in many.contents]
-                many = ManyMessages(many.sessions, contents, many.keys, has_headers=True)
+                before = many.headers or [b""] * len(many.bodies)
+                headers = [
+                    traced if len(body) + len(traced := add_trace(packed)) <= bytes_max else packed
+                    for body, packed in zip(many.bodies, before, strict=True)
+                ]
+                sizes = [size + len(new) - len(old) for size, new, old in zip(many.sizes, headers, before, strict=True)]
+                many = many._replace(headers=headers, sizes=sizes, size_bytes=sum(sizes))
             yield many
 
     def with_trace(self, span: Span, content: Content, bytes_max: int) -> Content:
@@ -235,13 +240,6 @@ def _headers_with(trace_headers: dict[str, str], packed: bytes) -> bytes:
     with suppress(InvalidHeaders):
         return packed if "traceparent" in headers else pack_headers(headers | trace_headers)
     return packed
-
-
-def _with_headers(content: Content, change: Callable[[bytes], bytes], bytes_max: int) -> Content:
-    """Return the message with changed headers, if they fit (rule 3)."""
-    body, packed = (content.body, content.headers) if isinstance(content, HeadedBody) else (content, b"")
-    changed = content_of(body, change(packed))
-    return changed if len(changed) <= bytes_max else content
 
 
 @contextmanager

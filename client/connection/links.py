@@ -39,6 +39,7 @@ from trilogue.actors.protocol.format.records import EDITS, Run, messages_of, run
 from trilogue.actors.protocol.format.wire_messages import ACKED, RETURNED, SUBMIT, MessageType, error_of, has_moved, is_final
 from trilogue.actors.protocol.layout import Layout, partition_number
 from trilogue.actors.protocol.messages import Message
+from trilogue.actors.protocol.sequencing.sequencer_events import PREDECESSORS_SINCE
 from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.actors.runtime.tasks import Tasks, Timer
 from trilogue.client.connection.abandoned_reads import READS, AbandonedReads
@@ -47,7 +48,7 @@ from trilogue.client.connection.routes import Divided, Route, Routes
 from trilogue.client.connection.state import ClientStateTracker
 from trilogue.client.outbox.outbox import Outbox
 from trilogue.client.outbox.partition_flow import PartitionFlow
-from trilogue.client.outbox.sender_queue import SenderQueue
+from trilogue.client.outbox.session_queue import SessionQueue
 
 logger = logging.getLogger(__name__)
 
@@ -212,15 +213,15 @@ class PartitionLink:
         if not self._is_watched:
             self._watch()
 
-    def _submit_now(self, queue: SenderQueue) -> bool:
+    def _submit_now(self, queue: SessionQueue) -> bool:
         """Submit the client's only pending message directly. Return False if it must take the normal path through `pump`."""
         connection = self.connection
         if connection is None or not connection.writable:
             return False
-        run = self.flow.take_alone(queue, self._loop.time())
-        if run is None:
+        runs = self.flow.take_alone(queue, self._loop.time())
+        if runs is None:
             return False
-        connection.send([SUBMIT, [run]])
+        connection.send([SUBMIT, runs])
         if not self._is_watched:
             self._watch()
         return True
@@ -583,6 +584,7 @@ class PartitionLink:
             if self._route is None or epoch > self._route.epoch:  # Trust the epoch that the SessionActor itself reports.
                 self._route = Route(epoch, connection.peer)
                 self._routes.note(log, self._route)
+            self.flow.has_predecessors = connection.version >= PREDECESSORS_SINCE
             self.flow.was_restored = bool(self._routes.restores.restore_id)
             self._routes.dialer.answered()
             self._set_trouble("")

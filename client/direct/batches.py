@@ -1,6 +1,6 @@
 """Atomic batches and deletions, which are sent as mutations (``protocol.sequencing.mutations``). Rules:
 
-1. A call first waits for the outcomes of the messages that this client has posted to the session under the same sender.
+1. A call first waits for the outcomes of the messages that this client has posted to the session.
 2. A batch with an idempotency key is sent as the only mutation of a producer that is named after the key. So a repeat is
    recognized, whichever process sends it.
 3. A batch without a key is sent under a random sender id, called a *channel* (see ``mutation_requests``). If the call ends
@@ -128,7 +128,7 @@ class Batches:
         session = mutation.session
         batch = mutation.batch
         producer = producer_of_key(key) if key is not None else None
-        await self._await_earlier_posts(session, sender)
+        await self._await_earlier_posts(session)
         try:
             if producer is None:
                 sender_id, result = await self._send_on_channel(mutation, sender)
@@ -151,7 +151,7 @@ class Batches:
         if check_writable(session).startswith(POSITIONS):
             raise InvalidSession(f"session {session!r} holds read positions: remove them with read(session, None)")
         mutation = Mutation(session, DELETE, if_head=_if_head(expected_seq))
-        await self._await_earlier_posts(session, sender)
+        await self._await_earlier_posts(session)
         try:
             result = await self._grants.delete_with_grants(mutation, sender)
         except Unavailable as error:
@@ -160,11 +160,11 @@ class Batches:
             raise UnexpectedSeq(session, mutation.if_head, result.head)
         return result.outcome == MutationOutcome.DONE
 
-    async def _await_earlier_posts(self, session: str, sender: str) -> None:
-        queue = self._outbox.queues.get((session, sender))
-        if queue is None or not queue.bodies:
+    async def _await_earlier_posts(self, session: str) -> None:
+        queue = self._outbox.queues.get(session)
+        if queue is None or not queue.messages:
             return
-        if self._links.trouble and all(n in queue.refusals for n in range(queue.first_n, queue.next_n)):
+        if self._links.trouble and len(queue.refusals) == queue.messages:
             return  # These are given up, and never sent again. A full system logs that only after a deletion has made room.
         settled: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._outbox.flush(settled, [queue])
@@ -173,7 +173,7 @@ class Batches:
                 async with asyncio.timeout_at(self._links.deadline()):
                     await settled
         except TimeoutError:
-            text = f"earlier messages of {sender!r} to session {session!r} are not acked yet, so this call sent nothing"
+            text = f"earlier messages to session {session!r} are not acked yet, so this call sent nothing"
             raise Unavailable(f"{text}: {self._links.trouble or 'try again later'}") from None
 
     async def _send_on_channel(self, mutation: Mutation, sender: str) -> tuple[str, MutationResult]:

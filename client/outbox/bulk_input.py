@@ -2,94 +2,147 @@
 
 1. Each message gets the checks of `post`, and an error names the message's position.
 2. A body is copied as soon as it is read, because a generator may reuse its buffer.
-3. An input is read only as far as an empty outbox could hold it, so an endless generator gets an error.
+3. Counts and lengths are checked before anything is copied, and an input is read only as far as an empty outbox could hold it.
+   So an oversized call fails at once, and an endless generator gets an error.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import sys
+from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
 from contextlib import suppress
-from itertools import repeat
-from typing import Any, TypeVar
+from operator import add
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
-from trilogue.actors.protocol.errors import InvalidHeaders, InvalidKey, TrilogueError, UsageError
-from trilogue.actors.protocol.format.headers import BatchHeaders, Content, content_of, pack_headers
-from trilogue.actors.protocol.ids import check_key
+from trilogue.actors.protocol.errors import InvalidHeaders, InvalidKey, InvalidSender, TrilogueError, UsageError
+from trilogue.actors.protocol.format.headers import BatchHeaders, pack_headers, pack_plain_headers
+from trilogue.actors.protocol.ids import check_key, check_sender
 from trilogue.actors.protocol.limits import Limits
 from trilogue.client.outbox.outbox import ManyMessages, as_bytes, at_position, check_capacity, check_size
 
+if TYPE_CHECKING:
+    import pyarrow
+
 T = TypeVar("T")
 
+Messages: TypeAlias = "Iterable[tuple[str, bytes]] | pyarrow.Table | pyarrow.RecordBatch"
+"""Pairs of a session and a body, or a table with one row for each message."""
+Senders = str | Sequence[str | None] | None
+"""One sender for all messages, or a list with the sender of each. None stands for the client's own."""
 Keys = Sequence[str | None] | None
 """A list with the idempotency key of each message, or None for a message that has none."""
 
+PACKED_AT_ONCE_MESSAGES: Final = 1024
 
-def read_messages(messages: Iterable[tuple[str, bytes]], keys: Keys, headers: BatchHeaders, limits: Limits) -> ManyMessages:
-    """Return the validated messages. The outbox checks the names of their sessions."""
-    sessions, bodies = _plain_columns(messages) or _copied_columns(messages, limits)
-    contents: Sequence[Content] = bodies
-    if isinstance(headers, list | tuple):
-        _check_length("headers", headers, len(bodies), InvalidHeaders)
-        contents = [*map(content_of, bodies, _each(pack_headers, headers))]
-    elif packed := pack_headers(headers):  # type: ignore[arg-type]
-        contents = [*map(content_of, bodies, repeat(packed))]
+
+def read_messages(messages: Messages, sender: Senders, keys: Keys, headers: BatchHeaders, limits: Limits) -> ManyMessages:
+    """Return the validated messages. The outbox checks the names of their sessions, and those in a list of senders."""
+    default, senders = (sender, None) if sender is None or isinstance(sender, str) else (None, sender)
+    if default is not None:
+        check_sender(default)
+    arrow = sys.modules.get("pyarrow")  # It is slow to load, and a program that has a table has loaded it.
+    if arrow is not None and isinstance(messages, arrow.Table | arrow.RecordBatch):
+        from trilogue.client.outbox.arrow_input import read_table
+
+        sessions, bodies, senders, keys, headers = read_table(messages, senders, keys, headers, limits)
+    else:
+        sessions, bodies = _read_pairs(messages, limits)
+    if senders is not None:
+        _check_length("senders", senders, len(bodies), InvalidSender)
+        senders = [*senders]
+    sizes = [*map(len, bodies)]
+    _check_sizes(sizes, limits)
+    packed = _packed(headers, sizes, limits)
+    if packed is not None:
+        sizes = [*map(add, sizes, map(len, packed))]
+        _check_sizes(sizes, limits)
     if keys is not None:
         _check_length("keys", keys, len(bodies), InvalidKey)
-        keys = _each(lambda key: key if key is None else check_key(key), keys)
-    many = ManyMessages(sessions, contents, keys, has_headers=contents is not bodies)
-    if max(many.sizes, default=0) > limits.body_bytes_max:
-        _each(lambda size: check_size(size, limits), many.sizes)
-    return many
+        keys = [*keys]
+        sizes = [*map(add, sizes, _each(_key_bytes, keys))]
+    return ManyMessages(sessions, default, senders, bodies, packed, keys, sizes, sum(sizes))
 
 
-def _plain_columns(messages: Iterable[tuple[str, bytes]]) -> tuple[list[str], list[bytes]] | None:
-    """Return the sessions and bodies of a list of pairs that needs no copies, or None for any other input."""
+def _read_pairs(messages: Iterable[tuple[str, bytes]], limits: Limits) -> tuple[list[str], list[bytes]]:
+    """Return the sessions and the bodies (rules 2 and 3)."""
+    if isinstance(messages, bytes | bytearray | memoryview | str | Mapping | set | frozenset):
+        raise TypeError(f"the messages must be a list of pairs, not {type(messages).__name__}: pass [(session, body), …]")
+    if isinstance(messages, Sized):
+        check_capacity(len(messages), 0, limits)
+    bodies: list[bytes]
     if isinstance(messages, list | tuple):
         with suppress(TypeError, ValueError):
             bodies = [body for _, body in messages]
             if {*map(type, bodies)} == {bytes}:
                 return [session for session, _ in messages], bodies
-    return None
-
-
-def _copied_columns(messages: Iterable[tuple[str, bytes]], limits: Limits) -> tuple[list[str], list[bytes]]:
-    """Return the sessions and bodies of any input (rules 2 and 3)."""
-    if isinstance(messages, bytes | bytearray | memoryview | str | Mapping | set | frozenset):
-        raise TypeError(f"the messages must be a list of pairs, not {type(messages).__name__}: pass [(session, body), …]")
     sessions: list[str] = []
-    bodies: list[bytes] = []
+    bodies = []
     size = 0
     for position, message in enumerate(messages):
         try:
             session, body = message
         except (TypeError, ValueError):
             raise _no_pair(message, position) from None
-        if type(body) is not bytes:
+        if type(body) is not bytes or len(body) > limits.body_bytes_max:
             if isinstance(message, Mapping | str | bytes):  # Its two keys, characters or bytes were unpacked.
                 raise _no_pair(message, position)
-            body = _checked(as_bytes, body, position)
+            body = _checked(lambda one: _copy_of(one, limits), body, position)
         sessions.append(session)
         bodies.append(body)
         size += len(body)
         if position >= limits.outbox_messages_max or size > limits.outbox_bytes_max:
-            _checked(lambda last: check_size(len(last), limits), body, position)
             check_capacity(position + 1, size, limits)
     return sessions, bodies
 
 
+def _copy_of(body: object, limits: Limits) -> bytes:
+    if isinstance(body, bytes | bytearray | memoryview):
+        check_size(body.nbytes if isinstance(body, memoryview) else len(body), limits)
+    return as_bytes(body)
+
+
 def _no_pair(message: object, position: int) -> Exception:
-    return at_position(position, TypeError(f"pass a pair (session, body), not {message!r:.60}"))
+    length = f" of length {len(message)}" if isinstance(message, list | tuple) else ""
+    return at_position(position, TypeError(f"pass a pair (session, body), not {type(message).__name__}{length}"))
+
+
+def _check_sizes(sizes: list[int], limits: Limits) -> None:
+    if max(sizes, default=0) > limits.body_bytes_max:
+        _each(lambda size: check_size(size, limits), sizes)
+    check_capacity(len(sizes), sum(sizes), limits)
+
+
+def _packed(headers: BatchHeaders, body_sizes: list[int], limits: Limits) -> list[bytes] | None:
+    """Return the packed headers of each message, or None if the call has none (rule 3)."""
+    if not isinstance(headers, list | tuple):
+        shared = pack_headers(headers)  # type: ignore[arg-type]
+        return [shared] * len(body_sizes) if shared else None
+    _check_length("headers", headers, len(body_sizes), InvalidHeaders)
+    packed: list[bytes] = []
+    size = sum(body_sizes)
+    for start in range(0, len(headers), PACKED_AT_ONCE_MESSAGES):
+        part = headers[start : start + PACKED_AT_ONCE_MESSAGES]
+        packed += pack_plain_headers(part) or _each(pack_headers, part, start)
+        size += sum(map(len, packed[start:]))
+        check_capacity(len(headers), size, limits)
+    return packed
+
+
+def _key_bytes(key: object) -> int:
+    return 0 if key is None else len(check_key(key).encode())
 
 
 def _check_length(name: str, items: object, messages: int, refusal: type[UsageError]) -> None:
     if not isinstance(items, list | tuple):
-        raise refusal(f"{name} must be a list, not {type(items).__name__}: pass one item for each message")
+        raise refusal(f"the {name} must be a list, not {type(items).__name__}: pass one item for each message")
     if len(items) != messages:
         raise refusal(f"the list of {name} has {len(items)} items, not {messages}: pass one for each message")
 
 
-def _each(check: Callable[[Any], T], items: Iterable[Any]) -> list[T]:
-    return [_checked(check, item, position) for position, item in enumerate(items)]
+def _each(check: Callable[[Any], T], items: Sequence[Any], start: int = 0) -> list[T]:
+    with suppress(TrilogueError, TypeError):
+        return [*map(check, items)]
+    return [_checked(check, item, position) for position, item in enumerate(items, start)]
 
 
 def _checked(check: Callable[[Any], T], item: object, position: int) -> T:

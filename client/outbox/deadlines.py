@@ -16,10 +16,10 @@ from math import isfinite
 
 from trilogue.actors.protocol.errors import GivenUp, InvalidRange, TrilogueError
 from trilogue.actors.protocol.plain_numbers import plain_number
-from trilogue.client.outbox.bulk_posts import future_of, messages_of
+from trilogue.client.outbox.bulk_posts import Waiter, future_of, messages_of
 from trilogue.client.outbox.failures import mark_seen, post_future_of
 from trilogue.client.outbox.outbox import Outbox
-from trilogue.client.outbox.sender_queue import GIVEN_UP_BEFORE, SenderQueue, Waiter
+from trilogue.client.outbox.session_queue import GIVEN_UP_BEFORE, WAITER, PendingMessage, SessionQueue, message_in
 
 DEADLINES_PRUNED_FROM = 1024
 CANCELLED = "was cancelled"
@@ -36,37 +36,28 @@ def check_deadline(deadline_s: float) -> float:
 class GiveUpRequest:
     """Tracks one message that is given up at its deadline or by `cancel`."""
 
-    __slots__ = ("is_durable", "place", "queue", "trouble", "waiter", "was_submitted", "why")
+    __slots__ = ("is_durable", "queue", "ticket", "trouble", "was_submitted", "why")
 
-    def __init__(self, queue: SenderQueue, place: int, waiter: Waiter, why: str) -> None:
+    def __init__(self, queue: SessionQueue, ticket: int, why: str) -> None:
         self.queue = queue
-        self.place = place
-        self.waiter = waiter
+        self.ticket = ticket
         self.why = why
         self.trouble = ""  # The client's problem at the deadline, if it had one.
         self.is_durable = False  # True once the outbox file records that the message was given up.
         self.was_submitted: bool | None = None  # Set when the message is given up: whether it had been submitted.
 
     @property
-    def n(self) -> int:
-        """The message's current number, which renumbering can change."""
-        return self.place - self.queue.shift
+    def unanswered(self) -> PendingMessage | None:
+        """The message, unless its outcome is known."""
+        message = self.queue.find(self.ticket)
+        return None if message is None or (message.numbering, message.n) in self.queue.early else message
 
-    @property
-    def is_queued(self) -> bool:
-        """Whether the message is still in its queue. If it was refused before it was saved, its number may be reused."""
-        queue = self.queue
-        return queue.first_n <= self.n < queue.next_n and queue.futures[self.n - queue.first_n] is self.waiter
-
-    @property
-    def has_outcome(self) -> bool:
-        """Whether the message's outcome is known."""
-        return not self.is_queued or any(first <= self.n < first + early.messages for first, early in self.queue.early.items())
-
-    def error(self, may_be_stored: bool) -> GivenUp:
+    def error(self, message: PendingMessage, may_be_stored: bool) -> GivenUp:
         """Return the `GivenUp` error for the message's waiter."""
         known = "it may have been stored, once: read the session" if may_be_stored else "it is not stored, and never will be"
-        text = f"a message of {self.queue.sender!r} in session {self.queue.session!r} {self.why}, and was given up: {known}"
+        text = (
+            f"a message of {message.numbering.sender!r} in session {self.queue.session!r} {self.why}, and was given up: {known}"
+        )
         return GivenUp(f"{text}; {self.trouble}" if self.trouble else text, may_be_stored)
 
 
@@ -81,13 +72,13 @@ class Deadlines:
         self._order = count()
         self._prune_at = DEADLINES_PRUNED_FROM
 
-    def watch(self, queue: SenderQueue, waiter: Waiter, due: float, deadline_s: float) -> None:
-        """Give up the queue's newest message at time `due`."""
-        request = GiveUpRequest(queue, queue.next_n - 1 + queue.shift, waiter, f"had no answer within {deadline_s:g} s")
+    def watch(self, queue: SessionQueue, ticket: int, due: float, deadline_s: float) -> None:
+        """Give up one of the queue's newest messages at time `due`."""
+        request = GiveUpRequest(queue, ticket, f"had no answer within {deadline_s:g} s")
         heappush(self._due, (due, next(self._order), request))
         queue.mark_urgent()
         if len(self._due) > self._prune_at:
-            self._due = [(at, order, one) for at, order, one in self._due if not one.has_outcome]
+            self._due = [(at, order, one) for at, order, one in self._due if one.ticket >= one.queue.first_ticket]
             heapify(self._due)
             self._prune_at = max(DEADLINES_PRUNED_FROM, 2 * len(self._due))
 
@@ -96,16 +87,16 @@ class Deadlines:
 
         This scans all messages, which takes a few milliseconds for a full outbox.
         """
-        unsent: list[GiveUpRequest] = []
+        unsent: list[PendingMessage] = []
         for queue in self._outbox.queues.values():
-            first = max(queue.submitted_n + 1, queue.first_n)
-            for n, waiter in enumerate(queue.futures[first - queue.first_n :], first):
+            first = queue.count_upto(queue.submitted) if queue.fields else 0
+            for at, waiter in enumerate(queue.column(WAITER, first, queue.messages), first):
                 if waiter is not None and future_of(waiter) is future:
-                    unsent.append(GiveUpRequest(queue, n + queue.shift, waiter, CANCELLED))
-            if unsent and len(unsent) == messages_of(unsent[0].waiter):
-                for request in unsent:
-                    if request.n not in request.queue.refusals:
-                        self._give_up(request)
+                    unsent.append(message_in(queue.fields, at))
+            if unsent and unsent[0].waiter is not None and len(unsent) == messages_of(unsent[0].waiter):
+                for message in unsent:
+                    if message.ticket not in message.numbering.queue.refusals:
+                        self._give_up(GiveUpRequest(message.numbering.queue, message.ticket, CANCELLED), message)
                 return True
         return False
 
@@ -116,12 +107,12 @@ class Deadlines:
             if due > now:
                 return due
             heappop(self._due)
-            if request.has_outcome or request.queue.stopped is not None:
+            if (message := request.unanswered) is None:
                 continue
             if request.was_submitted is None:
-                if request.n not in request.queue.refusals:
+                if request.ticket not in request.queue.refusals:
                     request.trouble = self.trouble()
-                    self._give_up(request)
+                    self._give_up(request, message)
                     heappush(self._due, (due + self._settle_s, next(self._order), request))
             elif request.is_durable:
                 self._notify(request, may_be_stored=True)
@@ -138,25 +129,26 @@ class Deadlines:
     def _notify(self, request: GiveUpRequest, may_be_stored: bool) -> None:
         """Fail the message with `GivenUp`, unless it has an outcome."""
         queue = request.queue
-        if not request.is_queued or queue.refusals.get(request.n) is GIVEN_UP_BEFORE:
+        message = queue.find(request.ticket)
+        if message is None or queue.refusals.get(request.ticket) is GIVEN_UP_BEFORE:
             return
-        queue.refusals[request.n] = GIVEN_UP_BEFORE
+        queue.refusals[request.ticket] = GIVEN_UP_BEFORE
+        error = request.error(message, may_be_stored)
         if request.why != CANCELLED or may_be_stored:
-            queue.fail_flushes(request.n, request.error(may_be_stored))
-            self._outbox.failures.fail(queue, request.waiter, request.error(may_be_stored))
-        elif not request.waiter.done():
-            request.waiter.set_exception(request.error(may_be_stored))
-            if (future := post_future_of(request.waiter)) is not None:
+            queue.fail_flushes(request.ticket, error)
+            self._outbox.failures.fail(message, error)
+        elif message.waiter is not None and not message.waiter.done():
+            message.waiter.set_exception(error)
+            if (future := post_future_of(message.waiter)) is not None:
                 mark_seen(future)
 
-    def _give_up(self, request: GiveUpRequest) -> None:
+    def _give_up(self, request: GiveUpRequest, message: PendingMessage) -> None:
         queue = request.queue
-        n = request.n
-        request.was_submitted = n <= queue.submitted_n
+        request.was_submitted = request.ticket <= queue.submitted
         if queue.flow is not None:
-            queue.flow.give_up(queue, [n], request.error(may_be_stored=False))
+            queue.flow.give_up(queue, [request.ticket], request.error(message, may_be_stored=False))
         else:
-            queue.refusals[n] = request.error(may_be_stored=False)
+            queue.refusals[request.ticket] = request.error(message, may_be_stored=False)
 
         def saved(failure: TrilogueError | None) -> None:
             request.is_durable = True
@@ -164,4 +156,4 @@ class Deadlines:
                 # After a disk failure the file may not mark the message as given up, so the next process may send it.
                 self._notify(request, may_be_stored=failure is not None)
 
-        self._outbox.give_up(queue, n, saved)
+        self._outbox.give_up(queue, request.ticket, saved)

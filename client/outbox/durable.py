@@ -1,35 +1,57 @@
 """The durable outbox: decides which messages go into which commit, and when they can be deleted from the file. Pure.
 
 ``sqlite_file`` executes each commit that is passed to `start`, and then calls `committed`. Messages that are committed together
-form a *batch*. A message is *settled* once it has an outcome. A `SenderQueue` is the queue of one sender in one session. Rules:
+form a *batch*. A message is *settled* once it has an outcome. Rules:
 
 1. A message is submitted only after its commit has returned, so a number is never reused for another body after a crash (G5).
 2. One commit is in flight at a time. Messages that are enqueued meanwhile go into the next commit. There is no timer.
 3. A batch is deleted once all its messages are settled. The same or an earlier transaction records the first unsettled number
-   of each queue in the batch. Deletes are added to the next commit. If there is nothing to save, they get their own commit
+   of each numbering in the batch. Deletes are added to the next commit. If there is nothing to save, they get their own commit
    after a short delay.
 4. When a message is given up, its number is recorded in the commit that saves the message, or in a later commit. Only then does
    its waiter get the error.
-5. When a queue is renumbered, a single commit saves all its messages under the new numbers and retires the old numbering.
+5. When a sender is renumbered, a single commit saves all messages of that session again and retires the old numbering. If a
+   file has a number twice, the later place counts.
 6. A commit that finds the disk full is retried until there is space, and its messages wait. From the fourth failure on, all
    messages that are not in the file are refused. They are stored nowhere, so their numbers can be reused (G8).
 7. A reader's cursor never moves backwards: the higher of two confirmations is written.
 8. `prune` runs periodically. If it finds a batch partly settled twice in a row, the batch is rewritten without its settled
    messages.
+9. A session's messages are in the file in the order of its queue, so the next process sends them in that order.
 """
 
 from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import compress, count, pairwise, repeat
+from operator import is_not
 from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.errors import ClientClosed, OutboxDiskFull, OutboxUnusable, TrilogueError, counted
+from trilogue.actors.protocol.ids import sender_id_of
 from trilogue.actors.protocol.limits import OUTBOX_DELETABLE_MAX, OUTBOX_DISK_TRIES, Limits
 from trilogue.client.outbox.outbox import OnDurable, Outbox
-from trilogue.client.outbox.sender_queue import GIVEN_UP_BEFORE, Attachment, SenderQueue
+from trilogue.client.outbox.session_queue import (
+    BODY,
+    GIVEN_UP_BEFORE,
+    HEADERS,
+    KEY,
+    MESSAGE_OVERHEAD_BYTES,
+    NUMBERING,
+    SENT_AT,
+    SIZE,
+    TICKET,
+    WIDTH,
+    Attachment,
+    N,
+    Numbering,
+    SessionQueue,
+    fit,
+    messages_in,
+)
 
-PIGGYBACK_QUEUES_MAX = 64
+PIGGYBACK_NUMBERINGS_MAX = 64
 
 QueueRow = tuple[str, str, str, int, int]  # session, sender, outbox_id, next_n, retired
 NumberRow = tuple[str, str, str, int]  # session, sender, outbox_id, n
@@ -57,11 +79,11 @@ class OutboxCommit(NamedTuple):
     runs: list[StoredRun]
     queues: list[QueueRow]
     delete: list[int]
-    outbox_id: str | None  # The outbox id for new sender queues, or None to keep the current id.
-    forget_retired: bool  # Delete the rows of retired sender queues, because no batch refers to them any more.
+    outbox_id: str | None  # The outbox id for new queues, or None to keep the current id.
+    forget_retired: bool  # Delete the rows of retired queues, because no batch refers to them any more.
     cursors: tuple[CursorRow, ...] = ()
     given_up: tuple[NumberRow, ...] = ()
-    settled: tuple[NumberRow, ...] = ()  # In each sender queue, `given_up` rows below this number can be deleted.
+    settled: tuple[NumberRow, ...] = ()  # In each queue, `given_up` rows below this number can be deleted.
     prune: tuple[int, ...] = ()  # The batches to rewrite without their settled messages.
     attachments: tuple[AttachmentRow, ...] = ()  # Those of `runs`.
     system: str | None = None  # The file's system, or None to keep it.
@@ -80,34 +102,59 @@ class OutboxContents(NamedTuple):
 
 
 class FileBatch:
-    """A batch in the file. `unsettled` counts the sender queues that still have a pending message in it."""
+    """A batch in the file. `unsettled` counts the queues that still have a pending message in it."""
 
-    __slots__ = ("bytes", "id", "messages", "queues", "unsettled")
+    __slots__ = ("bytes", "id", "messages", "numberings", "unsettled")
 
     def __init__(self, number: int) -> None:
         self.id = number
         self.unsettled = 0
-        self.queues: list[SenderQueue] = []
+        self.numberings: list[Numbering] = []
         self.messages = self.bytes = 0
 
-    def add(self, queue: SenderQueue, last_n: int, messages: int, size: int) -> None:
-        """Record that the batch holds `messages` messages of this sender queue, up to number `last_n`."""
+    def add(self, queue: SessionQueue, first: int, end: int, size: int) -> int:
+        """Record that the batch holds the queue's messages from index `first` to `end`, and return the last one's ticket."""
         self.unsettled += 1
-        self.queues.append(queue)
-        self.messages += messages
+        self.numberings += {*queue.column(NUMBERING, first, end)}
+        self.messages += end - first
         self.bytes += size
         if queue.batches is None:
             queue.batches = deque()
-        queue.batches.append((last_n, self))
+        ticket: int = queue.fields[(end - 1) * WIDTH + TICKET]
+        queue.batches.append((ticket, self))
+        return ticket
 
 
 class QueueSlice(NamedTuple):
-    """The messages of one sender queue in the commit that is in flight."""
+    """The messages of one queue in the commit that is in flight."""
 
-    queue: SenderQueue
-    outbox_id: str
-    messages: int
-    size_bytes: int
+    queue: SessionQueue
+    last_ticket: int
+    runs: list[StoredRun]
+
+
+def stored_runs(queue: SessionQueue, first: int, end: int) -> list[StoredRun]:
+    """Return the runs of the queue's messages from index `first` to `end`."""
+    bounds = [first, end]
+    if not queue.is_one_run(first, end):
+        numberings = queue.column(NUMBERING, first, end)
+        bounds[1:1] = compress(count(first + 1), map(is_not, numberings, numberings[1:]))
+    runs: list[StoredRun] = []
+    fields = queue.fields
+    for at, upto in pairwise(bounds):
+        start, stop = at * WIDTH, upto * WIDTH
+        numbering = fields[start + NUMBERING]
+        times, bodies = fields[start + SENT_AT : stop : WIDTH], fields[start + BODY : stop : WIDTH]
+        keys, headers = fields[start + KEY : stop : WIDTH], fields[start + HEADERS : stop : WIDTH]
+        more = (keys, headers) if any(headers) else (keys,) if any(keys) else ()
+        runs.append([queue.session, numbering.sender, numbering.outbox_id, fields[start + N], times, bodies, *more])
+    return runs
+
+
+def _number_of(queue: SessionQueue, ticket: int) -> NumberRow | None:
+    """Return the current number of a message, or None if it has left its queue."""
+    message = queue.find(ticket)
+    return message and (queue.session, message.numbering.sender, message.numbering.outbox_id, message.n)
 
 
 class _Saver(NamedTuple):
@@ -121,19 +168,19 @@ class GivenUpNumbers:
     """Tracks which given-up message numbers must be written to the file, and which can be deleted from it."""
 
     def __init__(self) -> None:
-        # The int is `n + queue.shift`, which stays the same when the queue is renumbered.
-        self._waiting: list[tuple[SenderQueue, int, OnDurable]] = []
-        self._in_flight: list[tuple[SenderQueue, int, OnDurable]] = []
-        self._in_file: dict[tuple[str, str, str], int] = {}  # The highest given-up number of each sender queue.
+        # The int is the message's ticket, which stays the same when it is renumbered.
+        self._waiting: list[tuple[SessionQueue, int, OnDurable]] = []
+        self._in_flight: list[tuple[SessionQueue, int, OnDurable]] = []
+        self._in_file: dict[tuple[str, str, str], int] = {}  # The highest given-up number of each queue.
 
     @property
     def due(self) -> bool:
         """Whether any number is waiting to be written."""
         return bool(self._waiting)
 
-    def add(self, queue: SenderQueue, n: int, notify: OnDurable) -> None:
-        """Schedule this number for a later commit, and call `notify` when it is durable."""
-        self._waiting.append((queue, n + queue.shift, notify))
+    def add(self, queue: SessionQueue, ticket: int, notify: OnDurable) -> None:
+        """Schedule this message's number for a later commit, and call `notify` when it is durable."""
+        self._waiting.append((queue, ticket, notify))
 
     def found(self, rows: Iterable[NumberRow]) -> None:
         """Record that these numbers are in the file."""
@@ -141,24 +188,23 @@ class GivenUpNumbers:
             key = (session, sender, outbox_id)
             self._in_file[key] = max(n, self._in_file.get(key, 0))
 
-    def take(self, saving: Mapping[SenderQueue, int]) -> tuple[NumberRow, ...]:
-        """Return the rows for the next commit. `saving` maps each sender queue to its number of messages in that commit."""
+    def take(self, saving: Mapping[SessionQueue, int]) -> tuple[NumberRow, ...]:
+        """Return the rows for the next commit. `saving` maps each queue to the ticket of its last message in that commit."""
         rows: list[NumberRow] = []
         waiting, self._waiting = self._waiting, []
-        for queue, place, notify in waiting:
-            n = place - queue.shift
-            if n < queue.first_n:
+        for queue, ticket, notify in waiting:
+            if (row := _number_of(queue, ticket)) is None:
                 continue  # The message is already settled.
-            if n < queue.first_n + queue.saved + saving.get(queue, 0):
-                rows.append((queue.session, queue.sender, queue.outbox_id, n))
-                self._in_flight.append((queue, place, notify))
+            if queue.count_upto(ticket) <= queue.saved or ticket <= saving.get(queue, 0):
+                rows.append(row)
+                self._in_flight.append((queue, ticket, notify))
             else:
-                self._waiting.append((queue, place, notify))
+                self._waiting.append((queue, ticket, notify))
         self.found(rows)
         return tuple(rows)
 
     def settled(self, queues: Iterable[QueueRow]) -> tuple[NumberRow, ...]:
-        """Return, per sender queue, the first unsettled number. The `given_up` rows below that number can be deleted."""
+        """Return, per queue, the first unsettled number. The `given_up` rows below that number can be deleted."""
         rows: list[NumberRow] = []
         for session, sender, outbox_id, next_n, _ in queues if self._in_file else ():
             key = (session, sender, outbox_id)
@@ -174,14 +220,10 @@ class GivenUpNumbers:
         They need not wait for space: any commit that saves such a message also records it as given up.
         """
         for entries in (self._waiting, self._in_flight):
-            for at, (queue, place, notify) in enumerate(entries):
-                if place - queue.shift >= queue.first_n + queue.saved:
-                    entries[at] = (queue, place, _ignore)
+            for at, (queue, ticket, notify) in enumerate(entries):
+                if queue.count_upto(ticket) > queue.saved:
+                    entries[at] = (queue, ticket, _ignore)
                     notify(None)
-
-    def drop(self) -> None:
-        """Forget the given-up numbers of unsaved messages that were removed from their sender queues."""
-        self._waiting = [(queue, place, notify) for queue, place, notify in self._waiting if place - queue.shift < queue.next_n]
 
     def committed(self, error: TrilogueError | None) -> None:
         """Notify the waiters of the finished commit. After an error nothing more is written, so all waiters get the error."""
@@ -221,20 +263,20 @@ class FileOutbox(Outbox):
         self._stored_id = self.outbox_id
         self._next_batch = 1
         self._live = 0  # Number of batches in the file.
-        # The commit in flight, the messages that it saves, and the number of sender queues that it saves completely.
+        # The commit in flight, the messages that it saves, and the number of queues that it saves completely.
         self._in_flight: tuple[OutboxCommit, list[QueueSlice], int] | None = None
         self._awaits_space = False  # True while a commit that found the disk full waits for its retry.
-        self._marks_done = 0  # How many times a commit has saved a sender queue completely.
+        self._marks_done = 0  # How many times a commit has saved a queue completely.
         self._savers: deque[_Saver] = deque()
-        self._rows: list[QueueRow] = []  # Final rows of retired or stopped sender queues, for the next commit.
-        self._retired = False  # True if the file has rows of retired sender queues.
+        self._rows: list[QueueRow] = []  # Final rows of retired or stopped queues, for the next commit.
+        self._retired = False  # True if the file has rows of retired queues.
         self._released: list[FileBatch] = []  # Batches whose messages the next commit stores under new numbers.
-        self._renamed: set[SenderQueue] = set()  # Renumbered sender queues for the next commit.
-        self._renaming: set[SenderQueue] = set()  # Renumbered sender queues in the commit in flight.
+        self._renamed: set[SessionQueue] = set()  # Renumbered queues for the next commit.
+        self._renaming: set[SessionQueue] = set()  # Renumbered queues in the commit in flight.
         self._partly_settled: dict[FileBatch, bool] = {}  # The value is whether `prune` has already seen the batch.
         self._prunable: list[FileBatch] = []  # Batches that the next commit rewrites.
         self._deletable: list[FileBatch] = []
-        self._deletable_queues: dict[SenderQueue, None] = {}
+        self._deletable_numberings: dict[Numbering, None] = {}
         self._deletable_messages = self._deletable_bytes = 0
         self._cursors: dict[tuple[str, str], int] = {}  # Confirmed seqs for the next commit, by name and session.
         self._confirmers: list[OnDurable] = []  # `confirm` callbacks that wait for the next commit.
@@ -253,7 +295,7 @@ class FileOutbox(Outbox):
             numbers[(session, sender, outbox_id)] = next_n
             self._retired |= bool(retired)
             if not retired:
-                self._adopt(SenderQueue(session, sender, outbox_id, next_n))
+                self._adopt(session, sender, outbox_id, next_n)
         for number, runs in stored.batches:
             batch = FileBatch(number)
             self._live += 1
@@ -265,19 +307,20 @@ class FileOutbox(Outbox):
             elif batch.messages < sum(len(bodies) for _, _, _, _, _, bodies, *_ in runs):
                 self._partly_settled[batch] = False
         self._given_up.found(stored.given_up)
-        for session, sender, outbox_id, n in stored.given_up:
-            given = self.queues.get((session, sender))
-            if given is not None and given.outbox_id == outbox_id and given.first_n <= n < given.next_n:
-                given.refusals[n] = GIVEN_UP_BEFORE
-        for row in stored.attachments:
-            owner = self.queues.get((row.session, row.sender))
-            if owner is not None and owner.outbox_id == row.outbox_id and owner.first_n <= row.n < owner.next_n:
-                self.attach(owner, row.n, Attachment(row.group, row.parts))
+        given_up = {*stored.given_up}
+        attachments = {(row.session, row.sender, row.outbox_id, row.n): row for row in stored.attachments}
+        marked = {session for session, *_ in (*given_up, *attachments)}
         for queue in self.queues.values():
-            queue.submitted_n = queue.next_n - 1  # A previous process may have submitted all these messages.
-            self.saved(queue, len(queue.bodies), queue.size_bytes)
-            self.messages += queue.saved
-            self.bytes += queue.saved_bytes + queue.key_bytes
+            if queue.fields:
+                queue.submitted = queue.last_ticket  # A previous process may have submitted all these messages.
+                queue.saved = queue.messages
+                self.messages += queue.saved
+                self.bytes += sum(queue.fields[SIZE::WIDTH])
+            for ticket, numbering, n, *_ in messages_in(queue.fields) if queue.session in marked else ():
+                if (name := (queue.session, numbering.sender, numbering.outbox_id, n)) in given_up:
+                    queue.refusals[ticket] = GIVEN_UP_BEFORE
+                if (row := attachments.get(name)) is not None:
+                    self.attach(queue, ticket, Attachment(row.group, row.parts))
         if stored.log_is_lost:
             self._restart_numbering()
 
@@ -287,8 +330,9 @@ class FileOutbox(Outbox):
         error = OutboxUnusable(f"{text}: messages that the previous process had accepted may be lost; this client continues")
         self.failures.add("the outbox file", error)
         self.forget_idle()
-        for queue in self.queues.values():
-            queue.conflicted = True  # Queued messages keep their numbers; later messages get a new outbox id.
+        for numbering in self.numberings.values():
+            # Queued messages keep their numbers; later messages get a new outbox id.
+            numbering.queue.conflicted += (numbering,)
 
     def belong_to(self, system: str, *, is_moving: bool) -> None:
         """Record the file's system. After a move, the same commit renumbers all messages, because it knows no old number."""
@@ -297,14 +341,16 @@ class FileOutbox(Outbox):
         if is_moving:
             self.forget_idle()
             for queue in [*self.queues.values()]:
-                self.rename(queue)
+                self.rename(queue, [*dict.fromkeys(queue.fields[NUMBERING::WIDTH])])
         self.save()
 
-    def _adopt(self, queue: SenderQueue) -> None:
-        if (queue.session, queue.sender) in self.queues:
-            text = f"the outbox {self.path} has two numberings for sender {queue.sender!r} in session {queue.session!r}"
+    def _adopt(self, session: str, sender: str, outbox_id: str, first_n: int) -> Numbering:
+        if (session, sender) in self.numberings:
+            text = f"the outbox {self.path} has two numberings for sender {sender!r} in session {session!r}"
             raise OutboxUnusable(f"{text}: use another file (this one is left as it is)")
-        self.queues[(queue.session, queue.sender)] = queue
+        numbering = Numbering(self.queue(session), sender, outbox_id, sender_id_of(sender, outbox_id), first_n)
+        self.numberings[(session, sender)] = numbering
+        return numbering
 
     def _restore_run(self, batch: FileBatch, run: StoredRun, numbers: dict[tuple[str, str, str], int]) -> None:
         session, sender, outbox_id, first_n, times, bodies, *more = run
@@ -312,16 +358,26 @@ class FileOutbox(Outbox):
         last_n = first_n + len(bodies) - 1
         if last_n < settled:
             return
-        queue = self.queues.get((session, sender))
-        if queue is None or queue.outbox_id != outbox_id:
-            queue = SenderQueue(session, sender, outbox_id, max(first_n, settled))
-            self._adopt(queue)
-        known = max(settled - first_n, 0)
-        if first_n + known != queue.next_n:
-            text = f"the outbox {self.path} lacks number {queue.next_n} of sender {sender!r} in session {session!r}"
+        start_n = max(first_n, settled)
+        numbering = self.numberings.get((session, sender))
+        if numbering is None or numbering.outbox_id != outbox_id:
+            numbering = self._adopt(session, sender, outbox_id, start_n)
+        queue = numbering.queue
+        if numbering.first_n <= start_n <= numbering.last_n:  # Rule 5.
+            queue.remove(lambda message: message.numbering is numbering and message.n >= start_n)
+        elif start_n != numbering.last_n + 1:
+            text = f"the outbox {self.path} lacks number {numbering.last_n + 1} of sender {sender!r} in session {session!r}"
             raise OutboxUnusable(f"{text}: restore the file, or use another one (this one is left as it is)")
-        size = queue.restore(times[known:], bodies[known:], *(column[known:] for column in more))
-        batch.add(queue, last_n, len(bodies) - known, size)
+        numbering.last_n = numbering.submitted_n = last_n
+        keys = more[0] if more else repeat(None)
+        packed = more[1] if more[1:] else repeat(b"")
+        first = queue.messages
+        for n, sent_at_us, body, key, headers in zip(count(first_n), times, bodies, keys, packed):
+            if n >= start_n:
+                self.last_ticket += 1
+                size = len(body) + len(headers) + len((key or "").encode()) + MESSAGE_OVERHEAD_BYTES
+                queue.fields += (self.last_ticket, numbering, n, sent_at_us, body, headers, key, size, None)
+        batch.add(queue, first, queue.messages, sum(queue.column(SIZE, first, queue.messages)))
 
     # ------------------------------------------------------------------ commits
 
@@ -367,36 +423,29 @@ class FileOutbox(Outbox):
         delete = self._take_deletable(rows) if tidying or not saving or self._should_piggyback_deletes else []
         prunable, self._prunable = self._prunable, []
         if prunable:
-            rows += self._rows_of(dict.fromkeys(queue for one in prunable for queue in one.queues))
+            rows += self._rows_of(dict.fromkeys(numbering for one in prunable for numbering in one.numberings))
         forget = self._retired and self._live == 0 and not saving
         self._retired = (self._retired or any(retired for _, _, _, _, retired in rows)) and not forget
         if saving:
             self._next_batch += 1
             self._live += 1
-        runs: list[StoredRun] = []
-        attachments: tuple[AttachmentRow, ...] = ()
-        for queue, outbox_id, messages, _ in saving:
-            first = queue.saved
-            end = queue.saved + messages
-            is_plain = not queue.keys and not queue.has_headers
-            columns = (queue.times[first:end], queue.bodies[first:end]) if is_plain else queue.columns(first, end)
-            runs.append([queue.session, queue.sender, outbox_id, queue.first_n + first, *columns])
-            if queue.attachments:
-                attachments += tuple(
-                    AttachmentRow(queue.session, queue.sender, outbox_id, place - queue.shift, one.group, one.parts)
-                    for place, one in queue.attachments_of(first, end).items()
-                )
+        attachments = tuple(
+            AttachmentRow(*number, one.group, one.parts)
+            for queue, last_ticket, _ in saving
+            for ticket, one in (queue.attachments or {}).items()
+            if queue.count_upto(ticket) > queue.saved and ticket <= last_ticket and (number := _number_of(queue, ticket))
+        )
         cursors, self._cursors = self._cursors, {}
         self._confirming, self._confirmers = self._confirmers, []
         commit = OutboxCommit(
             batch_id=batch.id if saving else 0,
-            runs=runs,
+            runs=[run for one in saving for run in one.runs],
             queues=rows,
             delete=delete,
             outbox_id=self.outbox_id if self.outbox_id != self._stored_id else None,
             forget_retired=forget,
             cursors=tuple((name, session, seq) for (name, session), seq in cursors.items()),
-            given_up=self._given_up.take({one.queue: one.messages for one in saving}) if self._given_up.due else (),
+            given_up=self._given_up.take({one.queue: one.last_ticket for one in saving}) if self._given_up.due else (),
             settled=self._given_up.settled(rows),
             prune=tuple([one.id for one in prunable]),
             attachments=attachments,
@@ -418,15 +467,16 @@ class FileOutbox(Outbox):
         for queue in dirty:
             if room <= 0 and queue not in self._renamed:
                 break
-            messages = len(queue.bodies) - queue.saved
-            size = queue.size_bytes - queue.saved_bytes
-            if messages > 0 and size > room and queue not in self._renamed:
-                messages, size = queue.fit(queue.saved, len(queue.bodies), messages, room)
-            if messages > 0:
-                saving.append(QueueSlice(queue, queue.outbox_id, messages, size))
-                batch.add(queue, queue.first_n + queue.saved + messages - 1, messages, size)
-                room -= size + queue.overhead_bytes
-                if queue.saved + messages < len(queue.bodies):
+            first, end = queue.saved, queue.messages
+            if first < end:
+                sizes = queue.column(SIZE, first, end)
+                if (size := sum(sizes)) > room and queue not in self._renamed:
+                    messages, size = fit(sizes, room)
+                    end = first + messages
+                runs = stored_runs(queue, first, end)
+                saving.append(QueueSlice(queue, batch.add(queue, first, end, size), runs))
+                room -= size + len(runs) * queue.fields[NUMBERING].overhead_bytes
+                if end < queue.messages:
                     break
             queue.dirty = False
             done += 1
@@ -453,9 +503,13 @@ class FileOutbox(Outbox):
             return
         if commit.outbox_id is not None:
             self._stored_id = commit.outbox_id
-        for queue, outbox_id, messages, size in saving:
-            if queue.outbox_id == outbox_id and queue.stopped is None:  # Skip queues that were renumbered or stopped meanwhile.
-                self.saved(queue, messages, size)
+        for queue, last_ticket, _ in saving:
+            if queue not in self._renamed:  # Otherwise the commit had old numbers.
+                queue.saved = (
+                    queue.messages if queue.fields and queue.last_ticket == last_ticket else queue.count_upto(last_ticket)
+                )
+                if queue.flow is not None:
+                    queue.flow.ready(queue)
         self._marks_done += marks
         while self._savers and self._savers[0].marks <= self._marks_done:
             self._savers.popleft().notify(None)
@@ -491,12 +545,12 @@ class FileOutbox(Outbox):
         """Advance the named cursor to `seq` with the next commit, without starting one."""
         self._cursors[(name, session)] = max(seq, self._cursors.get((name, session), 0))
 
-    def give_up(self, queue: SenderQueue, n: int, notify: OnDurable) -> None:
-        """Record that number `n` was given up, and call `notify` when that is durable."""
+    def give_up(self, queue: SessionQueue, ticket: int, notify: OnDurable) -> None:
+        """Record that the message was given up, and call `notify` when that is durable."""
         if self.failed is not None:
             notify(self.failed)
             return
-        self._given_up.add(queue, n, notify)
+        self._given_up.add(queue, ticket, notify)
         if self._awaits_space:
             self._given_up.notify_unsaved()
         self.save()
@@ -508,7 +562,7 @@ class FileOutbox(Outbox):
         assert self._in_flight is not None
         commit, saving, marks = self._in_flight
         if self._given_up.due:
-            more = self._given_up.take({one.queue: one.messages for one in saving})
+            more = self._given_up.take({one.queue: one.last_ticket for one in saving})
             commit = commit._replace(given_up=commit.given_up + more)
             self._in_flight = commit, saving, marks
         self._awaits_space = False
@@ -527,32 +581,31 @@ class FileOutbox(Outbox):
         commit, saving, marks = self._in_flight
         error = OutboxDiskFull(f"{self.trouble}; unsaved messages are not stored: send them again afterwards")
         in_file = self._renamed | self._renaming  # The file has the messages of these queues under their old numbers.
-        kept: list[tuple[QueueSlice, StoredRun]] = []
-        for one, run in zip(saving, commit.runs, strict=True):
-            if one.queue in in_file or one.queue.outbox_id != one.outbox_id or not one.queue.batches:
-                kept.append((one, run))
+        kept: list[QueueSlice] = []
+        for one in saving:
+            if one.queue in in_file or not one.queue.batches:
+                kept.append(one)
             else:
                 _, batch = one.queue.batches.pop()
                 self._settle_part(batch)
         refused = self.refuse_unsaved([queue for queue in self.queues.values() if queue not in in_file], error)
         self.dirty = [queue for queue in self.dirty if queue.dirty]
-        self._given_up.drop()
-        kept_names = {(one.queue.session, one.queue.sender) for one, _ in kept}
+        kept_sessions = {one.queue.session for one in kept}
         commit = commit._replace(
             batch_id=commit.batch_id if kept else 0,
-            runs=[run for _, run in kept],
-            attachments=tuple(row for row in commit.attachments if (row.session, row.sender) in kept_names),
+            runs=[run for one in kept for run in one.runs],
+            attachments=tuple(row for row in commit.attachments if row.session in kept_sessions),
             given_up=self._without_freed(commit.given_up),
             outbox_id=commit.outbox_id or self._stored_id,  # Force a write: only a write shows whether there is space.
         )
-        self._in_flight = commit, [one for one, _ in kept], marks
+        self._in_flight = commit, kept, marks
         self._fail_callbacks(error)
         self.wake()
         return refused
 
     def _without_freed(self, rows: Iterable[NumberRow]) -> tuple[NumberRow, ...]:
         """Omit the numbers of refused messages, because later messages reuse them."""
-        ends = {(queue.session, queue.sender, queue.outbox_id): queue.next_n for queue in self.queues.values()}
+        ends = {(one.session, one.sender, one.outbox_id): one.last_n + 1 for one in self.numberings.values()}
         return tuple(
             (session, sender, outbox_id, n)
             for session, sender, outbox_id, n in rows
@@ -585,20 +638,18 @@ class FileOutbox(Outbox):
 
     # ------------------------------------------------------------------ deleting settled batches
 
-    def settled(self, queue: SenderQueue) -> None:
-        """Release the batches in which all messages of this sender queue are now settled."""
+    def settled(self, queue: SessionQueue) -> None:
+        """Release the batches in which all messages of this queue are now settled."""
         batches = queue.batches
         while batches:
-            last_n, batch = batches[0]
-            if last_n >= queue.first_n:
-                if isinstance(batch, FileBatch):  # The next batch may now be partly settled.
-                    self._partly_settled.setdefault(batch, False)
+            last_ticket, batch = batches[0]
+            if last_ticket >= queue.first_ticket:
+                self._partly_settled.setdefault(batch, False)  # The next batch may now be partly settled.
                 return
             batches.popleft()
             self._settle_part(batch)
 
-    def _settle_part(self, batch: Any) -> None:
-        assert isinstance(batch, FileBatch)
+    def _settle_part(self, batch: FileBatch) -> None:
         batch.unsettled -= 1
         if batch.unsettled == 0:
             self._partly_settled.pop(batch, None)
@@ -610,7 +661,7 @@ class FileOutbox(Outbox):
         if not self._deletable:
             self._tidy_soon()
         self._deletable.append(batch)
-        self._deletable_queues.update(dict.fromkeys(batch.queues))
+        self._deletable_numberings.update(dict.fromkeys(batch.numberings))
         self._deletable_messages += batch.messages
         self._deletable_bytes += batch.bytes
 
@@ -618,10 +669,10 @@ class FileOutbox(Outbox):
     def _should_piggyback_deletes(self) -> bool:
         """Whether the next commit should also delete settled batches.
 
-        The deletes are included if they affect few sender queues, or free a lot of space.
+        The deletes are included if they affect few queues, or free a lot of space.
         """
         return (
-            len(self._deletable_queues) <= PIGGYBACK_QUEUES_MAX
+            len(self._deletable_numberings) <= PIGGYBACK_NUMBERINGS_MAX
             or self._deletable_messages >= OUTBOX_DELETABLE_MAX
             or self._deletable_bytes >= self.limits.outbox_commit_bytes_max
         )
@@ -629,37 +680,37 @@ class FileOutbox(Outbox):
     def _take_deletable(self, rows: list[QueueRow]) -> list[int]:
         """Return the batch ids to delete, and append the first unsettled number of each affected queue to `rows`."""
         delete = [batch.id for batch in self._deletable]
-        rows += self._rows_of(self._deletable_queues)
+        rows += self._rows_of(self._deletable_numberings)
         self._live -= len(delete)
         self._deletable = []
-        self._deletable_queues = {}
+        self._deletable_numberings = {}
         self._deletable_messages = self._deletable_bytes = 0
         return delete
 
-    def _rows_of(self, queues: Iterable[SenderQueue]) -> list[QueueRow]:
-        """Return the rows that record the first unsettled number of each of these queues that is still in use."""
+    def _rows_of(self, numberings: Iterable[Numbering]) -> list[QueueRow]:
+        """Return the rows that record the first unsettled number of each of these numberings that is still in use."""
         return [
-            (queue.session, queue.sender, queue.outbox_id, queue.first_n, 0)
-            for queue in queues
-            if queue.stopped is None and self.queues.get((queue.session, queue.sender)) is queue
+            (one.session, one.sender, one.outbox_id, one.first_n, 0)
+            for one in numberings
+            if one.stopped is None and self.numberings.get((one.session, one.sender)) is one
         ]
 
     # ------------------------------------------------------------------ message numbering
 
-    def retire(self, queue: SenderQueue) -> None:
-        """Record in the next commit that this queue's outbox id is no longer used. Its batches can then be deleted."""
-        self._rows.append((queue.session, queue.sender, queue.outbox_id, queue.next_n, 1))
-        if queue.batches:
-            self._released += [batch for _, batch in queue.batches if isinstance(batch, FileBatch)]
-            queue.batches.clear()
+    def retire(self, numbering: Numbering) -> None:
+        """Record in the next commit that this numbering is no longer used."""
+        self._rows.append((numbering.session, numbering.sender, numbering.outbox_id, numbering.last_n + 1, 1))
         self._tidy_soon()
 
-    def rename(self, queue: SenderQueue) -> None:
-        """Renumber the sender queue, and put all its messages at the front of the next commit."""
-        super().rename(queue)
-        for n in queue.refusals:
-            self._given_up.add(queue, n, _ignore)
-        if queue.bodies:
+    def rename(self, queue: SessionQueue, numberings: Sequence[Numbering]) -> None:
+        """Renumber these senders, and put all messages of the queue at the front of the next commit (rule 5)."""
+        super().rename(queue, numberings)
+        if queue.batches:
+            self._released += [batch for _, batch in queue.batches]
+            queue.batches.clear()
+        for ticket in queue.refusals:
+            self._given_up.add(queue, ticket, _ignore)
+        if queue.fields:
             self._renamed.add(queue)
             self.dirty.remove(queue)
             self.dirty.insert(0, queue)
@@ -667,11 +718,12 @@ class FileOutbox(Outbox):
             for _, notify in waiting:  # The order of saving has changed, so each callback must wait for all unsaved queues.
                 self.when_saved(notify)
 
-    def abandon(self, queue: SenderQueue) -> None:
-        """Stop the sender queue. Its messages stay in the file, where the next process will find them."""
-        super().abandon(queue)
-        self._rows.append((queue.session, queue.sender, queue.outbox_id, queue.first_n, 0))
-        queue.batches = None
+    def stop(self, numbering: Numbering, error: TrilogueError) -> None:
+        """Stop the numbering. Its messages stay in the file, where the next process will find them."""
+        for _, batch in numbering.queue.batches or ():
+            batch.unsettled += 1
+        self._rows.append((numbering.session, numbering.sender, numbering.outbox_id, numbering.first_n, 0))
+        super().stop(numbering, error)
 
     def left_behind(self, messages: int) -> TrilogueError:
         """Return the error for messages that are still pending at close. They remain in the file."""

@@ -17,8 +17,8 @@ from collections.abc import Callable
 from typing import Any, Final, TypeVar
 
 from trilogue.actors.protocol.errors import counted
-from trilogue.client.outbox.bulk_posts import future_of
-from trilogue.client.outbox.sender_queue import SenderQueue, Waiter
+from trilogue.client.outbox.bulk_posts import BulkPost, Waiter, future_of
+from trilogue.client.outbox.session_queue import PendingMessage
 
 logger = logging.getLogger(__name__)
 
@@ -70,7 +70,7 @@ def mark_seen(future: AnyFuture) -> None:
         future.exception()
 
 
-def post_future_of(waiter: Waiter | None) -> AnyFuture | None:
+def post_future_of(waiter: Waiter | BulkPost | None) -> AnyFuture | None:
     """Return the future of a message that was posted or sent. An actor's call and a previous process's message have none."""
     future = waiter and future_of(waiter)
     return future if isinstance(future, asyncio.Future | concurrent.futures.Future) else None
@@ -101,9 +101,11 @@ class PostFailures:
         self._without_future: list[_Failure] = []
         self._sweep_at = SWEPT_FROM_FAILURES
 
-    def fail(self, queue: SenderQueue, waiter: Waiter | None, error: Exception) -> None:
-        """Give the waiter of one of the queue's messages its error, and keep the failure."""
-        self.fail_as(f"a message of {queue.sender!r} in session {queue.session!r}", waiter, error)
+    def fail(self, message: PendingMessage, error: Exception) -> None:
+        """Give the message's waiter its error, and keep the failure."""
+        self.fail_as(
+            f"a message of {message.numbering.sender!r} in session {message.numbering.session!r}", message.waiter, error
+        )
 
     def fail_as(self, where: str, waiter: Waiter | None, error: Exception) -> None:
         """Like `fail`. `where` names the message."""

@@ -1,13 +1,13 @@
 """The outbox: accepts a client's messages, bounds their total size, and keeps them until they have an outcome. Pure.
 
-An `Outbox` has a `SenderQueue` for each sender in each session (``sender_queue``). A `PartitionFlow` submits the queues of one
-partition (``partition_flow``). ``durable`` adds a file, and ``deadlines`` gives up messages that take too long. Rules:
+An `Outbox` has a `SessionQueue` for each session, and a `Numbering` for each sender in it (``session_queue``). A
+`PartitionFlow` submits the queues of one partition (``partition_flow``). ``durable`` adds a file, and ``deadlines`` gives up
+messages that take too long. Rules:
 
-1. No number is used for two bodies. `submitted_n` is the highest number that a SessionActor may have seen. After a conflict
-   (`ConflictingRetry`), the queue waits until all messages up to `submitted_n` are settled. Its remaining messages are then
-   renumbered under a new *outbox id*. That is a random id which is sent with the sender name, and has its own sequence of
-   numbers.
-2. Idle queues are evicted when there are too many. Their numbering is never continued: new queues get a new outbox id.
+1. No number is used for two bodies. After a conflict (`ConflictingRetry`), the queue waits until all messages that a
+   SessionActor may have seen are settled. The sender's remaining messages are then renumbered under a new *outbox id*. That is
+   a random id which is sent with the sender name, and has its own sequence of numbers.
+2. Idle numberings are evicted when there are too many. They are never continued: new ones get a new outbox id.
 3. Attachments have their own bounds: `drain` waits above `ATTACHED_BYTES_HIGH`, and new ones are refused at
    `ATTACHED_BYTES_MAX`.
 4. The messages of one `post_many` are enqueued together or not at all. If they did not fit, the next `drain` waits until they
@@ -18,8 +18,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from itertools import repeat
-from typing import Any
+from itertools import compress, count, repeat
+from operator import not_
+from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.errors import (
     Forbidden,
@@ -31,29 +32,29 @@ from trilogue.actors.protocol.errors import (
     UsageError,
 )
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, Headers, content_of, pack_headers
-from trilogue.actors.protocol.ids import KEY_BYTES_MAX, check_sender, check_session, check_writable
+from trilogue.actors.protocol.ids import KEY_BYTES_MAX, check_sender, check_writable, sender_id_of
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.rights import Rights
-from trilogue.client.outbox.bulk_posts import BulkPost
+from trilogue.client.outbox.bulk_posts import BulkPost, Waiter
 from trilogue.client.outbox.bulk_window import BulkWindow
+from trilogue.client.outbox.drains import Drains, OutboxRoom
 from trilogue.client.outbox.failures import AnyFuture, PostFailures, post_future_of
 from trilogue.client.outbox.heads import Heads
 from trilogue.client.outbox.partition_flow import PartitionFlow
-from trilogue.client.outbox.sender_queue import GIVEN_UP_BEFORE, MESSAGE_OVERHEAD_BYTES, Attachment, Flush, SenderQueue, Waiter
+from trilogue.client.outbox.session_queue import (
+    GIVEN_UP_BEFORE,
+    MESSAGE_OVERHEAD_BYTES,
+    WAITER,
+    WIDTH,
+    Attachment,
+    Flush,
+    Numbering,
+    PendingMessage,
+    SessionQueue,
+    messages_in,
+)
 from trilogue.client.outbox.submit_pacing import Pacer
-
-__all__ = [
-    "ManyMessages",
-    "OnDurable",
-    "Outbox",
-    "SenderQueue",
-    "as_bytes",
-    "at_position",
-    "check_capacity",
-    "check_size",
-    "with_headers",
-]
 
 ATTACHED_BYTES_HIGH = 128 << 20
 ATTACHED_BYTES_MAX = 2 << 30
@@ -62,24 +63,21 @@ OnDurable = Callable[[TrilogueError | None], None]
 """A callback that receives None once a change is durable, or the error that prevents this."""
 
 
-class ManyMessages:
-    """The messages of one `post_many`, as parallel lists. `size_bytes` is the size of their contents and keys."""
+class ManyMessages(NamedTuple):
+    """The messages of one `post_many`, as parallel lists. A list that would have only defaults is None."""
 
-    __slots__ = ("contents", "has_headers", "keys", "sessions", "size_bytes", "sizes")
-
-    def __init__(
-        self, sessions: Sequence[str], contents: Sequence[Content], keys: Sequence[str | None] | None, *, has_headers: bool
-    ) -> None:
-        self.sessions = sessions
-        self.contents = contents
-        self.keys = keys
-        self.has_headers = has_headers
-        self.sizes = [*map(len, contents)]
-        self.size_bytes = sum(self.sizes) + (len("".join(filter(None, keys)).encode()) if keys else 0)
+    sessions: Sequence[str]
+    sender: str | None  # For each message that has none in `senders`.
+    senders: Sequence[str | None] | None
+    bodies: Sequence[bytes]
+    headers: Sequence[bytes] | None  # Packed.
+    keys: Sequence[str | None] | None
+    sizes: Sequence[int]  # Of each body with its headers and its key.
+    size_bytes: int  # The sum of `sizes`.
 
 
 class Outbox:
-    """The in-memory outbox, with all sender queues of a client. `sender` is the default sender name.
+    """The in-memory outbox, with all queues of a client. `sender` is the default sender name.
 
     It calls `wake` once when there are messages to save, and the owner must then call `save` soon.
     """
@@ -91,28 +89,29 @@ class Outbox:
     ) -> None:
         self.limits = limits
         self.outbox_id = fresh_id()
-        self.queues: dict[tuple[str, str], SenderQueue] = {}
+        self.queues: dict[str, SessionQueue] = {}
+        self.numberings: dict[tuple[str, str], Numbering] = {}  # By session and sender.
         self.flows: dict[int, PartitionFlow] = {}  # By log.
         self.layout: Layout | None = None  # Known once the system has been reached.
         self.heads = Heads()
-        self.dirty: list[SenderQueue] = []
+        self.dirty: list[SessionQueue] = []
         self.messages = 0
         self.bytes = 0
-        self.messages_settled = 0  # All that have ever left the outbox.
+        self.last_ticket = 0  # Also the number of messages that have ever been enqueued.
+        self.bulk_calls = 0  # The number of `post_many` calls that have ever been enqueued.
         self.refusal: TrilogueError | None = None  # If set, new messages are refused with this error.
         self.trouble = ""  # The reason why saving currently fails, or "".
         self.rights: Callable[[], Rights | None] = lambda: None  # Returns the rights of the client's token.
         self.on_trouble: Callable[[], object] = lambda: None  # Called when `trouble` changes.
         self.new_pacer: Callable[[], Pacer] = Pacer  # Creates each partition's `Pacer`; the default never delays.
-        # Returns whether the attachment at this place is in the system. If not, it schedules the queue once that is so.
-        self.prepare: Callable[[SenderQueue, int], bool] = lambda _queue, _place: False
+        # Returns whether the attachment with this ticket is in the system. If not, it schedules the queue once that is so.
+        self.prepare: Callable[[SessionQueue, int], bool] = lambda _queue, _ticket: False
         self.window = BulkWindow()
         self.failures = PostFailures()
-        self.drainers: list[Waiter] = []  # `drain` calls that wait until the outbox is half empty.
-        # The messages and bytes of a `post_many` that did not fit, until `drain` returns (rule 4).
-        self.wanted_room: tuple[int, int] | None = None
-        self._named: dict[tuple[str, str | None], SenderQueue] = {}  # Queues by a call's (session, sender) arguments.
-        self._attached: tuple[SenderQueue, ...] = ()  # Includes all queues that have attachments.
+        self.drains = Drains(self)
+        self._named: dict[tuple[str, str | None], Numbering] = {}  # The numberings that are known to accept messages.
+        self._sender_ids: dict[str, str] = {}  # By sender, under the current outbox id.
+        self._attached: tuple[SessionQueue, ...] = ()  # Includes all queues that have attachments.
         self._sender = sender
         self._fresh_id = fresh_id
         self._wake = wake
@@ -132,45 +131,46 @@ class Outbox:
         now_us: int,
         key: str | None = None,
         awaited: bool = False,
-    ) -> SenderQueue:
-        """Enqueue a message and return its sender queue. This is the hot path of `post`.
+    ) -> SessionQueue:
+        """Enqueue a message and return its queue. This is the hot path of `post`.
 
         `awaited` means that the caller waits for the outcome before its next message. `key` must already be validated. Raises
         the same errors as `Client.post`, without enqueueing anything.
         """
         try:
-            queue = self._named.get((session, sender))
-        except TypeError:  # An unhashable session name; `_queue_named` reports it.
-            queue = None
-        if queue is None:
-            if self.messages >= self._messages_max and self.refusal is None:  # A refused message must not cost a queue.
-                self.writer(session, sender)
-                self.check_room(0, 0, len(body if type(body) is HeadedBody else as_bytes(body)), 0)
-            queue = self._queue_named(session, sender)
-        if type(body) is not bytes:
-            if type(body) is HeadedBody:
-                queue.has_headers = True
-            else:
-                body = as_bytes(body)
-        size = len(body) + MESSAGE_OVERHEAD_BYTES
+            numbering = self._named.get((session, self._sender if sender is None else sender))
+        except TypeError:  # An unhashable name; `_usable_name` reports it.
+            numbering = None
+        if numbering is None:
+            sender = self._usable_name(session, sender)
+        headers = b""
+        if type(body) is HeadedBody:
+            headers = body.headers
+            body = body.body
+        elif type(body) is not bytes:
+            body = as_bytes(body)
+        size = len(body) + len(headers) + MESSAGE_OVERHEAD_BYTES
         taken = size if key is None else size + len(key.encode())
         if size > self._size_bytes_max or self.messages >= self._messages_max or self.bytes + taken > self._bytes_max:
-            self.check_room(0, 0, len(body), taken - size)
+            self.check_room(0, 0, size - MESSAGE_OVERHEAD_BYTES, taken - size)
+        if numbering is None:  # Only now, because a refused message must not cost a numbering.
+            assert sender is not None
+            if len(self.numberings) >= self.limits.lanes_max:
+                self.forget_idle()
+            numbering = self._name(session, sender)
         self.messages += 1
         self.bytes += taken
-        queue.bodies.append(body)
-        queue.times.append(now_us)
-        queue.futures.append(waiter)
-        queue.size_bytes += size
-        if key is not None:
-            queue.keys[queue.next_n - 1 + queue.shift] = key
-        # Submit the outbox's only message directly. Skipping `save`, `take` and a loop iteration cuts 5.5 µs to 3.2 µs.
+        self.last_ticket = ticket = self.last_ticket + 1
+        numbering.last_n = n = numbering.last_n + 1
+        queue = numbering.queue
+        queue.fields += (ticket, numbering, n, now_us, body, headers, key, taken, waiter)
         if awaited:
             if (flow := queue.flow) is not None:
+                # Submit the outbox's only message directly, which skips `save` and an iteration of the event loop.
                 if self.messages == 1 and not self.durable and flow.submit_now(queue):
                     return queue
                 flow.pacer.awaited += 1
-            queue.urgent_n = queue.first_n + len(queue.bodies) - 1  # This is `mark_urgent`, inlined.
+            queue.urgent = ticket
         if not queue.dirty:
             queue.dirty = True
             self.dirty.append(queue)
@@ -180,46 +180,46 @@ class Outbox:
         return queue
 
     def enqueue_many(
-        self,
-        many: ManyMessages,
-        sender: str | None,
-        future: Waiter,
-        now_us: int,
-        on_enqueued: Callable[[SenderQueue, Waiter], object] | None = None,
+        self, many: ManyMessages, future: Waiter, now_us: int, on_enqueued: Callable[[SessionQueue, int], object] | None = None
     ) -> None:
-        """Enqueue the messages of `post_many`, or raise its errors without enqueueing any (rule 4).
+        """Enqueue the messages of `post_many`, or raise its errors without enqueueing any (rule 4). This is a hot path.
 
-        `on_enqueued` is called after each message, with its queue and its waiter.
+        Afterwards `on_enqueued` is called for each message, with its queue and its ticket.
         """
         if self.refusal is not None:
             raise type(self.refusal)(*self.refusal.args)
-        queues = self.check_sessions(many.sessions, sender)
+        numberings, unnamed = self.check_names(many)
         self.check_room_for_many(0, 0, many)
-        post = BulkPost(future, len(many.sessions))
-        if not many.sessions:
+        if unnamed and len(self.numberings) + len(unnamed) > self.limits.lanes_max:
+            self.forget_idle()
+            numberings, unnamed = self.check_names(many)
+        for (session, sender), positions in unnamed.items():
+            numbering = self._name(session, sender)
+            for position in positions:
+                numberings[position] = numbering
+        post = BulkPost(future, self.last_ticket + 1, len(numberings))
+        if not numberings:
             post.report()
-        elif queues is not None and many.keys is None and not many.has_headers and on_enqueued is None:
-            self._append_plain(queues, many, post.waiters(), now_us)
-        else:
-            keys: Iterable[str | None] = many.keys or repeat(None)
-            for session, content, key, waiter in zip(many.sessions, many.contents, keys, post.waiters(), strict=False):
-                queue = self.enqueue(session, content, sender, waiter, now_us, key)
-                if on_enqueued is not None:
-                    on_enqueued(queue, waiter)
-
-    def _append_plain(self, queues: list[SenderQueue], many: ManyMessages, waiters: Iterable[Waiter], now_us: int) -> None:
-        """Append checked messages without keys or headers to their queues. This is the hot path of `post_many`."""
-        self.messages += len(queues)
-        self.bytes += many.size_bytes + MESSAGE_OVERHEAD_BYTES * len(queues)
-        for queue, body, size, waiter in zip(queues, many.contents, many.sizes, waiters, strict=True):
-            queue.bodies.append(body)
-            queue.times.append(now_us)
-            queue.futures.append(waiter)
-            queue.size_bytes += size + MESSAGE_OVERHEAD_BYTES
+            return
+        self.last_ticket += len(numberings)
+        self.bulk_calls += 1
+        self.messages += len(numberings)
+        self.bytes += many.size_bytes + MESSAGE_OVERHEAD_BYTES * len(numberings)
+        dirty = self.dirty
+        columns = numberings, many.bodies, many.headers or repeat(b""), many.keys or repeat(None), many.sizes
+        for ticket, numbering, body, headers, key, size in zip(count(post.first_ticket), *columns):
+            numbering.last_n = n = numbering.last_n + 1
+            queue = numbering.queue
+            queue.fields += (ticket, numbering, n, now_us, body, headers, key, size + MESSAGE_OVERHEAD_BYTES, post)
             if not queue.dirty:
                 queue.dirty = True
-                self.dirty.append(queue)
+                dirty.append(queue)
+        for flow in self.flows.values():
+            flow.pacer.has_bulk = True
         self.wake()
+        if on_enqueued is not None:
+            for ticket, numbering in enumerate(numberings, post.first_ticket):
+                on_enqueued(numbering.queue, ticket)
 
     def enqueue_attached(
         self,
@@ -230,21 +230,21 @@ class Outbox:
         waiter: Waiter,
         now_us: int,
         key: str | None,
-    ) -> SenderQueue:
+    ) -> SessionQueue:
         """Like `enqueue`, for a message with an attachment."""
         if (size := self._attached_bytes()) >= ATTACHED_BYTES_MAX:
             text = f"the outbox is full: its calls have {size:,} bytes of large arguments"
             raise Overloaded(f"{text}; await client.drain(), then make the call again")
         queue = self.enqueue(session, body, sender, waiter, now_us, key)
-        self.attach(queue, queue.next_n - 1, attachment)
+        self.attach(queue, queue.last_ticket, attachment)
         queue.mark_urgent()
         return queue
 
-    def attach(self, queue: SenderQueue, n: int, attachment: Attachment) -> None:
-        """Give message number `n` an attachment. No later message of the queue may have one yet."""
+    def attach(self, queue: SessionQueue, ticket: int, attachment: Attachment) -> None:
+        """Give a message an attachment. No later message of the queue may have one yet."""
         if not queue.attachments:
             self._attached = (*(one for one in self._attached if one.attachments), queue)
-        queue.attachments = {**(queue.attachments or {}), n + queue.shift: attachment}
+        queue.attachments = {**(queue.attachments or {}), ticket: attachment}
 
     def _attached_bytes(self) -> int:
         """Return the size of all attachments, counting shared parts once. Thread-safe."""
@@ -254,32 +254,43 @@ class Outbox:
     def check(self, session: str, body: bytes, sender: str | None) -> bytes:
         """Validate the names and the body's type, and return the body as bytes. Thread-safe."""
         try:
-            known = (session, sender) in self._named
+            known = (session, self._sender if sender is None else sender) in self._named
         except TypeError:
             known = False
         if not known:
             self.writer(session, sender)
         return body if type(body) is bytes else as_bytes(body)
 
-    def check_sessions(self, sessions: Sequence[str], sender: str | None) -> list[SenderQueue] | None:
-        """Raise unless the sender may post to all these sessions. Return their queues if all are cached. Thread-safe."""
-        with suppress(TypeError):  # An unhashable name; `writer` reports it.
-            queues: list[Any] = [*map(self._named.get, zip(sessions, repeat(sender)))]
-            if queues and all(queues):
-                return queues
-        name = self.name(sender)
-        checked: set[str] = set()
-        for position, session in enumerate(sessions):
-            if isinstance(session, str) and (session in checked or (session, sender) in self._named):
-                continue
-            try:
-                self.writer(session, sender)
-            except TrilogueError as error:
-                raise at_position(position, error) from None
-            if (queue := self.queues.get((session, name))) is not None and queue.stopped is not None:
-                raise at_position(position, queue.stopped)
-            checked.add(session)
-        return None
+    def check_names(self, many: ManyMessages) -> tuple[list[Any], dict[tuple[str, str], list[int]]]:
+        """Raise unless each message's sender may post to its session. Thread-safe.
+
+        Return each message's numbering, or None if that is not cached, and the positions of the latter by session and sender.
+        """
+        sessions = many.sessions
+        senders: Sequence[Any] | None = many.senders
+        if senders is None:
+            senders = [self.name(many.sender)] * len(sessions)
+        elif None in senders:
+            default = self._sender if many.sender is None else many.sender
+            senders = [default if sender is None else sender for sender in senders]
+        unnamed: dict[tuple[str, str], list[int]] = {}
+        try:
+            numberings = [*map(self._named.get, zip(sessions, senders, strict=True))]
+        except TypeError:  # An unhashable name; `_usable_name` reports it.
+            numberings = [None] * len(sessions)
+        if all(numberings):
+            return numberings, unnamed
+        position = 0
+        try:
+            for position in compress(count(), map(not_, numberings)):
+                names = session, sender = sessions[position], senders[position]
+                if isinstance(session, str) and isinstance(sender, str) and names in unnamed:
+                    unnamed[names].append(position)
+                else:
+                    unnamed.setdefault((session, self._usable_name(session, sender)), []).append(position)
+        except TrilogueError as error:
+            raise at_position(position, error) from None
+        return numberings, unnamed
 
     def check_room(self, more_messages: int, more_bytes: int, body_bytes: int, key_bytes: int) -> None:
         """Raise `MessageTooLarge` or `Overloaded` if the message does not fit.
@@ -295,7 +306,7 @@ class Outbox:
         messages = len(many.sessions)
         if messages and not self._fits(more_messages + messages, more_bytes + many.size_bytes):
             check_capacity(messages, many.size_bytes, self.limits)
-            self.wanted_room = (messages, many.size_bytes)
+            self.drains.wanted = OutboxRoom(messages, many.size_bytes)
             raise self._overloaded(more_messages, more_bytes, "repeat the call, which has enqueued nothing")
 
     def _fits(self, messages: int, size_bytes: int) -> bool:
@@ -308,33 +319,38 @@ class Outbox:
         text = f"the outbox is full: {self.messages + more_messages} messages, {size} bytes"
         return Overloaded(f"{text}; await client.drain(), then {advice}")
 
-    def queue(self, session: str, sender: str) -> SenderQueue:
-        """Return the queue of this sender in this session, creating it if needed. Raises for invalid names."""
-        queue = self.queues.get((session, sender))
-        if queue is None:
-            check_session(session)
-            check_sender(sender)
-            if len(self.queues) >= self.limits.lanes_max:
-                self.forget_idle()
-            queue = self.queues[(session, sender)] = SenderQueue(session, sender, self.outbox_id)
-            if self.layout is not None:
-                self.flow(self.layout.log_of(session)).add(queue)
-        return queue
-
-    def _queue_named(self, session: str, sender: str | None) -> SenderQueue:
-        """Validate the names on their first use, and cache their queue in `_named`."""
+    def _usable_name(self, session: str, sender: str | None) -> str:
+        """Like `writer`, but also raise if the outbox or the sender's numbering accepts no more messages."""
         if self.refusal is not None:
             raise type(self.refusal)(*self.refusal.args)
-        queue = self.queue(session, self.writer(session, sender))
-        if queue.stopped is not None:
-            raise type(queue.stopped)(*queue.stopped.args)
-        self._named[(session, sender)] = queue
+        name = self.writer(session, sender)
+        if (numbering := self.numberings.get((session, name))) is not None and numbering.stopped is not None:
+            raise type(numbering.stopped)(*numbering.stopped.args)
+        return name
+
+    def _name(self, session: str, sender: str) -> Numbering:
+        """Return the numbering for names that `_usable_name` has accepted. Create it if needed, and cache it in `_named`."""
+        names = session, sender
+        numbering = self.numberings.get(names)
+        if numbering is None:
+            if (sender_id := self._sender_ids.get(sender)) is None:
+                sender_id = self._sender_ids[sender] = sender_id_of(sender, self.outbox_id)
+            numbering = self.numberings[names] = Numbering(self.queue(session), sender, self.outbox_id, sender_id)
+        self._named[names] = numbering
+        return numbering
+
+    def queue(self, session: str) -> SessionQueue:
+        """Return the session's queue, creating it if needed."""
+        queue = self.queues.get(session)
+        if queue is None:
+            flow = None if self.layout is None else self.flow(self.layout.log_of(session))
+            queue = self.queues[session] = SessionQueue(session, flow)
         return queue
 
     def writer(self, session: str, sender: str | None) -> str:
         """Return the sender name if it may write to the session. This rejects a forbidden message before it is enqueued."""
         session = check_writable(session)
-        name = self.name(sender)
+        name = sender if type(sender) is str and sender in self._sender_ids else self.name(sender)
         rights = self.rights()
         if rights is not None and (refusal := rights.write_refusal(session, name)):
             raise Forbidden(refusal)
@@ -356,22 +372,11 @@ class Outbox:
         dirty, self.dirty = self.dirty, []
         for queue in dirty:
             queue.dirty = False
-            queue.saved = len(queue.bodies)
-            queue.saved_bytes = queue.size_bytes
+            queue.saved = len(queue.fields) // WIDTH
             if (flow := queue.flow) is not None:
                 flow.pacer.has_grown = True
-                if queue.urgent_n > queue.submitted_n:
-                    flow.pacer.has_urgent = True
-                if not queue.queued and queue.saved > queue.sent:
-                    queue.queued = True
-                    flow.waiting.append(queue)
-
-    def saved(self, queue: SenderQueue, messages: int, size_bytes: int) -> None:
-        """Mark the next `messages` messages of the queue as saved, so that they can be submitted."""
-        queue.saved += messages
-        queue.saved_bytes += size_bytes
-        if queue.flow is not None:
-            queue.flow.ready(queue)
+                if not queue.queued or queue.urgent > queue.submitted:
+                    flow.ready(queue)
 
     def wake(self) -> None:
         """Request a call of `save`, because there are messages to save or submit."""
@@ -379,31 +384,24 @@ class Outbox:
             self._is_woken = True
             self._wake()
 
-    def mark(self, queue: SenderQueue) -> None:
-        """Record that the sender queue has unsaved messages."""
-        if not queue.dirty:
-            queue.dirty = True
-            self.dirty.append(queue)
-            self.wake()
-
     def route(self, partitions: int, generation: int = 0) -> None:
-        """Assign each sender queue to its `PartitionFlow`, once the layout is known, and again after each division."""
+        """Assign each queue to its `PartitionFlow`, once the layout is known, and again after each division."""
         if (layout := Layout(partitions, generation)) == self.layout:
             return
         self.unroute()
         self.layout = layout
         for queue in self.queues.values():
-            self.flow(layout.log_of(queue.session)).add(queue)
+            queue.flow = self.flow(layout.log_of(queue.session))
+            queue.flow.ready(queue)
 
     def unroute(self) -> None:
         """End all flows. The messages in flight are submitted again after the next `route`."""
         for flow in self.flows.values():
-            flow.closed()
-            flow.waiting.clear()
+            flow.end()
         self.flows.clear()
         self.layout = None
         for queue in self.queues.values():
-            queue.queued = False
+            queue.queued = queue.hurried = False
             queue.flow = None
 
     def flow(self, log: int) -> PartitionFlow:
@@ -416,50 +414,58 @@ class Outbox:
     # ------------------------------------------------------------------ message numbering
 
     def forget_idle(self) -> None:
-        """Evict the empty sender queues, and use a new outbox id for new queues."""
+        """Evict the numberings without pending messages, and use a new outbox id for new ones."""
         self.outbox_id = self._fresh_id()
-        idle = [queue for queue in self.queues.values() if not queue.bodies and queue.stopped is None]
-        for queue in idle:
-            del self.queues[(queue.session, queue.sender)]
-            self.retire(queue)
-            if queue.flow is not None:
-                queue.flow.remove(queue)
+        self._sender_ids = {}
         self._named.clear()
+        kept: dict[tuple[str, str], Numbering] = {}
+        for names, numbering in self.numberings.items():
+            if numbering.first_n <= numbering.last_n or numbering.stopped is not None:
+                kept[names] = numbering
+            elif self.durable:
+                self.retire(numbering)
+        self.numberings = kept
+        self.queues = {numbering.session: numbering.queue for numbering in kept.values()}
 
-    def rename(self, queue: SenderQueue) -> None:
-        """Renumber the queue's messages under a new outbox id. None of them may have been submitted."""
-        flow = queue.flow
-        if flow is not None:
-            flow.remove(queue)
-        self.retire(queue)
-        suspect = queue.outbox_id == self.outbox_id
-        queue.rename(self._fresh_id())
-        queue.renumber()
-        queue.conflicted = False
+    def rename(self, queue: SessionQueue, numberings: Sequence[Numbering]) -> None:
+        """Renumber these senders' messages under a new outbox id. The system must not have stored any of them."""
+        if queue.flow is not None:
+            queue.flow.rewind(queue, 0)
+        numberings = [numbering for numbering in numberings if numbering.stopped is None]
+        suspect = any(numbering.outbox_id == self.outbox_id for numbering in numberings)
+        outbox_id = self._fresh_id()
+        for numbering in numberings:
+            self.retire(numbering)
+            numbering.outbox_id = outbox_id
+            numbering.sender_id = sender_id_of(numbering.sender, outbox_id)
+        queue.renumber(numberings)
+        queue.conflicted = tuple(one for one in queue.conflicted if one.stopped is None and one not in numberings)
         queue.early.clear()
-        queue.saved = queue.saved_bytes = 0
-        if queue.bodies:
-            self.mark(queue)
-        if flow is not None:
-            flow.add(queue)
+        queue.saved = 0
+        if queue.fields and not queue.dirty:
+            queue.dirty = True
+            self.dirty.append(queue)
+            self.wake()
         if suspect:
             self.forget_idle()
 
+    def stop(self, numbering: Numbering, error: TrilogueError) -> None:
+        """Fail the sender's messages in the session, and refuse new ones. None of the queue's messages may be in flight."""
+        numbering.stopped = error
+        self._named.clear()
+        self._refuse(numbering.queue, lambda message: message.numbering is numbering, error)
+
     # ------------------------------------------------------------------ hooks for `FileOutbox`
 
-    def settled(self, queue: SenderQueue) -> None:
+    def settled(self, queue: SessionQueue) -> None:
         """Handle newly settled messages of this queue. The outbox file may no longer need the batches that hold them."""
 
-    def give_up(self, queue: SenderQueue, n: int, notify: OnDurable) -> None:
-        """Record that message number `n` was given up. Call `notify` once the number would also be skipped after a restart."""
+    def give_up(self, queue: SessionQueue, ticket: int, notify: OnDurable) -> None:
+        """Record that a message was given up. Call `notify` once its number would also be skipped after a restart."""
         notify(None)
 
-    def retire(self, queue: SenderQueue) -> None:
-        """Record that the sender queue will number no more messages under its current outbox id."""
-
-    def abandon(self, queue: SenderQueue) -> None:
-        """Record that the queue has stopped. Its messages fail, but stay in the file if there is one."""
-        self._named.clear()
+    def retire(self, numbering: Numbering) -> None:
+        """Record that no more messages get a number of this numbering under its current outbox id."""
 
     def left_behind(self, messages: int) -> TrilogueError:
         """Return the error for messages that are still pending when the client closes."""
@@ -467,55 +473,35 @@ class Outbox:
 
     # ------------------------------------------------------------------ backpressure and closing
 
-    @property
-    def has_room(self) -> bool:
-        """Whether there is room for a message of any size, and for `wanted_room`."""
-        if self._must_wait:
+    def has_room(self, wanted: OutboxRoom) -> bool:
+        """Return whether there is room for a message of any size, and for `wanted` (rules 3 and 4)."""
+        if self._attached and self._attached_bytes() > ATTACHED_BYTES_HIGH:
             return False
-        return self.messages < self._messages_max and self.bytes + self._size_bytes_max + KEY_BYTES_MAX <= self._bytes_max
+        if wanted.messages and not self._fits(*wanted):
+            return False
+        has_bytes = self.bytes + self._size_bytes_max + KEY_BYTES_MAX <= self._bytes_max
+        return (self.messages < self._messages_max and has_bytes) or not self.messages
 
     @property
     def is_half_empty(self) -> bool:
-        """Whether the outbox is at most half full, and has `wanted_room`, so that `drain` calls can return."""
-        if self._must_wait:
-            return False
+        """Whether the outbox is at most half full."""
         return self.messages <= self._messages_max // 2 and self.bytes <= self._bytes_max // 2
 
-    @property
-    def _must_wait(self) -> bool:
-        """Whether `drain` waits by rule 3 or 4."""
-        if self._attached and self._attached_bytes() > ATTACHED_BYTES_HIGH:
-            return True
-        return self.wanted_room is not None and not self._fits(*self.wanted_room)
-
-    def wake_drainers(self) -> None:
-        """Resolve the pending `drain` calls if the outbox is half empty."""
-        if self.is_half_empty:
-            drainers, self.drainers = self.drainers, []
-            for drainer in drainers:
-                if not drainer.done():
-                    drainer.set_result(None)
-
-    def flush(self, waiter: Waiter, queues: Iterable[SenderQueue] | None = None) -> None:
+    def flush(self, waiter: Waiter, queues: Iterable[SessionQueue] | None = None) -> None:
         """Resolve `waiter` when the messages now in `queues` (default: all) are settled.
 
         If any of them fails meanwhile, `waiter` gets the error.
         """
         flush = Flush(waiter)
         for queue in self.queues.values() if queues is None else queues:
-            if queue.bodies:
+            if queue.fields:
                 flush.queues_left += 1
                 queue.mark_urgent()
                 if queue.flow is not None:
                     queue.flow.ready(queue)
-                queue.flushes = [*(queue.flushes or ()), (queue.next_n - 1 + queue.shift, flush)]
+                queue.flushes = [*(queue.flushes or ()), (queue.urgent, flush)]
         if not flush.queues_left:
             flush.passed()
-
-    @property
-    def messages_added(self) -> int:
-        """The number of messages that have ever been enqueued."""
-        return self.messages_settled + self.messages
 
     @property
     def given_up(self) -> int:
@@ -525,40 +511,47 @@ class Outbox:
     @property
     def has_posts(self) -> bool:
         """Whether a message of this process's `post` or `send` is pending."""
-        return any(post_future_of(waiter) is not None for queue in [*self.queues.values()] for waiter in queue.futures)
+        waiters = (waiter for queue in [*self.queues.values()] for waiter in queue.fields[WAITER::WIDTH])
+        return any(post_future_of(waiter) is not None for waiter in waiters)
 
-    def refuse_unsaved(self, queues: Iterable[SenderQueue], error: TrilogueError) -> int:
+    def refuse_unsaved(self, queues: Iterable[SessionQueue], error: TrilogueError) -> int:
         """Fail the unsaved messages of these queues, free their numbers, and return their count."""
-        refused = 0
+        before = self.messages
         for queue in queues:
-            reported = {n for n, refusal in queue.refusals.items() if refusal is GIVEN_UP_BEFORE}
-            futures, size = queue.drop_unsaved(error)
-            queue.dirty = queue.dirty and not futures
-            refused += len(futures)
-            self.messages -= len(futures)
-            self.bytes -= size
-            for n, future in enumerate(futures, queue.next_n):
-                if n not in reported:
-                    self.failures.fail(queue, future, error)
-        self.wake_drainers()
-        return refused
+            if queue.saved < queue.messages:
+                unsaved = {message.ticket for message in messages_in(queue.fields[queue.saved * WIDTH :])}
+                queue.dirty = False
+                self._refuse(queue, lambda message, unsaved=unsaved: message.ticket in unsaved, error)  # type: ignore[misc]
+        self.drains.wake()
+        return before - self.messages
+
+    def _refuse(self, queue: SessionQueue, is_refused: Callable[[PendingMessage], bool], error: TrilogueError) -> None:
+        """Remove and fail some messages that are not in flight. They must be the last ones of their senders."""
+        refused = queue.remove(is_refused)
+        for message in refused:
+            message.numbering.last_n -= 1
+            self.messages -= 1
+            self.bytes -= message.size_bytes
+            queue.fail_flushes(message.ticket, error)
+        queue.tidy()
+        for message in refused:
+            if queue.refusals.pop(message.ticket, None) is not GIVEN_UP_BEFORE:
+                self.failures.fail(message, error)
 
     def shut(self, refusal: TrilogueError) -> None:
         """Refuse all new messages. Messages that are already enqueued are still processed."""
         self.refusal = refusal
         self._named.clear()
-        for drainer in self.drainers:
-            if not drainer.done():
-                drainer.set_exception(refusal)
+        self.drains.fail(refusal)
 
     def drop_waiters(self) -> None:
         """Stop notifying anybody, because the waiters' event loop will not run again. The messages stay."""
-        self.drainers.clear()
+        self.drains = Drains(self)
         for queue in self.queues.values():
             queue.flushes = None
-            for at, waiter in enumerate(queue.futures):
-                if (future := post_future_of(waiter)) is None:
-                    queue.futures[at] = None
+            for at in range(WAITER, len(queue.fields), WIDTH):
+                if (future := post_future_of(queue.fields[at])) is None:
+                    queue.fields[at] = None
                 else:
                     with suppress(RuntimeError):  # A closed loop refuses the future's callbacks.
                         future.cancel()
@@ -573,16 +566,20 @@ class Outbox:
             error = type(cause)(f"{cause}; {error}")
         left: dict[AnyFuture, None] = {}
         for queue in self.queues.values():
-            first_n = queue.first_n
-            queue.fail_flushes(first_n, error)
-            waiters, _ = queue.pop(len(queue.bodies))
-            for n, waiter in enumerate(waiters, first_n):
-                refusal = queue.refusals.get(n)
+            if not queue.fields:
+                continue
+            messages, queue.fields = messages_in(queue.fields), []
+            queue.saved = queue.sent = 0
+            queue.fail_flushes(0, error)
+            queue.tidy()
+            for message in messages:
+                waiter = message.waiter
+                refusal = queue.refusals.get(message.ticket)
                 if (future := post_future_of(waiter)) is not None:
                     if refusal is None:
                         left[future] = None
                     elif refusal is not GIVEN_UP_BEFORE:
-                        self.failures.fail(queue, waiter, refusal)
+                        self.failures.fail(message, refusal)
                 if waiter is not None and not waiter.done():
                     waiter.set_exception(error)
         self.messages = self.bytes = 0

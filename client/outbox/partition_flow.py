@@ -14,19 +14,25 @@ Pure: events are method calls that receive `now`, and `PartitionFlow.take` retur
    first, because the SessionActor handles cached sessions ahead of sessions that it must look up. While acks are slow, the
    first delays are longer (``protocol.timing.response_time``). A SessionActor that has not responded is usually busy, so such
    resubmissions are limited to `RESUBMITTED_RUNS_PER_S` and `RESUBMITTED_BYTES_PER_S`. Those after a refusal or OPEN are not.
-4. A submission has at most one run per queue, and queues are served round-robin, so each queue is submitted in order. A flow
+4. A queue is submitted in order, and has at most one turn in a submission. Queues are served round-robin, and those with an
+   urgent message first. If these fill a submission, the next one begins with the others. A flow
    with a `Pacer` lets new messages accumulate while its last submission has no response (``submit_pacing``).
    While the client yields to light users, a window that all flows share takes the pacer's place (``bulk_window``). A flow that
    has had no ack for `STALLED_S` stops using up the window of the others.
+5. The SessionActor keeps the order of different senders by the runs' predecessors (``submissions``). Where these cannot ensure
+   it, a message waits until those of other senders before it are settled: if the SessionActor knows no predecessors, and from
+   a given-up number on, because a skip names none. A *careful* queue does the same until its next ack, so that it does not
+   send its whole backlog again for each refusal or timeout.
 
 *Responses*
-5. Each number has one outcome (G5). Outcomes are reported in the order of n, so an outcome that arrives out of order is
+6. Each number has one outcome (G5). Outcomes are reported in the queue's order, so an outcome that arrives out of order is
    buffered. Responses from an older epoch are ignored, and outcomes buffered in that epoch are dropped.
-6. After a transient refusal, the queue waits for its next retry. A permanently refused message is *given up*: the client asks
+7. After a transient refusal, the queue waits for its next retry. A permanently refused message is *given up*: the client asks
    the SessionActor to skip the message's number, so that later messages can follow. If the message turns out to be stored, it
-   is acked instead. If the session name or the sender name is refused, the queue stops.
-7. If a SessionActor expects a number that is already settled, the system has lost messages, and the queue stops. If the
-   system was restored, the loss is reported once instead: the messages that have waiters fail, and the queue is renumbered. The
+   is acked instead. The SessionActor skips the number of a conflicting key by itself. If the session name or the sender name
+   is refused, that sender's numbering stops.
+8. If a SessionActor expects a number that is already settled, the system has lost messages, and the numbering stops. If the
+   system was restored, the loss is reported once instead: the messages that have waiters fail, and all are renumbered. The
    messages of a previous process have no waiter who could send them again, so they are stored.
 """
 
@@ -36,6 +42,7 @@ from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from math import inf
+from operator import add, attrgetter
 from typing import Any, Protocol
 
 from trilogue.actors.protocol.errors import (
@@ -47,22 +54,38 @@ from trilogue.actors.protocol.errors import (
     counted,
 )
 from trilogue.actors.protocol.format.wire_messages import REPEATED_KEY, Code, error_of, has_moved, is_final
+from trilogue.actors.protocol.ids import sender_of
 from trilogue.actors.protocol.limits import ANSWERS_KEPT_MAX, Limits
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.timing.backoff import retry_after_s
 from trilogue.actors.protocol.timing.response_time import ResponseTime
-from trilogue.client.outbox.bulk_posts import PositionWaiter, ack_run
+from trilogue.client.outbox.bulk_posts import BulkPost
 from trilogue.client.outbox.bulk_window import BulkWindow, cost_bytes
+from trilogue.client.outbox.drains import Drains
 from trilogue.client.outbox.failures import PostFailures
 from trilogue.client.outbox.heads import Heads
-from trilogue.client.outbox.sender_queue import GIVEN_UP_BEFORE, MESSAGE_OVERHEAD_BYTES, SenderQueue, SubmitOutcome, Waiter
-from trilogue.client.outbox.submit_pacing import EXTENDED_MESSAGES_MIN, FLOOD_RUNS_MAX, PIPELINE_MESSAGES_MIN, Pacer
+from trilogue.client.outbox.session_queue import (
+    GIVEN_UP_BEFORE,
+    KEY,
+    NUMBERING,
+    SIZE,
+    TICKET,
+    WAITER,
+    WIDTH,
+    Fields,
+    N,
+    Numbering,
+    SessionQueue,
+    SubmitOutcome,
+    fit,
+    message_in,
+    messages_in,
+)
+from trilogue.client.outbox.submissions import add_runs, without_predecessor
+from trilogue.client.outbox.submit_pacing import EXTENDED_MESSAGES_MIN, PIPELINE_MESSAGES_MIN, Pacer
 
 Submission = tuple[list[list[Any]], list[list[Any]]]
 """The runs for SUBMIT, and the numbers for GIVE_UP."""
-
-KEYS_AT = 5
-"""The index of the optional keys in a submitted run: [session, sender_id, first_n, times, bodies, keys, headers]."""
 
 STALLED_S = 0.25
 RESUBMITTED_RUNS_PER_S = 64
@@ -70,6 +93,7 @@ RESUBMITTED_BYTES_PER_S = 1024 * 1024
 RESUBMITTED_BURST_S = 1.0  # This much of both rates may be used at once.
 
 _new = tuple.__new__  # Builds an `Ack` without the Python-level call of its constructor.
+_overhead_of = attrgetter("overhead_bytes")
 
 
 class FlowOwner(Protocol):
@@ -80,70 +104,73 @@ class FlowOwner(Protocol):
     failures: PostFailures
     messages: int
     bytes: int
-    messages_settled: int
-    drainers: list[Waiter]
+    drains: Drains
     new_pacer: Callable[[], Pacer]
     window: BulkWindow
     flows: dict[int, PartitionFlow]
-    prepare: Callable[[SenderQueue, int], bool]
+    queues: dict[str, SessionQueue]
+    numberings: dict[tuple[str, str], Numbering]
+    prepare: Callable[[SessionQueue, int], bool]
 
-    def settled(self, queue: SenderQueue) -> None: ...
+    def settled(self, queue: SessionQueue) -> None: ...
 
-    def rename(self, queue: SenderQueue) -> None: ...
+    def rename(self, queue: SessionQueue, numberings: Sequence[Numbering]) -> None: ...
 
-    def abandon(self, queue: SenderQueue) -> None: ...
-
-    def wake_drainers(self) -> None: ...
+    def stop(self, numbering: Numbering, error: TrilogueError) -> None: ...
 
 
 class PartitionFlow:
-    """The sender queues of one partition: builds submissions, tracks messages in flight, and handles the responses."""
+    """The queues of one partition: builds submissions, tracks messages in flight, and handles the responses."""
 
     def __init__(self, log: int, outbox: FlowOwner) -> None:
         self.log = log
-        self.queues: dict[tuple[str, str], SenderQueue] = {}  # By (session, sender_id).
         self.is_open = False
         self._is_paused = False
         self.was_restored = False  # True if the system has ever been restored from a backup.
+        self.has_predecessors = True  # Whether the SessionActor knows them. It then also skips conflicting keys.
         self.epoch = 0  # The highest epoch seen.
-        self.waiting: deque[SenderQueue] = deque()
+        self.waiting: deque[SessionQueue] = deque()
+        self._urgent: deque[SessionQueue] = deque()  # These queues are also in `waiting`.
+        self._is_urgent_first = True
         self.in_flight_messages = 0
         self.in_flight_bytes = 0
         self.turn_at = -inf  # When the flow last submitted its share of the window.
         self.jitter = 0.0  # A random factor for retry delays.
-        self.submit_now: Callable[[SenderQueue], bool] = lambda _: False  # Set by the link; submits a lone message directly.
+        self.submit_now: Callable[[SessionQueue], bool] = lambda _: False  # Set by the link; submits a lone message directly.
         self._outbox = outbox
         self._limits = outbox.limits
         self.pacer = outbox.new_pacer()
-        self.pacer.sharing_partitions = self._sharing_partitions
+        self.pacer.pipeline = self._pipeline
         self.response_time = ResponseTime()  # Of the writes since the last OPEN.
         self._unanswered_at = inf  # The first submission of what has been resubmitted since the last ack.
         self._resubmits_at = -inf  # When the rates of rule 3 allow the next resubmission.
         self._acks: deque[tuple[float, float]] = deque(maxlen=ANSWERS_KEPT_MAX)  # (submitted at, acked at), both ascending.
-        self._watched: list[SenderQueue] = []
+        self._watched: list[SessionQueue] = []
+        self._with_early: set[SessionQueue] = set()  # The queues that have buffered outcomes.
+        self._key_conflicts: dict[tuple[Numbering, int], TrilogueError] = {}  # Until the skips of these numbers are acked.
 
-    def add(self, queue: SenderQueue) -> None:
-        """Add a sender queue. Responses are matched to it by its session and current sender_id."""
-        queue.flow = self
-        self.queues[(queue.session, queue.sender_id)] = queue
-        self.ready(queue)
-
-    def remove(self, queue: SenderQueue) -> None:
-        """Remove a sender queue, so that responses to its current sender_id are ignored."""
-        self.queues.pop((queue.session, queue.sender_id), None)
-
-    def ready(self, queue: SenderQueue, *, first: bool = False) -> None:
+    def ready(self, queue: SessionQueue, *, first: bool = False) -> None:
         """Schedule the queue if it has messages to submit. `first` puts it at the front, for a resubmission."""
         if queue.saved <= queue.sent:
             return
-        if queue.urgent_n > queue.submitted_n:
+        if queue.urgent > queue.submitted:
             self.pacer.has_urgent = True
+            if not queue.hurried:
+                queue.hurried = True
+                self._urgent.append(queue)
         if not queue.queued:
             queue.queued = True
             if first:
                 self.waiting.appendleft(queue)
             else:
                 self.waiting.append(queue)
+
+    def end(self) -> None:
+        """Release all queues, because they move to other flows."""
+        self.closed()
+        self.waiting.clear()
+        self._urgent.clear()
+        self._drop_early()
 
     @property
     def busy(self) -> bool:
@@ -161,11 +188,15 @@ class PartitionFlow:
         if epoch < self.epoch:
             return False
         if epoch > self.epoch:
-            for queue in self.queues.values():
-                queue.early.clear()
+            self._drop_early()
         self.epoch = epoch
         self.is_open = True
         return True
+
+    def _drop_early(self) -> None:
+        while self._with_early:
+            self._with_early.pop().early.clear()
+        self._key_conflicts.clear()
 
     def paused(self) -> None:
         """Handle a WAITING message of an open partition. What is in flight stays so (rule 2)."""
@@ -184,7 +215,7 @@ class PartitionFlow:
             if queue.held:
                 queue.held = False
                 queue.back_to = 0
-                self._rewind(queue, queue.first_n)
+                self.rewind(queue, 0)
                 self.ready(queue)
 
     def closed(self) -> None:
@@ -198,7 +229,9 @@ class PartitionFlow:
         for queue in watched:
             queue.watched = queue.held = False
             queue.tries = queue.back_to = 0
-            queue.recall(0)
+            if queue.sent:
+                queue.sent = 0
+                queue.retried = queue.submitted
             self.ready(queue)
         self.in_flight_messages = self.in_flight_bytes = 0
 
@@ -217,19 +250,21 @@ class PartitionFlow:
             return None
         runs, given_up = self._serve_waiting(messages_left, bytes_left, now)
         if runs:
-            self.pacer.submitted(now, len(runs), has_waiting=bool(self.waiting))
+            self.pacer.submitted(now, has_waiting=bool(self.waiting))
         return (runs, given_up) if runs or given_up else None
 
-    def _sharing_partitions(self) -> int:
-        """Return the number of partitions with waiting messages, or 1 if the pacer must not extend its delay for them."""
+    def _pipeline(self) -> tuple[int, int]:
+        """Implement `Pacer.pipeline`. It stops counting once the submission is full."""
         outbox = self._outbox
-        if outbox.messages < PIPELINE_MESSAGES_MIN or len(self.waiting) >= FLOOD_RUNS_MAX:
-            return 1
-        messages = sum(queue.saved - queue.sent for queue in self.waiting)
-        size = sum(queue.saved_bytes - queue.sent_bytes for queue in self.waiting)
-        if messages < EXTENDED_MESSAGES_MIN or cost_bytes(messages, size) >= self._limits.submit_bytes_max:
-            return 1
-        return sum(bool(flow.waiting) for flow in outbox.flows.values())
+        if outbox.messages < PIPELINE_MESSAGES_MIN:
+            return 0, 1
+        messages = size = 0
+        for queue in self.waiting:
+            messages += queue.saved - queue.sent
+            size += sum(queue.column(SIZE, queue.sent, queue.saved))
+            if cost_bytes(messages, size) >= self._limits.submit_bytes_max:
+                return messages, 1
+        return messages, 1 if messages < EXTENDED_MESSAGES_MIN else sum(bool(flow.waiting) for flow in outbox.flows.values())
 
     def _take_share(self, messages_left: int, bytes_left: int, now: float) -> Submission | None:
         """Like `take`, within the window."""
@@ -245,129 +280,140 @@ class PartitionFlow:
         return (runs, given_up) if runs or given_up else None
 
     def _serve_waiting(self, messages_left: int, bytes_left: int, now: float) -> Submission:
-        """Take one run, or its next given-up numbers, from each waiting queue until the submission is full (rule 4)."""
-        waiting = self.waiting
-        runs_max = min(self._limits.turn_runs_max, self.pacer.runs_max(is_idle=not self.in_flight_messages))
+        """Give each waiting queue a turn, for runs or for given-up numbers, until the submission is full (rule 4)."""
+        runs_max = self._limits.turn_runs_max
+        turns_left = self.pacer.sessions_max(is_idle=not self.in_flight_messages)
         runs: list[list[Any]] = []
         given_up: list[list[Any]] = []
-        unfinished: list[SenderQueue] = []
-        while waiting and messages_left > 0 and bytes_left > 0 and len(runs) < runs_max:
-            queue = waiting.popleft()
-            queue.queued = False
-            first = queue.sent
-            upto = queue.saved
-            if queue.conflicted or queue.refusals or queue.held or queue.stopped is not None:
-                upto = queue.submittable_upto()
-            if queue.attachments:
-                upto = self._prepared_upto(queue, upto)
-            if upto <= first:
-                continue
-            if queue.refusals and queue.first_n + first in queue.refusals:
-                bytes_left -= self._add_given_up(given_up, queue, upto, messages_left, now)
-            else:
-                bytes_left -= self._add_run(runs, queue, upto, messages_left, bytes_left, now)
-            messages_left -= queue.sent - first
-            if queue.sent < queue.saved:
-                unfinished.append(queue)
+        unfinished: dict[SessionQueue, None] = {}
+        is_plain = self.has_predecessors
+        is_urgent_first, self._is_urgent_first = self._is_urgent_first, True
+        for queues in (self._urgent, self.waiting) if is_urgent_first else (self.waiting, self._urgent):
+            is_urgent = queues is self._urgent
+            while queues:
+                if messages_left <= 0 or bytes_left <= 0 or turns_left <= 0 or len(runs) >= runs_max:
+                    self._is_urgent_first &= not (is_urgent and is_urgent_first)
+                    break
+                queue = queues.popleft()
+                if is_urgent:
+                    queue.hurried = False
+                else:
+                    queue.queued = False
+                first = queue.sent
+                upto = queue.saved
+                if upto <= first or (unfinished and queue in unfinished):
+                    continue
+                if queue.refusals or queue.is_careful or queue.held or queue.conflicted or queue.attachments or not is_plain:
+                    upto = self._submittable_upto(queue)
+                    if upto <= first:
+                        continue
+                if upto > first + messages_left:
+                    upto = first + messages_left
+                if queue.refusals and queue.fields[first * WIDTH + TICKET] in queue.refusals:
+                    bytes_left -= self._add_given_up(given_up, queue, upto, bytes_left, now)
+                else:
+                    bytes_left -= self._add_runs(runs, queue, upto, bytes_left, now)
+                messages_left -= queue.sent - first
+                turns_left -= 1
+                if queue.sent < queue.saved:
+                    unfinished[queue] = None
         for queue in unfinished:
             self.ready(queue)
-        return runs, given_up
+        return runs if is_plain else [*map(without_predecessor, runs)], given_up
 
-    def _prepared_upto(self, queue: SenderQueue, upto: int) -> int:
-        """Return the index of the first unsent message whose attachment is not in the system, or at most `upto`."""
-        for place in queue.attachments_of(queue.sent, upto):
-            n = place - queue.shift
-            if n not in queue.refusals and not self._outbox.prepare(queue, place):
-                return n - queue.first_n
+    def _submittable_upto(self, queue: SessionQueue) -> int:
+        """Return the index below which the queue's next turn may submit messages. All or none of them are given up."""
+        if queue.held:
+            return 0
+        first = queue.sent
+        upto = min(queue.saved, first + self._limits.run_messages_max)
+        if queue.conflicted:
+            upto = min(upto, queue.count_upto(queue.submitted))
+        if upto <= first:
+            return 0
+        fields, refusals = queue.fields, queue.refusals
+        is_given_up = fields[first * WIDTH + TICKET] in refusals
+        if refusals:
+            upto = next((at for at in range(first, upto) if (fields[at * WIDTH + TICKET] in refusals) != is_given_up), upto)
+        if is_given_up and all(fields[at * WIDTH + TICKET] in refusals for at in range(first)):
+            return upto
+        if is_given_up or queue.is_careful or not self.has_predecessors:  # Rule 5.
+            upto = bisect_right(range(1, upto + 1), False, key=lambda end: not queue.is_one_run(0, end))
+        elif refusals and not queue.is_one_run(0, first + 1) and not refusals.keys().isdisjoint(queue.column(TICKET, 0, first)):
+            return 0
+        for ticket in () if is_given_up else queue.attachments or ():
+            if first <= (at := queue.count_upto(ticket) - 1) < upto and not self._outbox.prepare(queue, ticket):
+                return at
         return upto
 
-    def _add_run(
-        self, runs: list[list[Any]], queue: SenderQueue, upto: int, messages_left: int, bytes_left: int, now: float
-    ) -> int:
-        """Add the queue's next messages below index `upto` to `runs`, as far as they fit. Return the bytes that they use."""
-        limits = self._limits
+    def _add_runs(self, runs: list[list[Any]], queue: SessionQueue, end: int, bytes_left: int, now: float) -> int:
+        """Add the queue's next messages below index `end` to `runs`, as far as they fit. Return the bytes that they use."""
+        fields = queue.fields
         first = queue.sent
-        messages = upto - first
-        size = queue.saved_bytes - queue.sent_bytes
-        if upto != queue.saved or messages > messages_left or messages > limits.run_messages_max or size > bytes_left:
-            messages, size = queue.fit(first, upto, min(messages_left, limits.run_messages_max), bytes_left)
-        if queue.keys and messages > limits.keyed_run_messages_max:
-            messages, size = queue.fit(first, upto, limits.keyed_run_messages_max, bytes_left)
-        n = queue.first_n + first
-        end = first + messages
-        # This is `_mark_sent`, inlined because a submission can have thousands of runs.
-        if first == 0:
-            queue.tried_at = now
-        queue.sent = end
-        queue.sent_bytes += size
-        if n + messages > queue.submitted_n:
-            queue.submitted_n = n + messages - 1
-        self.in_flight_messages += messages
-        self.in_flight_bytes += size
-        if not queue.watched:
-            queue.watched = True
-            self._watched.append(queue)
-        if queue.keys or queue.has_headers:
-            run: list[Any] = [queue.session, queue.sender_id, n, *queue.columns(first, end)]
-            if len(run) > KEYS_AT:
-                size += sum(len(key) for key in run[KEYS_AT] if key is not None)
+        start = first * WIDTH
+        if end - first == 1:
+            is_one_run = True
+            size = fields[start + SIZE]
         else:
-            run = [queue.session, queue.sender_id, n, queue.times[first:end], queue.bodies[first:end]]
-        runs.append(run)
-        return size + queue.overhead_bytes
+            limits = self._limits
+            if end - first > limits.run_messages_max:
+                end = first + limits.run_messages_max
+            if end - first > limits.keyed_run_messages_max and any(queue.column(KEY, first, end)):
+                end = first + limits.keyed_run_messages_max
+            if not (is_one_run := queue.is_one_run(first, end)):  # Count each message as a run.
+                end = min(end, first + limits.turn_runs_max - len(runs))
+                overheads = map(_overhead_of, queue.column(NUMBERING, first, end))
+                messages, used = fit(map(add, queue.column(SIZE, first, end), overheads), bytes_left)
+                end = first + messages
+            size = sum(fields[start + SIZE : end * WIDTH : WIDTH])
+            if is_one_run and size > bytes_left:
+                messages, size = fit(queue.column(SIZE, first, end), bytes_left)
+                end = first + messages
+        add_runs(runs, fields, first, end, is_one_run)
+        self._mark_sent(queue, end, size, now)
+        return size + fields[start + NUMBERING].overhead_bytes if is_one_run else used
 
-    def _add_given_up(self, given_up: list[list[Any]], queue: SenderQueue, upto: int, messages_left: int, now: float) -> int:
-        """Add the queue's next consecutive given-up numbers to `given_up`, and return the bytes that they use."""
+    def _add_given_up(self, given_up: list[list[Any]], queue: SessionQueue, end: int, bytes_left: int, now: float) -> int:
+        """Like `_add_runs`, for the numbers of given-up messages."""
         first = queue.sent
-        end = min(upto, first + messages_left, first + self._limits.run_messages_max)
-        while queue.sent < end and (n := queue.first_n + queue.sent) in queue.refusals:
-            given_up.append([queue.session, queue.sender_id, n])
-            self._mark_sent(queue, 1, len(queue.bodies[queue.sent]) + MESSAGE_OVERHEAD_BYTES, now)
-        return (queue.sent - first) * queue.overhead_bytes
+        numberings = queue.column(NUMBERING, first, end)
+        messages, used = fit(map(_overhead_of, numberings), bytes_left)
+        end = first + messages
+        for numbering, n in zip(numberings, queue.column(N, first, end), strict=False):
+            given_up.append([queue.session, numbering.sender_id, n])
+            numbering.submitted_n = max(numbering.submitted_n, n)
+        self._mark_sent(queue, end, sum(queue.column(SIZE, first, end)), now)
+        return used
 
-    def take_alone(self, queue: SenderQueue, now: float) -> list[Any] | None:
-        """Return the run to submit when the outbox holds just one message, or None to fall back to `take`.
-
-        The run shares the queue's lists, so the caller must serialize it immediately.
-        """
-        if not self.is_open or queue.conflicted or queue.refusals or queue.held or queue.keys or queue.stopped is not None:
+    def take_alone(self, queue: SessionQueue, now: float) -> list[list[Any]] | None:
+        """Return the runs to submit when the outbox holds just one message, or None to fall back to `take`."""
+        if not self.is_open or queue.conflicted or queue.held or not self.pacer.submits_alone(now):
             return None
-        if not self.pacer.submits_alone(now):
-            return None
-        size = queue.size_bytes
-        queue.saved = queue.sent = 1
-        queue.saved_bytes = queue.sent_bytes = size
-        queue.tried_at = now
-        n = queue.first_n
-        if n > queue.submitted_n:
-            queue.submitted_n = n
-        self.in_flight_messages += 1
-        self.in_flight_bytes += size
-        if not queue.watched:
-            queue.watched = True
-            self._watched.append(queue)
-        if queue.has_headers:
-            return [queue.session, queue.sender_id, n, *queue.columns(0, 1)]
-        return [queue.session, queue.sender_id, n, queue.times, queue.bodies]
+        queue.saved = 1
+        runs: list[list[Any]] = []
+        add_runs(runs, queue.fields, 0, 1, True)
+        self._mark_sent(queue, 1, queue.fields[SIZE], now)
+        return runs if self.has_predecessors else [*map(without_predecessor, runs)]
 
-    def _mark_sent(self, queue: SenderQueue, messages: int, size: int, now: float) -> None:
-        if queue.sent == 0:
+    def _mark_sent(self, queue: SessionQueue, end: int, size: int, now: float) -> None:
+        if not queue.sent:
             queue.tried_at = now
-        queue.sent += messages
-        queue.sent_bytes += size
-        submitted_n = queue.first_n + queue.sent - 1
-        if submitted_n > queue.submitted_n:
-            queue.submitted_n = submitted_n
-        self.in_flight_messages += messages
+        self.in_flight_messages += end - queue.sent
         self.in_flight_bytes += size
+        queue.sent = end
+        if (ticket := queue.fields[(end - 1) * WIDTH + TICKET]) > queue.submitted:
+            queue.submitted = ticket
         if not queue.watched:
             queue.watched = True
             self._watched.append(queue)
 
-    def _rewind(self, queue: SenderQueue, n: int) -> None:
-        messages, size = queue.recall(max(n - queue.first_n, 0))
-        self.in_flight_messages -= messages
-        self.in_flight_bytes -= size
+    def rewind(self, queue: SessionQueue, messages: int) -> None:
+        """Mark the queue's messages in flight after the first `messages` as unsent."""
+        if messages < queue.sent:
+            self.in_flight_messages -= queue.sent - messages
+            self.in_flight_bytes -= sum(queue.column(SIZE, messages, queue.sent))
+            queue.retried = queue.submitted
+            queue.sent = messages
 
     def retry(self, now: float) -> float | None:
         """Reschedule the queues whose retry delay has passed. Return when to call again, or None if nothing is in flight."""
@@ -375,7 +421,7 @@ class PartitionFlow:
             return None
         next_due = inf
         is_limited = False
-        still: list[SenderQueue] = []
+        still: list[SessionQueue] = []
         patient_at = inf  # The time of a submission that is not due. Thousands of queues can share it.
         acks = [*self._acks]
         patience_s = self.response_time.patience_s(0.0)
@@ -398,13 +444,15 @@ class PartitionFlow:
             if due <= now:
                 if not queue.held:
                     self._unanswered_at = min(self._unanswered_at, queue.tried_at)
-                    cost_s = max(1 / RESUBMITTED_RUNS_PER_S, queue.sent_bytes / RESUBMITTED_BYTES_PER_S)
+                    sent_bytes = sum(queue.column(SIZE, 0, queue.sent))
+                    cost_s = max(1 / RESUBMITTED_RUNS_PER_S, sent_bytes / RESUBMITTED_BYTES_PER_S)
                     self._resubmits_at = max(self._resubmits_at, now - RESUBMITTED_BURST_S) + cost_s
                 queue.tries += 1
                 queue.tried_at = now
                 queue.held = False
+                queue.is_careful = True
                 queue.back_to = 0
-                self._rewind(queue, queue.first_n)
+                self.rewind(queue, 0)
                 self.ready(queue, first=True)
                 due = now + retry_after_s(queue.tries, self.jitter)
             elif is_first_try:
@@ -422,44 +470,46 @@ class PartitionFlow:
         """Settle acked message runs. Each is stored on `copies` disks, spread over `machines` machines. This is a hot path."""
         if epoch < self.epoch:
             return
-        queues = self.queues
         outbox = self._outbox
+        queues = outbox.queues
         heads = outbox.heads.recent
-        oldest = inf  # The earliest submission time of these runs.
-        for session, sender_id, first_n, messages, first_seq, duplicate in runs:
-            queue = queues.get((session, sender_id))
-            if queue is None:
-                continue
-            is_next = first_n == queue.first_n and 0 < messages <= queue.sent and first_seq > 0
-            if not is_next or duplicate or queue.early or queue.refusals:
-                before = queue.first_n
-                self._take_outcome(queue, first_n, SubmitOutcome(messages, first_seq, duplicate, copies, epoch, None, machines))
-                if queue.first_n != before:  # Restart the retry delay only if the queue's first message was settled.
+        stored: Fields = []  # The messages that are next in their queues, and are simply stored.
+        seqs: list[int] = []
+        taken: dict[SessionQueue, int] = {}  # How many fields each queue has in `stored`.
+        buffered: dict[SessionQueue, None] = {}
+        try:
+            for session, sender_id, first_n, messages, seq, duplicate in runs:
+                queue = queues.get(session)
+                if queue is None:
+                    continue
+                fields = queue.fields
+                start = taken.get(queue, 0)
+                stop = start + messages * WIDTH
+                if start < stop <= queue.sent * WIDTH and seq > 0 and not (duplicate or queue.early or queue.refusals):
+                    numbering = fields[start + NUMBERING]
+                    last = stop - WIDTH
+                    is_run = fields[last + NUMBERING] is numbering and fields[last + N] - first_n == messages - 1
+                    if is_run and fields[start + N] == first_n and numbering.sender_id == sender_id and not queue.conflicted:
+                        if messages == 1:
+                            seqs.append(seq)
+                        else:
+                            seqs += range(seq, seq + messages)
+                            seq += messages - 1
+                        stored += fields[start:stop]
+                        taken[queue] = stop
+                        numbering.first_n = first_n + messages
+                        if seq > heads.get(session, 0):
+                            heads[session] = seq
+                        continue
+                self._buffer(queue, sender_id, first_n, messages, SubmitOutcome(seq, duplicate, copies, epoch, machines))
+                buffered[queue] = None
+        finally:
+            oldest = self._settle_stored(taken, stored, seqs, now, (copies, epoch, machines))
+        for queue in buffered:
+            if self._settle_early(queue):  # Restart the retry delay only if the queue's first message was settled.
+                if queue not in taken:
                     oldest = min(oldest, queue.tried_at)
-                    queue.tried_at = now
-                continue
-            sender = queue.sender
-            session = queue.session
-            seq = first_seq
-            n = first_n
-            futures = self._pop(queue, messages)
-            if type(futures[0]) is PositionWaiter:
-                ack_run(futures, _new(Ack, (session, seq, sender, sender_id, n, copies, epoch, False, machines)))
-                seq += messages
-            else:
-                for future in futures:
-                    if future is not None and not future.done():
-                        future.set_result(_new(Ack, (session, seq, sender, sender_id, n, copies, epoch, False, machines)))
-                    seq += 1
-                    n += 1
-            if seq > heads.get(session, 1):
-                heads[session] = seq - 1
-            if queue.tried_at < oldest:
-                oldest = queue.tried_at
-            queue.tried_at = now
-            queue.tries = queue.back_to = 0
-            if queue.conflicted:
-                self._end_conflict(queue)
+                queue.tried_at = now
         if oldest != inf:
             acks = self._acks
             while acks:
@@ -476,8 +526,52 @@ class PartitionFlow:
         self.pacer.responded(len(runs), has_waiting=bool(self.waiting), is_outbox_empty=not outbox.messages)
         if len(heads) > outbox.heads.half:
             outbox.heads.bound()
-        if outbox.drainers:
-            outbox.wake_drainers()
+        if outbox.drains.waiting:
+            outbox.drains.wake()
+
+    def _settle_stored(
+        self, taken: dict[SessionQueue, int], stored: Fields, seqs: list[int], now: float, details: tuple[int, int, int]
+    ) -> float:
+        """Remove and ack the messages that `acked` has collected. Return the earliest time at which one was submitted."""
+        size = sum(stored[SIZE::WIDTH])
+        self.in_flight_messages -= len(seqs)
+        self.in_flight_bytes -= size
+        self._outbox.messages -= len(seqs)
+        self._outbox.bytes -= size
+        oldest = inf
+        for queue, stop in taken.items():
+            del queue.fields[:stop]
+            messages = stop // WIDTH
+            queue.sent -= messages
+            queue.saved -= messages
+            if queue.tried_at < oldest:
+                oldest = queue.tried_at
+            queue.tried_at = now
+            queue.tries = 0
+            queue.is_careful = False
+            if queue.flushes or queue.batches or queue.attachments or queue.saved > queue.sent:
+                self._progressed(queue)
+        copies, epoch, machines = details
+        columns = stored[TICKET::WIDTH], stored[NUMBERING::WIDTH], stored[N::WIDTH], seqs, stored[WAITER::WIDTH]
+        for ticket, numbering, n, seq, waiter in zip(*columns, strict=True):
+            ack = _new(Ack, (numbering.session, seq, numbering.sender, numbering.sender_id, n, copies, epoch, False, machines))
+            if type(waiter) is BulkPost:
+                waiter.acks[ticket - waiter.first_ticket] = ack
+                waiter.left -= 1
+                if not waiter.left:
+                    waiter.report()
+            elif waiter is not None and not waiter.done():
+                waiter.set_result(ack)
+        return oldest
+
+    def _progressed(self, queue: SessionQueue) -> None:
+        """Do what is due after messages have left the queue."""
+        if queue.flushes or queue.attachments:
+            queue.tidy()
+        if queue.batches:
+            self._outbox.settled(queue)
+        if not queue.queued:
+            self.ready(queue)
 
     def refused(self, now: float, epoch: int, runs: Iterable[list[Any]]) -> bool:
         """Handle runs that were refused. Return True if the partition has moved and must be looked up."""
@@ -485,161 +579,185 @@ class PartitionFlow:
             return False
         moved = False
         self.pacer.release()
+        buffered: dict[SessionQueue, None] = {}
         for session, sender_id, first_n, messages, code, text, expected_n in runs:
-            queue = self.queues.get((session, sender_id))
-            if queue is None or queue.stopped is not None:
-                continue
-            if first_n + messages <= queue.first_n or first_n > queue.submitted_n:
+            numbering = self._numbering_of(session, sender_id)
+            if numbering is None or first_n + messages <= numbering.first_n or first_n > numbering.submitted_n:
                 continue  # The run is already settled, or was never submitted.
+            queue = numbering.queue
             if code == Code.OUT_OF_ORDER:
-                self._out_of_order(queue, first_n, expected_n)
+                self._out_of_order(numbering, first_n, expected_n)
             elif has_moved(code):
                 moved = True
             elif not is_final(code) or code == Code.CORRUPT:  # Corruption is transient, since the store gets repaired.
-                self._hold(queue, first_n, now)
+                self._hold(queue, now)
             elif code == Code.CONFLICTING_RETRY:
-                queue.conflicted = True
-                self._take_outcome(queue, first_n, SubmitOutcome(messages, 0, False, 0, epoch, ConflictingRetry(text)))
+                if numbering not in queue.conflicted:
+                    queue.conflicted += (numbering,)
+                self._buffer(queue, sender_id, first_n, messages, SubmitOutcome(0, error=ConflictingRetry(text)))
+                buffered[queue] = None
             elif code in (Code.MESSAGE_TOO_LARGE, Code.CONFLICTING_KEY, Code.CLOSED, Code.TOO_OLD, Code.NOT_A_CALL):
-                numbers = range(max(first_n, queue.first_n), min(first_n + messages, queue.submitted_n + 1))
                 if isinstance(error := error_of(code, text), ConflictingKey):
                     error._original_seq = expected_n
-                self.give_up(queue, [n for n in numbers if n not in queue.refusals], error)
+                    if self.has_predecessors:
+                        self._key_conflicts[numbering, first_n] = error
+                        continue
+                tickets = queue.tickets_of(numbering, range(first_n, first_n + messages))
+                queue.is_careful = True
+                self.give_up(queue, [ticket for ticket in tickets if ticket not in queue.refusals], error)
             else:
-                self._stop(queue, error_of(code, text))  # The session or sender name was refused, so nothing can be stored.
-        if self._outbox.drainers:
-            self._outbox.wake_drainers()
+                self._stop(numbering, error_of(code, text))  # The session or sender name was refused, so nothing can be stored.
+        for queue in buffered:
+            self._settle_early(queue)
+        self._outbox.drains.wake()
         return moved
 
-    def give_up(self, queue: SenderQueue, numbers: Sequence[int], error: TrilogueError) -> None:
-        """Schedule a request that the SessionActor skip these message numbers. Their waiters will get `error`."""
-        if numbers:
-            queue.refusals.update(dict.fromkeys(numbers, error))
-            if numbers[0] - queue.first_n < queue.sent:
-                queue.back_to = numbers[0]
-                self._rewind(queue, numbers[0])
+    def _numbering_of(self, session: str, sender_id: str) -> Numbering | None:
+        """Return the numbering that a response concerns, or None if that was evicted, renamed or stopped."""
+        numbering = self._outbox.numberings.get((session, sender_of(sender_id)))
+        return numbering if numbering and numbering.sender_id == sender_id and numbering.stopped is None else None
+
+    def give_up(self, queue: SessionQueue, tickets: Sequence[int], error: TrilogueError) -> None:
+        """Schedule a request that the SessionActor skip the numbers of these messages. Their waiters will get `error`."""
+        if tickets:
+            queue.refusals.update(dict.fromkeys(tickets, error))
+            if (at := queue.count_upto(tickets[0]) - 1) < queue.sent:
+                queue.back_to = tickets[0]
+                self.rewind(queue, at)
             self.ready(queue, first=True)
 
-    def _out_of_order(self, queue: SenderQueue, first_n: int, expected_n: int) -> None:
-        """Handle an out-of-order refusal by resubmitting from `expected_n`.
+    def _out_of_order(self, numbering: Numbering, first_n: int, expected_n: int) -> None:
+        """Handle the refusal of a run whose sender's previous number, or whose predecessor, is missing.
 
-        Other runs that were already in flight get the same refusal. Those refusals are ignored.
+        The later runs that were already in flight get the same refusal. Those refusals are ignored.
         """
-        if expected_n < queue.first_n and self.was_restored:
-            self._continue_after_restore(queue, expected_n)
-        elif expected_n < queue.first_n:
+        queue = numbering.queue
+        if not queue.fields:
+            return
+        is_first = queue.fields[NUMBERING] is numbering
+        if is_first and expected_n < numbering.first_n and self.was_restored:
+            self._continue_after_restore(numbering, expected_n)
+        elif is_first and expected_n < numbering.first_n:
             text = (
-                f"session {queue.session!r}: the system expects number {expected_n} of sender {queue.sender!r}, "
-                f"but it had acked all up to {queue.first_n - 1}: stop, and run `trilogue verify`"
+                f"session {queue.session!r}: the system expects number {expected_n} of sender {numbering.sender!r}, "
+                f"but it had acked all up to {numbering.first_n - 1}: stop, and run `trilogue verify`"
             )
-            self._stop(queue, ProofOfLoss(text))
-        elif expected_n <= first_n and not queue.held and queue.back_to != expected_n:
-            queue.back_to = expected_n
-            self._rewind(queue, expected_n)
+            self._stop(numbering, ProofOfLoss(text))
+        elif expected_n <= first_n and not queue.held and queue.back_to < queue.first_ticket:
+            at = expected_n - numbering.first_n
+            self._go_back(queue, at if is_first and queue.is_one_run(0, at + 1) else 0)
+
+    def _go_back(self, queue: SessionQueue, at: int) -> None:
+        """Resubmit the queue from this index."""
+        self.rewind(queue, at)
+        if queue.fields:
+            queue.back_to = queue.fields[at * WIDTH + TICKET]
             self.ready(queue, first=True)
 
-    def _continue_after_restore(self, queue: SenderQueue, expected_n: int) -> None:
-        """Apply rule 7. Renumbering is safe at once, because the system refuses all of the queue's messages in flight."""
+    def _continue_after_restore(self, numbering: Numbering, expected_n: int) -> None:
+        """Apply rule 8. Renumbering is safe at once, because the system refuses all of the queue's messages in flight."""
+        queue = numbering.queue
         text = (
-            f"session {queue.session!r} lacks the last {counted(queue.first_n - expected_n, 'message')} that the system had "
-            f"acked to sender {queue.sender!r} of this outbox, as after a restore from a backup"
+            f"session {queue.session!r} lacks the last {counted(numbering.first_n - expected_n, 'message')} that the system "
+            f"had acked to sender {numbering.sender!r} of this outbox, as after a restore from a backup"
         )
         refusal = ProofOfLoss(f"{text}: this message was not stored; send it again to continue without them")
-        awaited = [n for n, waiter in enumerate(queue.futures, queue.first_n) if waiter is not None and not waiter.done()]
-        for n in awaited:
-            queue.refusals.setdefault(n, refusal)
+        own = (message for message in messages_in(queue.fields) if message.numbering is numbering)
+        awaited = [message.ticket for message in own if message.waiter is not None and not message.waiter.done()]
+        for ticket in awaited:
+            queue.refusals.setdefault(ticket, refusal)
         if not awaited:
             self._outbox.failures.add("earlier messages", ProofOfLoss(f"{text}: later messages follow under a new sender id"))
-        self._rewind(queue, queue.first_n)
-        self._outbox.rename(queue)
+        self._outbox.rename(queue, [numbering])
 
-    def _hold(self, queue: SenderQueue, n: int, now: float) -> None:
-        """After a transient refusal, hold `n` and all later messages until the next retry."""
-        self._rewind(queue, n)
+    def _hold(self, queue: SessionQueue, now: float) -> None:
+        """After a transient refusal, hold all messages until the next retry."""
+        self.rewind(queue, 0)
         queue.held = True
         queue.tried_at = now
         if not queue.watched:
             queue.watched = True
             self._watched.append(queue)
 
-    def _stop(self, queue: SenderQueue, error: TrilogueError) -> None:
-        """Fail all messages of the queue and refuse new ones. Saved messages stay in the file."""
-        self._rewind(queue, queue.first_n)
-        queue.stopped = error
-        self._outbox.abandon(queue)
-        self._fail(queue, len(queue.bodies), error)
+    def _stop(self, numbering: Numbering, error: TrilogueError) -> None:
+        """Fail all messages of the sender in the session, and refuse new ones. Saved messages stay in the file."""
+        queue = numbering.queue
+        self.rewind(queue, 0)
+        self._outbox.stop(numbering, error)
+        queue.is_careful = True
+        self._go_back(queue, 0)
+        self._progressed(queue)
+        self._end_conflict(queue)
 
     # ------------------------------------------------------------------ outcomes
 
-    def _take_outcome(self, queue: SenderQueue, first_n: int, outcome: SubmitOutcome) -> None:
-        """Handle an outcome that the fast path does not: a duplicate, an out-of-order outcome, a skip or a failure."""
-        if outcome.messages <= 0 or first_n + outcome.messages - 1 > queue.submitted_n:
+    def _buffer(self, queue: SessionQueue, sender_id: str, first_n: int, messages: int, outcome: SubmitOutcome) -> None:
+        """Keep the outcomes of a run that is a duplicate, out of order, skipped or failed. `outcome` is the first one."""
+        if (numbering := self._numbering_of(queue.session, sender_id)) is None:
+            return
+        if messages <= 0 or first_n + messages - 1 > numbering.submitted_n:
             raise ProtocolError(f"received a response for message numbers from {first_n} on, which were never submitted")
-        if first_n + outcome.messages <= queue.first_n:
-            return
-        queue.early[first_n] = outcome
-        before = queue.first_n
-        while queue.early:
-            start = next((n for n, early in queue.early.items() if n <= queue.first_n < n + early.messages), None)
-            if start is None:
-                break
-            self._next_outcome(queue, start, queue.early.pop(start))
-        for n in [n for n, early in queue.early.items() if n + early.messages <= queue.first_n]:
-            del queue.early[n]
-        if queue.first_n != before:
-            queue.tries = queue.back_to = 0
-            self._end_conflict(queue)
+        seq, *details, error = outcome
+        for n in range(max(first_n, numbering.first_n), first_n + messages):
+            own_error = error or self._key_conflicts.pop((numbering, n), None)
+            own = _new(SubmitOutcome, (seq + n - first_n, *details, None) if seq else (0, *details, own_error))
+            queue.early.setdefault((numbering, n), own)
+            self._with_early.add(queue)
 
-    def _next_outcome(self, queue: SenderQueue, first_n: int, outcome: SubmitOutcome) -> None:
-        known = queue.first_n - first_n
-        messages = outcome.messages - known
-        if outcome.error is not None:
-            self._fail(queue, messages, outcome.error)
-            return
-        if outcome.first_seq == 0:
-            for n in range(queue.first_n, queue.first_n + messages):
-                text = f"number {n} of sender {queue.sender!r} in session {queue.session!r} had been given up: send it again"
-                self._fail(queue, 1, queue.refusals.get(n) or ConflictingRetry(text))
-            return
-        sender_id = queue.sender_id
-        n = queue.first_n
-        seq = outcome.first_seq + known
-        for future in self._pop(queue, messages):
-            queue.refusals.pop(n, None)
-            if future is not None and not future.done():
+    def _settle_early(self, queue: SessionQueue) -> bool:
+        """Settle the queue's first messages, as far as their outcomes are buffered. Return whether there were any."""
+        fields, outbox = queue.fields, self._outbox
+        settled: list[tuple[Any, Ack | TrilogueError]] = []
+        for at in range(queue.messages):
+            if (outcome := queue.early.pop((fields[at * WIDTH + NUMBERING], fields[at * WIDTH + N]), None)) is None:
+                break
+            message = ticket, numbering, n, *_ = message_in(fields, at)
+            seq, duplicate, copies, epoch, machines, error = outcome
+            refusal = queue.refusals.pop(ticket, None)
+            numbering.first_n = n + 1
+            if seq:
                 # A message is a duplicate if its key was used before, or if its number was stored before this client submitted
                 # it, as happens with a copied or restored outbox file. The client's own retries are not duplicates.
-                duplicate = outcome.duplicate == REPEATED_KEY or (bool(outcome.duplicate) and n > queue.retried_n)
-                details = outcome.copies, outcome.epoch, duplicate, outcome.machines
-                future.set_result(_new(Ack, (queue.session, seq, queue.sender, sender_id, n, *details)))
-            n += 1
-            seq += 1
-        self._outbox.heads.note(queue.session, seq - 1)
+                is_duplicate = duplicate == REPEATED_KEY or (bool(duplicate) and ticket > queue.retried)
+                names = queue.session, seq, numbering.sender, numbering.sender_id, n
+                settled.append((message, _new(Ack, (*names, copies, epoch, is_duplicate, machines))))
+                outbox.heads.note(queue.session, seq)
+                queue.is_careful = False
+            elif refusal is GIVEN_UP_BEFORE:
+                settled.append((message, refusal))
+            else:
+                text = (
+                    f"number {n} of sender {numbering.sender!r} in session {queue.session!r} had been given up: send it again"
+                )
+                settled.append((message, error := error or refusal or ConflictingRetry(text)))
+                queue.fail_flushes(ticket, error)
+        if not queue.early:
+            self._with_early.discard(queue)
+        if not settled:
+            return False
+        self._remove_first(queue, len(settled))
+        for message, result in settled:
+            if isinstance(result, Ack):
+                if message.waiter is not None and not message.waiter.done():
+                    message.waiter.set_result(result)
+            elif result is not GIVEN_UP_BEFORE:
+                outbox.failures.fail(message, result)
+        self._end_conflict(queue)
+        return True
 
-    def _fail(self, queue: SenderQueue, messages: int, error: TrilogueError) -> None:
-        """Fail the next `messages` messages, which are not stored and never will be."""
-        first_n = queue.first_n
-        if error is not GIVEN_UP_BEFORE:
-            queue.fail_flushes(first_n, error)
-        for n, waiter in enumerate(self._pop(queue, messages), first_n):
-            if queue.refusals.pop(n, None) is not GIVEN_UP_BEFORE:
-                self._outbox.failures.fail(queue, waiter, error)
+    def _remove_first(self, queue: SessionQueue, messages: int) -> None:
+        """Remove the queue's first messages, which need not be in flight."""
+        sent = min(messages, queue.sent)
+        self.in_flight_messages -= sent
+        self.in_flight_bytes -= sum(queue.column(SIZE, 0, sent))
+        self._outbox.messages -= messages
+        self._outbox.bytes -= sum(queue.column(SIZE, 0, messages))
+        del queue.fields[: messages * WIDTH]
+        queue.sent -= sent
+        queue.saved = max(queue.saved - messages, 0)
+        queue.tries = 0
+        self._progressed(queue)
 
-    def _pop(self, queue: SenderQueue, messages: int) -> list[Waiter | None]:
-        """Remove the next `messages` settled messages, update all counters, and return their waiters."""
-        sent = queue.sent
-        sent_bytes = queue.sent_bytes
-        futures, size = queue.pop(messages)
-        self.in_flight_messages -= sent - queue.sent
-        self.in_flight_bytes -= sent_bytes - queue.sent_bytes
-        outbox = self._outbox
-        outbox.messages -= messages
-        outbox.messages_settled += messages
-        outbox.bytes -= size
-        if queue.batches:
-            outbox.settled(queue)
-        return futures
-
-    def _end_conflict(self, queue: SenderQueue) -> None:
-        if queue.conflicted and queue.first_n > queue.submitted_n and queue.stopped is None:
-            self._outbox.rename(queue)
+    def _end_conflict(self, queue: SessionQueue) -> None:
+        if queue.conflicted and queue.first_ticket > queue.submitted:
+            self._outbox.rename(queue, queue.conflicted)

@@ -5,10 +5,9 @@ thread and executes the commits that ``durable`` prepares. Rules:
 
 1. A commit is one transaction, with one row in `batches` for its new messages. It returns after SQLite's fsync (WAL,
    ``synchronous=FULL``).
-2. The table `lanes` has a `next_n` for each sender queue. The queue's messages below that number are settled. A batch can be
+2. The table `lanes` has a `next_n` for each numbering. Its messages below that number are settled. A batch can be
    deleted once all its messages are settled.
-3. The numbering of a `retired` queue is never continued. The queue's row stays for as long as a batch may hold one of its
-   messages.
+3. A `retired` numbering is never continued. Its row stays for as long as a batch may hold one of its messages.
 4. One process holds the file, through a lock on its own descriptor. The lock is released when the process exits, is not
    inherited by a forked child, and also excludes other SQLite programs. SQLite's own lock is not used, because the process
    would lose it whenever any of its code reads the file, as for an archive of the folder.
@@ -26,7 +25,7 @@ thread and executes the commits that ``durable`` prepares. Rules:
     A batch that still has pending messages is rewritten without its settled ones (``durable``, rule 8).
 11. A new file has format 3, and format 4 is read like it. The first attachment switches it to format 5 (``attachment_table``).
 
-    outbox   one row: the outbox id for new sender queues
+    outbox   one row: the outbox id for new numberings
     system   one row: the file's system; the table is missing until that is known
     lanes    (session, sender, outbox_id) -> next_n, retired
     cursors  (name, session) -> seq: the last seq that the named reader has confirmed

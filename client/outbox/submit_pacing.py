@@ -7,14 +7,12 @@ For the client, the SessionActor and the stores, an extra submission costs far m
 3. After the response, messages keep accumulating until an iteration of the event loop adds none. The ack wakes several callers,
    and this lets their next messages share one submission. A program that posts without pause gets large submissions. Unless an
    urgent message waits (rule 10), a message for any partition counts, because a program's posts are spread over all of them.
-4. The delay ends at most `post_linger_s` after the previous submission. If a caller of `send` is waiting, the limit is
+4. The delay ends at most `post_linger_s` after the previous submission. If an urgent message is waiting, the limit is
    `send_linger_s` instead.
 5. Callers of durable actors are woken by their results, not by the ack. So after a submission with such calls, rules 2 and 3
    wait for the results instead. A method may be slow, so the wait for results lasts at most `RESULT_ROUND_TRIPS` times the
    ack's latency, and at most `post_linger_s`.
-6. An extra run costs several times as much as an extra message in a run. So when `post_linger_s` ends a delay, the submission
-   includes only the `FLOOD_RUNS_MAX` sessions that have waited longest. The other sessions keep accumulating messages until
-   their turn, or until the program pauses.
+6. The messages of a `post_many` are a batch already. While they wait, only another such call counts for rule 3.
 7. While syncs are slow, acks carry the partition's pace (``protocol.timing.slow_syncs``). If sends keep arriving later than
    that after a submission, their callers are *independent* of its response, and the pace ends their delay. Callers that send
    again whenever they are woken stay in one submission, because two groups would wait for each other's syncs.
@@ -24,8 +22,9 @@ For the client, the SessionActor and the stores, an extra submission costs far m
    `post_linger_s`, each further partition would make them all smaller. So the delay of a submission that is not full lasts
    `post_linger_s` for each partition with waiting messages, up to `PARTITIONS_COUNTED_MAX`. This extension does not apply
    while an urgent message waits, or to fewer than `EXTENDED_MESSAGES_MIN` messages, which are not part of the pipeline.
+   It ends once the submission grows at less than half its average rate, because waiting then adds little.
 10. A message is *urgent* if it comes from `send`, calls an actor, or has a deadline, or if a `flush` waits for it. It stays so
-    until it is submitted, even if other submissions leave while it is being saved. So other partitions never delay it.
+    until it is submitted, even if other submissions leave while it is being saved. Its session is served before all others.
 """
 
 from __future__ import annotations
@@ -35,7 +34,6 @@ from math import inf
 from typing import Final
 
 RESULT_ROUND_TRIPS: Final = 4
-FLOOD_RUNS_MAX: Final = 1_500
 GROUP_CALLERS_MIN: Final = 96
 PIPELINE_MESSAGES_MIN: Final = 256
 EXTENDED_MESSAGES_MIN: Final = 4
@@ -51,12 +49,13 @@ class Pacer:
     - `submit_at(time)` schedules an attempt to submit.
     - `poll(pacer)` makes the client call `is_ready` after each loop iteration, and submit once that returns True.
 
-    The outbox sets `has_grown` when it adds messages. It counts those that come from `send` in `awaited`. The flow sets
-    `has_urgent` when an urgent message can be submitted. It also sets `sharing_partitions`, which returns how many partitions
-    count for rule 9, or 1 if that rule does not apply.
+    The outbox sets `has_grown` when it adds messages. It counts those that come from `send` in `awaited`, and sets `has_bulk`
+    for those of `post_many`. The flow sets `has_urgent` when an urgent message can be submitted. It also sets `pipeline`, which
+    returns the number of waiting messages, and how many partitions count for rule 9, or 1 if that rule does not apply.
     """
 
     __slots__ = (
+        "_counted",
         "_extended_until",
         "_had_only_posts",
         "_has_late_send",
@@ -71,15 +70,15 @@ class Pacer:
         "_results_until",
         "_round",
         "_round_began",
-        "_runs_left",
         "_send_linger_s",
         "_submit_at",
         "_submitted_at",
         "awaited",
+        "has_bulk",
         "has_grown",
         "has_urgent",
         "pace_s",
-        "sharing_partitions",
+        "pipeline",
     )
 
     def __init__(
@@ -99,31 +98,32 @@ class Pacer:
         self._had_only_posts = False  # True if no caller of `send` waited for the last submission.
         self._is_idle_for_sends = False  # True while only the posts to other partitions keep the delay from ending (rule 3).
         self.has_grown = False
+        self.has_bulk = False
         self.has_urgent = False
         self.awaited = 0
         self._round = 0  # A round is one submission with its results (rule 5).
         self._results_due = 0
         self._results_seen = 0
         self._round_began = self._results_until = -inf
-        self._runs_left = inf  # How many more runs may be submitted before the next delay begins (rule 6).
         self.pace_s = 0.0  # That of the last ack, or 0 if it had none (rule 7).
         self._independence = 0
         self._has_late_send = False
-        self.sharing_partitions: Callable[[], int] = lambda: 1
+        self.pipeline: Callable[[], tuple[int, int]] = lambda: (0, 1)
+        self._counted = 0  # The waiting messages at the last check of rule 9.
         self._extended_until = -inf  # When to check again whether rule 9 extends the delay.
 
-    def runs_max(self, *, is_idle: bool) -> float:
-        """Return the maximum number of runs in the next submission. `is_idle` means that no message is in flight."""
+    def sessions_max(self, *, is_idle: bool) -> float:
+        """Return the maximum number of sessions in the next submission. `is_idle` means that no message is in flight."""
         if is_idle and self.awaited >= 2 * GROUP_CALLERS_MIN and self._post_linger_s and not self.pace_s:
             return self.awaited // 2
-        return inf if self.awaited else self._runs_left
+        return inf
 
     def delays(self, now: float) -> bool:
         """Return whether waiting messages must be held back for now. If so, schedule another attempt to submit them."""
         is_urgent = self.awaited or self.has_urgent
         if (is_urgent and self._is_idle_for_sends) or (self.awaited >= GROUP_CALLERS_MIN and not self.pace_s):
             return False
-        due = self._submitted_at + (self._send_linger_s if self.awaited else self._post_linger_s)
+        due = self._submitted_at + (self._send_linger_s if is_urgent else self._post_linger_s)
         if self._results_until > now:
             due = self._results_until
         if self.pace_s and self.awaited and now < due and not self._is_polled:
@@ -137,7 +137,6 @@ class Pacer:
         if now >= due:
             if due > -inf:
                 self.release()
-                self._runs_left = FLOOD_RUNS_MAX
             return False
         self._submit_at(due)
         return True
@@ -145,20 +144,24 @@ class Pacer:
     def _extended(self, now: float) -> float:
         """Apply rule 9 to a delay that has otherwise ended. Counting is costly, so it happens once per `post_linger_s`."""
         if now >= self._extended_until:
-            ends_at = self._submitted_at + self._post_linger_s * min(self.sharing_partitions(), PARTITIONS_COUNTED_MAX)
+            messages, partitions = self.pipeline()
+            if 2 * (messages - self._counted) * (now - self._submitted_at) < messages * self._post_linger_s:
+                partitions = 1
+            self._counted = messages
+            ends_at = self._submitted_at + self._post_linger_s * min(partitions, PARTITIONS_COUNTED_MAX)
             self._extended_until = min(now + self._post_linger_s, ends_at)
         return self._extended_until
 
-    def submitted(self, now: float, runs: int, *, has_waiting: bool) -> None:
-        """Record a submission of this many runs. The next delay begins once all runs that are due have been submitted."""
-        self._runs_left -= runs
+    def submitted(self, now: float, *, has_waiting: bool) -> None:
+        """Record a submission. The next delay begins once all waiting messages have been submitted."""
+        self.has_bulk &= has_waiting
         self.has_urgent &= has_waiting
         if self.pace_s:
             self._independence = min(max(self._independence + (2 if self._has_late_send else -1), 0), 2 * INDEPENDENCE_MIN)
             self._has_late_send = False
-        if self._post_linger_s and (not has_waiting or self.runs_max(is_idle=False) <= 0):
+        if self._post_linger_s and not has_waiting:
             self._submitted_at = self._round_began = now
-            self._runs_left = inf
+            self._counted = 0
             self._extended_until = -inf
             self._had_only_posts = not self.awaited
             self._is_idle_for_sends = False
@@ -215,9 +218,16 @@ class Pacer:
             self.has_grown = False
             self._poll(self)
 
-    def is_ready(self, *, has_outbox_grown: bool = False) -> bool:
-        """Return whether to submit now. Call this once per event loop iteration after a response."""
-        if self.has_grown or (has_outbox_grown and not self.awaited and not self.has_urgent):
+    def is_ready(self, *, has_outbox_grown: bool = False, has_new_bulk: bool = False) -> bool:
+        """Return whether to submit now. Call this once per event loop iteration after a response.
+
+        The arguments say whether that iteration has enqueued any message, and whether it has enqueued a `post_many`.
+        """
+        if self.has_bulk and not self.awaited:
+            is_growing = has_new_bulk
+        else:
+            is_growing = self.has_grown or (has_outbox_grown and not self.awaited and not self.has_urgent)
+        if is_growing:
             self.has_grown = False
             return False
         self.release()
@@ -229,5 +239,4 @@ class Pacer:
         self._submitted_at = -inf
         self._results_until = -inf
         self._results_due = 0
-        self._runs_left = inf
         self._is_idle_for_sends = False

@@ -117,7 +117,10 @@ def kill(machines: Machines, machine: int, pids: list[int]) -> None:
 @pytest.mark.guarantee("G1", "G2", "G3", "G5")
 @pytest.mark.parametrize("release", releases.UPGRADABLE)
 def test_a_cluster_of_an_earlier_release_is_upgraded_machine_by_machine_under_load(release: str) -> None:
-    """Use both upgrade procedures. The sender keeps the release's code until the end, as do the actors' caller and worker."""
+    """Use both upgrade procedures. The sender keeps the release's code until the end, as do the actors' caller and worker.
+
+    An upgraded client posts real traffic from the first upgraded machine.
+    """
     with Machines(3) as machines:
         for machine in machines.addresses:
             loaded_code.watch(releases.install(release, machines.code(machine)))
@@ -125,16 +128,19 @@ def test_a_cluster_of_an_earlier_release_is_upgraded_machine_by_machine_under_lo
         machines.up(1, "--partitions", "2")
         sender = Sender(machines, 2)
         caller = Sender(machines, 2, "steady_caller")
-        running = [until_installed_code_runs(machines)]
+        running, bridge = [until_installed_code_runs(machines)], None
         for machine, upgrade in ((3, replace_drained), (1, upgrade_in_place), (2, replace_drained)):
             upgrade(machines, machine)
             running.append(until_installed_code_runs(machines))
+            bridge = bridge or Sender(machines, machine, "steady_traffic")
+            print(f"machine {machine}, {upgrade.__name__}: the longest wait for real traffic was {bridge.until_acked():.2f} s")
             print(f"machine {machine}, {upgrade.__name__}: the longest wait for an ack was {sender.until_acked():.2f} s")
             print(f"machine {machine}, {upgrade.__name__}: the longest wait for a result was {caller.until_acked():.2f} s")
         old, new = running[0], running[-1]
         assert old != new
         assert running == [old, old | new, old | new, new]
         calls = caller.check()  # This cannot wait until the end, because `down` stops the worker.
+        assert bridge.check()["wrong"] == []
 
         machines.trilogue(1, "down")  # The current `up` must also accept the files that the upgrade left on each machine.
         machines.up(1)

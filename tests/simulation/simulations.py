@@ -97,6 +97,7 @@ SIMULATIONS: dict[str, Simulation] = {
     "gateways": RealShells("real gateways and their reference model", "real_shells.gateways:GatewaySystemRun"),
     "lost-responses": RealShells("real gateways whose responses are lost", "real_shells.gateways:LostResponsesRun"),
     "batches": RealShells("batches of messages", "real_shells.batches:BatchesRun"),
+    "traffic": RealShells("short sessions with several senders, headers and keys", "real_shells.traffic:TrafficRun"),
     "recent-reads": RealShells("reads of recent messages during edits and trims", "real_shells.recent:RecentReadsRun"),
     "listings": RealShells("session listings and reads by time", "real_shells.finding:FindingRun"),
     "imports": RealShells("imports that are interrupted and repeated", "real_shells.imports:ImportRun"),

@@ -302,7 +302,7 @@ class FakeSessionActor:
                 return [0] * len(sessions)
             case MessageType.STATES, [_, upto, asked]:
                 return [0, upto, [[self._head(session), {}, False, {}, False] for session, _, _ in asked], []]
-            case MessageType.KNOWN, [_, _, start, _]:
+            case MessageType.KNOWN | MessageType.WITH_PROPERTIES, [_, _, start, _]:
                 return [sorted(name for name in cluster.sessions if name >= start), None]
             case MessageType.STATUS, _:
                 return {"keep_rules": [], "keep_s": 0, "keep_bytes": 0}
@@ -312,7 +312,7 @@ class FakeSessionActor:
                 named = sorted(name for name in cluster.sessions if name > above)
                 page = [[name, 1, len(cluster.sessions[name])] for name in named[: self.page_messages]]
                 return [page, named[self.page_messages - 1] if len(named) > self.page_messages else ""]
-            case MessageType.SUBSCRIBE, [number, sessions, messages, size]:
+            case MessageType.SUBSCRIBE, [number, sessions, messages, size, *_]:
                 self._give(number, messages, size)
                 begun = []
                 for session, after in sessions:
@@ -330,19 +330,22 @@ class FakeSessionActor:
     def submit(self, connection: Connection, runs: list[list[Any]]) -> None:
         acks: list[list[Any]] = []
         refusals: list[list[Any]] = []
-        for session, sender_id, first_n, _, bodies, *keys in runs:
+        for session, sender_id, first_n, _, bodies, *optional in runs:
+            keys, _, after, *_ = *optional, None, None, None
             for n, body in enumerate(bodies, first_n):
-                key = keys[0][n - first_n] if keys else None
+                key = keys[n - first_n] if keys else None
                 original = self.cluster.keys.get((session, key), 0) if key is not None else 0
                 numbers = self.cluster.numbers(session, sender_id)
                 next_n = len(numbers) + 1
                 refused = self.refuse(session, sender_id, n)
                 if n in numbers and refused is None:
                     acks.append([session, sender_id, n, 1, numbers[n], self._repeats(session, sender_id, n)])
-                elif refused is None and n > next_n:
+                elif refused is None and (n > next_n or (after and after[1] not in self.cluster.numbers(session, after[0]))):
                     refused = (Code.OUT_OF_ORDER, f"number {next_n} is next", next_n)
                 elif refused is None and original and self.cluster.bodies(session)[original - 1] != body:
                     refused = (Code.CONFLICTING_KEY, "this key was used for another message", n)
+                    self.cluster.skips.add((session, sender_id, n))
+                    acks.append([session, sender_id, n, 1, 0, False])
                 elif refused is None and original:
                     self.cluster.aliases[session, sender_id, n] = original
                     acks.append([session, sender_id, n, 1, original, REPEATED_KEY])
@@ -354,10 +357,10 @@ class FakeSessionActor:
                         self.cluster.keys[session, key] = len(entries)
                 if refused is not None:
                     refusals.append([session, sender_id, n, 1, *refused])
-        if acks:
-            self._answer(connection, [MessageType.ACKED, self.epoch, 3, acks, 1])
         if refusals:
             connection.send([MessageType.REFUSED, self.epoch, refusals])
+        if acks:
+            self._answer(connection, [MessageType.ACKED, self.epoch, 3, acks, 1])
         self._feed()
 
     def _repeats(self, *number: Any) -> int:

@@ -12,7 +12,7 @@ from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Ack
 from trilogue.client.outbox.durable import FileOutbox, OutboxCommit, OutboxContents
 from trilogue.client.outbox.outbox import Outbox
-from trilogue.client.outbox.sender_queue import SenderQueue
+from trilogue.client.outbox.session_queue import Numbering, SessionQueue
 
 LIMITS = Limits()
 FIRST_ID = f"{1:032x}"
@@ -69,19 +69,21 @@ class OutboxHarness:
             found += [("give up", n, []) for _, _, n in given_up]
         return found
 
-    def ack(
-        self, first_n: int, count: int, first_seq: int, *, queue: SenderQueue | None = None, epoch: int = 1, now: float = 0.0
-    ) -> None:
-        sender_id = (queue or self.queue).sender_id
+    def ack(self, first_n: int, count: int, first_seq: int, *, sender: str = "ann", epoch: int = 1, now: float = 0.0) -> None:
+        sender_id = self.outbox.numberings["red", sender].sender_id
         self.flow.acked(now, epoch, 3, [["red", sender_id, first_n, count, first_seq, False]])
 
     def refuse(self, first_n: int, count: int, code: int, expected_n: int = 0, *, now: float = 0.0) -> bool:
-        refusal = ["red", self.queue.sender_id, first_n, count, code, "why", expected_n]
+        refusal = ["red", self.numbering.sender_id, first_n, count, code, "why", expected_n]
         return self.flow.refused(now, 1, [refusal])
 
     @property
-    def queue(self) -> SenderQueue:
-        return self.outbox.queues[("red", "ann")]
+    def queue(self) -> SessionQueue:
+        return self.outbox.queues["red"]
+
+    @property
+    def numbering(self) -> Numbering:
+        return self.outbox.numberings["red", "ann"]
 
 
 def seqs(callers: list[Caller]) -> list[Any]:

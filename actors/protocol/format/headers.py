@@ -12,7 +12,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Mapping, Sequence
 from itertools import chain
 from typing import Any, Final
@@ -61,20 +60,41 @@ def pack_headers(headers: Headers | None) -> bytes:
     """Validate and pack the headers of one message. Raises `InvalidHeaders`."""
     if headers is None:
         return b""
-    if not isinstance(headers, Mapping):
+    if type(headers) is not dict and not isinstance(headers, Mapping):
         raise InvalidHeaders(f"headers must be a mapping from str to str, not {type(headers).__name__}")
     if len(headers) > HEADERS_MAX:
         raise InvalidHeaders(f"a message has {len(headers)} headers, but may have {HEADERS_MAX} at most")
     size = 0
     for name, value in headers.items():
-        name_bytes = _size_of(name, "a header's name")
+        name_bytes = len(name) if type(name) is str and name.isascii() else _size_of(name, "a header's name")
         if not 0 < name_bytes <= HEADER_NAME_BYTES_MAX:
             raise InvalidHeaders(f"the header name {name!r:.40} has {name_bytes} bytes: use 1 to {HEADER_NAME_BYTES_MAX}")
-        size += name_bytes + _size_of(value, f"the value of the header {name!r}")
+        size += name_bytes
+        size += len(value) if type(value) is str and value.isascii() else _size_of(value, f"the value of the header {name!r}")
     if size > HEADERS_BYTES_MAX:
         text = f"the headers' names and values have {size} bytes, but may have {HEADERS_BYTES_MAX} at most"
         raise InvalidHeaders(f"{text}: put large values into the body")
-    return msgpack.packb(dict(headers)) if headers else b""
+    return _pack_checked(dict(headers)) if headers else b""
+
+
+def pack_plain_headers(maps: Sequence[Any]) -> list[bytes] | None:
+    """Return `pack_headers` of each item, or None unless all are small dicts of text or None. This takes no call for each."""
+    if not {*map(type, maps)} <= {dict, type(None)}:
+        return None
+    used = [*filter(None, maps)]
+    names = {*chain.from_iterable(used)}
+    values = [*chain.from_iterable(map(dict.values, used))]
+    if not {*map(type, names), *map(type, values)} <= {str} or "" in names or max(map(len, used), default=0) > HEADERS_MAX:
+        return None
+    if sum(map(len, values)) > len(used) * HEADERS_BYTES_MAX:
+        return None
+    try:
+        if max(map(len, map(str.encode, names)), default=0) > HEADER_NAME_BYTES_MAX:
+            return None
+        packed = [*map(_pack_checked, maps)] if len(used) == len(maps) else [_pack_checked(one) if one else b"" for one in maps]
+    except UnicodeEncodeError:
+        return None
+    return packed if max(map(len, packed), default=0) <= HEADERS_BYTES_MAX else None
 
 
 def _size_of(text: object, what: str) -> int:
@@ -130,22 +150,10 @@ def check_packed(column: list[Any]) -> None:
     distinct = [*{*column}.difference((b"",))]
     try:
         maps = [*map(msgpack.unpackb, distinct)]
-        if not _are_small_maps_of_text(maps, distinct):
-            deque(map(pack_headers, maps), 0)
-        if not all(maps) or [*map(_pack_checked, maps)] != distinct:
+        if (pack_plain_headers(maps) or [*map(pack_headers, maps)]) != distinct:
             raise ValueError("they are not in their shortest encoding")
     except (ValueError, msgpack.exceptions.UnpackException) as error:
         raise ProtocolError(f"a submitted run has invalid headers: {error}") from None
-
-
-def _are_small_maps_of_text(maps: list[Any], packed: list[bytes]) -> bool:
-    """Return True only if `pack_headers` accepts all of them. This takes no Python call for each map."""
-    if {*map(type, maps)} != {dict} or max(map(len, maps)) > HEADERS_MAX or max(map(len, packed)) > HEADERS_BYTES_MAX:
-        return False
-    names = {*chain.from_iterable(maps)}
-    if {*map(type, chain(names, chain.from_iterable(map(dict.values, maps))))} != {str}:
-        return False
-    return "" not in names and max(map(len, map(str.encode, names))) <= HEADER_NAME_BYTES_MAX
 
 
 def body_in(content: Content) -> bytes:

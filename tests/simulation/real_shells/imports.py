@@ -70,7 +70,8 @@ class ImportRun(SystemRun):
     async def _import(self, client: Client, rows: dict[str, list[Row]], before_storing=None) -> None:
         findings = InputFindings("rows")
         with contextlib.closing(Staging(findings)) as staging:
-            staging.add("row", enumerate(itertools.chain(*rows.values())))
+            every = [*itertools.chain(*rows.values())]
+            staging.add("row", range(len(every)), every)
             staging.arrange(lambda: None)
             loader = Loader(client, staging, findings, is_export=False)
             await loader.check(lambda: None)

@@ -62,6 +62,7 @@ from trilogue.actors.protocol.timing.log_clock import ClockReading, LogClock, St
 from trilogue.client.outbox.deadlines import Deadlines
 from trilogue.client.outbox.durable import FileOutbox
 from trilogue.client.outbox.partition_flow import PartitionFlow
+from trilogue.client.outbox.session_queue import messages_in
 from trilogue.client.reading.subscriptions import Inbox
 
 
@@ -573,8 +574,8 @@ def _cursor_first(self: Any, reader: Any, runs: Any, arrived: Any = ClientProces
 
 def _submit_unsaved(self: Any, save: Any = FileOutbox.save) -> None:
     for queue in self.dirty:
-        if queue.flow is not None and queue.saved < len(queue.bodies):
-            queue.saved, queue.saved_bytes = len(queue.bodies), queue.size_bytes
+        if queue.flow is not None and queue.saved < queue.messages:
+            queue.saved = queue.messages
             queue.flow.ready(queue)
     save(self)
 
@@ -584,8 +585,8 @@ def _oldest_is_meant(
 ) -> None:
     meant = []
     for session, sender_id, first_n, count, first_seq, duplicate in runs:
-        queue = self.queues.get((session, sender_id))
-        n = queue.first_n if queue is not None and queue.sent >= count else first_n
+        numbering = self._numbering_of(session, sender_id)
+        n = numbering.first_n if numbering and numbering.submitted_n - numbering.first_n >= count - 1 else first_n
         meant.append([session, sender_id, n, count, first_seq, duplicate])
     acked(self, now, epoch, copies, meant)
 
@@ -593,14 +594,15 @@ def _oldest_is_meant(
 def _settled_when_saved(self: Any, error: Any, committed: Any = FileOutbox.committed) -> None:
     committed(self, error)
     for queue in self.queues.values():
-        self._rows.append((queue.session, queue.sender, queue.outbox_id, queue.first_n + queue.saved, 0))
+        for _, numbering, n, *_ in messages_in(queue.fields)[: queue.saved]:
+            self._rows.append((queue.session, numbering.sender, numbering.outbox_id, n + 1, 0))
 
 
-def _never_submitted(self: Any, given: Any, give_up: Any = Deadlines._give_up) -> None:
-    queue, submitted_n = given.queue, given.queue.submitted_n
-    queue.submitted_n = min(submitted_n, given.n - 1)
-    give_up(self, given)
-    queue.submitted_n = submitted_n
+def _never_submitted(self: Any, given: Any, message: Any, give_up: Any = Deadlines._give_up) -> None:
+    queue, submitted = given.queue, given.queue.submitted
+    queue.submitted = min(submitted, given.ticket - 1)
+    give_up(self, given, message)
+    queue.submitted = submitted
 
 
 def _skip_whatever_it_is(self: Any, source: Any, numbers: Any, now_us: int, give_up: Any = Sequencer._give_up) -> list[Any]:

@@ -194,6 +194,7 @@ def check_run(history: list[tuple[Any, ...]], logs: dict[str, list[bytes]], stil
         if message.n <= last_n.get(key, 0):
             found.append(f"sender order: {number} after {last_n[key]}")
         last_n[key] = message.n
+    found += _check_posted_order(history, placed)
     found += _check_facts(history, by_number, by_seq, log)
     found += _check_readers(history, last_seq, begins)
     found += _check_trims(history, log)
@@ -201,6 +202,20 @@ def check_run(history: list[tuple[Any, ...]], logs: dict[str, list[bytes]], stil
     found += _check_attempts(history)
     if still_unacked:
         found.append(f"stuck: {still_unacked} messages were never answered")
+    return found
+
+
+def _check_posted_order(history: list[tuple[Any, ...]], placed: list[Placed]) -> list[str]:
+    """Check that each session has one outbox's messages in the order of the calls, whoever their senders are."""
+    calls = {(fact[1], fact[0], fact[2]): at for at, (kind, _, *fact) in enumerate(history) if kind == "handed"}
+    found: list[str] = []
+    latest: dict[tuple[str, str], int] = {}
+    for message in placed:
+        if (at := calls.get((message.session, message.sender_id, message.n))) is not None:
+            _, outbox_id = message.sender_id.rsplit("/", 1)
+            if at < latest.get((message.session, outbox_id), 0):
+                found.append(f"sender order: {message.seq} of {message.session} was posted before an earlier message")
+            latest[message.session, outbox_id] = at
     return found
 
 

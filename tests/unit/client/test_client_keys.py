@@ -16,7 +16,7 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.limits import OUTBOX_DISK_TRIES
 from trilogue.client import DEFAULT_LIMITS, Client, ConflictingKey, InvalidKey, Limits, OutboxDiskFull, Overloaded, SyncClient
 from trilogue.client.outbox.durable import OutboxContents
-from trilogue.client.outbox.sender_queue import MESSAGE_OVERHEAD_BYTES
+from trilogue.client.outbox.session_queue import MESSAGE_OVERHEAD_BYTES
 
 
 def client_of(actor: FakeSessionActor, outbox: Path | None = None, sender: str = "ann") -> Client:

@@ -59,8 +59,8 @@ def kinds(failure: PostsFailed) -> list[Any]:
 
 def post_many(harness: OutboxHarness, *bodies: bytes, sessions: tuple[str, ...] = ("red",)) -> Caller:
     caller = Caller()
-    many = read_messages([*zip(itertools.cycle(sessions), bodies)], None, None, harness.outbox.limits)
-    harness.outbox.enqueue_many(many, "ann", caller, now_us=1)
+    many = read_messages([*zip(itertools.cycle(sessions), bodies)], "ann", None, None, harness.outbox.limits)
+    harness.outbox.enqueue_many(many, caller, now_us=1)
     harness.outbox.save()
     return caller
 

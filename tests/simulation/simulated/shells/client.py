@@ -23,9 +23,11 @@ from trilogue.actors.protocol.timing.backoff import ReconnectPacer
 from trilogue.client.connection.links import runs_of
 from trilogue.client.outbox.deadlines import Deadlines
 from trilogue.client.outbox.durable import FileOutbox, OutboxCommit
-from trilogue.client.outbox.sender_queue import SenderQueue
+from trilogue.client.outbox.session_queue import WAITER, WIDTH, Numbering, PendingMessage, message_in, messages_in
+from trilogue.client.outbox.submissions import add_runs
 from trilogue.client.reading.subscriptions import Inbox
 
+SENDER_SUFFIXES = ("", "", "", "-b", "-c")
 POLL_MS = 30
 TICK_MS = 25
 CREDIT = 6
@@ -54,8 +56,8 @@ LIMITS = tuned(
 class OutcomeFuture:
     """A stand-in for the future of one message's outcome."""
 
-    def __init__(self, client: ClientProcess, queue: SenderQueue, n: int) -> None:
-        self.client, self.queue, self.n = client, queue, n
+    def __init__(self, client: ClientProcess, numbering: Numbering, n: int) -> None:
+        self.client, self.numbering, self.n = client, numbering, n
         self._done = False
 
     def done(self) -> bool:
@@ -71,11 +73,13 @@ class OutcomeFuture:
         """Record that the message was permanently refused or given up."""
         self._done = True
         if isinstance(error, GivenUp):
-            self.client.record_outcome("given_up", self.queue.sender_id, self.queue.session, self.n, error.may_be_stored)
+            self.client.record_outcome(
+                "given_up", self.numbering.sender_id, self.numbering.session, self.n, error.may_be_stored
+            )
             self.client.world.count(f"client: notified that it {'may be' if error.may_be_stored else 'is not'} stored")
             return
         kind = {MessageTooLarge: "too_large", ProofOfLoss: "forgotten", ConflictingKey: "key_taken"}.get(type(error), "refused")
-        self.client.record_outcome(kind, self.queue.sender_id, self.queue.session, self.n, str(error))
+        self.client.record_outcome(kind, self.numbering.sender_id, self.numbering.session, self.n, str(error))
 
 
 class Reader:
@@ -128,10 +132,10 @@ class ClientProcess(Process):
         self.groups = [self._follow(name, [session]) for session in sessions]
         self.groups.append(self._follow(f"{name} all", sessions))
         for queue in self.outbox.queues.values():
-            for k, body in enumerate(queue.bodies):
-                if queue.first_n + k not in queue.refusals:
-                    queue.futures[k] = OutcomeFuture(self, queue, queue.first_n + k)
-                self.sent[queue.session, queue.sender_id, queue.first_n + k] = body
+            for at, message in enumerate(messages_in(queue.fields)):
+                if message.ticket not in queue.refusals:
+                    queue.fields[at * WIDTH + WAITER] = OutcomeFuture(self, message.numbering, message.n)
+                self.sent[queue.session, message.numbering.sender_id, message.n] = message.body
         world.at(0, self, self._connect)
         world.at(TICK_MS, self, self._tick)
 
@@ -149,7 +153,7 @@ class ClientProcess(Process):
     @property
     def unanswered(self) -> int:
         """The number of messages without an outcome."""
-        return sum(len(queue.bodies) for queue in self.outbox.queues.values())
+        return sum(queue.messages for queue in self.outbox.queues.values())
 
     @property
     def done(self) -> bool:
@@ -163,50 +167,47 @@ class ClientProcess(Process):
 
     # ------------------------------------------------------------------ the application
 
-    def enqueue(self, rng: Random, request: bytes = b"", key: str | None = None) -> SenderQueue | None:
-        """Call `send`. Occasionally the message exceeds the size limit."""
+    def enqueue(self, rng: Random, request: bytes = b"", key: str | None = None) -> PendingMessage | None:
+        """Call `send`, under one of the client's senders. Occasionally the message exceeds the size limit."""
         session = rng.choice(self.sessions)
-        queue = self.outbox.queue(session, self.name)
-        if queue.stopped is not None:
+        sender = self.name + rng.choice(SENDER_SUFFIXES)
+        numbering = self.outbox._name(session, sender)
+        if numbering.stopped is not None:
+            self.outbox._named.clear()
             return None
-        n = queue.next_n
+        n = numbering.last_n + 1
         size = 100 if rng.random() < 0.03 else rng.randrange(0, 40)
-        body = request or f"{self.name}:{session}:{n}:".encode() + bytes(size)
-        self.outbox.enqueue(session, body, self.name, OutcomeFuture(self, queue, n), self.world.now, key)
-        self.sent[session, queue.sender_id, n] = body
-        self.world.history.append(("handed", self.world.now, queue.sender_id, session, n, body))
-        return queue
+        body = request or f"{sender}:{session}:{n}:".encode() + bytes(size)
+        queue = self.outbox.enqueue(session, body, sender, OutcomeFuture(self, numbering, n), self.world.now, key)
+        self.sent[session, numbering.sender_id, n] = body
+        self.world.history.append(("handed", self.world.now, numbering.sender_id, session, n, body))
+        return queue.find(queue.last_ticket)
 
     def enqueue_with_a_key(self, rng: Random) -> None:
         """Send a keyed request that may be a repeat. Occasionally the key belongs to a different request."""
         key = f"k{rng.randrange(4)}"
-        queue = self.enqueue(rng, f"{key}{'!' if rng.random() < 0.1 else ''}".encode(), key)
-        if queue is not None:
-            self.world.history.append(("keyed", self.world.now, queue.sender_id, queue.session, queue.next_n - 1, key))
+        if message := self.enqueue(rng, f"{key}{'!' if rng.random() < 0.1 else ''}".encode(), key):
+            self._note_about("keyed", message, key)
 
     def enqueue_with_a_deadline(self, rng: Random) -> None:
         """Send a message that expires after a deadline."""
-        queue = self.enqueue(rng)
-        if queue is not None:
+        if message := self.enqueue(rng):
             after_s = rng.choice((0.2, 0.5, 1.0, 2.0, 5.0))
-            answer = queue.futures[-1]
-            assert answer is not None
-            self.deadlines.watch(queue, answer, self.world.now / SCALE + after_s, after_s)
-            self._may_end(queue, queue.next_n - 1)
+            self.deadlines.watch(message.numbering.queue, message.ticket, self.world.now / SCALE + after_s, after_s)
+            self._note_about("may_end", message)
 
     def cancel_one(self, rng: Random) -> None:
         """Cancel one of the most recent messages, if possible."""
-        queues = [queue for queue in self.outbox.queues.values() if queue.futures]
+        queues = [queue for queue in self.outbox.queues.values() if queue.messages]
         if queues:
-            queue = rng.choice(queues)
-            n = queue.next_n - rng.randrange(1, len(queue.futures) + 1)
-            answer = queue.futures[n - queue.first_n]
-            self._may_end(queue, n)
-            if answer is not None and self.deadlines.cancel(answer):
+            message = rng.choice(messages_in(rng.choice(queues).fields))
+            self._note_about("may_end", message)
+            if message.waiter is not None and self.deadlines.cancel(message.waiter):
                 self.world.count("client: a message was cancelled")
 
-    def _may_end(self, queue: SenderQueue, n: int) -> None:
-        self.world.history.append(("may_end", self.world.now, queue.sender_id, queue.session, n))
+    def _note_about(self, kind: str, message: PendingMessage, *details: Any) -> None:
+        numbering = message.numbering
+        self.world.history.append((kind, self.world.now, numbering.sender_id, numbering.session, message.n, *details))
 
     def retry_an_old_one(self, rng: Random) -> None:
         """Retry a message that was acked long ago, because G5 has no time limit."""
@@ -220,13 +221,13 @@ class ClientProcess(Process):
         queues = [queue for queue in self.outbox.queues.values() if queue.saved > 1 and queue.saved > queue.sent]
         if self.flow.is_open and self.link is not None and queues:
             queue = rng.choice(queues)
-            n, body = queue.first_n + queue.saved - 1, queue.bodies[queue.saved - 1]
-            if n in queue.refusals:
+            if queue.refusals:
                 return
-            queue.submitted_n = max(queue.submitted_n, n)
+            runs: list[list[Any]] = []
+            add_runs(runs, queue.fields, queue.saved - 1, queue.saved, True)
+            queue.submitted = max(queue.submitted, message_in(queue.fields, queue.saved - 1).ticket)
             self.world.count("client: a number too early")
-            keys = queue.keys_of(queue.saved - 1, queue.saved)
-            self._submit(self.link, [[queue.session, queue.sender_id, n, [self.world.now], [body], *([keys] if keys else [])]])
+            self._submit(self.link, runs)
 
     # ------------------------------------------------------------------ the file
 
@@ -378,8 +379,12 @@ class ClientProcess(Process):
                 self.world.note(self.name, "acked", session, n, seq, duplicate)
                 self.acked_here[session] = max(seq, self.acked_here.get(session, 0))
                 self.world.history.append(("acked", self.world.now, sender_id, session, n, seq))
-                queue = self.flow.queues.get((session, sender_id))
-                if seq and queue is not None and n in queue.refusals:
+                numbering = self.flow._numbering_of(session, sender_id)
+                if (
+                    seq
+                    and numbering
+                    and numbering.queue.refusals.keys() & numbering.queue.tickets_of(numbering, range(n, n + 1))
+                ):
                     self.world.count("client: given up, and stored after all")
                 body = self.sent.get((session, sender_id, n))
                 if body is not None:

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from outbox_harness import LIMITS, OutboxHarness, file_outbox, seqs
+from outbox_harness import LIMITS, Caller, OutboxHarness, file_outbox, seqs
 from trilogue.actors.protocol.errors import (
     ConflictingRetry,
     GivenUp,
@@ -19,7 +19,8 @@ from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.limits import OUTBOX_DISK_TRIES, Limits
 from trilogue.client.outbox.deadlines import Deadlines
 from trilogue.client.outbox.durable import FileOutbox, GivenUpNumbers, OutboxCommit, OutboxContents
-from trilogue.client.outbox.sender_queue import SenderQueue
+from trilogue.client.outbox.outbox import Outbox
+from trilogue.client.outbox.session_queue import SessionQueue
 
 pytestmark = pytest.mark.quick
 
@@ -60,7 +61,7 @@ def test_renumbering_a_queue_is_saved_in_a_single_commit() -> None:
     assert commit.outbox_id is not None
     assert bench.submitted() == [], "not before its commit returned"
     outbox.committed(None)
-    assert bench.submitted() == [(bench.queue.sender_id, 1, [b"2" * 20])]
+    assert bench.submitted() == [(bench.numbering.sender_id, 1, [b"2" * 20])]
     assert sorted(number for commit in commits for number in commit.delete) == [1, 2, 3]
 
 
@@ -70,16 +71,16 @@ def test_all_renumbered_queues_go_into_one_commit() -> None:
     outbox, commits = file_outbox(limits)
     bench = OutboxHarness(outbox, limits)
     for sender in ("ann", "bob"):
-        bench.post(b"1" * 20, b"2" * 20, sender=sender)
+        bench.post(b"1" * 20, b"2" * 20, session=sender, sender=sender)
     while len(commits) < 4:
         outbox.committed(None)
     outbox.committed(None)
     for _ in range(2):
         [(sender_id, first_n, _bodies)] = bench.submitted()
-        bench.flow.refused(0.0, 1, [["red", sender_id, first_n, 1, Code.CONFLICTING_RETRY, "copied", first_n]])
+        bench.flow.refused(0.0, 1, [[sender_id[:3], sender_id, first_n, 1, Code.CONFLICTING_RETRY, "copied", first_n]])
     outbox.save()
     assert [run[1] for run in commits[4].runs] == ["bob", "ann"]
-    assert [row[:2] for row in commits[4].queues if row[4]] == [("red", "ann"), ("red", "bob")]
+    assert [row[:2] for row in commits[4].queues if row[4]] == [("ann", "ann"), ("bob", "bob")]
 
 
 def test_a_renumbered_message_is_not_submitted_until_its_new_number_is_saved() -> None:
@@ -94,9 +95,9 @@ def test_a_renumbered_message_is_not_submitted_until_its_new_number_is_saved() -
     bench.refuse(1, 1, Code.CONFLICTING_RETRY, 1)
     outbox.committed(None)
     assert bench.submitted() == [], "the commit that returned held it under its old number"
-    assert [run[2:4] for run in commits[2].runs] == [[bench.queue.outbox_id, 1]]
+    assert [run[2:4] for run in commits[2].runs] == [[bench.numbering.outbox_id, 1]]
     outbox.committed(None)
-    assert bench.submitted() == [(bench.queue.sender_id, 1, [b"2"])]
+    assert bench.submitted() == [(bench.numbering.sender_id, 1, [b"2"])]
 
 
 @pytest.mark.guarantee("G10")
@@ -120,7 +121,7 @@ def test_settled_messages_in_a_reopened_outbox_are_deleted_instead_of_resent() -
     outbox, commits = file_outbox(stored=OutboxContents("a" * 32, [("red", "ann", "a" * 32, 3, 0)], [(1, runs)]))
     bench = OutboxHarness(outbox)
     assert bench.submitted() == [(f"bob/{'a' * 32}", 1, [b"1", b"2"])]
-    bench.ack(1, 2, 3, queue=outbox.queues[("red", "bob")])
+    bench.ack(1, 2, 3, sender="bob")
     outbox.tidy()
     assert commits[0].delete == [1]
 
@@ -139,7 +140,7 @@ def test_a_disk_failure_fails_unsaved_messages_and_still_sends_saved_ones() -> N
     assert isinstance(lost[0].outcome, OutboxUnusable)
     assert isinstance(heard[0], OutboxUnusable)
     assert outbox.failed is not None
-    assert bench.submitted() == [(bench.queue.sender_id, 1, [b"saved"])]
+    assert bench.submitted() == [(bench.numbering.sender_id, 1, [b"saved"])]
     bench.ack(1, 1, 1)
     assert seqs(saved) == [1]
     assert outbox.messages == 0
@@ -164,7 +165,7 @@ def test_messages_wait_on_a_full_disk_and_are_sent_when_there_is_space() -> None
     assert commits == [commits[0]] * 3
     outbox.committed(None)
     outbox.committed(None)
-    assert bench.submitted() == [(bench.queue.sender_id, 1, [b"1", b"2"])]
+    assert bench.submitted() == [(bench.numbering.sender_id, 1, [b"1", b"2"])]
     bench.ack(1, 2, 1)
     assert seqs(first + later) == [1, 2]
     assert troubles == ["the disk is full", ""]
@@ -178,7 +179,7 @@ def test_a_persistently_full_disk_makes_the_outbox_refuse_unsaved_messages() -> 
     saved = bench.post(b"saved")
     outbox.committed(None)
     refused = bench.post(b"refused")
-    deadlines.watch(bench.queue, refused[0], due=20.0, deadline_s=20.0)
+    deadlines.watch(bench.queue, bench.queue.last_ticket, due=20.0, deadline_s=20.0)
     heard: list[Any] = []
     outbox.when_saved(heard.append)
     outbox.confirm("ui", "red", 7, heard.append)
@@ -193,7 +194,7 @@ def test_a_persistently_full_disk_makes_the_outbox_refuse_unsaved_messages() -> 
     outbox.committed(None)
     outbox.committed(None)
     deadlines.expire(25.0)
-    assert bench.submitted() == [(bench.queue.sender_id, 1, [b"saved", b"next"])], "the refused message's deadline is void"
+    assert bench.submitted() == [(bench.numbering.sender_id, 1, [b"saved", b"next"])], "the refused message's deadline is void"
     bench.ack(1, 2, 1)
     assert seqs(saved + next_one) == [1, 2]
     assert [row for commit in commits for row in commit.cursors] == [("ui", "red", 7)], "a confirmed cursor is still written"
@@ -214,7 +215,7 @@ def test_a_full_disk_during_renumbering_never_refuses_a_message_that_was_already
         outbox.retry()
     assert callers[1].outcome is None
     outbox.committed(None)
-    assert bench.submitted() == [(bench.queue.sender_id, 1, [b"2"])]
+    assert bench.submitted() == [(bench.numbering.sender_id, 1, [b"2"])]
     assert [run[5] for run in commits[-1].runs] == [[b"2"]]
 
 
@@ -242,14 +243,14 @@ def test_after_a_lost_wal_new_messages_get_a_new_outbox_id(caplog: pytest.LogCap
     bench.post(b"new")
     bench.post(b"new", sender="bob")
     outbox.committed(None)
-    assert outbox.queues[("red", "bob")].outbox_id != "a" * 32
+    assert outbox.numberings["red", "bob"].outbox_id != "a" * 32
     assert (f"ann/{'a' * 32}", 4, [b"old"]) in bench.submitted(), "it may have been stored under this number"
     bench.ack(4, 1, 4)
     outbox.save()
     outbox.committed(None)
     outbox.committed(None)
-    assert (bench.queue.sender_id, 1, [b"new"]) in bench.submitted()
-    assert bench.queue.outbox_id != "a" * 32
+    assert (bench.numbering.sender_id, 1, [b"new"]) in bench.submitted()
+    assert bench.numbering.outbox_id != "a" * 32
     assert "may be lost" in str(outbox.failures.take())
 
 
@@ -282,9 +283,11 @@ def test_a_file_with_a_gap_in_its_numbers_is_refused() -> None:
 ID, OTHER = "0" * 32, "1" * 32
 
 
-def queue_of(messages: int, saved: int) -> SenderQueue:
-    queue = SenderQueue("room", "ann", ID)
-    queue.bodies = [b"x"] * messages
+def queue_of(messages: int, saved: int) -> SessionQueue:
+    """Return a queue whose tickets equal its numbers."""
+    outbox = Outbox(LIMITS, lambda: ID, lambda: None)
+    for _ in range(messages):
+        queue = outbox.enqueue("room", b"x", "ann", Caller(), 1)
     queue.saved = saved
     return queue
 
@@ -301,7 +304,7 @@ def test_a_cancellation_is_never_written_before_the_message_that_it_cancels() ->
     assert outcomes == [None]
     queue.saved = 2
     assert numbers.take({}) == ()
-    assert numbers.take({queue: 3}) == (("room", "ann", ID, 3), ("room", "ann", ID, 5))
+    assert numbers.take({queue: 5}) == (("room", "ann", ID, 3), ("room", "ann", ID, 5))
     numbers.committed(None)
     assert outcomes == [None] * 3
     assert not numbers.due
@@ -328,9 +331,10 @@ def test_records_of_given_up_messages_are_deleted_from_the_file_once_the_message
 
 def test_abandoned_message_numbers_are_adjusted_when_their_queue_is_renumbered() -> None:
     outcomes: list[TrilogueError | None] = []
-    numbers, queue = GivenUpNumbers(), queue_of(messages=3, saved=0)
-    queue.first_n = 5
-    numbers.add(queue, 6, outcomes.append)
-    queue.rename(OTHER)
-    queue.renumber()
-    assert numbers.take({queue: 3}) == (("room", "ann", OTHER, 2),)
+    numbers, bench = GivenUpNumbers(), OutboxHarness()
+    bench.post(*[b"x"] * 7)
+    bench.submitted()
+    bench.ack(1, 4, 1)
+    numbers.add(bench.queue, 6, outcomes.append)
+    bench.outbox.rename(bench.queue, [bench.numbering])
+    assert numbers.take({bench.queue: 7}) == (("red", "ann", bench.numbering.outbox_id, 2),)

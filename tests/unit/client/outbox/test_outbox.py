@@ -39,7 +39,7 @@ def test_unacked_messages_are_resubmitted_after_1_3_5_and_5_seconds() -> None:
         assert bench.flow.retry(due - 0.001) == due, "not a moment before"
         assert bench.submitted(due - 0.001) == []
         now, due = due, bench.flow.retry(due)
-        assert bench.submitted(now) == [(bench.queue.sender_id, 1, [b"1"])]
+        assert bench.submitted(now) == [(bench.numbering.sender_id, 1, [b"1"])]
         times.append(now - 100.0)
     assert times == [1.0, 4.0, 9.0, 14.0, 19.0]
 
@@ -56,14 +56,17 @@ def test_the_retry_backoff_is_reset_by_an_ack_but_not_by_new_messages() -> None:
     bench.submitted(now=2.5)
     assert bench.flow.retry(2.5) == 3.0
     assert bench.flow.retry(3.0) == 6.0
-    assert bench.submitted(now=3.0) == [(bench.queue.sender_id, 2, [b"2", b"3"])]
+    assert bench.submitted(now=3.0) == [(bench.numbering.sender_id, 2, [b"2", b"3"])]
 
 
 def test_a_retry_is_postponed_while_earlier_submissions_are_being_acked() -> None:
     """The SessionActor is busy but making progress."""
     bench = OutboxHarness()
-    early, late = ((bench.post(b"1", sender=name), bench.submitted(now))[1][0][0] for name, now in (("ann", 0.0), ("bob", 0.5)))
-    bench.flow.acked(1.2, 1, 3, [["red", early, 1, 1, 1, False]])
+    early, late = (
+        (bench.post(b"1", session=name, sender=name), bench.submitted(now))[1][0][0]
+        for name, now in (("ann", 0.0), ("bob", 0.5))
+    )
+    bench.flow.acked(1.2, 1, 3, [["ann", early, 1, 1, 1, False]])
     assert bench.flow.retry(1.9) == 2.2, "a second after the last answer"
     assert bench.submitted(1.9) == []
     bench.flow.retry(2.2)
@@ -73,8 +76,11 @@ def test_a_retry_is_postponed_while_earlier_submissions_are_being_acked() -> Non
 def test_an_ack_for_a_later_submission_does_not_postpone_a_retry() -> None:
     """The first ack was probably lost, since a later submission has been acked."""
     bench = OutboxHarness()
-    early, late = ((bench.post(b"1", sender=name), bench.submitted(now))[1][0][0] for name, now in (("ann", 0.0), ("bob", 0.5)))
-    bench.flow.acked(0.9, 1, 3, [["red", late, 1, 1, 2, False]])
+    early, late = (
+        (bench.post(b"1", session=name, sender=name), bench.submitted(now))[1][0][0]
+        for name, now in (("ann", 0.0), ("bob", 0.5))
+    )
+    bench.flow.acked(0.9, 1, 3, [["bob", late, 1, 1, 2, False]])
     bench.flow.retry(1.0)
     assert bench.submitted(1.0) == [(early, 1, [b"1"])]
 
@@ -82,12 +88,14 @@ def test_an_ack_for_a_later_submission_does_not_postpone_a_retry() -> None:
 def test_a_retry_is_postponed_only_by_acks_of_earlier_submissions_even_if_acks_are_reordered() -> None:
     """Ann and Bob wait for a look-up, and Cat does not. Retries from thousands of senders like Bob would add to the wait."""
     bench, moments = OutboxHarness(), {"ann": 0.0, "bob": 0.1, "cat": 0.2}
-    ann, bob, cat = ((bench.post(b"1", sender=name), bench.submitted(now))[1][0][0] for name, now in moments.items())
-    bench.flow.acked(0.3, 1, 3, [["red", cat, 1, 1, 1, False]])
-    bench.flow.acked(0.9, 1, 3, [["red", ann, 1, 1, 2, False]])
-    bench.post(b"2", sender="cat")
+    ann, bob, cat = (
+        (bench.post(b"1", session=name, sender=name), bench.submitted(now))[1][0][0] for name, now in moments.items()
+    )
+    bench.flow.acked(0.3, 1, 3, [["cat", cat, 1, 1, 1, False]])
+    bench.flow.acked(0.9, 1, 3, [["ann", ann, 1, 1, 2, False]])
+    bench.post(b"2", session="cat", sender="cat")
     bench.submitted(1.0)
-    bench.flow.acked(1.5, 1, 3, [["red", cat, 2, 1, 3, False]])
+    bench.flow.acked(1.5, 1, 3, [["cat", cat, 2, 1, 3, False]])
     assert bench.flow.retry(1.8) == 1.9, "a second after the answer to Ann"
     assert bench.submitted(1.8) == []
     bench.flow.retry(1.9)
@@ -112,7 +120,7 @@ def test_the_client_resends_from_the_lowest_unacked_n_when_the_partition_reopens
     bench.post(b"4")
     assert bench.submitted() == []
     assert bench.flow.opened(0.0, 2)
-    assert bench.submitted() == [(bench.queue.sender_id, 2, [b"2", b"3", b"4"])]
+    assert bench.submitted() == [(bench.numbering.sender_id, 2, [b"2", b"3", b"4"])]
 
 
 def test_after_a_wait_for_a_store_only_new_messages_are_submitted_and_the_retry_delay_restarts() -> None:
@@ -261,7 +269,7 @@ def test_a_permanently_refused_message_is_never_resubmitted() -> None:
     bench.refuse(2, 1, Code.MESSAGE_TOO_LARGE, 2)
     bench.flow.closed()
     bench.flow.opened(0.0, 2)
-    sender_id = bench.queue.sender_id
+    sender_id = bench.numbering.sender_id
     assert bench.submitted() == [(sender_id, 1, [b"1"]), ("give up", 2, []), (sender_id, 3, [b"3"])]
 
 
@@ -283,9 +291,9 @@ def test_a_refused_sender_name_stops_only_that_senders_queue() -> None:
     bench.submitted()
     bench.refuse(1, 2, Code.INVALID_SENDER, 1)
     assert [type(caller.outcome) for caller in callers] == [InvalidSender, InvalidSender]
-    bench.ack(1, 1, 1, queue=bench.outbox.queues[("red", "bob")])
+    bench.ack(1, 1, 1, sender="bob")
     assert seqs(others) == [1]
-    assert isinstance(bench.queue.stopped, InvalidSender)
+    assert isinstance(bench.numbering.stopped, InvalidSender)
 
 
 def test_data_loss_is_reported_if_the_server_expects_an_n_that_it_already_acked() -> None:
@@ -310,27 +318,29 @@ def test_after_a_conflict_unsubmitted_messages_are_renumbered_under_a_new_id() -
     assert bench.submitted() == [], "messages in flight settle first, to keep the order"
     bench.ack(2, 1, 9)
     bench.outbox.save()
-    assert bench.queue.outbox_id != FIRST_ID
-    assert bench.submitted() == [(bench.queue.sender_id, 1, [b"3", b"4"])]
+    assert bench.numbering.outbox_id != FIRST_ID
+    assert bench.submitted() == [(bench.numbering.sender_id, 1, [b"3", b"4"])]
     bench.ack(1, 2, 10)
     assert seqs(callers[1:]) == [9, 10, 11]
     assert [caller.outcome.n for caller in callers[1:]] == [2, 1, 2]
-    new = bench.outbox.queue("red", "new")
-    assert new.outbox_id != FIRST_ID, "the old outbox id is suspect everywhere"
+    bench.post(b"5", sender="new")
+    assert bench.outbox.numberings["red", "new"].outbox_id != FIRST_ID, "the old outbox id is suspect everywhere"
 
 
-def test_an_evicted_idle_sender_queue_restarts_under_a_new_sender_id() -> None:
+def test_an_evicted_idle_sender_restarts_under_a_new_sender_id() -> None:
     bench = OutboxHarness(limits=Limits(in_flight_messages_max=2, outbox_messages_max=2, lanes_max=3))
     waiting = bench.post(b"1", session="blue")
     bench.post(b"1")
     bench.submitted()
     bench.ack(1, 1, 1)
-    old = bench.queue
-    bench.outbox.queue("green", "ann")
-    bench.outbox.queue("brown", "ann")
-    assert ("red", "ann") not in bench.outbox.queues
+    old = bench.numbering
+    for session in ("green", "brown"):
+        bench.post(b"1", session=session)
+        [(sender_id, _, _)] = bench.submitted()
+        bench.flow.acked(0.0, 1, 3, [[session, sender_id, 1, 1, 1, False]])
+    assert "red" not in bench.outbox.queues
     bench.post(b"2")
-    assert bench.queue.next_n == 2
-    assert bench.queue.sender_id != old.sender_id
-    assert ("blue", "ann") in bench.outbox.queues, "a queue with pending messages is kept"
+    assert bench.submitted() == [(bench.numbering.sender_id, 1, [b"2"])]
+    assert bench.numbering.sender_id != old.sender_id
+    assert "blue" in bench.outbox.queues, "a queue with pending messages is kept"
     assert not waiting[0].done()

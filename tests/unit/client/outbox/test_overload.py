@@ -2,12 +2,11 @@
 
 import pytest
 
-from outbox_harness import OutboxHarness
+from outbox_harness import FIRST_ID, OutboxHarness
 from source_patches import fails_without
 from trilogue.actors.protocol.errors import InvalidSession, Overloaded
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.limits import Limits
-from trilogue.client.outbox.outbox import Outbox
 from trilogue.client.outbox.partition_flow import RESUBMITTED_BYTES_PER_S, RESUBMITTED_RUNS_PER_S, PartitionFlow
 
 
@@ -34,11 +33,11 @@ def test_retries_are_prompt_again_after_fast_acks_and_never_wait_longer_than_fiv
     assert all(resubmissions([5.1] * 20))
 
 
-def unanswered(senders, body, messages=1):
-    """Return a flow that has submitted the messages of this many senders."""
+def unanswered(sessions, body, messages=1):
+    """Return a flow that has submitted the messages of this many sessions."""
     bench = OutboxHarness()
-    for k in range(senders):
-        bench.post(*[body] * messages, sender=str(k))
+    for k in range(sessions):
+        bench.post(*[body] * messages, session=str(k))
     bench.submitted(0.0)
     return bench
 
@@ -57,7 +56,7 @@ def test_few_of_many_unanswered_runs_are_resubmitted():
     assert 30 * RESUBMITTED_RUNS_PER_S < len(resubmitted_in_a_minute(unanswered(2_000, b"x"))) < 62 * RESUBMITTED_RUNS_PER_S
 
 
-@fails_without(PartitionFlow, "retry", "queue.sent_bytes /", "0 /")
+@fails_without(PartitionFlow, "retry", "sent_bytes /", "0 /")
 def test_large_unanswered_runs_are_resubmitted_less_often():
     runs = resubmitted_in_a_minute(unanswered(1, bytes(1_000_000), messages=15))
     assert 0 < sum(len(body) for _, _, bodies in runs for body in bodies) < 75 * RESUBMITTED_BYTES_PER_S
@@ -65,14 +64,13 @@ def test_large_unanswered_runs_are_resubmitted_less_often():
 
 def test_all_runs_are_resubmitted_after_a_refusal_and_on_a_new_connection():
     bench = unanswered(2_000, b"x")
-    bench.flow.refused(0.0, 1, [[*key, 1, 1, Code.UNAVAILABLE, "why", 1] for key in bench.flow.queues])
+    bench.flow.refused(0.0, 1, [[str(k), f"ann/{FIRST_ID}", 1, 1, Code.UNAVAILABLE, "why", 1] for k in range(2_000)])
     bench.flow.retry(1.0)
     assert len(bench.submitted(1.0)) == 2_000
     bench.flow.opened(0.0, 1)
     assert len(bench.submitted(1.0)) == 2_000
 
 
-@fails_without(Outbox, "enqueue", " and self.refusal is None", " and False")
 def test_a_full_outbox_creates_no_queue_for_a_message_that_it_refuses():
     bench = OutboxHarness(limits=Limits(outbox_messages_max=2, in_flight_messages_max=2))
     bench.post(b"1", b"2")

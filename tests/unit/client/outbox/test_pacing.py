@@ -3,10 +3,12 @@
 import asyncio
 from functools import partial
 
+import pytest
+
 import fake_session_actor
 from fake_session_actor import in_loop, until
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.protocol.limits import DEFAULT_LIMITS
+from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import LookupResultEvent, StoredSessionState
 from trilogue.client.outbox.submit_pacing import Pacer
@@ -71,45 +73,39 @@ async def test_a_send_waits_for_an_unanswered_earlier_submission_only_for_the_ba
         assert [(await first).seq, (await second).seq] == [2, 1]
 
 
-async def flood(client, actor, sessions):
-    """Post to each session while the previous submission has no response, and wait until the batching delay has ended."""
-    await client.send("room", b"")
-    actor.holding = True
-    client.post("room", b"")
-    await until(lambda: len(sizes(actor)) == 2, "the first message is submitted")
-    posts = [client.post(f"room-{number}", b"") for number in range(sessions)]
-    await until(lambda: len(sizes(actor)) >= 3, "the batching delay has ended")
-    return posts
+@pytest.mark.parametrize("urgent", [{"deadline_s": 5}, {}], ids=["deadline", "plain"])
+@in_loop
+async def test_only_an_urgent_message_is_submitted_before_a_backlog_of_posts_to_other_sessions(urgent):
+    async with system(limits=Limits(turn_runs_max=100)) as (client, actor):
+        await client.send("room", b"")
+        for number in range(1_000):
+            client.post(f"room-{number}", b"")
+        client.post("late", b"", **urgent)
+        await until(lambda: not client.waiting, "all are acked")
+        sessions = [run[0] for _, runs in actor.received(MessageType.SUBMIT)[1:] for run in runs]
+        assert sessions.index("late") == (0 if urgent else 1_000)
 
 
 @in_loop
-async def test_a_flood_of_posts_is_split_into_several_submissions():
-    """Sessions that wait for a later submission collect longer runs."""
+async def test_a_flood_of_posts_to_many_sessions_waits_for_one_batching_delay():
     async with system() as (client, actor):
-        posts = await flood(client, actor, 2_000)
-        posts += [client.post(f"room-{number}", b"") for number in range(1_500, 2_000)]
-        await until(lambda: len(sizes(actor)) == 4, "the other sessions have their turn")
+        await client.send("room", b"")
+        actor.holding = True
+        client.post("room", b"")
+        await until(lambda: len(sizes(actor)) == 2, "the first message is submitted")
+        clock = asyncio.get_running_loop().time
+        began = clock()
+        for number in range(5_000):
+            client.post(f"room-{number}", b"")
+        await until(lambda: sum(sizes(actor)) == 5_002, "all are submitted")
+        assert clock() - began < 1.5 * DEFAULT_LIMITS.post_linger_ms / 1000
         actor.release()
-        first, second = ([len(run[4]) for run in runs] for _, runs in actor.received(MessageType.SUBMIT)[2:4])
-        assert (first, second) == ([1] * 1_500, [2] * 500)
-        assert [ack.seq for ack in await asyncio.gather(*posts)] == [1] * 2_000 + [2] * 500
-
-
-@in_loop
-async def test_a_send_goes_into_the_next_submission_even_during_a_flood_of_posts():
-    async with system() as (client, actor):
-        await flood(client, actor, 5_000)
-        sent = asyncio.ensure_future(client.send("other", b""))
-        await until(lambda: len(sizes(actor)) >= 4, "the next submission is made")
-        actor.release()
-        await sent
-        assert sizes(actor)[2:4] == [1_500, 3_501]
 
 
 def test_the_batching_delay_is_bounded_even_while_messages_keep_coming():
     timers = []
     pacer = Pacer(1.0, 10.0, timers.append)
-    pacer.submitted(100.0, 1, has_waiting=False)
+    pacer.submitted(100.0, has_waiting=False)
     pacer.responded(1, has_waiting=True)
     pacer.has_grown = True
     assert (pacer.is_ready(), pacer.delays(109.0), pacer.delays(110.0)) == (False, True, False)
@@ -132,7 +128,7 @@ def held_sends(pace_s, after_s):
     pacer.pace_s = pace_s
     held = []
     for now in range(20):
-        pacer.submitted(now, 1, has_waiting=False)
+        pacer.submitted(now, has_waiting=False)
         pacer.awaited += 1
         held.append(pacer.delays(now + after_s))
     return held

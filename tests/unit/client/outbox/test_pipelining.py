@@ -14,7 +14,7 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import partition_of
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.client import Limits
-from trilogue.client.outbox.sender_queue import Attachment
+from trilogue.client.outbox.session_queue import Attachment
 from trilogue.client.outbox.submit_pacing import Pacer
 
 LINGER_S = 0.002
@@ -121,7 +121,7 @@ def test_a_message_stays_urgent_if_a_submission_leaves_while_it_is_being_saved(k
     outbox.new_pacer = partial(Pacer, LINGER_S / 2, LINGER_S)
     outbox.prepare = lambda *_: True
     harness = OutboxHarness(outbox)
-    harness.flow.pacer.sharing_partitions = lambda: 12
+    harness.flow.pacer.pipeline = lambda: (1_000, 12)
     harness.post(b"earlier")
     if kind == "large call":
         outbox.enqueue_attached(Attachment("shop", [b"arguments"]), "red", b"later", "ann", Caller(), 1, None)

@@ -20,7 +20,7 @@ from trilogue.actors.protocol.messages import Ack
 from trilogue.client.outbox.deadlines import Deadlines
 from trilogue.client.outbox.durable import FileOutbox, OutboxCommit, OutboxContents
 from trilogue.client.outbox.outbox import Outbox
-from trilogue.client.outbox.sender_queue import SenderQueue
+from trilogue.client.outbox.session_queue import SessionQueue, messages_in
 
 SMALL = Limits(
     body_bytes_max=400, run_messages_max=3, submit_bytes_max=1000, in_flight_messages_max=8, in_flight_bytes_max=2000,
@@ -28,7 +28,7 @@ SMALL = Limits(
 )  # fmt: skip
 TOO_LARGE = b"L" * 300
 FATES = st.sampled_from(["once", "once", "once", "twice", "never", "late"])
-QUEUES = [("red", "ann"), ("red", "bob"), ("blue", "ann")]
+QUEUES = [("red", "ann"), ("red", "bob"), ("red", "cat"), ("blue", "ann")]
 
 
 class Caller:
@@ -71,15 +71,15 @@ class Server:
                 return seq if body is not None else 0
         raise AssertionError("not in the log")
 
-    def take(self, session: str, sender_id: str, n: int, body: bytes | None) -> tuple[int, int] | None:
-        """Return None if the message is accepted, or (code, expected_n) if it is refused."""
+    def take(self, session: str, sender_id: str, n: int, body: bytes | None, after: Any) -> tuple[int, int] | None:
+        """Return None if the message is accepted, or (code, expected_n) if it is refused. `after` is its predecessor."""
         numbers = self.numbers(session, sender_id)
         next_n = len(numbers) + 1
         if n < next_n:
             same = body is None or numbers[n] is None or numbers[n] == body
             assert same, "one number was used for two bodies (G5)"
             return None
-        if n > next_n:
+        if n > next_n or (after and after[1] not in self.numbers(session, after[0])):
             return Code.OUT_OF_ORDER, next_n
         if body == TOO_LARGE:
             return Code.MESSAGE_TOO_LARGE, n
@@ -98,6 +98,8 @@ class MemoryMachine(RuleBasedStateMachine):
         self.now = 0.0
         self.server = Server()
         self.posted: dict[tuple[str, str], list[tuple[bytes, Caller]]] = {queue: [] for queue in QUEUES}
+        self.order: list[bytes] = []  # The bodies, as they were posted.
+        self.knows_predecessors = True
         self.bodies = itertools.count()
         self.submitted: set[bytes] = set()
         self.may_end: set[bytes] = set()  # Bodies that had a deadline or were cancelled.
@@ -135,7 +137,7 @@ class MemoryMachine(RuleBasedStateMachine):
             body = b"%05d" % next(self.bodies)
             self.may_end.add(body)
             self.hand_over(queue, body)
-            self.deadlines.watch(self.outbox.queues[queue], self.posted[queue][-1][1], self.now + deadline, deadline)
+            self.deadlines.watch(self.outbox.queues[queue[0]], self.outbox.last_ticket, self.now + deadline, deadline)
 
     @rule(queue=st.sampled_from(QUEUES), back=st.integers(1, 6))
     def cancel(self, queue: tuple[str, str], back: int) -> None:
@@ -148,6 +150,7 @@ class MemoryMachine(RuleBasedStateMachine):
     def hand_over(self, name: tuple[str, str], body: bytes, awaited: bool = False) -> None:
         caller = Caller()
         self.posted[name].append((body, caller))
+        self.order.append(body)
         session, sender = name
         self.outbox.enqueue(session, body, sender, caller, now_us=0, awaited=awaited)
 
@@ -156,12 +159,17 @@ class MemoryMachine(RuleBasedStateMachine):
         """Model `Client.send`, whose message is submitted immediately if a memory outbox is otherwise empty."""
         self.hand_over(queue, b"%05d" % next(self.bodies) + b"x" * (size - 5), awaited=True)
 
-    def submit_now(self, queue: SenderQueue) -> bool:
-        run = self.flow.take_alone(queue, self.now)
-        if run is not None:
-            self.to_server.append(("submit", [[*run[:3], list(run[3]), list(run[4])]]))  # Copy, as packing would.
-            self.note_submitted(run)
-        return run is not None
+    def submit_now(self, queue: SessionQueue) -> bool:
+        runs = self.flow.take_alone(queue, self.now)
+        if runs is not None:
+            self.to_server.append(("submit", runs))
+            self.note_submitted(*runs)
+        return runs is not None
+
+    @rule(names=st.lists(st.sampled_from(QUEUES), min_size=2, max_size=10))
+    def converse(self, names: list[tuple[str, str]]) -> None:
+        for name in names:
+            self.hand_over(name, b"%05d" % next(self.bodies))
 
     @rule(queue=st.sampled_from(QUEUES), at=st.integers(0, 20))
     def cancel_the_wait(self, queue: tuple[str, str], at: int) -> None:
@@ -187,7 +195,7 @@ class MemoryMachine(RuleBasedStateMachine):
         while (taken := self.flow.take(self.now)) is not None:
             runs, given_up = taken
             if runs:
-                assert len({(run[0], run[1]) for run in runs}) == len(runs), "a submission has one run per sender queue"
+                assert self.knows_predecessors or {len(run) for run in runs} == {5}
                 assert all(len(run[4]) <= SMALL.run_messages_max for run in runs)
                 for run in runs:
                     self.note_submitted(run)
@@ -215,6 +223,12 @@ class MemoryMachine(RuleBasedStateMachine):
 
     def open(self) -> None:
         self.flow.opened(self.now, self.server.epoch)
+        self.flow.has_predecessors = self.knows_predecessors
+
+    @rule()
+    def upgrade_or_roll_back(self) -> None:
+        self.knows_predecessors = not self.knows_predecessors
+        self.lose_the_connection(crash=True)
 
     @precondition(lambda self: self.to_server)
     @rule(lose=st.integers(0, 9))
@@ -226,7 +240,7 @@ class MemoryMachine(RuleBasedStateMachine):
         for item in items:
             session, sender_id, first_n = item[:3]
             for n, body in enumerate(item[4] if kind == "submit" else [None], first_n):
-                refused = self.server.take(session, sender_id, n, body)
+                refused = self.server.take(session, sender_id, n, body, item[7] if item[7:] else None)
                 if refused is None:
                     self.awaited.append((len(self.server.log), [session, sender_id, n]))
                 else:
@@ -296,15 +310,14 @@ class MemoryMachine(RuleBasedStateMachine):
     @invariant()
     def accounts_agree(self) -> None:
         queues = self.outbox.queues.values()
-        assert self.outbox.messages == sum(len(queue.bodies) for queue in queues)
-        assert self.outbox.bytes == sum(queue.size_bytes for queue in queues)
+        sizes = {queue: [message.size_bytes for message in messages_in(queue.fields)] for queue in queues}
+        assert self.outbox.messages == sum(map(len, sizes.values()))
+        assert self.outbox.bytes == sum(map(sum, sizes.values()))
         assert self.flow.in_flight_messages == sum(queue.sent for queue in queues)
-        assert self.flow.in_flight_bytes == sum(queue.sent_bytes for queue in queues)
+        assert self.flow.in_flight_bytes == sum(sum(sizes[queue][: queue.sent]) for queue in queues)
+        assert not any(numbering.stopped for numbering in self.outbox.numberings.values()), "there is no loss here"
         for queue in queues:
-            assert 0 <= queue.sent <= queue.saved <= len(queue.bodies) == len(queue.times) == len(queue.futures)
-            assert queue.sent_bytes == queue.bytes_of(queue.sent)
-            assert queue.saved_bytes == queue.bytes_of(queue.saved)
-            assert queue.stopped is None, "there is no loss here"
+            assert 0 <= queue.sent <= queue.saved <= queue.messages
             assert not queue.conflicted, "there is no copied outbox here"
 
     def calm(self) -> None:
@@ -331,6 +344,9 @@ class MemoryMachine(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         self.calm()
+        for session in {session for session, _ in QUEUES}:
+            places = [self.order.index(body) for name, _, _, body in self.server.log if name == session and body]
+            assert places == sorted(places), "not in the posted order (G4)"
         for (session, sender), posted in self.posted.items():
             stored = [body for s, i, _, body in self.server.log if s == session and i.startswith(f"{sender}/") and body]
             wanted = [body for body, _ in posted if body != TOO_LARGE and (body not in self.may_end or body in stored)]
@@ -378,6 +394,10 @@ class Disk:
         return OutboxContents(self.outbox_id, rows, sorted(self.batches.items()), tuple(self.given_up))
 
 
+def last_numbers(outbox: Outbox) -> dict[tuple[str, str], int]:
+    return {name: numbering.last_n for name, numbering in outbox.numberings.items() if numbering.last_n}
+
+
 class FileMachine(MemoryMachine):
     """An outbox in a file, where commits are asynchronous and the process can be killed at any moment (G10)."""
 
@@ -407,7 +427,7 @@ class FileMachine(MemoryMachine):
             self.commits.pop(0)
             self.file.committed(OutboxDiskFull("no room"))
         for name, posted in self.posted.items():
-            left = self.outbox.queues[name].next_n - 1 if name in self.outbox.queues else 0
+            left = last_numbers(self.outbox).get(name, 0)
             assert all(caller.done() for _, caller in posted[left:]), "every dropped message reports an error"
             assert not self.submitted & {body for body, _ in posted[left:] if body != TOO_LARGE}, "a refused message was sent"
             del posted[left:]
@@ -428,7 +448,9 @@ class FileMachine(MemoryMachine):
 
     @rule(commit_was_done=st.booleans())
     def kill_the_client(self, commit_was_done: bool) -> None:
-        saved = {name: queue.next_n - len(queue.bodies) + queue.saved for name, queue in self.outbox.queues.items()}
+        saved = {name: one.first_n - 1 for name, one in self.outbox.numberings.items()}
+        for queue in self.outbox.queues.values():
+            saved |= {(queue.session, one.numbering.sender): one.n for one in messages_in(queue.fields)[: queue.saved]}
         if self.commits and commit_was_done:
             self.disk.apply(self.commits[0])
         self.commits.clear()
@@ -437,9 +459,9 @@ class FileMachine(MemoryMachine):
         self.connect_parts()
         self.open()
         for name, posted in self.posted.items():
-            next_n = self.outbox.queues[name].next_n if name in self.outbox.queues else 1
-            assert next_n >= saved.get(name, 1), "a saved message is missing (G10)"
-            del posted[next_n - 1 :]  # These were never saved or submitted, so no guarantee covers them.
+            last_n = last_numbers(self.outbox).get(name, 0)
+            assert last_n >= saved.get(name, 0), "a saved message is missing (G10)"
+            del posted[last_n:]  # These were never saved or submitted, so no guarantee covers them.
             for _, caller in posted:
                 caller.cancelled = caller.cancelled or caller.outcome is None  # The caller's process is dead.
 
@@ -456,10 +478,7 @@ class FileMachine(MemoryMachine):
         self.finish_commits()
         assert self.disk.given_up == set(), "all given-up numbers are settled"
         assert self.disk.batches == {}, "everything has its outcome, so nothing is left to be sent again"
-        numbers = {name: queue.next_n for name, queue in self.outbox.queues.items() if queue.next_n > 1}
-        reopened = self.new_outbox()
-        found = {name: queue.next_n for name, queue in reopened.queues.items() if queue.next_n > 1}
-        assert found == numbers, "the numbering continues after reopening"
+        assert last_numbers(self.new_outbox()) == last_numbers(self.outbox), "the numbering continues after reopening"
 
 
 TestOutboxInMemory = MemoryMachine.TestCase

@@ -1,0 +1,122 @@
+"""Converts an Arrow table into the lists of `post_many`. Imported on first use, because Arrow is slow to load. Rules:
+
+1. A table has the columns `session` and `body`, and may have `sender`, `key` and `headers`. A null in one of these three means
+   the same as None in the list that the column stands for.
+2. The columns that the system adds to a message are ignored, so that a table which was read can be posted. Any other column is
+   refused, because its values would be lost.
+"""
+
+from __future__ import annotations
+
+from itertools import islice, repeat
+from typing import Any, Final
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from trilogue.actors.protocol.errors import InvalidBatch, InvalidHeaders, MessageTooLarge
+from trilogue.actors.protocol.limits import Limits
+from trilogue.client.outbox.outbox import at_position, check_capacity, check_size
+
+COLUMNS: Final = ("session", "body", "sender", "key", "headers")
+IGNORED_COLUMNS: Final = ("seq", "sender_id", "n", "sent_at", "stored_at")
+
+_TEXTS: Final = (pa.string(), pa.large_string(), pa.string_view(), pa.null())
+_BINARIES: Final = (pa.binary(), pa.large_binary(), pa.binary_view(), pa.null())
+
+
+def read_table(
+    table: pa.Table | pa.RecordBatch, senders: Any, keys: Any, headers: Any, limits: Limits
+) -> tuple[list[str], list[bytes], Any, Any, Any]:
+    """Return the sessions, bodies, senders, keys and headers. The last three are the arguments if the table lacks them."""
+    if isinstance(table, pa.RecordBatch):
+        table = pa.Table.from_batches([table])
+    _check_columns(table.column_names, {"sender": senders, "key": keys, "headers": headers})
+    check_capacity(table.num_rows, 0, limits)
+    bodies = _bodies(table["body"], limits)
+    if "sender" in table.column_names:
+        senders = _texts(table["sender"], "the column 'sender'")
+    if "key" in table.column_names:
+        keys = _texts(table["key"], "the column 'key'")
+    if "headers" in table.column_names:
+        headers = _headers(table["headers"], limits)
+    return _texts(table["session"], "the column 'session'"), bodies, senders, keys, headers
+
+
+def _check_columns(names: list[str], arguments: dict[str, Any]) -> None:
+    for name in COLUMNS[:2]:
+        if name not in names:
+            raise InvalidBatch(f"the table has no column {name!r}: add it, or rename one of {names}")
+    for name in names:
+        if name not in COLUMNS + IGNORED_COLUMNS:
+            raise InvalidBatch(f"the table's column {name!r} would not be stored: drop it, or rename it to one of {COLUMNS}")
+        if names.count(name) > 1:
+            raise InvalidBatch(f"the table has several columns {name!r}: keep one")
+        if arguments.get(name) is not None:
+            raise InvalidBatch(f"the table has a column {name!r}, and an argument of the call gives those too: pass only one")
+
+
+def _plain_type(column: Any) -> pa.DataType:
+    return column.type.value_type if pa.types.is_dictionary(column.type) else column.type
+
+
+def _as(kind: pa.DataType, column: Any) -> Any:
+    """Return the column with this type, and without a dictionary."""
+    if pa.types.is_dictionary(column.type):
+        column = column.cast(pa.dictionary(column.type.index_type, kind))
+    return column.cast(kind)
+
+
+def _listed(column: Any) -> list[Any]:
+    """Return the values of a column of texts or bytes. `to_pylist` takes several times as long."""
+    return column.to_numpy(zero_copy_only=False).tolist()  # type: ignore[no-any-return]
+
+
+def _texts(column: Any, what: str) -> list[Any]:
+    if _plain_type(column) not in _TEXTS:
+        raise TypeError(f"{what} must have strings, not {column.type}: cast it")
+    return _listed(_as(pa.large_string(), column))
+
+
+def _bodies(column: pa.ChunkedArray, limits: Limits) -> list[bytes]:
+    if _plain_type(column) not in _BINARIES and not pa.types.is_fixed_size_binary(_plain_type(column)):
+        raise TypeError(f"the column 'body' must be binary, not {column.type}: encode it, or cast it to pyarrow.binary()")
+    column = _as(pa.large_binary(), column)
+    if column.null_count:
+        error = TypeError("a body must be bytes, not null: filter out such rows, which stand for erased messages")
+        raise at_position(pc.index(column.is_null(), True).as_py(), error)
+    sizes = pc.binary_length(column)
+    if (largest := pc.max(sizes).as_py() or 0) > limits.body_bytes_max:
+        try:
+            check_size(largest, limits)
+        except MessageTooLarge as too_large:
+            raise at_position(pc.index(sizes, largest).as_py(), too_large) from None
+    check_capacity(len(column), pc.sum(sizes).as_py() or 0, limits)
+    return _listed(column)
+
+
+def _headers(column: pa.ChunkedArray, limits: Limits) -> list[dict[str, str]] | None:
+    """Return each row's headers. Arrow infers a struct from dictionaries, in which a null is a header that the row lacks."""
+    if pa.types.is_null(column.type):
+        return None
+    if pa.types.is_struct(column.type):
+        names = [field.name for field in column.type]
+        values = [_header_texts(one, f"the header {name!r}", limits) for name, one in zip(names, column.flatten(), strict=True)]
+        rows = zip(*values, strict=True) if values else repeat((), len(column))
+        return [{name: value for name, value in zip(names, row, strict=True) if value is not None} for row in rows]
+    if not pa.types.is_map(column.type):
+        raise TypeError(f"the column 'headers' must be a map or a struct of strings, not {column.type}: cast it")
+    lists = column.cast(pa.list_(pa.struct([column.type.key_field, column.type.item_field])))
+    counts = pc.list_value_length(lists).fill_null(0).to_numpy().tolist()
+    pairs = zip(*(_header_texts(one, "the column 'headers'", limits) for one in pc.list_flatten(lists).flatten()), strict=True)
+    headers = [dict(islice(pairs, count)) for count in counts]
+    if [*map(len, headers)] != counts:
+        position = next(at for at, one in enumerate(headers) if len(one) != counts[at])
+        raise at_position(position, InvalidHeaders("a header's name occurs twice: keep one of its values"))
+    return headers
+
+
+def _header_texts(column: pa.ChunkedArray, what: str, limits: Limits) -> list[Any]:
+    if _plain_type(column) in _TEXTS:
+        check_capacity(0, pc.sum(pc.binary_length(_as(pa.large_string(), column))).as_py() or 0, limits)
+    return _texts(column, what)

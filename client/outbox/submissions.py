@@ -1,0 +1,70 @@
+"""Converts the messages of a queue into the runs of `MessageType.SUBMIT`. Pure, and a hot path.
+
+The system orders each sender's messages by their numbers. A run that follows a pending message of another sender names that
+message as its *predecessor*, and the SessionActor stores it only after that one. So the whole session keeps its posted order,
+whichever runs are lost, refused or repeated.
+"""
+
+from __future__ import annotations
+
+from itertools import compress, count
+from operator import is_not
+from typing import Any
+
+from trilogue.actors.protocol.sequencing.sequencer_events import SUBMITTED_FIELDS, optional_items
+from trilogue.client.outbox.session_queue import BODY, HEADERS, KEY, NUMBERING, SENT_AT, WIDTH, Fields, N
+
+
+def add_runs(runs: list[list[Any]], fields: Fields, first: int, end: int, is_one_run: bool) -> None:
+    """Append the runs of the messages from index `first` to `end`, and record that their numbers are submitted."""
+    start, stop = first * WIDTH, end * WIDTH
+    numbering = fields[start + NUMBERING]
+    session = numbering.session
+    times = fields[start + SENT_AT : stop : WIDTH]
+    bodies = fields[start + BODY : stop : WIDTH]
+    keys = _if_used(fields[start + KEY : stop : WIDTH])
+    headers = _if_used(fields[start + HEADERS : stop : WIDTH])
+    after = None
+    if first and (before := fields[start - WIDTH + NUMBERING]) is not numbering:
+        after = before.sender_id, fields[start - WIDTH + N]
+    if is_one_run:
+        run = [session, numbering.sender_id, fields[start + N], times, bodies]
+        if after:
+            run += keys, headers, after
+        elif headers:
+            run += keys, headers
+        elif keys:
+            run.append(keys)
+        runs.append(run)
+        if (last_n := fields[stop - WIDTH + N]) > numbering.submitted_n:
+            numbering.submitted_n = last_n
+        return
+    numberings = fields[start + NUMBERING : stop : WIDTH]
+    numbers = fields[start + N : stop : WIDTH]
+    at, *ends = *compress(count(1), map(is_not, numberings, numberings[1:])), end - first
+    add_runs(runs, fields, first, first + at, True)
+    sender_id = numbering.sender_id
+    for upto in ends:
+        after = sender_id, numbers[at - 1]
+        numbering = numberings[at]
+        sender_id = numbering.sender_id
+        if (last_n := numbers[upto - 1]) > numbering.submitted_n:
+            numbering.submitted_n = last_n
+        own_keys = keys and _if_used(keys[at:upto])
+        own_headers = headers and _if_used(headers[at:upto])
+        runs.append([session, sender_id, numbers[at], times[at:upto], bodies[at:upto], own_keys, own_headers, after])
+        at = upto
+
+
+def _if_used(column: list[Any]) -> list[Any] | None:
+    return column if any(column) else None
+
+
+def without_predecessor(run: list[Any]) -> list[Any]:
+    """Return the run in the form that names no predecessor, and has a list of keys if it has headers."""
+    if len(run) == SUBMITTED_FIELDS:
+        return run
+    keys, headers, _ = optional_items(run)
+    if headers:
+        return [*run[:SUBMITTED_FIELDS], keys or [None] * len(headers), headers]
+    return [*run[:SUBMITTED_FIELDS], keys] if keys else run[:SUBMITTED_FIELDS]

@@ -47,7 +47,7 @@ _IMPORTED_FORMS: Final = {
     IMPORTED_POSTED_ID: BodyForm.POSTED,
 }
 _SPACE: Final = " \t\r\n"
-_JSON_START: Final = re.compile(r'[ \t\r\n]*[-0-9"\[{tfn]')
+_JSON_START: Final = re.compile(r'[ \t\r\n]*(?:[-0-9"\[{]|true|false|null)')
 
 
 def no_constant(name: str) -> None:
@@ -83,9 +83,11 @@ def imported_id_of(form: BodyForm, body: bytes, packed_headers: bytes = b"") -> 
     text = body.decode(errors="replace") if form else ""
     if (values := values_of(text, BodyForm.UNKNOWN)) is None:
         return IMPORTED_ID
-    if form == BodyForm.TEXT or (form == BodyForm.WRITTEN and values_of(text, form) is None):
+    if form == BodyForm.TEXT or (
+        form == BodyForm.WRITTEN and not (are_structures(values) or _are_other_json(text, values, form))
+    ):
         return IMPORTED_TEXT_ID
-    if CLIENT_HEADER in unpack_headers(packed_headers):
+    if packed_headers and CLIENT_HEADER in unpack_headers(packed_headers):
         return IMPORTED_WRITTEN_ID if form == BodyForm.WRITTEN else IMPORTED_ID
     return IMPORTED_POSTED_ID if form == BodyForm.POSTED and len(values) > 1 else IMPORTED_ID
 
@@ -122,7 +124,7 @@ def _are_other_json(text: str, values: list[Any], form: BodyForm) -> bool:
     value = values[0]
     if len(values) > 1 or (type(value) is int and abs(value) > SAFE_INTEGER_MAX):
         return False
-    return type(value) is str or json.dumps(value) == text
+    return type(value) is str or (str(value) if type(value) is int else json.dumps(value)) == text
 
 
 def original_times_us(

@@ -16,13 +16,13 @@ import msgpack
 from trilogue.actors.net.connection import Connection
 from trilogue.actors.net.request_strategies import retry_until
 from trilogue.actors.net.server import respond_later
-from trilogue.actors.protocol.errors import ProtocolError, Unavailable
+from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.handler_sessions import move_state_name
 from trilogue.actors.protocol.format.move_states import MoveStage, MoveState
 from trilogue.actors.protocol.format.wire_messages import Code
 from trilogue.actors.protocol.ids import IMPORTED_ID, sender_id_of
-from trilogue.actors.protocol.sequencing.copies import Copy, copy_of
-from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER, PlacedMessage
+from trilogue.actors.protocol.sequencing.copies import Copy, copies_of
+from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER, PlacedMessage, has_larger
 from trilogue.actors.protocol.sequencing.sequencer_events import Effect
 from trilogue.actors.session.open_partition import OpenPartition
 from trilogue.actors.session.router import UnknownShape
@@ -78,12 +78,11 @@ class MoveRequests:
         if [*map(type, arguments)] != [list]:
             raise UnknownShape
         partition = self._partition
-        copies = [*map(copy_of, arguments[0])]
+        copies = copies_of(arguments[0], partition.limits)
+        for session in {one.session for one in copies}:
+            partition.check_session(session)
         for one in copies:
-            partition.check_session(one.session)
-            if sum(message.size_bytes for message in one.messages[:-1]) > partition.limits.submit_bytes_max:
-                raise ProtocolError("a copy is too large")
-            if any(message.content_bytes > partition.limits.body_bytes_max for message in one.messages):
+            if has_larger(one.messages, partition.limits.body_bytes_max):
                 text = f"a message of session {one.session!r} exceeds the system's `body_bytes_max`"
                 connection.refuse(request, Code.MESSAGE_TOO_LARGE, text)
                 return

@@ -91,6 +91,7 @@ READS = (
     MessageType.NAMES,
     MessageType.TIMES,
     MessageType.KNOWN,
+    MessageType.WITH_PROPERTIES,
     MessageType.KEYS,
     MessageType.SCAN,
     MessageType.ORIGIN,
@@ -250,6 +251,8 @@ class StoreReader:
                 return lambda: self._ask(partition, upto, partial(self._pages_of, wanted))
             case MessageType.KNOWN, [int(partition), int(upto), str(start), int(size)] if size > 0:
                 return lambda: self._ask(partition, upto, lambda index, _: index.known_names(start, min(size, most)))
+            case MessageType.WITH_PROPERTIES, [int(partition), int(upto), str(start), int(size)] if size > 0:
+                return lambda: self._ask(partition, upto, lambda index, _: index.names_with_properties(start, min(size, most)))
             case MessageType.KEYS, [int(partition), int(upto), str(session), str(key), int(now_us)]:
                 return lambda: self._ask(partition, upto, partial(self._keys, (session, key), most, now_us))
             case MessageType.TIMES, [int(partition), int(upto), sessions, int(time_us)] if _are_strings(sessions):

@@ -37,7 +37,7 @@ from trilogue.actors.net.dialling import connect
 from trilogue.actors.net.request_strategies import first_response
 from trilogue.actors.net.tokens import Trust
 from trilogue.actors.protocol.errors import NotAuthorized, ProtocolError, TrilogueError, Unavailable, VersionMismatch
-from trilogue.actors.protocol.format.wire_messages import SENT_BY_SINCE, MessageType
+from trilogue.actors.protocol.format.wire_messages import SERVED_SINCE, MessageType
 from trilogue.actors.protocol.ids import PARTITIONS_MAX
 from trilogue.actors.protocol.layout import GENERATIONS_MAX, Layout
 from trilogue.actors.protocol.limits import ADDRESSES_MAX, WHERE_AT_ONCE, Limits
@@ -325,8 +325,8 @@ class Routes:
             connection = self._kept.get(address)
             if connection is None:
                 connection = await self._tasks.share(f"a connection to {address}", partial(self._connect, address))
-            if message_type == MessageType.SENT_BY and connection.version < SENT_BY_SINCE:
-                raise VersionMismatch(f"{connection.peer} is too old to find a sender's messages: upgrade trilogue there")
+            if connection.version < SERVED_SINCE.get(message_type, 0):
+                raise VersionMismatch(f"{connection.peer} is too old for this request: upgrade trilogue there")
             heard = connection.heard
             try:
                 response = await connection.request(message_type, *items, timeout_ms=timeout_ms)

@@ -12,13 +12,14 @@ from __future__ import annotations
 import asyncio
 import zlib
 from collections.abc import AsyncIterator, Callable
+from contextlib import aclosing
 from typing import Any, Final, NamedTuple
 
 import msgpack
 import pyarrow as pa
 from pydantic import TypeAdapter
 
-from trilogue.actors.protocol.errors import ProtocolError, UsageError
+from trilogue.actors.protocol.errors import ProtocolError, UsageError, VersionMismatch
 from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.records import NO_PROPERTIES, Properties
 from trilogue.actors.protocol.format.wire_messages import MessageType
@@ -125,35 +126,64 @@ async def _described(
     parts: ClientParts, stores: PartitionStores, covers: Callable[[str], bool]
 ) -> AsyncIterator[ExportedSession | ExportedEdit]:
     """Yield the described sessions of one log, and then their edits."""
-    listed = parts.tables.sessions(stores)
-    bounds = await anext(listed, None)
-    async for names in _known_names(stores, parts.links.limits.records_sessions_max):
-        for one in await _states(stores, [*filter(covers, names)]):
-            while bounds is not None and bounds.session < one.name:
-                bounds = await anext(listed, None)
-            if bounds is not None and bounds.session == one.name:
-                one = one._replace(first_seq=min(max(one.first_seq, bounds.first_seq), one.last_seq + 1))
-            if one.first_seq > 1 or one.properties != NO_PROPERTIES:
+    first_seqs: dict[str, int] = {}
+
+    async def described() -> list[ExportedSession]:
+        states = await _states(stores, [*first_seqs])
+        states = [one._replace(first_seq=min(max(one.first_seq, first_seqs[one.name]), one.last_seq + 1)) for one in states]
+        first_seqs.clear()
+        return [one for one in states if one.first_seq > 1 or one.properties != NO_PROPERTIES]
+
+    async for name, first_seq in _candidates(parts, stores):
+        if covers(name):
+            first_seqs[name] = first_seq
+        if len(first_seqs) >= parts.links.limits.records_sessions_max:
+            for one in await described():
                 yield one
-    await listed.aclose()
+    for one in await described():
+        yield one
     async for edit in parts.tables.all_edits(stores, ("", 0), 0):
         if not edit.session.startswith(RESERVED) and covers(edit.session):
             yield ExportedEdit(edit.session, edit.seq, edit.revision, crc_of_body(edit.body), form_of(edit.kind))
 
 
-async def _known_names(stores: PartitionStores, count: int) -> AsyncIterator[list[str]]:
-    """Yield the names of all sessions that are not internal, in order. This includes those that never had a message."""
+async def _candidates(parts: ClientParts, stores: PartitionStores) -> AsyncIterator[tuple[str, int]]:
+    """Yield, in order, each session that may have properties or has lost messages, with its first readable seq."""
+    async with aclosing(parts.tables.sessions(stores)) as listed:
+        bounds = await anext(listed, None)
+        async for name in _names_with_properties(stores, parts.links.limits.records_sessions_max):
+            first_seq = 1
+            while bounds is not None and bounds.session <= name:
+                if bounds.session == name:
+                    first_seq = bounds.first_seq
+                elif bounds.first_seq > 1:
+                    yield bounds.session, bounds.first_seq
+                bounds = await anext(listed, None)
+            yield name, first_seq
+        while bounds is not None:
+            if bounds.first_seq > 1:
+                yield bounds.session, bounds.first_seq
+            bounds = await anext(listed, None)
+
+
+async def _names_with_properties(stores: PartitionStores, count: int) -> AsyncIterator[str]:
+    """Yield, in order, at least the sessions that have properties and are not internal. They need not have a message."""
 
     def read(response: Any) -> tuple[list[str], str | None]:
         match response:
             case [list(names), str() | None as next_start]:
                 return names, next_start
-        raise ProtocolError("the response to KNOWN is malformed")
+        raise ProtocolError("a list of sessions is malformed")
 
     start: str | None = ""
     while start is not None:
-        names, start = await stores.ask(read, MessageType.KNOWN, start, count)
-        yield [name for name in names if not name.startswith(RESERVED)]
+        try:
+            names, start = await stores.ask(read, MessageType.WITH_PROPERTIES, start, count)
+        except VersionMismatch:  # The store's machine is not upgraded yet.
+            names, start = await stores.ask(read, MessageType.KNOWN, start, count)
+        for name in names:
+            if not name.startswith(RESERVED):
+                yield name
         if start is not None and start.startswith(RESERVED):
             start = max(start, _AFTER_RESERVED)
 

@@ -1,4 +1,4 @@
-"""Reads the typed formats that pyarrow knows, a few rows at a time: Parquet, Arrow IPC (Feather) and ORC."""
+"""Reads the typed formats that pyarrow knows: Parquet, Arrow IPC (Feather) and ORC."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import tempfile
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import ExitStack
-from itertools import chain
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 import pyarrow as pa
@@ -19,12 +19,11 @@ from trilogue.actors.protocol.errors import counted
 from trilogue.actors.protocol.limits import KIB, MIB
 from trilogue.data_tools.importing.arrow_values import ValueReader, as_column
 from trilogue.data_tools.importing.findings import Unreadable
-from trilogue.data_tools.importing.reading import Reading, Records
-from trilogue.data_tools.importing.times import Microseconds
+from trilogue.data_tools.importing.reading import BLOCK_BYTES, BLOCK_ROWS_MAX, Blocks, Reading
+from trilogue.data_tools.importing.times import LocalMicroseconds, Microseconds
 
 BATCH_ROWS: Final = 16
 """No metadata give the decoded size of the next rows, so a batch must be small even if each row has the largest body."""
-BATCH_ROWS_MAX: Final = 1024
 ORC_BATCH_ROWS: Final = 4  # Its scanner reads many batches ahead, even without `batch_readahead`.
 DICTIONARY_BYTES_PER_ROW: Final = 4 * KIB
 VALIDATED_BYTES_MAX: Final = 16 * MIB
@@ -35,13 +34,15 @@ ORC: Final = "ORC"
 _IPC_FILE: Final = b"ARROW1"
 _IPC_STREAM: Final = b"\xff\xff\xff\xff"
 _NANOSECONDS: Final = {"s": 10**9, "ms": 10**6, "us": 1000, "ns": 1}
+_Batch = dict[str, pa.Array]
 
 
 class _Table(NamedTuple):
     schema: pa.Schema
     rows: int  # 0 if the number is unknown
-    scalars: Callable[[list[str]], Iterable[tuple[pa.Scalar, ...]]]  # Yields the given columns of each row.
+    batches: Callable[[list[str]], Iterable[_Batch]]  # Yields the given columns.
     in_utc: Collection[str] = ()  # The columns whose times are in UTC, although their type has no zone.
+    release: Callable[[], object] = int  # Frees the memory of the rows that were converted.
 
 
 def typed_format(start: bytes) -> str | None:
@@ -53,7 +54,7 @@ def typed_format(start: bytes) -> str | None:
 
 def arrow_records(
     file: Any, kind: str, reading: Reading, *, is_seekable: bool = True, expected_rows: int | None = None
-) -> Records:
+) -> Blocks:
     """Yield the rows of a file of this format. Raises `Unreadable`, or `OSError` if `TMPDIR` is full."""
     with ExitStack() as stack:
         if kind != PARQUET or not is_seekable:
@@ -64,7 +65,7 @@ def arrow_records(
         yield from _records(file, kind, reading, expected_rows)
 
 
-def _records(file: Any, kind: str, reading: Reading, expected_rows: int | None) -> Records:
+def _records(file: Any, kind: str, reading: Reading, expected_rows: int | None) -> Blocks:
     number = 0
     try:
         table = _arrow(file) if kind == ARROW else _parquet(file) if kind == PARQUET else _orc(file)
@@ -79,15 +80,20 @@ def _records(file: Any, kind: str, reading: Reading, expected_rows: int | None) 
         for field, place in places.items():
             uses[place.column].append(field)
         readers = [_reader(table.schema.field(name), uses[name], reading, is_utc=name in table.in_utc) for name in wanted]
-        unread = dict.fromkeys(table.schema.names)
-        for number, scalars in enumerate(table.scalars(wanted), 1):
-            record = unread.copy()
-            try:
-                for name, read, scalar in zip(wanted, readers, scalars, strict=True):
-                    record[name] = read(scalar)
-            except ValueError as error:
-                raise Unreadable(reading.at(f"row {number}"), error) from None
-            yield number, reading.completed(record)
+        for batch in table.batches(wanted) if wanted else ():
+            start, rows = number, len(next(iter(batch.values())))
+            while (at := number - start) < rows:
+                count, columns = min(BLOCK_ROWS_MAX, rows - at), {}
+                try:
+                    for name, read in zip(wanted, readers, strict=True):
+                        columns[name] = read(batch[name].slice(at, count))
+                        count = len(columns[name])
+                except ValueError as error:
+                    raise Unreadable(reading.at(f"row {number + 1}"), error) from None
+                table.release()
+                unread = dict.fromkeys(table.schema.names, (None,) * count)
+                numbers = range(number + 1, (number := number + count) + 1)
+                yield reading.block_of(numbers, {**unread, **{name: values[:count] for name, values in columns.items()}})
     except (pa.ArrowException, OSError) as error:
         if getattr(error, "errno", None) in (errno.ENOSPC, errno.EDQUOT):
             raise
@@ -96,35 +102,81 @@ def _records(file: Any, kind: str, reading: Reading, expected_rows: int | None) 
         raise Unreadable(reading.at(), error) from None
 
 
-def _reader(field: pa.Field, uses: list[str], reading: Reading, *, is_utc: bool) -> Callable[[pa.Scalar], Any]:
-    """Return the reader of a column that holds the fields `uses`."""
-    read = ValueReader(field).read
+def _reader(field: pa.Field, uses: list[str], reading: Reading, *, is_utc: bool) -> Callable[[pa.Array], list[Any]]:
+    """Return the reader of a column that holds the fields `uses`. It converts the first values, as `read_some` does."""
+    read = partial(ValueReader(field).read_some, size_bytes=BLOCK_BYTES)
     are_kept = [one in reading.columns.kept for one in uses]
     if all(are_kept):
         return read
     is_encoded = pa.types.is_dictionary(field.type)
     kind = field.type.value_type if is_encoded else field.type
     if pa.types.is_map(kind):
-        return lambda scalar: as_column(read(scalar))
+        return lambda array: [*map(as_column, read(array))]
     if not pa.types.is_timestamp(kind):
         return read
-    unit_ns, has_zone = _NANOSECONDS[kind.unit], is_utc or kind.tz is not None
+    unit_ns, time_of = _NANOSECONDS[kind.unit], Microseconds if is_utc or kind.tz is not None else LocalMicroseconds
 
-    def read_time(scalar: pa.Scalar) -> Microseconds | None:
-        decoded = scalar.value if is_encoded and scalar.is_valid else scalar
-        if not decoded.is_valid:
-            return None
-        time_us = Microseconds(decoded.value * unit_ns // 1000)
-        time_us.has_zone = has_zone
-        if any(are_kept):
-            time_us.exact = read(scalar)
-        return time_us
+    def read_times(array: pa.Array) -> list[Any]:
+        numbers = (array.dictionary_decode() if is_encoded else array).cast(pa.int64()).to_pylist()
+        times = [None if number is None else time_of(number * unit_ns // 1000) for number in numbers]
+        if not any(are_kept):
+            return times
+        values = read(array)
+        for time_us, value in zip(times, values, strict=False):
+            if time_us is not None:
+                time_us.exact = value
+        return times[: len(values)]
 
-    return read_time
+    return read_times
 
 
-def _rows(batch: pa.RecordBatch, wanted: list[str]) -> Iterator[tuple[pa.Scalar, ...]]:
-    return zip(*(batch[name] for name in wanted), strict=True)
+def _columns(batch: pa.RecordBatch, names: list[str]) -> _Batch:
+    return {name: batch[name] for name in names}
+
+
+def _joined(batches: Iterable[pa.RecordBatch], names: list[str]) -> Iterator[_Batch]:
+    """Join small batches, because each one takes time to convert."""
+
+    def whole() -> _Batch:
+        table = pa.Table.from_batches(small)
+        small.clear()
+        return {name: pa.concat_arrays(table[name].chunks) for name in names}
+
+    small: list[pa.RecordBatch] = []
+    rows = size_bytes = 0
+    for batch in batches:
+        rows, size_bytes = rows + batch.num_rows, size_bytes + batch.get_total_buffer_size()
+        if rows <= BLOCK_ROWS_MAX and size_bytes <= BLOCK_BYTES:
+            small.append(batch)
+            continue
+        if small:
+            yield whole()
+        if (size_bytes := batch.get_total_buffer_size()) > BLOCK_BYTES:
+            yield _columns(batch, names)
+            rows = size_bytes = 0
+        else:
+            small.append(batch)
+            rows = batch.num_rows
+    if small:
+        yield whole()
+
+
+def _aligned(readers: list[Iterator[_Batch]]) -> Iterator[_Batch]:
+    """Combine the batches of several readers, which have different columns of the same rows."""
+    rests: list[_Batch | None] = [None] * len(readers)
+    while True:
+        parts = [one for rest, reader in zip(rests, readers, strict=True) if (one := rest or next(reader, None))]
+        if len(parts) < len(readers):
+            if parts:
+                raise pa.ArrowInvalid("its columns have different lengths")
+            return
+        lengths = [len(next(iter(part.values()))) for part in parts]
+        rows = min(lengths)
+        yield {name: array[:rows] for part in parts for name, array in part.items()}
+        rests = [
+            {name: array[rows:] for name, array in part.items()} if length > rows else None
+            for part, length in zip(parts, lengths, strict=True)
+        ]
 
 
 def _parquet(file: Any) -> _Table:
@@ -138,33 +190,33 @@ def _parquet(file: Any) -> _Table:
             coerce_int96_timestamp_unit="us",
         )
 
-    def together(names: list[str], *, has_dictionaries: bool) -> Iterator[tuple[pa.Scalar, ...]]:
+    def together(names: list[str], *, has_dictionaries: bool, is_small: bool) -> Iterator[pa.RecordBatch]:
         own = opened(parquet.metadata)  # The batch size belongs to the reader.
         for group in range(own.num_row_groups):
-            for batch in own.iter_batches(BATCH_ROWS, [group], names, use_threads=False):
-                # pyarrow copies a categorical column's whole dictionary into each batch, so a large one needs fewer batches.
-                rows = max(map(_dictionary_bytes, batch.columns)) // DICTIONARY_BYTES_PER_ROW if has_dictionaries else 0
-                if rows > BATCH_ROWS:
-                    own.reader.set_batch_size(min(rows, BATCH_ROWS_MAX))
-                yield from _rows(batch, names)
+            for batch in own.iter_batches(BLOCK_ROWS_MAX if is_small else BATCH_ROWS, [group], names, use_threads=False):
+                if has_dictionaries and not is_small:
+                    # pyarrow copies a nested dictionary as a whole into each batch, so a large one needs fewer batches.
+                    rows = max(map(_dictionary_bytes, batch.columns)) // DICTIONARY_BYTES_PER_ROW
+                    own.reader.set_batch_size(min(max(rows, BATCH_ROWS), BLOCK_ROWS_MAX))
+                yield batch
 
-    def scalars(wanted: list[str]) -> Iterator[tuple[pa.Scalar, ...]]:
+    def batches(wanted: list[str]) -> Iterator[_Batch]:
         # Opening a reader takes time for each column of the file, so the columns of one kind share a reader.
         kinds: defaultdict[tuple[bool, bool], list[str]] = defaultdict(list)
         for name in wanted:
             kind = schema.field(name).type
-            kinds[_has_dictionary(kind), pa.types.is_dictionary(kind)].append(name)
-        positions = {name: at for at, name in enumerate(chain.from_iterable(kinds.values()))}
-        readers = [together(names, has_dictionaries=has_any) for (has_any, _), names in kinds.items()]
-        for parts in zip(*readers, strict=True):
-            row = [*chain.from_iterable(parts)]
-            yield tuple(row[positions[name]] for name in wanted)
+            kinds[_has_dictionary(kind), pa.types.is_dictionary(kind) or pa.types.is_primitive(kind)].append(name)
+        readers = []
+        for (has_any, is_small), names in kinds.items():
+            found = together(names, has_dictionaries=has_any, is_small=is_small)
+            readers.append(map(partial(_columns, names=names), found) if has_any or is_small else _joined(found, names))
+        return _aligned(readers)
 
     parquet = opened()
     schema = parquet.schema_arrow
     is_from_spark = any(key.startswith(b"org.apache.spark.") for key in parquet.metadata.metadata or ())
     in_utc = {column.path for column in parquet.schema if column.physical_type == "INT96"} if is_from_spark else ()
-    return _Table(schema, parquet.metadata.num_rows, scalars, in_utc)
+    return _Table(schema, parquet.metadata.num_rows, batches, in_utc)
 
 
 def _has_dictionary(kind: pa.DataType) -> bool:
@@ -188,18 +240,16 @@ def _arrow(file: Any) -> _Table:
     else:
         batches = reader = pa.ipc.open_stream(source, options=options)
 
-    def scalars(wanted: list[str]) -> Iterator[tuple[pa.Scalar, ...]]:
+    def validated(wanted: list[str]) -> Iterator[_Batch]:
         for batch in batches:
             for name in wanted:
                 batch[name].validate(full=batch[name].get_total_buffer_size() <= VALIDATED_BYTES_MAX)
-            for number, row in enumerate(_rows(batch, wanted)):
-                if not number % BATCH_ROWS:
-                    mapped.madvise(mmap.MADV_DONTNEED)  # Otherwise the pages that were read stay resident.
-                yield row
+            yield _columns(batch, wanted)
         if not is_file and source.read(1):
             raise pa.ArrowInvalid("there is data after the end of the stream: put each stream into its own file")
 
-    return _Table(reader.schema, 0, scalars)
+    # Without that advice, the pages that were read stay resident.
+    return _Table(reader.schema, 0, validated, release=partial(mapped.madvise, mmap.MADV_DONTNEED))
 
 
 def _orc(file: Any) -> _Table:
@@ -208,8 +258,7 @@ def _orc(file: Any) -> _Table:
 
     part = dataset.OrcFileFormat().make_fragment(pa.OSFile(f"/dev/fd/{file.fileno()}"))
 
-    def scalars(wanted: list[str]) -> Iterator[tuple[pa.Scalar, ...]]:
-        batches = part.to_batches(columns=wanted, batch_size=ORC_BATCH_ROWS, batch_readahead=0, use_threads=False)
-        return chain.from_iterable(_rows(batch, wanted) for batch in batches)
+    def batches(wanted: list[str]) -> Iterator[_Batch]:
+        return _joined(part.to_batches(columns=wanted, batch_size=ORC_BATCH_ROWS, batch_readahead=0, use_threads=False), wanted)
 
-    return _Table(part.physical_schema, part.count_rows(), scalars)
+    return _Table(part.physical_schema, part.count_rows(), batches)

@@ -1,19 +1,21 @@
 """Converts Arrow values to Python, for `trilogue import` and `write_sessions`. Rules:
 
 1. A type is converted in the same way at any depth. Encodings, such as dictionaries and runs, leave no trace.
-2. Values are converted one at a time, because a small encoded array may stand for gigabytes.
+2. A small encoded array may stand for gigabytes. So values are converted one at a time, unless their decoded size is known.
 3. The result does not depend on pyarrow's version, or on whether pandas is installed.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import timedelta
 from math import inf
 from typing import Any, Final
 from uuid import UUID
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from trilogue.actors.protocol.limits import MIB
 from trilogue.data_tools.importing.json_text import Map, NanosecondTime, RepeatedKeys
@@ -25,6 +27,7 @@ OBJECT_BYTES: Final = 16
 _EXACT_ENDS: Final = {pa.float16(): 2**11, pa.float32(): 2**24}
 _EXTENSION_NAME: Final = b"ARROW:extension:name"
 _LISTS: Final = (pa.ListType, pa.LargeListType, pa.FixedSizeListType, pa.ListViewType, pa.LargeListViewType)
+_BYTES: Final = (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
 _Convert = Callable[[Any], Any]
 
 
@@ -35,6 +38,28 @@ class ValueReader:
         self._name = field.name
         self._convert = self._of_field(field)
         self._size_bytes = 0
+        self._is_plain = _is_plain(field, is_column=True)
+
+    def read_some(self, array: pa.Array, size_bytes: int) -> list[Any]:
+        """Return the first values, up to about this decoded size. Only a bad first one raises an error, as in `read`."""
+        if self._is_plain:
+            some = array
+            while len(some) and _decoded_bytes(some) > size_bytes:
+                some = some[: len(some) // 2]
+            with suppress(ValueError):  # Invalid UTF-8, whose row is found below.
+                if values := _plain_values(some):
+                    return values
+        values = []
+        for scalar in array:
+            try:
+                values.append(self.read(scalar))
+            except ValueError:
+                if values:
+                    break
+                raise
+            if (size_bytes := size_bytes - self._size_bytes) <= 0:
+                break
+        return values
 
     def read(self, scalar: pa.Scalar) -> Any:
         """Return the value. Raises `ValueError` if it is too large, or outside Python's range."""
@@ -86,6 +111,37 @@ class ValueReader:
         return _of_leaf(kind, extension)
 
 
+def _is_plain(field: pa.Field, *, is_column: bool = False) -> bool:
+    """Return whether pyarrow converts the field's values as `ValueReader` does, and their decoded size is known."""
+    kind = field.type
+    if _EXTENSION_NAME in (field.metadata or ()):
+        return False
+    if isinstance(kind, pa.StructType) or type(kind) in (pa.ListType, pa.LargeListType):
+        return bool(kind.num_fields) and all(_is_plain(kind.field(k)) for k in range(kind.num_fields))
+    if is_column and isinstance(kind, pa.MapType):
+        return kind.key_type in _BYTES and _is_plain(kind.key_field) and _is_plain(kind.item_field)
+    if is_column and isinstance(kind, pa.DictionaryType):
+        return kind.value_type in _BYTES
+    is_tiny = kind in (pa.null(), pa.bool_())  # Any number of them fits into a small list.
+    return is_column if is_tiny else kind in _BYTES or kind == pa.float64() or pa.types.is_integer(kind)
+
+
+def _decoded_bytes(array: pa.Array) -> int:
+    if isinstance(array, pa.DictionaryArray):
+        return int(pc.sum(pc.binary_length(array.dictionary).take(array.indices)).as_py() or 0)
+    return int(array.nbytes)
+
+
+def _plain_values(array: pa.Array) -> list[Any]:
+    """Convert an array whose decoded size is small."""
+    values: list[Any] = (array.dictionary_decode() if isinstance(array, pa.DictionaryArray) else array).to_pylist()
+    return [None if pairs is None else _unique(pairs) for pairs in values] if isinstance(array, pa.MapArray) else values
+
+
+def _unique(pairs: list[tuple[Any, Any]]) -> Any:
+    return found if len(found := Map(pairs)) == len(pairs) else pairs
+
+
 def _as_py(scalar: pa.Scalar) -> Any:
     return scalar.as_py()
 
@@ -93,9 +149,7 @@ def _as_py(scalar: pa.Scalar) -> Any:
 def _map_of(entries: pa.StructArray, key: _Convert, item: _Convert) -> Any:
     """Return a dict, or the list of pairs if a JSON object cannot hold them all."""
     pairs = [*zip(map(key, entries.field(0)), map(item, entries.field(1)), strict=True)]
-    if any(isinstance(name, dict | list) for name, _ in pairs):
-        return pairs
-    return found if len(found := Map(pairs)) == len(pairs) else pairs
+    return pairs if any(isinstance(name, dict | list) for name, _ in pairs) else _unique(pairs)
 
 
 def as_column(value: Any) -> Any:

@@ -1,7 +1,6 @@
 """A write task of `write_sessions`: it sends rows (``block_rows``), each under its idempotency key. Rules:
 
-1. A session's rows are stored in the given order. The client orders only one sender's messages (G4), so a row waits for the
-   acks of the session's earlier rows from other senders.
+1. A session's rows are stored in the given order, which the client keeps (G4).
 2. No row is given up while later ones are sent. An attempt therefore leaves a prefix of each session's rows, and a repeated or
    concurrent attempt continues in the same order.
 3. A row whose key has another body is counted, and the rows after it are still sent.
@@ -12,11 +11,9 @@ This module does not import Ray.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, defaultdict, deque
+from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from itertools import groupby
-from operator import attrgetter
 from typing import Final
 
 from trilogue.actors.protocol.errors import ConflictingKey, Overloaded, PostsFailed, TrilogueError, Unavailable, UsageError
@@ -45,11 +42,8 @@ async def write_rows(client: Client, rows: Iterable[BlockRow]) -> Written:
     """Send the rows through an open client. Raises `Unavailable`, and the errors of `post`."""
     written = Written()
     for portion in slices(rows):
-        sessions: defaultdict[str, list[BlockRow]] = defaultdict(list)
-        for row in portion:
-            sessions[row.session].append(row)
         try:
-            await _Sending(client, written).send(sessions)
+            await _Sending(client, written).send(portion)
         except TimeoutError:
             raise Unavailable(
                 f"the system has stored no row for {OUTAGE_S_MAX:.0f} s: check `trilogue status`, then repeat the call"
@@ -71,15 +65,6 @@ def slices(rows: Iterable[BlockRow]) -> Iterator[list[BlockRow]]:
         yield portion
 
 
-def _rounds(sessions: Mapping[str, list[BlockRow]]) -> list[dict[str, list[BlockRow]]]:
-    """Divide the rows into rounds, each by sender. A session's next round begins where its sender changes (rule 1)."""
-    rounds: defaultdict[int, defaultdict[str, list[BlockRow]]] = defaultdict(lambda: defaultdict(list))
-    for rows in sessions.values():
-        for number, (sender, of_sender) in enumerate(groupby(rows, attrgetter("sender"))):
-            rounds[number][sender] += of_sender
-    return [*rounds.values()]
-
-
 class _Sending:
     """Sends the rows of several sessions, for as long as they make progress."""
 
@@ -87,30 +72,28 @@ class _Sending:
         self._client = client
         self._written = written
         self._outage = asyncio.timeout(OUTAGE_S_MAX)
-        self._posted: deque[tuple[list[BlockRow], asyncio.Future[Sequence[Ack]]]] = deque()
+        self._posted: deque[tuple[list[BlockRow], asyncio.Future[list[Ack]]]] = deque()
 
-    async def send(self, sessions: Mapping[str, list[BlockRow]]) -> None:
+    async def send(self, rows: list[BlockRow]) -> None:
         """Raise `TimeoutError` after an outage, or else the first error of a row."""
         try:
             async with self._outage:
-                for by_sender in _rounds(sessions):
-                    for rows in by_sender.values():
-                        for start in range(0, len(rows), POST_ROWS):
-                            await self._post(rows[start : start + POST_ROWS])
-                    while self._posted:
-                        await self._count_oldest()
+                for start in range(0, len(rows), POST_ROWS):
+                    await self._post(rows[start : start + POST_ROWS])
+                while self._posted:
+                    await self._count_oldest()
         finally:
             for _, acks in self._posted:  # Otherwise asyncio logs the error of each call that was not awaited.
                 if not acks.cancel() and not acks.cancelled():
                     acks.exception()
 
     async def _post(self, rows: list[BlockRow]) -> None:
-        """Enqueue rows of one sender. A refused call is halved, until it fits the outbox or has only the bad row."""
+        """Enqueue rows. A refused call is halved, until it fits the outbox or has only the bad row."""
         messages = [(row.session, row.body) for row in rows]
-        keys, headers = [row.key for row in rows], [row.headers for row in rows]
+        senders, keys, headers = [row.sender for row in rows], [row.key for row in rows], [row.headers for row in rows]
         while True:
             try:
-                self._posted.append((rows, self._client.post_many(messages, sender=rows[0].sender, keys=keys, headers=headers)))
+                self._posted.append((rows, self._client.post_many(messages, sender=senders, keys=keys, headers=headers)))
                 return
             except Overloaded:
                 await (self._count_oldest() if self._posted else self._client.drain())

@@ -89,6 +89,11 @@ class RecordLayout(NamedTuple):
     places: dict[str, FieldLocation]
     is_exported: bool
 
+    @property
+    def is_flat(self) -> bool:
+        """Whether each field is a whole column."""
+        return not any(place.path for place in self.places.values())
+
 
 class Columns:
     """`named` maps a field to its column, or to "" if it is to be ignored. `defaults` has the values of missing fields."""

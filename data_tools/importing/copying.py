@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import sqlite3
 from collections.abc import Callable, Iterator
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Final
 
 import pyarrow as pa
@@ -40,7 +40,7 @@ from trilogue.actors.protocol.limits import MIB, TIME_END_US
 from trilogue.actors.protocol.provenance import form_of, imported_id_of
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.actors.protocol.sequencing.copies import Copy
-from trilogue.actors.protocol.sequencing.placements import PlacedMessage
+from trilogue.actors.protocol.sequencing.placements import PlacedMessage, placed_bytes
 from trilogue.actors.protocol.sequencing.restricted_calls import is_call
 from trilogue.actors.runtime.tasks import for_each
 from trilogue.client.calls.large_values import ref_of_body
@@ -48,7 +48,7 @@ from trilogue.client.client import Client, parts_of
 from trilogue.client.reading.tables import with_headers_column
 from trilogue.data_tools.export.formats import DAMAGED, read_ranges
 from trilogue.data_tools.export.keys import read_keys
-from trilogue.data_tools.export.large_calls import split_exported
+from trilogue.data_tools.export.large_calls import EXPORTED, split_exported
 from trilogue.data_tools.export.manifest import DataFile, ExportManifest, per_row, rows_of
 from trilogue.data_tools.export.sessions import ExportedSession
 from trilogue.data_tools.export.target import ExportTarget
@@ -58,6 +58,7 @@ from trilogue.data_tools.importing.requests import Requests, patiently
 
 REQUEST_BYTES: Final = MIB
 PARTITIONS_AT_ONCE: Final = 16
+SENDERS_CACHED_MAX: Final = 4096
 LATE_US_MAX: Final = 10_000_000
 """A message whose commit took long may miss its round. It gets the time of the message before it, up to this much later."""
 BEGIN_AGAIN: Final = "begin the move again, with an empty export directory and a new system"
@@ -176,8 +177,9 @@ class Copier:
             rows = rows.set_column(_COLUMNS.index(name), name, times)
         for name in ("session", "sender_id"):
             rows = rows.set_column(_COLUMNS.index(name), name, rows[name].cast(pa.string()))
-        for sender_id in pc.unique(rows["sender_id"]).to_pylist():
-            check_sender_id(sender_id)
+        is_whole = old_exports.is_whole(self._manifest)
+        sender_ids = map(check_sender_id, pc.unique(rows["sender_id"]).to_pylist())
+        imported = {one for one in sender_ids if not is_whole or is_imported_id(one)}
         partitions = {one: partition_of(one, self._layout.partitions) for one in pc.unique(rows["session"]).to_pylist()}
         actors = set()
 
@@ -186,8 +188,7 @@ class Copier:
                 is_new = seq > done[session] and stored_at_us < before_us
                 if is_new or (session, seq) in edited:
                     self.missing += is_new
-                    is_imported = not old_exports.is_whole(self._manifest) or is_imported_id(sender_id)
-                    if is_new and is_imported and body and is_call(session, split_exported(body)[0]):
+                    if is_new and sender_id in imported and body and is_call(session, split_exported(body)[0]):
                         actors.add((session,))
                     packed = pack_headers(dict(headers)) if headers else b""
                     yield partitions[session], stored_at_us, session, seq, sender_id, n, sent_at_us, body, packed, is_new
@@ -253,64 +254,59 @@ class Copier:
             copies.clear()
             on_step()
 
-        for row in self._database.execute(query, (partition,)):
-            copy = await self._copy_of(*row)
-            size_bytes += copy.messages[0].size_bytes if copy.messages else copy.size_bytes
-            if copies and _continues(copies[-1], copy) and len(copies[-1].messages) < links.limits.run_messages_max:
-                copies[-1].messages.extend(copy.messages)
-                copies[-1].keys.extend(copy.keys)
+        is_whole = old_exports.is_whole(self._manifest)
+        messages_max, bytes_max = links.limits.run_messages_max, min(REQUEST_BYTES, links.limits.submit_bytes_max)
+        following = None  # What the row that continues the last copy has.
+        for stored_at_us, session, seq, sender_id, n, sent_at_us, body, headers, digest, key in self._database.execute(
+            query, (partition,)
+        ):
+            if digest is not None:
+                copies.append(Copy(session, seq, stored_at_us, [], [key], digest))
+                size_bytes, following = size_bytes + copies[-1].size_bytes, None
             else:
-                copies.append(copy)
-            if size_bytes >= min(REQUEST_BYTES, links.limits.submit_bytes_max):
+                if body and body[:1] == EXPORTED and "/" in session:
+                    body = await self._stored_call(session, seq, body)
+                placed_id, producer_id = _ids_of(sender_id, is_whole)
+                n = n if producer_id else 0
+                if following != (session, stored_at_us, producer_id, seq, n) or len(copies[-1].messages) == messages_max:
+                    copies.append(Copy(session, seq, stored_at_us, [], [], b"", producer_id, n))
+                copy = copies[-1]
+                if key is not None or copy.keys:
+                    copy.keys.extend([None] * (len(copy.messages) - len(copy.keys)) + [key])
+                copy.messages.append(
+                    PlacedMessage(placed_id or _imported_id(sender_id, body, headers), sent_at_us, body, headers)
+                )
+                size_bytes += placed_bytes(body, headers)
+                following = session, stored_at_us, producer_id, seq + 1, n + 1 if producer_id else 0
+            if size_bytes >= bytes_max:
                 await send()
-                size_bytes = 0
+                size_bytes, following = 0, None
         if copies:
             await send()
 
-    async def _copy_of(
-        self,
-        stored_at_us: int,
-        session: str,
-        seq: int,
-        sender_id: str,
-        n: int,
-        sent_at_us: int,
-        body: bytes | None,
-        headers: bytes,
-        digest: bytes | None,
-        key: str | None,
-    ) -> Copy:
-        """Convert a row, and store its large arguments if it has any."""
-        if digest is not None:
-            return Copy(session, seq, stored_at_us, [], [key], digest)
-        if body and "/" in session:
-            body, value = split_exported(body)
-            if value is not None and (ref := ref_of_body(body)) is not None:
-                await self._requests.write_arguments(session, value)
-                await self._requests.note_use(session, ref, seq)
-        is_whole = old_exports.is_whole(self._manifest)
-        message = PlacedMessage(_placed_id(sender_id, body, headers, is_whole=is_whole), sent_at_us, body, headers)
-        copy = Copy(session, seq, stored_at_us, [message], [key])
-        return copy._replace(producer_id=sender_id, first_n=n) if is_whole and has_epochs(sender_id) else copy
+    async def _stored_call(self, session: str, seq: int, exported: bytes) -> bytes:
+        """Store the large arguments of an exported body if it has any, and return the body without them."""
+        body, value = split_exported(exported)
+        if value is not None and (ref := ref_of_body(body)) is not None:
+            await self._requests.write_arguments(session, value)
+            await self._requests.note_use(session, ref, seq)
+        return body
 
 
-def _placed_id(sender_id: str, body: bytes | None, headers: bytes, *, is_whole: bool) -> str:
-    """Return an id that no live sender uses, and that readers and workers take for one of the same kind."""
+@lru_cache(maxsize=SENDERS_CACHED_MAX)
+def _ids_of(sender_id: str, is_whole: bool) -> tuple[str, str]:
+    """Return the id for this sender's messages, or "" if it depends on the body, and their `Copy.producer_id`.
+
+    No live sender uses the first, and readers and workers take it for one of the same kind.
+    """
+    producer_id = sender_id if is_whole and has_epochs(sender_id) else ""
     if sender_id.endswith(SHARED_ID):
-        return sender_id
-    if is_whole and not has_epochs(sender_id) and not is_imported_id(sender_id):
-        outbox_id = MOVED_HANDLER_ID if is_handler_id(sender_id) else MOVED_ID
-    else:
-        outbox_id = imported_id_of(form_of(RUN, sender_id), body, headers) if body else IMPORTED_ID
+        return sender_id, producer_id
+    if not is_whole or producer_id or is_imported_id(sender_id):
+        return "", producer_id
+    return sender_id_of(sender_of(sender_id), MOVED_HANDLER_ID if is_handler_id(sender_id) else MOVED_ID), ""
+
+
+def _imported_id(sender_id: str, body: bytes | None, headers: bytes) -> str:
+    outbox_id = imported_id_of(form_of(RUN, sender_id), body, headers) if body else IMPORTED_ID
     return sender_id_of(sender_of(sender_id), outbox_id)
-
-
-def _continues(earlier: Copy, later: Copy) -> bool:
-    count = len(earlier.messages)
-    return (
-        bool(count and later.messages)
-        and (earlier.session, earlier.stored_at_us, earlier.producer_id)
-        == (later.session, later.stored_at_us, later.producer_id)
-        and later.first_seq == earlier.first_seq + count
-        and (not later.producer_id or later.first_n == earlier.first_n + count)
-    )

@@ -1,4 +1,4 @@
-"""Reads delimited text, one row at a time. Rules:
+"""Reads delimited text. Rules:
 
 1. The header is the first line that names the most required columns, separated by one of the `DELIMITERS`. Earlier lines are
    titles. Only titles and empty rows are skipped, with a note. A record has the number of its first line.
@@ -12,13 +12,13 @@ import csv
 import os
 import re
 import tempfile
-from collections.abc import Iterable, Iterator
-from itertools import chain, islice, tee
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice, tee
 from typing import IO, Final, NamedTuple
 
-from trilogue.data_tools.importing.dialects import CSV, PLAIN, POSTGRES, SPARK, Cells, rows_of
+from trilogue.data_tools.importing.dialects import CSV, PLAIN, POSTGRES, SPARK, Cells, is_empty, rows_of
 from trilogue.data_tools.importing.findings import Unreadable
-from trilogue.data_tools.importing.reading import EMPTY, Reading, Records
+from trilogue.data_tools.importing.reading import EMPTY, PIECE_CHARACTERS_MAX, Blocks, Entries, Reading, in_blocks
 
 DELIMITERS: Final = ",;\t|"
 TITLE_LINES_MAX: Final = 20
@@ -41,17 +41,25 @@ class _Header(NamedTuple):
         return rows_of(lines, dialect, self.delimiter, is_spaced=self.is_spaced)
 
 
-def csv_records(lines: Iterator[str], reading: Reading, dialect: str | None) -> Records:
+def csv_records(lines: Iterator[str], reading: Reading, dialect: str | None) -> Blocks:
     """Yield the rows of a text. Raises `Unreadable`."""
     top = [*islice(lines, TITLE_LINES_MAX + 1)]
     header = _find_header(top, reading)
     with tempfile.TemporaryFile("w+", encoding="utf-8", newline="") as copy:
         reading.fraction = float
-        copy.writelines(chain(top[header.number :], lines))
+        piece, size = top[header.number :], 0
+        for line in lines:  # Each write to a file that is also read is slow.
+            piece.append(line)
+            if (size := size + len(line)) >= PIECE_CHARACTERS_MAX:
+                copy.write("".join(piece))
+                piece, size = [], 0
+        copy.write("".join(piece))
         size_bytes = max(copy.tell(), 1)
         chosen = dialect or _only_dialect(copy, header, reading)
         reading.fraction = lambda: 1 if copy.closed else os.lseek(copy.fileno(), 0, os.SEEK_CUR) / size_bytes
-        yield from _records(header.rows(_again(copy), chosen), header, reading, is_dialect_named=bool(dialect))
+        entries = _entries(header.rows(_again(copy), chosen), header, reading, is_dialect_named=bool(dialect))
+        for numbers, rows, problems in in_blocks(entries):
+            yield reading.block_of(numbers, dict(zip(header.names, zip(*rows, strict=True), strict=False)), problems)
 
 
 def _again(file: IO[str]) -> IO[str]:
@@ -89,7 +97,7 @@ def _only_dialect(file: IO[str], header: _Header, reading: Reading) -> str:
 
     def fits(dialect: str) -> bool:
         try:
-            return all(len(row.fields) == len(header.names) or row.is_empty for row in header.rows(_again(file), dialect))
+            return all(len(row) == len(header.names) or is_empty(row) for row, _ in header.rows(_again(file), dialect))
         except csv.Error:
             return False
 
@@ -102,20 +110,20 @@ def _only_dialect(file: IO[str], header: _Header, reading: Reading) -> str:
     first, *others = dialects if dialects == [CSV] else [*filter(fits, dialects)] or [CSV]
     for other in others:
         number = header.number + 1
-        for one, rival in zip(*map(header.rows, tee(_again(file)), (first, other)), strict=False):
-            if one.fields != rival.fields and not (one.is_empty and rival.is_empty):
+        for (one, lines), (rival, _) in zip(*map(header.rows, tee(_again(file)), (first, other)), strict=False):
+            if one != rival and not (is_empty(one) and is_empty(rival)):
                 options = " or ".join(f"--dialect {name}" for name in (first, *others))
                 raise Unreadable(
                     reading.at(f"line {number}"), f"its quotes or backslashes may or may not be text: add {options}"
                 )
-            number += len(one.lines)
+            number += len(lines)
     return first
 
 
 def _quotes_in(rows: Iterable[Cells]) -> str | None:
     """Return `PLAIN` if a quote is where no writer of CSV leaves it, `CSV` if only such a writer explains them, or None."""
     are_quoted, is_escaped = True, False
-    for field in (field for row in rows for field in row.fields if field and '"' in field):
+    for field in (field for row, _ in rows for field in row if field and '"' in field):
         if re.search(r'[^"\\]"[^"]', field):
             return PLAIN
         are_quoted &= bool(_QUOTED.fullmatch(field))
@@ -123,26 +131,24 @@ def _quotes_in(rows: Iterable[Cells]) -> str | None:
     return CSV if are_quoted and is_escaped else None
 
 
-def _records(rows: Iterator[Cells], header: _Header, reading: Reading, *, is_dialect_named: bool) -> Records:
+def _entries(rows: Iterator[Cells], header: _Header, reading: Reading, *, is_dialect_named: bool) -> Entries:
     places = reading.columns.layout(reading.names(header.names)).places
-    ids = {
-        field: header.names.index(place.column)
+    ids = [
+        (field, header.names.index(place.column))
         for field in ("session", "sender")
         if (place := places.get(field)) and place.column in header.names
-    }
+    ]
     number = header.number + 1
     try:
-        for row in rows:
-            if len(row.lines) > 1 and not is_dialect_named and _look_like_rows(row.lines, header):
+        for cells, lines in rows:
+            if len(lines) > 1 and not is_dialect_named and _look_like_rows(lines, header):
                 fix = "add --dialect csv if they are one field, or --dialect plain if quotes are text"
                 raise Unreadable(reading.at(f"line {number}"), f"a quote joins lines that look like rows: {fix}")
-            if row.is_empty:
+            if is_empty(cells):
                 reading.findings.note(EMPTY, 1)
-            elif problem := _row_problem(row, header, ids):
-                reading.findings.problem(reading.at(f"line {number}"), problem)
             else:
-                yield number, reading.completed(dict(zip(header.names, row.fields, strict=True)))
-            number += len(row.lines)
+                yield number, _row_problem(cells, header.names, header.delimiter, ids) or cells, len("".join(lines))
+            number += len(lines)
     except csv.Error as error:
         fix = "correct its quotes or backslashes, or name the file's --dialect"
         raise Unreadable(reading.at(f"line {number}"), f"it is not valid CSV ({error}): {fix}") from None
@@ -152,14 +158,16 @@ def _look_like_rows(lines: list[str], header: _Header) -> bool:
     return all(line.count(header.delimiter) >= len(header.names) - 1 > 0 for line in lines if line.strip())
 
 
-def _row_problem(row: Cells, header: _Header, ids: dict[str, int]) -> str:
-    cells, names = row.fields, header.names
+def _row_problem(
+    cells: Sequence[str | None], names: tuple[str, ...], delimiter: str, ids: list[tuple[str, int]]
+) -> ValueError | None:
     if len(cells) != len(names):
-        fix = f"put a field that contains {header.delimiter!r} or a line break in quotes"
-        return f"it has {len(cells)} field{'s' if len(cells) > 1 else ''}, but the header has {len(names)}: {fix}"
-    if len(names) > 1 and (cells[0] or "").lstrip("\ufeff") == names[0] and tuple(cells[1:]) == names[1:]:
-        return "it repeats the header: remove it"
-    for field, index in ids.items():
-        if (name := cells[index] or "") != name.strip():
-            return f"the {field} {name[:60]!r} begins or ends with a space: remove it, or use JSON Lines if it is intended"
-    return ""
+        fix = f"put a field that contains {delimiter!r} or a line break in quotes"
+        return ValueError(f"it has {len(cells)} field{'s' if len(cells) > 1 else ''}, but the header has {len(names)}: {fix}")
+    if cells[-1] == names[-1] and len(names) > 1 and ((cells[0] or "").lstrip("\ufeff"), *cells[1:]) == names:
+        return ValueError("it repeats the header: remove it")
+    for field, index in ids:
+        if (name := cells[index]) and name != name.strip():
+            fix = "remove it, or use JSON Lines if it is intended"
+            return ValueError(f"the {field} {name[:60]!r} begins or ends with a space: {fix}")
+    return None

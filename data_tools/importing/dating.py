@@ -1,4 +1,4 @@
-"""Finds a time for the messages that have none. It works on the tables of ``staging``. Rules:
+"""Finds a time for the messages that have none. Rules:
 
 1. A filler, or a row without a time, gets the time of the previous message of its session. At the start of a session, it gets
    the first time that follows. A time in the future is not passed on.
@@ -8,41 +8,32 @@
 
 from __future__ import annotations
 
-import sqlite3
-from time import time_ns
+from collections.abc import Iterable, Sequence
 from typing import Final
 
 from trilogue.data_tools.importing.findings import InputFindings
 
 UNDATED_ROWS: Final = "rows without a time got the time of the previous row of their session, or else of the next one"
 UNDATED_SESSIONS: Final = "no row of these sessions has a time in the past, so rows without one get the time of the import"
-_TIME: Final = "coalesce(sent_at_us, order_time_us)"
-_MESSAGES: Final = "messages m LEFT JOIN rows ON rows.rowid = m.row"
 
 
-def assume_times(database: sqlite3.Connection, findings: InputFindings) -> None:
-    """Fill the table `assumed_times`, and warn about the rows that lack a time although others have one."""
-    [(rows, with_time, messages)] = database.execute(
-        f"SELECT count(*), count({_TIME}), (SELECT count(*) FROM messages) FROM rows"
-    )
-    if not with_time or with_time == rows == messages:
-        return
-    now_us = time_ns() // 1000
-    for (session,) in database.execute(f"SELECT DISTINCT m.session FROM {_MESSAGES} WHERE {_TIME} IS NULL"):
-        _assume_in(database, findings, session, now_us)
+class Dating:
+    """Dates one session of an input that has times. `times_us` yields the time of each of its messages, or None."""
 
+    def __init__(self, session: str, times_us: Iterable[int | None], now_us: int, findings: InputFindings) -> None:
+        self._now_us = now_us
+        self._findings = findings
+        self._known_us = next((one for one in times_us if one is not None and one <= now_us), None)
+        if self._known_us is None:
+            findings.warn(UNDATED_SESSIONS, session=session)
 
-def _assume_in(database: sqlite3.Connection, findings: InputFindings, session: str, now_us: int) -> None:
-    own = f"FROM {_MESSAGES} WHERE m.session = ?"
-    first = database.execute(f"SELECT {_TIME} {own} AND {_TIME} <= ? ORDER BY m.seq LIMIT 1", (session, now_us)).fetchone()
-    if first is None:
-        findings.warn(UNDATED_SESSIONS, session=session)
-        return
-    [known_us] = first
-    for seq, is_row, time_us in database.execute(f"SELECT m.seq, m.row NOT NULL, {_TIME} {own} ORDER BY m.seq", (session,)):
-        if time_us is None:
-            database.execute("INSERT INTO assumed_times VALUES (?, ?, ?)", (session, seq, known_us))
-            if is_row:
-                findings.warn(UNDATED_ROWS, 1)
-        elif time_us <= now_us:
-            known_us = time_us
+    def completed(self, times_us: Sequence[int | None], are_rows: Sequence[bool]) -> list[int | None]:
+        """Return the times of the session's next messages. `are_rows` is false for a filler."""
+        completed = []
+        for time_us, is_row in zip(times_us, are_rows, strict=True):
+            if time_us is None and is_row and self._known_us is not None:
+                self._findings.warn(UNDATED_ROWS, 1)
+            elif time_us is not None and time_us <= self._now_us:
+                self._known_us = time_us
+            completed.append(self._known_us if time_us is None else time_us)
+        return completed

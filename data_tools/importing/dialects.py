@@ -12,7 +12,7 @@ from __future__ import annotations
 import csv
 import re
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 from trilogue.data_tools.importing.reading import LINE_CHARACTERS_MAX
 
@@ -20,16 +20,13 @@ CSV, PANDAS, SPARK, PLAIN, POSTGRES = DIALECTS = "csv", "pandas", "spark", "plai
 _NULL: Final = "\ud800"  # No decoded text has this.
 _ESCAPES: Final = dict(zip("bfnrtv0N\\\n", f"\b\f\n\r\t\v\0{_NULL}\\\n", strict=True))
 
+Cells = tuple[Sequence[str | None], list[str]]
+"""The fields of one row, and the lines that it takes."""
 
-class Cells(NamedTuple):
-    """The fields of one row, and the lines that it takes."""
 
-    fields: Sequence[str | None]
-    lines: list[str]
-
-    @property
-    def is_empty(self) -> bool:
-        return not any(field is None or field.strip() for field in self.fields)
+def is_empty(fields: Sequence[str | None]) -> bool:
+    """Return whether a row has only white space."""
+    return None not in fields and not "".join(fields).strip()  # type: ignore[arg-type]
 
 
 def rows_of(lines: Iterable[str], dialect: str, delimiter: str, *, is_spaced: bool) -> Iterator[Cells]:
@@ -51,7 +48,7 @@ def rows_of(lines: Iterable[str], dialect: str, delimiter: str, *, is_spaced: bo
         strict=True,
     )
     for fields in reader:
-        yield Cells([None if one == _NULL else one for one in fields] if dialect == POSTGRES else fields, taken)
+        yield [None if one == _NULL else one for one in fields] if dialect == POSTGRES else fields, taken
         taken = []
 
 

@@ -14,7 +14,6 @@ from trilogue.data_tools.importing.findings import InputFindings
 from trilogue.data_tools.importing.staging import StagedMessage, StagedSession, Staging
 
 ACTORS_CACHED_MAX: Final = 4096
-_HANDLERS: Final = "@*/*"
 _HANDLER: Final = re.compile(r"@[A-Za-z0-9][A-Za-z0-9_.-]*/(.+)")
 WITHOUT_STATES: Final = (
     "the input has no states for these actors. Workers pause each one until `trilogue handlers resume GROUP --all`, which "
@@ -42,7 +41,7 @@ def warn_about_workers(staging: Staging, findings: InputFindings, on_step: Calla
         if session.plan.done < session.last_seq and is_actor(session.name):
             _warn_about_actor(session, staging, findings)
         on_step()
-    for sender, sent in groupby(staging.new_from(_HANDLERS), itemgetter(0)):
+    for sender, sent in groupby(staging.new_from_handlers(), itemgetter(0)):
         if not (handler := _HANDLER.fullmatch(sender)):
             continue
         if not is_actor(handler[1]):

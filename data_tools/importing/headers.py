@@ -22,6 +22,8 @@ LITERAL_CHARACTERS_MAX: Final = 8 * HEADERS_BYTES_MAX
 _DUCKDB_WORD: Final = r"'(?:[^'\\]|\\.)*'|[^\s'\"{}\[\](),=:][^'\"{}\[\](),=:]*"
 _DUCKDB_PAIR: Final = re.compile(rf"({_DUCKDB_WORD})(?:=|: )({_DUCKDB_WORD})(?:, |\}}\Z)", re.DOTALL)
 
+_decode: Final = json.JSONDecoder(parse_float=SpelledFloat, object_pairs_hook=without_duplicates).decode
+
 
 def packed_headers(value: Any, kept: Mapping[str, str]) -> tuple[bytes, bytes | None]:
     """Return the packed headers, and their former form (``old_json``) if it differs. A null value is no header.
@@ -31,10 +33,15 @@ def packed_headers(value: Any, kept: Mapping[str, str]) -> tuple[bytes, bytes | 
     if is_null(value):
         return pack_headers(kept or None), None
     try:
-        given = [(name, one) for name, one in _pairs(_parsed(value)) if not is_null(one)]
+        parsed = _parsed(value)
+        if type(parsed) is dict and not kept and {*map(type, parsed), *map(type, parsed.values())} <= {str}:
+            return pack_headers(parsed), None
+        given = [(name, one) for name, one in _pairs(parsed) if not is_null(one)]
         given += kept.items()
         pairs = [(_text(name, json_of), _text(one, json_of)) for name, one in given]
         former = [(_text(name, former_json_of), _text(one, former_json_of)) for name, one in given]
+    except InvalidHeaders:
+        raise
     except UnicodeDecodeError:
         raise ValueError("a header is binary, but must be text: encode it, or ignore all with --column headers=") from None
     except (ValueError, TypeError, RecursionError):
@@ -58,7 +65,7 @@ def _parsed(value: Any) -> Any:
         return value
     text = value.strip()
     with suppress(json.JSONDecodeError):
-        return json.loads(text or "null", parse_float=SpelledFloat, object_pairs_hook=without_duplicates)
+        return _decode(text or "null")
     if len(text) > LITERAL_CHARACTERS_MAX:
         raise ValueError
     with suppress(SyntaxError, ValueError, MemoryError), warnings.catch_warnings(action="ignore"):

@@ -17,7 +17,6 @@ from typing import Any, Final
 from trilogue.actors.printable import text_or_base64
 from trilogue.actors.protocol.errors import ImportConflict, TrilogueError, Unavailable, UsageError, counted
 from trilogue.actors.protocol.format.headers import unpack_headers
-from trilogue.actors.protocol.ids import POSITIONS
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS, Limits
 from trilogue.client.client import Client, parts_of
 from trilogue.cluster.terminal import run
@@ -34,9 +33,8 @@ from trilogue.data_tools.importing.loading import Loader
 from trilogue.data_tools.importing.meter import Meter, share
 from trilogue.data_tools.importing.moving import MoveRound, note_move
 from trilogue.data_tools.importing.ordering import Ordering
-from trilogue.data_tools.importing.reading import FileRecords
 from trilogue.data_tools.importing.requests import patiently
-from trilogue.data_tools.importing.rows import Row, RowParser
+from trilogue.data_tools.importing.rows import RowParser
 from trilogue.data_tools.importing.sources import InputSource
 from trilogue.data_tools.importing.staging import StagedMessage, Staging
 from trilogue.data_tools.importing.times import TimeReader
@@ -255,7 +253,9 @@ class ImportJob:
         self._meter.begin("reading", lambda: f"{counted(self._rows_read, 'row')} so far", lambda: source.fraction)
         try:
             for file in source.files():
-                staging.add(file.label, self._rows(file))
+                for block in file.blocks:
+                    staging.add(file.label, *self._parser.parse(file.label, block, is_typed=file.is_typed))
+                    self._count(len(block.numbers))
         except Unreadable as error:
             findings.problem(*error.args)
         findings.check()
@@ -263,21 +263,11 @@ class ImportJob:
             findings.problem("in all rows", unseen)
             findings.check()
 
-    def _rows(self, file: FileRecords) -> Iterator[tuple[int, Row]]:
-        for number, record in file.records:
-            self._rows_read += 1
-            self._meter.tick()
-            try:
-                row = self._parser.parse(record, is_typed=file.is_typed)
-            except (ValueError, UsageError) as error:
-                self._findings.problem(f"{file.label} {number}", error)
-                continue
-            if self._rows_read == UNSEEN_COLUMN_ROWS and (unseen := self._columns.unseen()):
-                self._meter.warn([f"in the first {UNSEEN_COLUMN_ROWS:,} rows, {unseen}"])
-            if row is not None:
-                if row.session.startswith(POSITIONS):
-                    self._findings.note("the counts of messages and sessions include members' read positions", 1)
-                yield number, row
+    def _count(self, rows: int) -> None:
+        before, self._rows_read = self._rows_read, self._rows_read + rows
+        self._meter.tick()
+        if before < UNSEEN_COLUMN_ROWS <= self._rows_read and (unseen := self._columns.unseen()):
+            self._meter.warn([f"in the first {UNSEEN_COLUMN_ROWS:,} rows, {unseen}"])
 
     def _describe(self, descriptions: Descriptions) -> None:
         """Read where an export's sessions begin, unless the options give its rows other sessions or seqs."""

@@ -1,4 +1,4 @@
-"""Reads JSON Lines and JSON documents, one record at a time. Rules:
+"""Reads JSON Lines and JSON documents. Rules:
 
 1. A document is a series of objects, or of arrays of objects. They are all records, or all wrappers (``wrappers``), whose other
    members may name the session and the sender.
@@ -13,22 +13,24 @@ import re
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import ExitStack, suppress
-from functools import partial
+from functools import lru_cache, partial
 from itertools import count
 from typing import IO, Any, Final
 
-from trilogue.data_tools.importing.columns import NestedKeys, SpelledRecord, value_at
+from trilogue.data_tools.importing.columns import FieldLocation, NestedKeys, SpelledRecord, value_at
 from trilogue.data_tools.importing.findings import Unreadable, short
-from trilogue.data_tools.importing.json_scanner import DECODER, JsonScanner, SourceTexts, ValueTooLong, without_duplicates
+from trilogue.data_tools.importing.json_scanner import JsonScanner, SourceTexts, ValueTooLong, decoded, without_duplicates
 from trilogue.data_tools.importing.json_text import JsonText, SpelledFloat
 from trilogue.data_tools.importing.reading import (
     EMPTY,
     LINE_CHARACTERS_MAX,
     PIECE_CHARACTERS_MAX,
+    Entries,
     FileRecords,
     Reading,
-    Records,
+    RecordBlock,
     Text,
+    in_blocks,
 )
 from trilogue.data_tools.importing.values import is_null
 from trilogue.data_tools.importing.wrappers import array_of, two_readings
@@ -46,8 +48,10 @@ def json_records(text: Text, reading: Reading) -> FileRecords:
         value = json.loads(text.start)
         is_document &= not isinstance(value, dict) or array_of(value, _arrays_in(value), reading.columns) is not None
     if is_document:
-        return FileRecords(reading.at("object"), reader.document(JsonScanner("", text.pieces())))
-    return FileRecords(reading.at("line"), reader.lines(text.lines()))
+        return FileRecords(
+            reading.at("object"), map(RecordBlock._make, in_blocks(reader.document(JsonScanner("", text.pieces()))))
+        )
+    return FileRecords(reading.at("line"), map(RecordBlock._make, in_blocks(reader.lines(text.lines()))))
 
 
 class _Reader:
@@ -57,61 +61,97 @@ class _Reader:
         self._reading = reading
         self._array: str | None = None
         self._has_records = False
+        self._exact = lru_cache(maxsize=256)(self._exact_fields)
 
-    def lines(self, lines: Iterator[str]) -> Records:
+    def lines(self, lines: Iterator[str]) -> Entries:
         for number, raw in enumerate(lines, 1):
             if not (line := raw.lstrip("\ufeff").strip(" \t\r\n")):
                 self._reading.findings.note(EMPTY, 1)
                 continue
             try:
-                for found in self._unwrapped(DECODER.decode(line), line):
-                    yield number, _record(*found, self._reading)
+                for value, text, outer in self._unwrapped(decoded(line), line):
+                    yield number, self._record(value, text, outer), len(text)
             except (ValueError, RecursionError) as error:
-                self._reading.findings.problem(self._reading.at(f"line {number}"), _cause(error, has_column=True))
+                yield number, _cause(error, has_column=True), len(line)
 
-    def document(self, scanner: JsonScanner) -> Records:
+    def document(self, scanner: JsonScanner) -> Entries:
         numbers = count(1)
         try:
             while first := scanner.peek():
                 for _ in scanner.entries() if first == "[" else [0]:
-                    for found, number in zip(self._next_of(scanner), numbers, strict=False):
+                    for (value, text, outer), number in zip(self._next_of(scanner), numbers, strict=False):
                         try:
-                            yield number, _record(*found, self._reading)
+                            yield number, self._record(value, text, outer), len(text)
                         except ValueError as error:
-                            self._reading.findings.problem(self._reading.at(f"object {number}"), error)
+                            yield number, error, len(text)
         except (ValueError, RecursionError) as error:
             raise Unreadable(self._reading.at(f"line {scanner.line_of(error)}"), _cause(error)) from None
 
-    def _next_of(self, scanner: JsonScanner) -> Iterator[tuple[Any, str, Mapping[str, Any]]]:
-        with ExitStack() as files:
-            try:
-                value, text = scanner.take()
-            except ValueTooLong:
-                if scanner.peek() != "{":
-                    raise
-                value, text = _large_object(scanner, files), ""
-            yield from self._unwrapped(value, text)
+    def _next_of(self, scanner: JsonScanner) -> Iterable[tuple[Any, str, Mapping[str, Any]]]:
+        try:
+            value, text = scanner.take()
+        except ValueTooLong:
+            if scanner.peek() != "{":
+                raise
+            return self._in_large_object(scanner)
+        return self._unwrapped(value, text)
 
-    def _unwrapped(self, value: Any, text: str) -> Iterator[tuple[Any, str, Mapping[str, Any]]]:
-        """Yield (object, its text, the columns from its wrapper) for the messages in a value. A large one has no `text`."""
+    def _in_large_object(self, scanner: JsonScanner) -> Iterator[tuple[Any, str, Mapping[str, Any]]]:
+        with ExitStack() as files:
+            yield from self._unwrapped(_large_object(scanner, files), "")
+
+    def _unwrapped(self, value: Any, text: str) -> Iterable[tuple[Any, str, Mapping[str, Any]]]:
+        """Return (object, its text, the columns from its wrapper) for the messages in a value. A large one has no `text`."""
         columns = self._reading.columns
-        key = array_of(value, _arrays_in(value), columns) if isinstance(value, dict) else None
-        self._array = self._array if key is None else key
-        self._has_records |= key is None and isinstance(value, dict)
+        key = None
+        if isinstance(value, dict):
+            if not text or "[" in text:
+                key = array_of(value, _arrays_in(value), columns)
+            if key is None:
+                self._has_records = True
+            else:
+                self._array = key
         if self._has_records and self._array is not None and columns.array is None:
             cause = f"some objects look like messages, and others only hold messages in {short(self._array)}"
             raise two_readings(cause, [self._array])
         if key is None:
             if not text:
                 raise ValueError("an object is too large for a message, and has no array of messages")
-            yield value, text, {}
-            return
+            return [(value, text, {})]
         outer = columns.named_in(value)
         for name in value:
             if name != key and name not in outer and f"../{name}" not in outer:
                 self._reading.findings.note(f"the member {short(name)} of the outer object is not imported")
-        for element, own_text in _elements(JsonScanner(SourceTexts(text).at([key]))) if text else value[key].with_texts():
-            yield element, own_text, outer
+        elements = _elements(JsonScanner(SourceTexts(text).at([key]))) if text else value[key].with_texts()
+        return ((element, own_text, outer) for element, own_text in elements)
+
+    def _exact_fields(self, names: tuple[str, ...]) -> list[tuple[str, FieldLocation]]:
+        """Return the fields of rule 2 among these columns."""
+        columns = self._reading.columns
+        return [one for one in columns.layout(names).places.items() if one[0] in ("body", "headers", *columns.kept)]
+
+    def _record(self, value: Any, text: str, outer: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a parsed object as a record, with values from its `text` (rule 2) and its wrapper. Raises `ValueError`."""
+        if not isinstance(value, dict):
+            raise ValueError("it is not a JSON object")
+        record = self._reading.completed(value, outer) if outer or self._reading.partition else value
+        sources = nested = None
+        for field, place in self._exact(tuple(record)):
+            found = value.get(place.column)
+            if found is None or type(found) is str:
+                continue
+            keys: list[Any] | None = [place.column]
+            if place.path:
+                keys = place.keys_in(value, nested := nested or NestedKeys())
+                found = keys and value_at(value, keys)
+            if not keys or (not _has_float(found) if field == "headers" else isinstance(found, str) or is_null(found)):
+                continue
+            if sources is None:
+                sources, record = SourceTexts(text), SpelledRecord(record)
+                record.spelled = spelled = {}
+            source = sources.at(keys)
+            spelled[field] = json.loads(source, parse_float=SpelledFloat) if field == "headers" else JsonText(source)
+        return record
 
 
 class _LargeArray:
@@ -154,40 +194,16 @@ def _large_object(scanner: JsonScanner, files: ExitStack) -> dict[str, Any]:
     return without_duplicates(members)
 
 
-def _cause(error: Exception, *, has_column: bool = False) -> object:
+def _cause(error: Exception, *, has_column: bool = False) -> Exception:
     if isinstance(error, RecursionError):
-        return "its arrays or objects are nested too deeply: write such a value as a string"
+        return ValueError("its arrays or objects are nested too deeply: write such a value as a string")
     if isinstance(error, json.JSONDecodeError):
-        return f"it is not valid JSON ({error.msg}{f': column {error.colno}' * has_column})"
+        return ValueError(f"it is not valid JSON ({error.msg}{f': column {error.colno}' * has_column})")
     return error
 
 
-def _record(value: Any, text: str, outer: Mapping[str, Any], reading: Reading) -> dict[str, Any]:
-    """Return a parsed object as a record, with values from its source `text` (rule 2) and its wrapper. Raises `ValueError`."""
-    if not isinstance(value, dict):
-        raise ValueError("it is not a JSON object")
-    record = reading.completed(value, outer)
-    kept = reading.columns.kept
-    sources, nested = SourceTexts(text), NestedKeys()
-    spelled: dict[str, Any] = {}
-    for field, place in reading.columns.layout(tuple(record)).places.items():
-        if not (field in ("body", "headers") or field in kept) or place.column not in value:
-            continue
-        if not (keys := place.keys_in(value, nested)):
-            continue
-        found = value_at(value, keys)
-        if field == "headers":
-            if _has_float(found):
-                spelled[field] = json.loads(sources.at(keys), parse_float=SpelledFloat)
-        elif not isinstance(found, str) and not is_null(found):
-            spelled[field] = JsonText(sources.at(keys))
-    if spelled:
-        record = SpelledRecord(record)
-        record.spelled = spelled
-    return record
-
-
 def _has_float(value: Any) -> bool:
-    if isinstance(value, dict | list):
-        return any(map(_has_float, value.values() if isinstance(value, dict) else value))
-    return isinstance(value, float)
+    if not isinstance(value, dict | list):
+        return isinstance(value, float)
+    items = value.values() if isinstance(value, dict) else value
+    return {*map(type, items)} != {str} and any(map(_has_float, items))

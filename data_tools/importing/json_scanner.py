@@ -28,6 +28,12 @@ def without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 DECODER: Final = json.JSONDecoder(object_pairs_hook=without_duplicates)
 
 
+def decoded(text: str) -> Any:
+    """Parse a text that has no white space around its value. Raises `ValueError` or `RecursionError`."""
+    value, end = DECODER.raw_decode(text)
+    return value if end == len(text) else DECODER.decode(text)  # That names the extra data.
+
+
 class ValueTooLong(ValueError):
     """A value does not end within `VALUE_CHARACTERS_MAX`. Nothing of it was consumed."""
 

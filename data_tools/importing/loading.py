@@ -19,7 +19,13 @@ from trilogue.actors.protocol.ids import IMPORTED_ID, sender_id_of
 from trilogue.actors.protocol.limits import KIB
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.actors.protocol.sequencing.mutations import MutationOutcome
-from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER, PlacedMessage, Placement
+from trilogue.actors.protocol.sequencing.placements import (
+    IMPORT_SENDER,
+    PlacedMessage,
+    Placement,
+    placed_bytes,
+    placed_messages,
+)
 from trilogue.actors.runtime.tasks import for_each
 from trilogue.client.calls.large_values import PACKED_NAME, LargeValue, ValueRef, ref_of_body
 from trilogue.client.client import Client, parts_of
@@ -129,10 +135,7 @@ class Loader:
         for marker, staged in self._marked_batches(session):
             first_seq = staged[0].seq + plan.shift
             refs = await self._write_large_arguments(name, staged) if "/" in name else {}
-            now_us = time_ns() // 1000
-            result = await self._requests.place(
-                Placement(name, marker, after, first_seq, [_placed(one, now_us) for one in staged])
-            )
+            result = await self._requests.place(Placement(name, marker, after, first_seq, _placed(staged)))
             if result.outcome == MutationOutcome.TOO_LARGE:
                 seq = max(staged, key=lambda one: len(one.body or b"")).seq
                 raise MessageTooLarge(f"the body of seq {seq} of session {name!r} exceeds the system's `body_bytes_max`")
@@ -145,19 +148,21 @@ class Loader:
                 raise Conflict("was deleted during the import, and stays deleted")
             for seq, ref in refs.items():
                 await self._requests.note_use(name, ref, seq + plan.shift)
-            self.stored += sum(one.sender is not None for one in staged)
+            self.stored += len([one for one in staged if one.sender is not None])
             on_step()
 
     async def _write_large_arguments(self, session: str, staged: list[StagedMessage]) -> dict[int, ValueRef]:
         """Store the values to which these messages refer, and return their references by seq."""
-        refs = {one.seq: ref for one in staged if one.body and (ref := ref_of_body(one.body))}
-        for seq, ref in refs.items():
-            async with self._large_turn:
-                await self._write_value(session, seq, ref)
+        refs = {}
+        for one in staged:
+            if one.body and (ref := ref_of_body(one.body)):
+                refs[one.seq] = ref
+                async with self._large_turn:
+                    await self._write_value(session, one, ref)
         return refs
 
-    async def _write_value(self, session: str, seq: int, ref: ValueRef) -> None:
-        if (value := self._staging.large_arguments(session, seq)) is None:
+    async def _write_value(self, session: str, message: StagedMessage, ref: ValueRef) -> None:
+        if (value := self._staging.large_arguments(message)) is None:
             self._findings.warn(_WITHOUT_ARGUMENTS, session=session)
         else:
             await self._requests.write_arguments(session, LargeValue(ref, [value]))
@@ -170,7 +175,7 @@ class Loader:
                 yield markers.completed(batch[-1]), batch
                 continue
             if batch[0].seq == session.first_seq and not plan.is_revived:
-                yield markers.begun(self._staging.message(session.name, session.last_seq)), [batch.pop(0)]
+                yield markers.begun(session), [batch.pop(0)]
             if batch:
                 yield markers.reached(batch[-1], batch[-1].seq + plan.shift), batch
 
@@ -182,9 +187,9 @@ class Loader:
         first_us = self._staging.message(session.name, session.first_seq).dated_us if before else None
         for one in chain((filler(seq, first_us) for seq in before), self._staging.messages(session.name, done)):
             batch.append(one)
-            size_bytes += PlacedMessage("", 0, one.body, one.headers).size_bytes
+            size_bytes += placed_bytes(body := one.body, one.headers)
             # A large call ends its batch, so that it is placed within the lease of its value.
-            if size_bytes >= self._placement_bytes or PACKED_NAME in (one.body or b""):
+            if size_bytes >= self._placement_bytes or (body and PACKED_NAME in body):
                 yield batch
                 batch = []
                 size_bytes = 0
@@ -192,7 +197,16 @@ class Loader:
             yield batch
 
 
-def _placed(message: StagedMessage, now_us: int) -> PlacedMessage:
-    outbox_id = SHARED_ID if message.is_written else message.outbox_id or IMPORTED_ID
-    sender_id = sender_id_of(message.sender or IMPORT_SENDER, outbox_id)
-    return PlacedMessage(sender_id, now_us if message.dated_us is None else message.dated_us, message.body, message.headers)
+def _placed(messages: list[StagedMessage]) -> list[PlacedMessage]:
+    now_us = time_ns() // 1000
+    return placed_messages(
+        [
+            (
+                sender_id_of(sender or IMPORT_SENDER, SHARED_ID if is_written else outbox_id or IMPORTED_ID),
+                now_us if dated_us is None else dated_us,
+                body,
+                headers,
+            )
+            for _, _, sender, is_written, _, body, headers, _, _, outbox_id, dated_us, _ in messages
+        ]
+    )

@@ -9,17 +9,17 @@ import hashlib
 
 from trilogue.actors.protocol.ids import RELAYED, sender_id_of
 from trilogue.actors.protocol.sequencing.placements import IMPORT_SENDER, Origin
-from trilogue.data_tools.importing.staging import FINGERPRINT_BYTES, StagedMessage
+from trilogue.data_tools.importing.staging import FINGERPRINT_BYTES, StagedMessage, StagedSession
 
 
-def completed(last: StagedMessage) -> str:
-    """An input that ends with this message was stored, in any life of the session."""
+def completed(last: StagedMessage | StagedSession) -> str:
+    """This input, or one that ends with this message, was stored, in any life of the session."""
     return _marker(last.fingerprint)
 
 
-def begun(last: StagedMessage) -> str:
-    """The first message of an input that ends with this message was stored, in any life of the session."""
-    return _derived(b"begun" + last.fingerprint)
+def begun(session: StagedSession) -> str:
+    """The first message of this input was stored, in any life of the session."""
+    return _derived(b"begun" + session.fingerprint)
 
 
 def reached(message: StagedMessage, seq: int) -> str:

@@ -1,4 +1,4 @@
-"""Refuses an input whose order is in doubt. It queries the table `rows` of ``staging``.
+"""Refuses an input whose order is in doubt.
 
 Rows are sorted by their seqs, or else by the field `order` if the user names it, and otherwise keep the input's order.
 """
@@ -6,19 +6,13 @@ Rows are sorted by their seqs, or else by the field `order` if the user names it
 from __future__ import annotations
 
 import sqlite3
+from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
+from trilogue.data_tools.importing.findings import InputFindings
+from trilogue.data_tools.importing.sorting import FILE, IS_AT_CLOCK_CHANGE, NUMBER, SENT_AT_US, SEQ, SortedRows
+
 HARMLESS_FILLERS_MAX: Final = 1_000
-_BACKWARD_STEP: Final = """
-    SELECT file, number, session FROM (
-        SELECT file, number, session, sent_at_us - lag(sent_at_us) OVER (PARTITION BY session ORDER BY {}) AS step
-        FROM rows WHERE sent_at_us NOT NULL AND seq IS NULL AND NOT is_at_clock_change
-    ) WHERE step < 0 LIMIT 1
-"""
-_RANGES: Final = """
-    SELECT count(*), total(rows), total(high - low + 1 - rows)
-    FROM (SELECT min(seq) AS low, max(seq) AS high, count(*) AS rows FROM rows WHERE seq NOT NULL GROUP BY session)
-"""
 
 
 class Ordering(NamedTuple):
@@ -30,25 +24,44 @@ class Ordering(NamedTuple):
     time_column: str = "sent_at"
     seq_column: str = "seq"
 
-    @property
-    def keys(self) -> str:
-        """The SQL that sorts the rows of one session."""
-        return "seq, place, rowid" + " DESC" * self.is_reversed
+    def checked(self, session: str, portions: SortedRows, labels: Sequence[str], findings: InputFindings) -> SortedRows:
+        """Pass on a session's rows. Raises `InvalidImport` if their times run backwards. `labels` are those of the files."""
+        last_us = 0
+        for rows in portions:
+            for row in () if self.is_chosen else rows:
+                if (time_us := row[SENT_AT_US]) is None or row[SEQ] or row[IS_AT_CLOCK_CHANGE]:
+                    continue
+                if time_us < last_us:
+                    fix = f"add --column order={self.time_column} to sort the rows by time"
+                    fix += ", or --column order= to keep their order"
+                    fix += "; add --reverse if the newest messages come first" * (not self.is_reversed)
+                    cause = f"this row is older than the previous one of session {session!r}: {fix}"
+                    findings.problem(f"{labels[row[FILE]]} {row[NUMBER]}", cause)
+                    findings.check()
+                last_us = time_us
+            yield rows
 
-    def doubt(self, database: sqlite3.Connection, labels: list[str]) -> tuple[str, str] | None:
-        """Return the location and the description of a doubt, if there is one. `labels` are those of the files."""
-        if not self.is_chosen and (step := database.execute(_BACKWARD_STEP.format(self.keys)).fetchone()):
-            file, number, session = step
-            fix = f"add --column order={self.time_column} to sort the rows by time, or --column order= to keep their order"
-            fix += "; add --reverse if the newest messages come first" * (not self.is_reversed)
-            return f"{labels[file]} {number}", f"this row is older than the previous one of session {session!r}: {fix}"
-        if self.trusts_seqs:
-            return None
-        [(sessions, rows, missing)] = database.execute(_RANGES)
-        if sessions > 1 and database.execute("SELECT count(DISTINCT seq) FROM rows").fetchone() == (rows,):
+    def doubt_about_seqs(
+        self, sessions: Iterable[tuple[str, SortedRows]], database: sqlite3.Connection
+    ) -> tuple[str, str] | None:
+        """Return the location and the description of a doubt, if the seqs do not look like those of sessions."""
+        database.execute("CREATE TABLE seen_seqs (seq INTEGER PRIMARY KEY)")
+        count = rows = missing = 0
+        are_distinct = True
+        for _, portions in sessions:
+            first_seq = last_seq = own = 0
+            for portion in portions:
+                if seqs := [row[SEQ] for row in portion if row[SEQ]]:
+                    first_seq, last_seq, own = first_seq or seqs[0], seqs[-1], own + len(seqs)
+                    if are_distinct:
+                        added = database.executemany("INSERT OR IGNORE INTO seen_seqs VALUES (?)", zip(seqs, strict=True))
+                        are_distinct = added.rowcount == len(seqs)
+            if own:
+                count, rows, missing = count + 1, rows + own, missing + last_seq + 1 - first_seq - own
+        if count > 1 and are_distinct:
             cause = "no two sessions share a seq"
         elif missing > max(rows, HARMLESS_FILLERS_MAX):  # Each missing seq would become a permanent filler.
-            cause = f"{missing:,.0f} seqs are missing between {rows:,.0f} rows"
+            cause = f"{missing:,} seqs are missing between {rows:,} rows"
         else:
             return None
         trusted = "seq" if self.seq_column == "seq" else f"./{self.seq_column}"

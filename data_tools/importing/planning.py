@@ -74,17 +74,16 @@ class Planner:
 
     async def plan(self, session: StagedSession) -> SessionPlan:
         """Return the session's plan, and stage the edits that it needs. Raises `Conflict`."""
-        name, last_seq = session.name, session.last_seq
-        last = self._staging.message(name, last_seq)
-        found = await self._requests.probe(name, markers.completed(last))
-        plan = await self._plan_rows(session, last, found)
+        name = session.name
+        found = await self._requests.probe(name, markers.completed(session))
+        plan = await self._plan_rows(session, found)
         if not found.head and (described := self._descriptions.of(name)) is not None and described.first_seq - 1 > plan.done:
             if skipped := self._staging.rows_upto(name, described.first_seq - 1):
                 self._findings.warn(_TRIMMED_AT_SOURCE, skipped)
             return plan._replace(done=described.first_seq - 1)
         return plan
 
-    async def _plan_rows(self, session: StagedSession, last: StagedMessage, found: MutationResult) -> SessionPlan:
+    async def _plan_rows(self, session: StagedSession, found: MutationResult) -> SessionPlan:
         """Apply rules 1 to 4."""
         name, first_seq, last_seq = session.name, session.first_seq, session.last_seq
         head, deleted = found.head, found.properties.after
@@ -96,7 +95,7 @@ class Planner:
             return SessionPlan(last_seq)
         shift = deleted + 1 - first_seq if is_revived else 0
         if deleted >= first_seq and not is_revived:
-            if head == deleted and await self._requests.has(name, markers.begun(last)):
+            if head == deleted and await self._requests.has(name, markers.begun(session)):
                 self._findings.warn(_STAY_DELETED, session=name)
                 return SessionPlan(last_seq)
             shift = await self._shift(session, found)
@@ -169,7 +168,7 @@ class Planner:
         message = self._staging.message(session.name, seq)
         wanted = [markers.completed(message), markers.reached(message, seq + shift)]
         if seq == session.first_seq:
-            wanted.append(markers.begun(self._staging.message(session.name, session.last_seq)))
+            wanted.append(markers.begun(session))
         for marker in wanted:
             if await self._requests.has(session.name, marker):
                 return True

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import io
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from typing import Any, Final, NamedTuple
 
+from trilogue.actors.protocol.limits import MIB
 from trilogue.data_tools.importing.columns import Columns
 from trilogue.data_tools.importing.findings import InputFindings, Unreadable
 
@@ -17,17 +18,55 @@ PIECE_CHARACTERS_MAX: Final = 1 << 20
 LINE_CHARACTERS_MAX: Final = 32 << 20
 """A line of this length can hold the largest body, even if each of its bytes is escaped."""
 EMPTY_LINES_MAX: Final = 20
+BLOCK_ROWS_MAX: Final = 1_000
+BLOCK_BYTES: Final = 2 * MIB
+"""A block ends with the row that reaches this size. In a typed file, each column may have it."""
 
-Records = Iterator[tuple[int, dict[str, Any]]]
-"""Yields (line or row number, record)."""
+
+class RecordBlock(NamedTuple):
+    """Consecutive records of a file, with their line or row numbers. `problems` has (number, cause) for a bad one after them.
+
+    `records` is a list, or else maps each of the file's columns to its values.
+    """
+
+    numbers: Sequence[int]
+    records: list[dict[str, Any]] | dict[str, Sequence[Any]]
+    problems: Sequence[tuple[int, object]] = ()
+
+
+Blocks = Iterator[RecordBlock]
+Entries = Iterator[tuple[int, Any, int]]
+"""Yields (line or row number, record, its size in characters). A `ValueError` takes the place of a bad record."""
 
 
 class FileRecords(NamedTuple):
     """The records of one file. Errors locate a record by `label` and its number. `is_typed` is false if all values are text."""
 
     label: str
-    records: Records
+    blocks: Blocks
     is_typed: bool = True
+
+
+def in_blocks(entries: Entries) -> Iterator[tuple[list[int], list[Any], list[tuple[int, object]]]]:
+    """Yield the fields of each block. The records before an `Unreadable` are yielded first, so errors keep their order."""
+    is_full = True
+    while is_full:
+        block = numbers, records, problems = list[int](), list[Any](), list[tuple[int, object]]()
+        room_bytes, is_full = BLOCK_BYTES, False
+        try:
+            for count, (number, record, size) in enumerate(entries, 1):
+                if isinstance(record, ValueError):
+                    problems.append((number, record))
+                else:
+                    numbers.append(number)
+                    records.append(record)
+                room_bytes -= size
+                if is_full := count == BLOCK_ROWS_MAX or room_bytes <= 0 or bool(problems):
+                    break
+        except Unreadable:
+            yield block
+            raise
+        yield block
 
 
 @dataclass(slots=True)
@@ -60,6 +99,16 @@ class Reading:
                 record = {**record, **outer, **record}
         return record
 
+    def block_of(
+        self, numbers: Sequence[int], columns: dict[str, Sequence[Any]], problems: Sequence[tuple[int, object]] = ()
+    ) -> RecordBlock:
+        """Return the block of these columns, with those that its folders give. Raises `Unreadable`."""
+        if self.partition.keys().isdisjoint(columns):
+            return RecordBlock(
+                numbers, columns | {name: [one] * len(numbers) for name, one in self.partition.items()}, problems
+            )
+        return RecordBlock(numbers, [*map(self.completed, records_of(columns))], problems)
+
     def wanted(self, header: tuple[str, ...]) -> list[str]:
         """Return the columns of the file's header that hold fields. Raises `ValueError` if one is missing."""
         places = self.columns.layout(self.names(header)).places
@@ -67,6 +116,11 @@ class Reading:
             self.columns.check_header(header)
         own = {*header}
         return [*dict.fromkeys(place.column for place in places.values() if place.column in own)]
+
+
+def records_of(columns: Mapping[str, Iterable[Any]]) -> list[dict[str, Any]]:
+    """Return the rows of these columns."""
+    return [dict(zip(columns, row, strict=True)) for row in zip(*columns.values(), strict=True)]
 
 
 class Text:
@@ -92,24 +146,33 @@ class Text:
 
     def lines(self) -> Iterator[str]:
         """Yield the lines, with their line ends."""
-        pieces = chain(self._top, iter(partial(self._read, self._file.readline), ""))
-        for number, piece in enumerate(pieces, 1):
-            line = piece
-            while not line.endswith(("\n", "\r")) and (more := next(pieces, "")):
-                if len(line := line + more) >= LINE_CHARACTERS_MAX:
-                    raise Unreadable(self._reading.at(f"line {number}"), f"it has more than {LINE_CHARACTERS_MAX:,} characters")
-            yield line
+        pieces = chain(filter(None, self._top), iter(partial(self._file.readline, PIECE_CHARACTERS_MAX), ""))
+        number = 0
+        try:
+            for number, piece in enumerate(pieces, 1):
+                line = piece
+                while line[-1] not in "\n\r" and (more := next(pieces, "")):
+                    if len(line := line + more) >= LINE_CHARACTERS_MAX:
+                        cause = f"it has more than {LINE_CHARACTERS_MAX:,} characters"
+                        raise Unreadable(self._reading.at(f"line {number}"), cause)
+                yield line
+        except UnicodeError as error:
+            raise self._undecodable(f"line {number + _lines_ahead(error) + 1}") from None
 
     def _read(self, read: Callable[[int], str]) -> str:
         try:
             piece = read(PIECE_CHARACTERS_MAX)
-        except UnicodeError as error:  # The decoder reads ahead.
-            ahead = error.object[: error.start].count(b"\n") if isinstance(error, UnicodeDecodeError) else 0
+        except UnicodeError as error:
             later = "" if read == self._file.readline else " or a later one"
-            raise self._undecodable(f"line {self._line_ends + ahead + 1}{later}") from None
+            raise self._undecodable(f"line {self._line_ends + _lines_ahead(error) + 1}{later}") from None
         self._line_ends += piece.count("\n")
         return piece
 
     def _undecodable(self, where: str) -> Unreadable:
         fix = "save the file as UTF-8, or name its encoding, as in --encoding utf-16 or --encoding cp1252"
         return Unreadable(self._reading.at(where), f"it is not valid {self._file.encoding.upper()}: {fix}")
+
+
+def _lines_ahead(error: UnicodeError) -> int:
+    """Count the line ends that the decoder had read ahead."""
+    return error.object[: error.start].count(b"\n") if isinstance(error, UnicodeDecodeError) else 0

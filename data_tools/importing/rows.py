@@ -1,24 +1,37 @@
-"""Converts the records (``columns``) of any input format into validated rows."""
+"""Converts the records (``columns``) of any input format into validated rows, a column at a time."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Container, Mapping, Sequence
 from decimal import Decimal
 from fnmatch import fnmatchcase
+from functools import partial
+from itertools import repeat
+from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
+from trilogue.actors.protocol.format.body_forms import BodyForm
 from trilogue.actors.protocol.format.records import RUN
-from trilogue.actors.protocol.ids import IMPORTED_ID, IMPORTED_TEXT_ID, OUTBOX_ID_HEX_DIGITS, check_sender, check_writable
-from trilogue.actors.protocol.provenance import EDITED, are_structures, form_of, imported_id_of, json_values
+from trilogue.actors.protocol.ids import (
+    IMPORTED_ID,
+    IMPORTED_TEXT_ID,
+    OUTBOX_ID_HEX_DIGITS,
+    POSITIONS,
+    check_sender,
+    check_writable,
+)
+from trilogue.actors.protocol.provenance import are_structures, form_of, imported_id_of, values_of
 from trilogue.actors.protocol.sequencing.conditional_writes import SHARED_ID
 from trilogue.data_tools.export.large_calls import EXPORTED, split_exported
 from trilogue.data_tools.importing.columns import ORDER, TEXT, TIMES, Columns, RecordLayout
+from trilogue.data_tools.importing.field_columns import FieldColumns, by_layout
 from trilogue.data_tools.importing.findings import Ambiguous, InputFindings, short
 from trilogue.data_tools.importing.headers import packed_headers
 from trilogue.data_tools.importing.json_text import JsonText
 from trilogue.data_tools.importing.kept import MemberTypes, kept_body, kept_headers
 from trilogue.data_tools.importing.old_json import former_json_of
+from trilogue.data_tools.importing.reading import RecordBlock
 from trilogue.data_tools.importing.times import TimeReader
 from trilogue.data_tools.importing.values import body_of, is_null, name_of, number_of, seq_of, unescaped
 
@@ -28,7 +41,7 @@ _INTEGER_END: Final = 2**63
 
 
 class Row(NamedTuple):
-    """One validated message of the input."""
+    """One validated message of the input. The parser returns plain tuples with these fields, which are faster to make."""
 
     session: str
     seq: int | None
@@ -48,23 +61,50 @@ class Row(NamedTuple):
     is_at_clock_change: bool = False  # Such a time says nothing about the order.
 
 
-def _former_body(given: Any, body: bytes) -> bytes | None:
-    if type(given) in (str, bytes):
+def _former_body(given: Any, body: bytes | None) -> bytes | None:
+    if body is None or type(given) in (str, bytes):
         return None
     former = body_of(given, None, former_json_of)
     return None if former == body else former
 
 
-def _outbox_id(body: bytes, headers: bytes, values: Mapping[str, Any], layout: RecordLayout) -> str:
-    """Return the outbox id under which readers take the body for text or for JSON, as the input shows it."""
-    if (parsed := json_values(body.decode(errors="replace"), EDITED)) is None:
+def _form_of_copy(sender_id: object) -> BodyForm | None:
+    """Return the form of a body from this sender id, or None if that is no sender id of a system."""
+    return form_of(RUN, text) if _SENDER_ID.fullmatch(text := str(sender_id)) else None
+
+
+def _outbox_id(
+    is_text: bool | None, body: bytes | None, given: object, headers: bytes, form: BodyForm | None, edit: object
+) -> str:
+    """Return the outbox id under which readers take the body for text or for JSON, as the input shows it.
+
+    `is_text` is whether the body's column is named "text", or None if its name shows nothing.
+    """
+    if body is None:
         return IMPORTED_ID
-    if _SENDER_ID.fullmatch(sender_id := str(values.get("sender_id"))):  # A copy is read as its original was.
-        return IMPORTED_ID if values.get("edit") else imported_id_of(form_of(RUN, sender_id), body, headers)
-    if layout.is_exported or type(values.get("body")) is not str or (place := layout.places.get("body")) is None:
+    if form is not None:  # A copy is read as its original was.
+        return IMPORTED_ID if edit else imported_id_of(form, body, headers)
+    if is_text is None or type(given) is not str:
         return IMPORTED_ID
-    is_text = (place.column, *place.path)[-1].strip().lower() == TEXT or not are_structures(parsed)
-    return IMPORTED_TEXT_ID if is_text else IMPORTED_ID
+    parsed = values_of(body.decode(errors="replace"), BodyForm.UNKNOWN)
+    return IMPORTED_TEXT_ID if parsed is not None and (is_text or not are_structures(parsed)) else IMPORTED_ID
+
+
+def _split_arguments(body: bytes | None) -> tuple[bytes | None, bytes | None]:
+    if not body or body[:1] != EXPORTED:
+        return body, None
+    body, value = split_exported(body)
+    return body, None if value is None else b"".join(value.parts)
+
+
+def _headers_of(is_typed: bool, body: bytes | None, value: Any, values: Mapping[str, Any] | None) -> tuple[bytes, bytes | None]:
+    """Return a row's `headers` and `former_headers`. `values` has all its fields, if columns are kept."""
+    return (b"", None) if body is None else packed_headers(value, kept_headers(values, is_typed=is_typed) if values else {})
+
+
+def _needs_body(body: bytes | None, seq: int | None) -> None:
+    if body is None and seq is None:
+        raise ValueError('the body is null: write "" for an empty message, or add --default body=')
 
 
 class RowParser:
@@ -98,46 +138,69 @@ class RowParser:
             self.unmatched.pop(pattern, None)
         return not matching
 
-    def parse(self, record: Mapping[str, Any], *, is_typed: bool) -> Row | None:
-        """Return the record as a row, or None if it is excluded. Raises `ValueError` or `UsageError`, which name the cause.
+    def parse(self, label: str, block: RecordBlock, *, is_typed: bool) -> tuple[Sequence[int], list[tuple[Any, ...]]]:
+        """Return the numbers and the `Row`s of the records that are not excluded, or else record the bad ones as problems.
 
         `is_typed` is false if the format has only text.
         """
-        layout = self._columns.layout(tuple(record))
-        values = self._columns.values(record, layout)
-        session = self._name(values, "session", is_typed)
-        if self._excluded and not self.is_wanted(session):
-            self._findings.note("excluded sessions were left out", 1)
-            return None
-        check_writable(session)
-        sender = check_sender(self._name(values, "sender", is_typed))
-        seq = seq_of(values.get("seq"))
-        if seq is not None and not self.is_copy:
-            self.is_copy = layout.is_exported or bool(_SENDER_ID.fullmatch(str(values.get("sender_id"))))
-        body = None if values.get("edit") == "erased" else self._body(values, layout, is_typed)
-        if body is None and seq is None:
-            raise ValueError('the body is null: write "" for an empty message, or add --default body=')
-        large_arguments = None
-        if body and body[:1] == EXPORTED:
-            body, value = split_exported(body)
-            large_arguments = None if value is None else b"".join(value.parts)
-        kept = kept_headers(values, is_typed=is_typed) if self._columns.kept and body is not None else {}
-        headers, former_headers = packed_headers(None if body is None else values.get("headers"), kept)
-        if (size_bytes := len(body or b"") + len(headers)) > self._body_bytes_max:
-            what = "the body, with its headers," if headers else "the body"
-            raise ValueError(f"{what} has {size_bytes:,} bytes, but may have {self._body_bytes_max:,} at most")
-        is_written = values.get("sender_id") == f"{sender}/{SHARED_ID}"
-        former_body = None if body is None else _former_body(values.get("body"), body)
-        at_clock_changes = self._times.at_clock_changes
-        sent_at_us, order, order_time_us = self._time_and_order(values)
-        outbox_id = IMPORTED_ID if body is None or self._columns.members else _outbox_id(body, headers, values, layout)
-        return Row(
-            session, seq, sender, is_written, sent_at_us, body, headers, order, former_body, former_headers, large_arguments,
-            outbox_id, order_time_us, self._times.at_clock_changes > at_clock_changes,
-        )  # fmt: skip
+        errors: dict[int, object] = {}
+        parsed = [(self._rows(one, is_typed), one.positions) for one in by_layout(block, self._columns, errors)]
+        if errors or block.problems:
+            own = [(block.numbers[position], errors[position]) for position in sorted(errors)]
+            for number, cause in [*own, *block.problems]:
+                self._findings.problem(f"{label} {number}", cause)
+            return (), []
+        if len(parsed) == 1 and len(rows := parsed[0][0]) == len(block.numbers):
+            return block.numbers, rows
+        placed = sorted((one for rows, positions in parsed for one in zip(positions, rows, strict=True)), key=itemgetter(0))
+        return [block.numbers[position] for position, _ in placed], [row for _, row in placed]
 
-    def _name(self, values: Mapping[str, Any], field: str, is_typed: bool) -> str:
-        value = values.get(field)
+    def _rows(self, fields: FieldColumns, is_typed: bool) -> list[tuple[Any, ...]]:
+        """Check the fields in a fixed order, so that a row's first fault is the one that is reported."""
+        sessions = fields.map_distinct(partial(self._name, "session", is_typed), fields["session"], instead="?")
+        if self._excluded and not all(wanted := fields.map_distinct(self.is_wanted, sessions)):
+            self._findings.note("excluded sessions were left out", wanted.count(False))
+            if not (sessions := fields.keep(wanted, sessions)):
+                return []
+        fields.map_distinct(check_writable, sessions)
+        senders = fields.map_distinct(partial(self._name, "sender", is_typed), fields["sender"], instead="?")
+        fields.map_distinct(check_sender, senders)
+        nulls = seqs = arguments = former_bodies = former_headers = [None] * len(sessions)
+        if "seq" in fields.values:
+            seqs = fields.map(seq_of, fields["seq"], instead=1)
+        forms = fields.map_distinct(_form_of_copy, fields["sender_id"])
+        if not self.is_copy and any(seqs):
+            self.is_copy = fields.layout.is_exported or any(
+                seq and form is not None for seq, form in zip(seqs, forms, strict=True)
+            )
+        given, bodies = self._bodies(fields, is_typed)
+        if None in bodies:
+            fields.map(_needs_body, bodies, seqs)
+        if EXPORTED in (joined := b"".join(filter(None, bodies))):
+            bodies, arguments = fields.map_to_columns(_split_arguments, bodies, instead=(b"", None))
+        headers = [b""] * len(sessions)
+        if self._columns.kept or any(type(one) is not dict or one for one in fields["headers"] if one is not None):
+            kept = fields.records() if self._columns.kept else nulls
+            pack = partial(_headers_of, is_typed)
+            headers, former_headers = fields.map_to_columns(pack, bodies, fields["headers"], kept, instead=(b"", None))
+        if len(joined) + max(map(len, headers)) > self._body_bytes_max:
+            fields.map(self._check_size, bodies, headers)
+        are_written = [False] * len(sessions)
+        if "sender_id" in fields.values:
+            are_written = [one == f"{sender}/{SHARED_ID}" for one, sender in zip(fields["sender_id"], senders, strict=True)]
+        if not {*map(type, given)} <= {str, bytes}:
+            former_bodies = fields.map(_former_body, given, bodies)
+        times_us, orders, order_times_us, at_changes = self._times_and_orders(fields)
+        if positions := sum(fields.map_distinct(lambda session: session.startswith(POSITIONS), sessions)):
+            self._findings.note("the counts of messages and sessions include members' read positions", positions)
+        return [
+            *zip(
+                sessions, seqs, senders, are_written, times_us, bodies, headers, orders, former_bodies, former_headers,
+                arguments, self._outbox_ids(fields, bodies, headers, forms), order_times_us, at_changes, strict=True,
+            )
+        ]  # fmt: skip
+
+    def _name(self, field: str, is_typed: bool, value: Any) -> str:
         if field in self._columns.defaults and (is_null(value) or value in ("", b"")):
             return self._columns.defaults[field]
         name = name_of(field, value)
@@ -145,41 +208,67 @@ class RowParser:
             self._are_floats[field] = not is_typed and bool(_WHOLE_FLOAT.fullmatch(name))
         return name
 
-    def _body(self, values: dict[str, Any], layout: RecordLayout, is_typed: bool) -> bytes | None:
+    def _bodies(self, fields: FieldColumns, is_typed: bool) -> tuple[Sequence[Any], list[Any]]:
+        """Return the values from which the bodies are made, and the bodies. Both are None for an erased message."""
+        given, encoded, texts, edits = (fields[name] for name in ("body", "body_base64", TEXT, "edit"))
         if self._columns.members:
-            self._member_types.see(values)
-            values["body"] = kept_body(values)  # Its former text is hashed.
-            return body_of(values["body"], None)
-        body = body_of(values.get("body"), values.get("body_base64"))
-        if layout.is_exported:
-            body = self._exported_body(values, layout, body, is_typed)
-        elif body and "body" in layout.places and not self._columns.named.get("body"):
-            self._check_text(values["body"], layout.places["body"].column)
-        if body is None and (default := self._columns.defaults.get("body")) is not None:
-            return body_of(default, None)
-        return body
+            given = fields.map(self._kept_body, fields.records(), instead="")
+            return given, fields.map(body_of, given, repeat(None), instead=b"")
+        if "erased" in edits:
+            given, encoded, texts = (
+                [None if edit == "erased" else one for one, edit in zip(column, edits, strict=True)]
+                for column in (given, encoded, texts)
+            )
+        bodies = fields.map(body_of, given, encoded, instead=b"")
+        place = fields.layout.places.get("body")
+        if fields.layout.is_exported:
+            undo = partial(self._exported_body, fields.values, fields.layout, is_typed)
+            bodies = fields.map(undo, given, texts, bodies, instead=b"")
+        elif place and not self._columns.named.get("body") and place.column.strip().lower() == TEXT:
+            fields.map(partial(self._check_text, place.column), given, bodies)
+        if None in bodies and (default := self._columns.defaults.get("body")) is not None:
+            lacking = [default if body is None and edit != "erased" else body for body, edit in zip(bodies, edits, strict=True)]
+            bodies = fields.map(body_of, lacking, repeat(None), instead=b"")
+        return given, bodies
 
-    def _check_text(self, value: object, column: str) -> None:
+    def _kept_body(self, values: Mapping[str, Any]) -> JsonText | None:
+        if values.get("edit") == "erased":
+            return None
+        self._member_types.see(values)
+        return kept_body(values)
+
+    def _check_size(self, body: bytes | None, headers: bytes) -> None:
+        if (size_bytes := len(body or b"") + len(headers)) > self._body_bytes_max:
+            what = "the body, with its headers," if headers else "the body"
+            raise ValueError(f"{what} has {size_bytes:,} bytes, but may have {self._body_bytes_max:,} at most")
+
+    def _outbox_ids(self, fields: FieldColumns, bodies: list[Any], headers: list[bytes], forms: list[Any]) -> list[str]:
+        if self._columns.members:
+            return [IMPORTED_ID] * len(bodies)
+        place = None if fields.layout.is_exported else fields.layout.places.get("body")
+        is_text = None if place is None else (place.column, *place.path)[-1].strip().lower() == TEXT
+        return fields.map(_outbox_id, repeat(is_text), bodies, fields["body"], headers, forms, fields["edit"])
+
+    def _check_text(self, column: str, value: object, body: bytes | None) -> None:
         """Refuse a column `text` that has arrays among its texts, as Telegram writes formatted text."""
-        if column.strip().lower() == TEXT:
+        if body:
             self._are_arrays.add(value.startswith("[") if isinstance(value, JsonText) else isinstance(value, list))
             if len(self._are_arrays) > 1:
                 fix = f"convert them to text, or add --column body={column} to store them as JSON"
                 raise Ambiguous(f"the column {column!r} has arrays among its texts: {fix}")
 
     def _exported_body(
-        self, values: Mapping[str, Any], layout: RecordLayout, body: bytes | None, is_typed: bool
+        self, present: Container[str], layout: RecordLayout, is_typed: bool, given: Any, text: Any, body: bytes | None
     ) -> bytes | None:
         """Undo what another program has done to an export's binary column `body`, and compare it with the column `text`."""
-        given, text = values.get("body"), values.get(TEXT)
         place = layout.places.get("body")
-        is_decided = "edit" in values or "body" in self._columns.defaults
+        is_decided = "edit" in present or "body" in self._columns.defaults
         if place is not None and place.column.lower() == TEXT:
-            if body is None and not (is_decided or "body_base64" in values or "body" in self._columns.named):
+            if body is None and not (is_decided or "body_base64" in present or "body" in self._columns.named):
                 fix = "keep the export's column body, or add --column body=text to erase such messages"
                 raise Ambiguous(f"a row without a text may be erased or binary: {fix}")
         elif isinstance(given, str) and given != text and (decoded := unescaped(given)) is not None:
-            if TEXT not in values:
+            if TEXT not in present:
                 fix = "write Parquet, or keep the export's column text and omit --column body"
                 raise Ambiguous(f"the body {short(given)} may be text, or bytes as pandas and DuckDB write them: {fix}")
             body = decoded
@@ -190,14 +279,32 @@ class RowParser:
             raise Ambiguous("the columns body and text differ: add --column body=body or --column body=text")
         return body
 
-    def _time_and_order(self, values: Mapping[str, Any]) -> tuple[int | None, int | float | str | None, int | None]:
-        """Return the `sent_at_us`, the `order` and the `order_time_us` of a row."""
-        field = next((field for field in TIMES if not _is_blank(values.get(field))), "")
-        sent_at_us = self._times.time_us(field, values[field]) if field else None
+    def _times_and_orders(self, fields: FieldColumns) -> Sequence[Sequence[Any]]:
+        """Return the columns `sent_at_us`, `order`, `order_time_us` and `is_at_clock_change`."""
+        nulls = [None] * len(fields.positions)
+        field = next((field for field in TIMES if field in fields.values), "")
+        usual = self._times.usual_times_us(field, fields[field]) if field else nulls
+        if usual is not None and not self._columns.named.get(ORDER):
+            return usual, nulls, nulls, [False] * len(nulls)
+
+        def read(usual_us: int | None, order: Any, *times: Any) -> tuple[Any, ...]:
+            before = self._times.at_clock_changes
+            return *self._time_and_order(
+                usual_us, order, dict(zip(TIMES, times, strict=True))
+            ), self._times.at_clock_changes > before
+
+        return fields.map_to_columns(read, usual or nulls, *(fields[name] for name in (ORDER, *TIMES)), instead=(None,) * 4)
+
+    def _time_and_order(
+        self, usual_us: int | None, value: Any, times: Mapping[str, Any]
+    ) -> tuple[int | None, int | float | str | None, int | None]:
+        """Return the `sent_at_us`, the `order` and the `order_time_us` of a row. `value` is its field `order`."""
+        field = next((field for field in TIMES if not _is_blank(times[field])), "")
+        sent_at_us = usual_us or (self._times.time_us(field, times[field]) if field else None)
         whole_us = None if sent_at_us is None else int(sent_at_us)
         if not self._columns.named.get(ORDER):
             return whole_us, None, None
-        if _is_blank(value := values.get(ORDER)):
+        if _is_blank(value):
             raise ValueError(f"the order is {short(value)}: give every row a number or a time")
         if own := self._columns.time_in_order:
             time_us = sent_at_us if sent_at_us is not None and own == field else self._times.time_us(own, value)

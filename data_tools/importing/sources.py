@@ -30,7 +30,7 @@ from trilogue.data_tools.importing.dialects import DIALECTS
 from trilogue.data_tools.importing.findings import InputFindings, Unreadable
 from trilogue.data_tools.importing.folders import parts_in
 from trilogue.data_tools.importing.json_records import START, json_records
-from trilogue.data_tools.importing.reading import FileRecords, Reading, Records, Text
+from trilogue.data_tools.importing.reading import Blocks, FileRecords, Reading, Text
 
 _DECOMPRESSORS: Final[dict[bytes, Callable[[Any], Any]]] = {
     rb"\x1f\x8b": gzip.open,
@@ -161,7 +161,7 @@ class InputSource:
             return
         with _naming_damage(reading):
             for found in self._content(io.BufferedReader(decompress(file)), reading, is_seekable=False):
-                yield found._replace(records=_decompressed(found.records, reading))
+                yield found._replace(blocks=_decompressed(found.blocks, reading))
 
     def _content(self, file: io.BufferedReader[Any], reading: Reading, *, is_seekable: bool) -> Iterator[FileRecords]:
         start = file.peek()[:64]
@@ -191,9 +191,9 @@ def _naming_damage(reading: Reading) -> Iterator[None]:
         raise Unreadable(reading.at(), f"its compressed data is incomplete or damaged ({error})") from None
 
 
-def _decompressed(records: Records, reading: Reading) -> Records:
+def _decompressed(blocks: Blocks, reading: Reading) -> Blocks:
     with _naming_damage(reading):
-        yield from records
+        yield from blocks
 
 
 def _target(where: str) -> ExportTarget:

@@ -7,51 +7,47 @@ after a crash. Rules:
 2. A missing seq between two rows gets a *filler*, which is imported as an erased message.
 3. A message's *fingerprint* is a hash of that message and all earlier ones in its session. Two inputs therefore have the same
    fingerprint at a seq only if they have the same messages up to that seq. It hashes a value's former text (``old_json``).
+4. A session's messages are stored as *pages*, which are packed lists of a bounded size.
 """
 
 from __future__ import annotations
 
 import hashlib
 import sqlite3
-from collections.abc import Callable, Iterable, Iterator
-from itertools import groupby
-from operator import itemgetter
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from heapq import nsmallest
+from itertools import chain
+from time import time_ns
 from typing import Any, Final, NamedTuple
 
 import msgpack
 
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RELAYED
-from trilogue.data_tools.importing.dating import assume_times
+from trilogue.actors.protocol.limits import KIB
+from trilogue.data_tools.importing.dating import Dating
 from trilogue.data_tools.importing.findings import InputFindings
 from trilogue.data_tools.importing.ordering import Ordering
-from trilogue.data_tools.importing.rows import Row
+from trilogue.data_tools.importing.sorting import FILE, NUMBER, RowSorter, SortedRows
 
 FILLERS_PER_SESSION_MAX: Final = 100_000
 SESSIONS_PER_QUERY: Final = 1024
+PAGE_MESSAGES_MAX: Final = 512
+PAGE_BYTES: Final = 256 * KIB
 FINGERPRINT_BYTES: Final = (OUTBOX_ID_HEX_DIGITS - len(RELAYED)) // 2
 FILLED: Final = "missing seqs between a session's rows became erased messages"
 _TABLES: Final = """
     PRAGMA journal_mode = OFF;
     PRAGMA cache_size = -32768;
-    CREATE TABLE rows (
-        file, number, session TEXT, seq, sender TEXT, is_written, sent_at_us, place, body, headers, former_body, former_headers,
-        large_arguments, outbox_id TEXT, order_time_us, is_at_clock_change
-    );
-    CREATE TABLE messages (session TEXT, seq, fingerprint, row, PRIMARY KEY (session, seq)) WITHOUT ROWID;
+    CREATE TABLE pages (session TEXT, last_seq, rows, data);
+    CREATE INDEX by_seq ON pages (session, last_seq, rows);
     CREATE TABLE sessions (
-        name TEXT PRIMARY KEY, first_seq, last_seq, has_seqs,
+        name TEXT PRIMARY KEY, first_seq, last_seq, has_seqs, fingerprint,
         done DEFAULT 0, head DEFAULT 0, shift DEFAULT 0, life DEFAULT 0, is_revived DEFAULT 0, was_completed DEFAULT 0
     ) WITHOUT ROWID;
-    CREATE TABLE assumed_times (session TEXT, seq, time_us, PRIMARY KEY (session, seq)) WITHOUT ROWID;
+    CREATE TABLE undated (session TEXT);
+    CREATE TABLE from_handlers (sender TEXT, session TEXT, body);
     CREATE TABLE edits (session TEXT, seq, PRIMARY KEY (session, seq)) WITHOUT ROWID;
-"""
-_IN_ORDER: Final = "CREATE INDEX IF NOT EXISTS in_order ON rows (session, seq, place)"
-_MESSAGES: Final = """
-    SELECT m.seq, fingerprint, sender, is_written, sent_at_us, body, coalesce(headers, x''), former_body, former_headers,
-        outbox_id, coalesce(
-            sent_at_us, order_time_us, (SELECT time_us FROM assumed_times t WHERE t.session = m.session AND t.seq = m.seq)
-        )
-    FROM messages m LEFT JOIN rows ON rows.rowid = m.row
 """
 
 
@@ -76,6 +72,7 @@ class StagedSession(NamedTuple):
     first_seq: int
     last_seq: int
     has_seqs: bool
+    fingerprint: bytes  # of its last message
     plan: SessionPlan
 
 
@@ -93,6 +90,7 @@ class StagedMessage(NamedTuple):
     former_headers: bytes | None = None
     outbox_id: str | None = None  # as in `Row`, and None for a filler
     dated_us: int | None = None  # The send time to store (``dating``), or None for the time of the import.
+    row: int | None = None  # The index of its row in the input (``sorting``).
 
 
 def filler(seq: int, dated_us: int | None = None) -> StagedMessage:
@@ -101,8 +99,15 @@ def filler(seq: int, dated_us: int | None = None) -> StagedMessage:
 
 
 def _session(row: Any) -> StagedSession:
-    name, first_seq, last_seq, has_seqs, *plan = row
-    return StagedSession(name, first_seq, last_seq, has_seqs, SessionPlan(*plan))
+    name, first_seq, last_seq, has_seqs, fingerprint, *plan = row
+    return StagedSession(name, first_seq, last_seq, has_seqs, fingerprint, SessionPlan(*plan))
+
+
+_message: Final[Callable[[Any], StagedMessage]] = partial(tuple.__new__, StagedMessage)
+
+
+def _page(data: bytes) -> list[StagedMessage]:
+    return [*map(_message, msgpack.unpackb(data, use_list=False))]
 
 
 class Staging:
@@ -113,6 +118,8 @@ class Staging:
         # `terminal.run` may use this connection from another thread.
         self._database = sqlite3.connect("", check_same_thread=False)
         self._database.executescript(_TABLES)
+        self._sorter = RowSorter(self._database)
+        self._pack = msgpack.Packer().pack
         self._labels: list[str] = []
         self.session_count = self.message_count = 0
 
@@ -120,78 +127,118 @@ class Staging:
         """Remove the temporary file."""
         self._database.close()
 
-    def add(self, label: str, rows: Iterable[tuple[int, Row]]) -> None:
-        """Add the (line or row number, row) pairs of one file."""
-        file = len(self._labels)
-        self._labels.append(label)
-        values = ((file, number, *row) for number, row in rows)
-        columns = (
-            "file, number, session, seq, sender, is_written, sent_at_us, body, headers, place, former_body, former_headers, "
-            "large_arguments, outbox_id, order_time_us, is_at_clock_change"
-        )
-        self._database.executemany(f"INSERT INTO rows ({columns}) VALUES (?, ?{', ?' * len(Row._fields)})", values)
+    def add(self, label: str, numbers: Sequence[int], rows: Sequence[tuple[Any, ...]]) -> None:
+        """Add the next `Row`s of the file with this label, with their line or row numbers."""
+        if self._labels[-1:] != [label]:
+            self._labels.append(label)
+        if rows:
+            self._sorter.add(len(self._labels) - 1, numbers, rows)
 
     def drop_fractions(self, field: str) -> None:
         """Change the ids such as 42.0 to 42, in the field "session" or "sender"."""
-        self._database.execute(
-            f"UPDATE rows SET {field} = substr({field}, 1, length({field}) - 2) WHERE {field} GLOB '*[0-9].0'"
-        )
+        self._sorter.drop_fractions(field)
 
-    def arrange(self, on_message: Callable[[], object], ordering: Ordering = Ordering()) -> None:  # noqa: B008
+    def arrange(self, on_step: Callable[[], object], ordering: Ordering = Ordering()) -> None:  # noqa: B008
         """Give every row its seq, and a hash of its session up to that row. Conflicting seqs are recorded as input errors."""
-        database = self._database
-        database.execute(_IN_ORDER)
-        if doubt := ordering.doubt(database, self._labels):
-            self._findings.problem(*doubt)
-        self._findings.check()
-        hashed = "sender, sent_at_us, coalesce(former_body, body), coalesce(former_headers, headers)"
-        rows = database.execute(
-            f"SELECT session, rowid, file, number, seq, {hashed} FROM rows ORDER BY session, {ordering.keys}"
-        )
-        for session, own in groupby(rows, itemgetter(0)):
-            database.executemany("INSERT INTO messages VALUES (?, ?, ?, ?)", self._numbered(session, own, on_message))
-        assume_times(database, self._findings)
-        has_seqs = "(SELECT seq NOT NULL FROM rows WHERE rows.session = m.session LIMIT 1)"
-        database.execute(
-            "INSERT INTO sessions (name, first_seq, last_seq, has_seqs) "
-            f"SELECT session, min(seq), max(seq), {has_seqs} FROM messages m GROUP BY session"
-        )
-        [(self.session_count,)] = database.execute("SELECT count(*) FROM sessions")
+        findings, sessions = self._findings, partial(self._sorter.sessions, is_reversed=ordering.is_reversed)
+        if (
+            self._sorter.has_seqs
+            and not ordering.trusts_seqs
+            and (doubt := ordering.doubt_about_seqs(sessions(), self._database))
+        ):
+            findings.problem(*doubt)
+        findings.check()
+        for session, rows in sessions():
+            self._number(session, ordering.checked(session, rows, self._labels, findings), on_step)
+            self.session_count += 1
+        now_us = time_ns() // 1000
+        for (session,) in self._database.execute("SELECT session FROM undated"):
+            self._date(session, now_us)
 
-    def _numbered(self, session: str, rows: Iterable[Any], on_message: Callable[[], object]) -> Iterator[tuple[Any, ...]]:
+    def _number(self, session: str, portions: SortedRows, on_step: Callable[[], object]) -> None:
         # The import markers (``markers``) in existing logs depend on this hash, so it must never change.
-        chain = hashlib.blake2b(digest_size=FINGERPRINT_BYTES)
-        last_seq = 0
-        fillers = 0
-        previous = ""
-        has_seqs = None
-        for _, rowid, file, number, given_seq, sender, sent_at_us, body, headers in rows:
-            where, seq = f"{self._labels[file]} {number}", given_seq or last_seq + 1
-            missing = range(last_seq + 1 if last_seq else seq, seq)
-            fillers += len(missing)
-            problem = ""
-            if has_seqs is False and given_seq:
-                problem = f"this row of session {session!r} has a seq, but {previous} has none"
-            elif seq == last_seq:
-                problem = f"seq {seq} of session {session!r} is also in {previous}"
-            elif fillers > FILLERS_PER_SESSION_MAX:
-                problem = f"session {session!r} continues with seq {seq} after {last_seq}, but at most "
-                problem += f"{FILLERS_PER_SESSION_MAX:,} seqs may be missing between its rows: export into a new directory"
-            if problem:
-                self._findings.problem(where, problem)
-                return
-            if missing:
-                self._findings.warn(FILLED, len(missing))
-            for missing_seq in missing:
-                chain.update(msgpack.packb(missing_seq))
-                yield session, missing_seq, chain.digest(), None
-            chain.update(msgpack.packb((seq, sender, sent_at_us, body, headers)))
-            yield session, seq, chain.digest(), rowid
-            last_seq = seq
-            previous = where
-            has_seqs = bool(given_seq)
-            self.message_count += 1
-            on_message()
+        hashed = hashlib.blake2b(digest_size=FINGERPRINT_BYTES)
+        update, digest, pack = hashed.update, hashed.digest, self._pack
+        page: list[tuple[Any, ...]] = []
+        first_seq = last_seq = fillers = page_fillers = size_bytes = 0
+        previous: Sequence[Any] = ()
+        has_seqs = is_undated = False
+
+        def store() -> None:
+            nonlocal page_fillers, size_bytes
+            rows = len(page) - page_fillers
+            self._database.execute("INSERT INTO pages VALUES (?, ?, ?, ?)", (session, page[-1][0], rows, pack(page)))
+            self.message_count += rows
+            page_fillers = size_bytes = 0
+            page.clear()
+            on_step()
+
+        for row in chain.from_iterable(portions):
+            given, _, index, _, _, sent_us, _, sender, is_written, body, headers, former_body, former_headers, id_, order_us = (
+                row
+            )
+            seq = given or last_seq + 1
+            if not first_seq:
+                first_seq, has_seqs = seq, bool(given)
+            elif given and (seq != last_seq + 1 or not has_seqs):
+                fillers += max(seq - 1 - last_seq, 0)
+                if problem := self._seq_problem(session, previous, has_seqs, last_seq, seq, fillers):
+                    self._findings.problem(self._where(row), problem)
+                    break
+                self._findings.warn(FILLED, seq - 1 - last_seq)
+                is_undated = True
+                for missing in range(last_seq + 1, seq):
+                    if len(page) >= PAGE_MESSAGES_MAX:
+                        store()
+                    update(pack(missing))
+                    page.append(filler(missing)._replace(fingerprint=digest()))
+                    page_fillers += 1
+            if len(page) >= PAGE_MESSAGES_MAX or size_bytes >= PAGE_BYTES:
+                store()
+            hashed_body = body if former_body is None else former_body
+            update(packed := pack((seq, sender, sent_us, hashed_body, headers if former_headers is None else former_headers)))
+            size_bytes += len(packed)
+            if (dated_us := order_us if sent_us is None else sent_us) is None:
+                is_undated = True
+            page.append(
+                (seq, digest(), sender, is_written, sent_us, body, headers, former_body, former_headers, id_, dated_us, index)
+            )
+            if sender[0] == "@":
+                self._database.execute("INSERT INTO from_handlers VALUES (?, ?, ?)", (sender, session, body))
+            last_seq, previous = seq, row
+        store()
+        values = session, first_seq, last_seq, has_seqs, digest()
+        self._database.execute(
+            "INSERT INTO sessions (name, first_seq, last_seq, has_seqs, fingerprint) VALUES (?,?,?,?,?)", values
+        )
+        if is_undated and self._sorter.has_times:
+            self._database.execute("INSERT INTO undated VALUES (?)", (session,))
+
+    def _where(self, row: Sequence[Any]) -> str:
+        return f"{self._labels[row[FILE]]} {row[NUMBER]}"
+
+    def _seq_problem(self, session: str, previous: Sequence[Any], has_seqs: bool, last_seq: int, seq: int, fillers: int) -> str:
+        if not has_seqs:
+            return f"this row of session {session!r} has a seq, but {self._where(previous)} has none"
+        if seq == last_seq:
+            return f"seq {seq} of session {session!r} is also in {self._where(previous)}"
+        if fillers > FILLERS_PER_SESSION_MAX:
+            problem = f"session {session!r} continues with seq {seq} after {last_seq}, but at most "
+            return f"{problem}{FILLERS_PER_SESSION_MAX:,} seqs may be missing between its rows: export into a new directory"
+        return ""
+
+    def _date(self, session: str, now_us: int) -> None:
+        dating = Dating(session, (one.dated_us for one in self.messages(session, 0)), now_us, self._findings)
+        for page in self._pages(session, 0):
+            times_us = dating.completed([one.dated_us for one in page], [one.row is not None for one in page])
+            dated = [(*one[:-2], time_us, one.row) for one, time_us in zip(page, times_us, strict=True)]
+            query = "UPDATE pages SET data = ? WHERE session = ? AND last_seq = ?"
+            self._database.execute(query, (self._pack(dated), session, page[-1].seq))
+
+    def _pages(self, session: str, after: int) -> Iterator[list[StagedMessage]]:
+        """Yield the pages that end after this seq."""
+        query = "SELECT data FROM pages WHERE session = ? AND last_seq > ? ORDER BY last_seq"
+        return (_page(data) for (data,) in self._database.execute(query, (session, after)))
 
     def sessions(self) -> Iterator[StagedSession]:
         """Yield the sessions in name order. `set_plan` may be called meanwhile."""
@@ -207,24 +254,20 @@ class Staging:
 
     def message(self, session: str, seq: int) -> StagedMessage:
         """Return one message."""
-        [found] = self._database.execute(f"{_MESSAGES} WHERE m.session = ? AND m.seq = ?", (session, seq))
-        return StagedMessage._make(found)
+        return next(self.messages(session, seq - 1))
 
     def messages(self, session: str, after: int) -> Iterator[StagedMessage]:
         """Yield the session's messages after the seq `after`, in order."""
-        query = f"{_MESSAGES} WHERE m.session = ? AND m.seq > ? ORDER BY m.seq"
-        return map(StagedMessage._make, self._database.execute(query, (session, after)))
+        return chain.from_iterable(page[max(after + 1 - page[0].seq, 0) :] for page in self._pages(session, after))
 
-    def large_arguments(self, session: str, seq: int) -> bytes | None:
+    def large_arguments(self, message: StagedMessage) -> bytes | None:
         """Return the value to which a message refers, or None if the input lacks it."""
-        query = "SELECT large_arguments FROM messages m JOIN rows ON rows.rowid = m.row WHERE m.session = ? AND m.seq = ?"
-        [(value,)] = self._database.execute(query, (session, seq))
-        return None if value is None else bytes(value)
+        return None if message.row is None else self._sorter.large_arguments(message.row)
 
     def rows_upto(self, session: str, seq: int) -> int:
         """Count the session's input rows up to this seq. Fillers do not count."""
-        [(rows,)] = self._database.execute("SELECT count(row) FROM messages WHERE session = ? AND seq <= ?", (session, seq))
-        return int(rows)
+        [(rows,)] = self._database.execute("SELECT total(rows) FROM pages WHERE session = ? AND last_seq <= ?", (session, seq))
+        return int(rows) + sum(one.seq <= seq and one.row is not None for one in next(self._pages(session, seq), ()))
 
     def add_edit(self, session: str, seq: int) -> None:
         """Record that the system has an outdated body for this message."""
@@ -232,22 +275,25 @@ class Staging:
 
     def edits(self, session: str) -> Iterator[StagedMessage]:
         """Yield the session's messages for which `add_edit` was called."""
-        query = f"{_MESSAGES} WHERE m.session = ?1 AND m.seq IN (SELECT seq FROM edits WHERE session = ?1)"
-        return map(StagedMessage._make, self._database.execute(query, (session,)))
+        page: list[StagedMessage] = []
+        for (seq,) in self._database.execute("SELECT seq FROM edits WHERE session = ? ORDER BY seq", (session,)):
+            if not page or page[-1].seq < seq:
+                page = next(self._pages(session, seq - 1))
+            yield page[seq - page[0].seq]
 
-    def new_from(self, senders: str) -> Iterator[tuple[str, bytes | None]]:
-        """Yield (sender, body) in the sessions that get new messages, sorted by sender. `senders` is a glob pattern."""
-        query = """
-            SELECT sender, body FROM rows CROSS JOIN sessions ON name = session
-            WHERE sender GLOB ? AND done < last_seq ORDER BY sender
-        """
-        return self._database.execute(query, (senders,))
+    def new_from_handlers(self) -> Iterator[tuple[str, bytes | None]]:
+        """Yield (sender, body) in the sessions that get new messages, for the senders that begin with "@", sorted by sender."""
+        query = (
+            "SELECT sender, body FROM from_handlers CROSS JOIN sessions ON name = session WHERE done < last_seq ORDER BY sender"
+        )
+        return self._database.execute(query)
 
     def first_rows(self, count: int) -> list[tuple[str, StagedMessage]]:
         """Return (session, message) for the input's first rows that must be stored, with their seqs in the system."""
-        query = """
-            SELECT m.session, m.seq, shift FROM messages m CROSS JOIN sessions ON name = m.session
-            WHERE m.seq > done AND row NOT NULL ORDER BY row LIMIT ?
-        """
-        found = sorted(self._database.execute(query, (count,)))
-        return [(session, self.message(session, seq)._replace(seq=seq + shift)) for session, seq, shift in found]
+        new = (
+            (one.row, session.name, session.plan.shift, one)
+            for session in self.sessions()
+            for one in self.messages(session.name, session.plan.done)
+            if one.row is not None
+        )
+        return sorted((name, one._replace(seq=one.seq + shift)) for _, name, shift, one in nsmallest(count, new))

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from time import time_ns
-from typing import Final
+from typing import Any, Final
+
+import numpy as np
+import pyarrow as pa
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.limits import TIME_END_US
@@ -33,6 +36,16 @@ _TOKEN: Final = re.compile(
 # As Unix times, these numbers would be in 1976 or in the 27th century.
 _COMPACT: Final = re.compile(r"((?:19[7-9]|20[0-9])[0-9]{5})([0-9]{4}|[0-9]{6})(?:([0-9]{3}|[0-9]{6})|\.([0-9]+))?")
 _ROUNDED: Final = re.compile(r"[0-9](\.[0-9]{1,5})?E\+[0-9]+")
+_ISO: Final = r"[0-9]{4}-[0-9]{2}-[0-9]{2}[T ](?:[01][0-9]|2[0-3]):[0-5][0-9]:[0-5][0-9](?:\.[0-9]{1,6})?"
+_ALL_ZONED: Final = re.compile(rf"(?:{_ISO}(?:Z|[+-][01][0-9](?::[0-5][0-9])?)\n)++")
+_ALL_LOCAL: Final = re.compile(rf"(?:{_ISO}\n)++")
+_ALL_UNIX: Final = {
+    "s": re.compile(r"(?:[0-9]{9,10}(?:\.[0-9]{1,6})?\n)++"),
+    "ms": re.compile(r"(?:[0-9]{13}\n)++"),
+    "us": re.compile(r"(?:[0-9]{16}\n)++"),
+}
+"""No compact time has one of these lengths."""
+_HOUR_US: Final = 3_600_000_000
 
 
 class Microseconds(int):
@@ -41,6 +54,12 @@ class Microseconds(int):
     exact: object = None
     """The column's own value, if that column is also kept (``kept``)."""
     has_zone = True
+
+
+class LocalMicroseconds(Microseconds):
+    """A time from a column without a zone."""
+
+    has_zone = False
 
 
 class Rounded(float):
@@ -92,6 +111,57 @@ class TimeReader:
         if field != "order" and time_us > time_ns() // 1000 + CLOCK_SKEW_US_MAX:
             self._findings.warn(IN_FUTURE, 1)
         return time_us
+
+    def usual_times_us(self, field: str, values: Sequence[Any]) -> list[int] | None:
+        """Return `time_us` of each value, if all have one of the usual forms and none needs a warning, or else None."""
+        kinds = {*map(type, values)}
+        try:
+            if kinds in ({Microseconds}, {LocalMicroseconds}):
+                times, has_zone = np.array(values, np.int64), values[0].has_zone
+            elif kinds <= {str, int, float} and (found := self._usual_texts(field, [*map(str, values)])):
+                times, has_zone = found
+            else:
+                return None
+            if not has_zone and (times := self._in_zone(times)) is None:
+                return None
+        except (ValueError, OverflowError):
+            return None
+        return times.tolist() if times.min() >= 0 and times.max() <= time_ns() // 1000 else None
+
+    def _usual_texts(self, field: str, texts: list[str]) -> tuple[Any, bool] | None:
+        """Return the microseconds of the texts as an array, and whether they have a zone."""
+        if (lines := "\n".join(texts) + "\n").count("\n") > len(texts):
+            return None
+        for unit in ["us"] if field == "sent_at_us" else [self._format] if self._format else _ALL_UNIX:
+            if unit in _ALL_UNIX and _ALL_UNIX[unit].fullmatch(lines):
+                if "." in lines:
+                    times = np.array(
+                        [int(whole + part.ljust(6, "0")) for whole, _, part in (one.partition(".") for one in texts)]
+                    )
+                else:
+                    times = np.array([*map(int, texts)]) * int(UNITS_US[unit])
+                return (times, True) if times.min() >= PLAUSIBLE_FROM_US else None
+        if self._format is None and ((has_zone := bool(_ALL_ZONED.fullmatch(lines))) or _ALL_LOCAL.fullmatch(lines)):
+            # `pa.array` and `to_numpy` would import pandas, which takes longer than most imports.
+            buffers = np.cumsum([0, *map(len, texts)], dtype=np.int32), "".join(texts).encode()
+            array = pa.Array.from_buffers(pa.string(), len(texts), [None, *map(pa.py_buffer, buffers)])
+            parsed = array.cast(pa.timestamp("us", "UTC" if has_zone else None))
+            return np.frombuffer(parsed.buffers()[1], np.int64, len(texts)), has_zone
+        return None
+
+    def _in_zone(self, local_us: Any) -> Any:
+        """Convert an array of local times. Return None without a zone, or if the clocks change in the hour of one of them."""
+        if self._zone is None:
+            return None
+        hours, places = np.unique(local_us // _HOUR_US, return_inverse=True)
+        offsets_us = []
+        for hour in hours.tolist():
+            ends = _naive(hour * _HOUR_US), _naive((hour + 1) * _HOUR_US - 1)
+            offset, *others = {self._zone.utcoffset(end.replace(fold=fold)) for end in ends for fold in (0, 1)}
+            if others or offset is None:
+                return None
+            offsets_us.append(offset // MICROSECOND)
+        return local_us - np.array(offsets_us)[places]
 
     def _read(self, value: object, *, is_us: bool) -> int | Decimal:
         if isinstance(value, Microseconds):

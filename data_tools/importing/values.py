@@ -75,6 +75,8 @@ def seq_of(value: object) -> int | None:
 
 def body_of(body: Any, encoded: Any, to_json: Callable[[Any], str] = json_of) -> bytes | None:
     """Return the bytes of the fields `body` and `body_base64`, or None if both are null."""
+    if encoded is None and (type(body) is bytes or (type(body) is str and body.isascii())):
+        return body.encode() if isinstance(body, str) else body
     if is_null(body):
         body = None
     if not is_null(encoded) and (encoded != "" or body is None):

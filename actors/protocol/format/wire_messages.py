@@ -100,7 +100,8 @@ class MessageType(IntEnum):
     # [id, [session …]] -> [last_seq …]: each session's head
     HEADS = 25
     # [id, subscription, [[session, after or None] …], messages, bytes] -> [after …]: add these sessions to the subscription,
-    # and add `messages` and `bytes` to its credit. The first request creates the subscription
+    # and add `messages` and `bytes` to its credit. The first request creates the subscription. Since version 16, it may end
+    # with the number of sessions in all requests, so that too many are refused at once
     SUBSCRIBE = 26
     # [subscription, messages, bytes]: grant more credit
     CREDIT = 27
@@ -322,6 +323,8 @@ class MessageType(IntEnum):
     # [id, partition, upto, start, count] -> [[session …], the next start or None]: list the sessions that have any state (see
     # STATES), from the name `start` on. This includes sessions without messages
     KNOWN = 140
+    # Like KNOWN, but only the sessions that have properties
+    WITH_PROPERTIES = 175
     # [id, partition, upto, [[session, [sender_id …], [key …]] …]] -> [last_stored_at_us, covered_upto, [state …], [[from_us,
     # to_us] …]]: load the states of as many sessions as fit, in order. The states are as of the frame `covered_upto`. The
     # [from_us, to_us] pairs are the log's clock jumps. A state is [last_seq, {sender_id: last_n}, whole, {key: [seq,
@@ -447,8 +450,10 @@ DELIVER: Final = int(MessageType.DELIVER)
 RETURNED: Final = int(MessageType.RETURNED)
 
 
-SENT_BY_SINCE: Final = 16
-"""The first wire version whose stores serve SENT_BY."""
+SERVED_SINCE: Final = {MessageType.SENT_BY: 16, MessageType.WITH_PROPERTIES: 16}
+"""The first wire version whose stores serve each of these requests."""
+SUBSCRIBED_TOTAL_SINCE: Final = 16
+"""The first wire version whose SUBSCRIBE may announce the sessions of further requests."""
 STALLED_SINCE: Final = 16
 """The first wire version whose clients take STALLED."""
 

@@ -10,10 +10,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError, UsageError
-from trilogue.actors.protocol.format.headers import check_packed
 from trilogue.actors.protocol.format.idempotency_keys import KnownKey, digest_of
 from trilogue.actors.protocol.format.records import BODIES, FIRST_SEQ, GONE, KEYED, KIND, RUN, SESSION, TRIM, Properties
 from trilogue.actors.protocol.ids import (
@@ -26,7 +26,7 @@ from trilogue.actors.protocol.ids import (
     has_epochs,
     sender_id_of,
 )
-from trilogue.actors.protocol.limits import TIME_END_US
+from trilogue.actors.protocol.limits import TIME_END_US, Limits
 from trilogue.actors.protocol.sequencing.placements import (
     IMPORT_SENDER,
     PLACED_RECORD_BYTES,
@@ -34,6 +34,7 @@ from trilogue.actors.protocol.sequencing.placements import (
     PlacedMessage,
     placed_messages_of,
     records_of_messages,
+    size_of,
 )
 
 GAP_SENDER_ID: Final = sender_id_of(IMPORT_SENDER, RELAYED.ljust(OUTBOX_ID_HEX_DIGITS, "a"))
@@ -59,40 +60,48 @@ class Copy(NamedTuple):
     @property
     def sender_ids(self) -> set[str]:
         """The senders whose last numbers are needed to decide the copy."""
-        return {GAP_SENDER_ID, self.producer_id or GAP_SENDER_ID, *(one.sender_id for one in self.messages)}
+        return {GAP_SENDER_ID, self.producer_id or GAP_SENDER_ID, *map(itemgetter(0), self.messages)}
 
     @property
     def size_bytes(self) -> int:
         """An upper bound on the size of the copy's records in a frame."""
-        keys_bytes = sum(len(key.encode()) + 3 for key in self.keys if key)
-        return 2 * PLACED_RECORD_BYTES + keys_bytes + sum(one.size_bytes for one in self.messages)
+        keys_bytes = sum([len(key.encode()) + 3 for key in self.keys if key]) if self.keys else 0
+        return 2 * PLACED_RECORD_BYTES + keys_bytes + size_of(self.messages)
 
 
-def copy_of(item: Any) -> Copy:
-    """Parse and validate a copy from an array. Raises `ProtocolError`."""
-    if type(item) is not list or [*map(type, item)] != [str, int, int, list, list, bytes, str, int]:
+_SHAPE: Final = [str, int, int, list, list, bytes, str, int]
+
+
+def copies_of(items: list[Any], limits: Limits) -> list[Copy]:
+    """Parse and validate the copies of a request. Raises `ProtocolError`."""
+    if not all(type(item) is list and [*map(type, item)] == _SHAPE for item in items):
         raise ProtocolError("a copy has an unknown shape")
-    copy = Copy._make(item)
-    copy = copy._replace(messages=placed_messages_of(copy.messages))
-    has_its_keys = len(copy.keys) in (0, len(copy.messages)) if copy.messages else len(copy.keys) == 1 and all(copy.keys)
-    if not (has_its_keys and 0 < copy.first_seq <= copy.last_seq <= PLACED_SEQ_MAX and 0 <= copy.stored_at_us < TIME_END_US):
-        raise ProtocolError("a copy has invalid keys, seqs or times")
-    if any(has_epochs(one.sender_id) or not 0 <= one.sent_at_us < TIME_END_US for one in copy.messages):
+    placed = placed_messages_of([one for item in items for one in item[3]])
+    copies, end = [], 0
+    for session, first_seq, stored_at_us, own, keys, digest, producer_id, first_n in items:
+        messages = placed[end : (end := end + len(own))]
+        copy = Copy(session, first_seq, stored_at_us, messages, keys, digest, producer_id, first_n)
+        has_its_keys = len(keys) in (0, len(messages)) if messages else len(keys) == 1 and all(keys)
+        if not (has_its_keys and 0 < first_seq <= copy.last_seq <= PLACED_SEQ_MAX and 0 <= stored_at_us < TIME_END_US):
+            raise ProtocolError("a copy has invalid keys, seqs or times")
+        if producer_id and (producer_id == GAP_SENDER_ID or not has_epochs(producer_id)):
+            raise ProtocolError("a copy has an invalid producer")
+        if len(messages) > 1 and size_of(messages[:-1]) > limits.submit_bytes_max:
+            raise ProtocolError("a copy is too large")
+        copies.append(copy)
+    sender_ids = {*map(itemgetter(0), placed)}
+    if any(map(has_epochs, sender_ids)):
         raise ProtocolError("a copy has an invalid message")
-    if copy.producer_id and (copy.producer_id == GAP_SENDER_ID or not has_epochs(copy.producer_id)):
-        raise ProtocolError("a copy has an invalid producer")
-    if packed := [one.headers for one in copy.messages if one.headers]:
-        check_packed(packed)
     try:
-        check_writable(copy.session)
-        for sender_id in copy.sender_ids:
+        for session in {one.session for one in copies}:
+            check_writable(session)
+        for sender_id in sender_ids | {one.producer_id for one in copies if one.producer_id}:
             check_sender_id(sender_id)
-        for key in copy.keys:
-            if key is not None:
-                check_key(key)
+        for key in (key for one in copies for key in one.keys if key is not None):
+            check_key(key)
     except UsageError as error:
         raise ProtocolError(str(error)) from None
-    return copy
+    return copies
 
 
 class CopyDecision(NamedTuple):
@@ -121,6 +130,8 @@ def decide_copy(copy: Copy, head: int, last_n: Mapping[str, int], properties: Pr
         messages = [one._replace(sender_id=producer_id) for one in messages]
         numbers[producer_id] = first_n - 1
     placed, properties = records_of_messages(session, first_seq, messages, last_n, numbers, properties, now_us)
+    if not keys:
+        return CopyDecision(records + placed, numbers, properties, {})
     records += (_with_keys(one, keys[one[FIRST_SEQ] - first_seq :]) if one[KIND] == RUN else one for one in placed)
     known = {
         key: KnownKey(first_seq + at, now_us, digest_of(messages[at].body or b"") if messages else digest)

@@ -10,7 +10,8 @@ from array import array
 from collections.abc import Collection
 from functools import cache
 from typing import Final
-from zlib import crc32
+
+from zlib_ng.zlib_ng import crc32
 
 KEYS_PER_WORD_MAX: Final = 12
 """A full filter fails to exclude about one new key in ten. With two keys for each word, it is one in a thousand."""

@@ -20,8 +20,9 @@ imported, even after the messages are trimmed. Rules, in the order in which they
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from itertools import groupby
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import groupby, repeat
+from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 from trilogue.actors.protocol.errors import ProtocolError, UsageError
@@ -49,20 +50,25 @@ class PlacedMessage(NamedTuple):
     body: bytes | None  # None for an erased message
     headers: bytes  # packed (``headers``)
 
-    @property
-    def is_written(self) -> bool:
-        """Whether the message continues the numbers of `Client.write`."""
-        return self.sender_id.endswith(SHARED_ID)
 
-    @property
-    def content_bytes(self) -> int:
-        """The size of the body and its headers."""
-        return len(self.body or b"") + len(self.headers)
+def placed_messages(items: Iterable[Sequence[Any]]) -> list[PlacedMessage]:
+    """Return the messages that have these fields."""
+    return [*map(tuple.__new__, repeat(PlacedMessage), items)]
 
-    @property
-    def size_bytes(self) -> int:
-        """An upper bound on the size of the message's records in a frame."""
-        return (3 if self.body is None else 1) * PLACED_RECORD_BYTES + self.content_bytes
+
+def placed_bytes(body: bytes | None, headers: bytes) -> int:
+    """Return an upper bound on the size of a message's records in a frame."""
+    return (3 * PLACED_RECORD_BYTES if body is None else PLACED_RECORD_BYTES + len(body)) + len(headers)
+
+
+def size_of(messages: Sequence[PlacedMessage]) -> int:
+    """Return the sum of `placed_bytes`."""
+    return sum([placed_bytes(body, headers) for _, _, body, headers in messages])
+
+
+def has_larger(messages: Sequence[PlacedMessage], content_bytes: int) -> bool:
+    """Return whether the body and the headers of some message exceed this size."""
+    return max([len(body or b"") + len(headers) for _, _, body, headers in messages], default=0) > content_bytes
 
 
 class Origin(NamedTuple):
@@ -100,18 +106,17 @@ class Placement(NamedTuple):
     @property
     def sender_ids(self) -> list[str]:
         """The senders whose last numbers are needed to decide the placement."""
-        return [*dict.fromkeys([*self.markers, *(message.sender_id for message in self.messages)])]
+        return [*dict.fromkeys([*self.markers, *map(_SENDER_ID, self.messages)])]
 
     @property
     def size_bytes(self) -> int:
         """An upper bound on the size of the placement's records in a frame."""
         records = 2 if self.origin is None else 6 + len(self.origin.markers)
-        return records * PLACED_RECORD_BYTES + sum(message.size_bytes for message in self.messages)
+        return records * PLACED_RECORD_BYTES + size_of(self.messages)
 
 
-_MESSAGE_SHAPES: Final = [[str, int, bytes, bytes], [str, int, type(None), bytes]]
-
-
+_SENDER_ID: Final = itemgetter(0)
+_MESSAGE_TYPES: Final[tuple[set[type], ...]] = {str}, {int}, {bytes, type(None)}, {bytes}
 _SHAPES: Final = [[str, str, int, int, list], [str, str, int, int, list, list]]
 
 
@@ -130,10 +135,18 @@ def _origin_of(item: list[Any]) -> Origin:
 
 
 def placed_messages_of(items: list[Any]) -> list[PlacedMessage]:
-    """Parse messages from arrays. Raises `ProtocolError`."""
-    if not all(type(one) is list and [*map(type, one)] in _MESSAGE_SHAPES for one in items):
+    """Parse messages from arrays, and validate their times and headers. Raises `ProtocolError`."""
+    if not items:
+        return []
+    columns = [*zip(*items, strict=True)] if {*map(type, items)} == {list} and {*map(len, items)} == {4} else []
+    if not columns or not all({*map(type, one)} <= types for one, types in zip(columns, _MESSAGE_TYPES, strict=True)):
         raise ProtocolError("a placed message has an unknown shape")
-    return [*map(PlacedMessage._make, items)]
+    _, times_us, _, headers = columns
+    if min(times_us) < 0 or max(times_us) >= TIME_END_US:
+        raise ProtocolError("a placed message has an invalid time")
+    if any(headers):
+        check_packed([*filter(None, headers)])
+    return placed_messages(items)
 
 
 def placement_of(item: Any, limits: Limits) -> Placement:
@@ -149,12 +162,10 @@ def placement_of(item: Any, limits: Limits) -> Placement:
     if (after and first_seq != after + 1) if origin is None else origin.properties.after >= first_seq:
         raise ProtocolError("a placement has invalid seqs")
     markers = placement.markers
-    if any(one.sender_id in markers or not 0 <= one.sent_at_us < TIME_END_US for one in messages):
+    if not {*markers}.isdisjoint(map(_SENDER_ID, messages)):
         raise ProtocolError("a placement has an invalid message")
-    if sum(one.size_bytes for one in messages[:-1]) > limits.submit_bytes_max:
+    if size_of(messages[:-1]) > limits.submit_bytes_max:
         raise ProtocolError("a placement is too large")
-    if packed := [one.headers for one in messages if one.headers]:
-        check_packed(packed)
     try:
         check_writable(session)
         # The marker must look like a mutation's sender id, because the sequencer refuses resubmitted runs from such ids.
@@ -185,7 +196,7 @@ def decide_placement(
     numbers[marker] = first_seq - 1 - head or 1
     records: list[tuple[Any, ...]] = [(SKIP, session, one, 1, now_us) for one in numbers if one != marker]
     start, properties = _records_before_messages(placement, properties, now_us)
-    marked = [one._replace(headers=with_import_mark(one.headers)) if one.is_written else one for one in messages]
+    marked = [one._replace(headers=with_import_mark(one.headers)) if one[0].endswith(SHARED_ID) else one for one in messages]
     placed, properties = records_of_messages(session, first_seq, marked, last_n, numbers, properties, now_us)
     answer = MutationResult(MutationOutcome.DONE, first_seq, first_seq + len(messages) - 1, 0, properties)
     return PlacementDecision(answer, [*records, *start, *placed], numbers)
@@ -204,16 +215,17 @@ def records_of_messages(
     records: list[tuple[Any, ...]] = []
     erasures: list[tuple[Any, ...]] = []
     seq = first_seq
-    for sender_id, of_sender in groupby(messages, lambda one: one.sender_id):
-        run = [*of_sender]
-        first_n = numbers.get(sender_id, last_n.get(sender_id, 0)) + 1
-        numbers[sender_id] = first_n + len(run) - 1
-        records.append(_run_record(session, first_n, seq, now_us, run))
-        for message in run:
-            if message.body is None:
-                properties = properties._replace(revision=properties.revision + 1)
-                erasures += (EDIT, session, seq, properties.revision, now_us, None), (REVISED, session, properties, now_us)
-            seq += 1
+    for sender_id, run in groupby(messages, _SENDER_ID):
+        _, sent_at_us, bodies, headers = map(list, zip(*run, strict=True))
+        first_n = (numbers[sender_id] if sender_id in numbers else last_n.get(sender_id, 0)) + 1
+        numbers[sender_id] = first_n + len(bodies) - 1
+        for at in [at for at, body in enumerate(bodies) if body is None] if None in bodies else ():
+            bodies[at] = b""
+            properties = properties._replace(revision=properties.revision + 1)
+            erasures += (EDIT, session, seq + at, properties.revision, now_us, None), (REVISED, session, properties, now_us)
+        record = (RUN, session, sender_id, first_n, seq, now_us, sent_at_us, bodies)
+        records.append((*record, headers) if any(headers) else record)
+        seq += len(bodies)
     return records + erasures, properties
 
 
@@ -261,13 +273,4 @@ def _outcome_without_change(
         return MutationOutcome.CLOSED
     if head != placement.after:
         return MutationOutcome.OVERTAKEN
-    return MutationOutcome.TOO_LARGE if any(one.content_bytes > body_bytes_max for one in placement.messages) else None
-
-
-def _run_record(session: str, first_n: int, first_seq: int, now_us: int, run: Sequence[PlacedMessage]) -> tuple[Any, ...]:
-    """Return the RUN record for consecutive messages of one sender. An erased message gets an empty body."""
-    sent_at_us = [one.sent_at_us for one in run]
-    bodies = [one.body or b"" for one in run]
-    headers = [one.headers for one in run]
-    record = (RUN, session, run[0].sender_id, first_n, first_seq, now_us, sent_at_us, bodies)
-    return (*record, headers) if any(headers) else record
+    return MutationOutcome.TOO_LARGE if has_larger(placement.messages, body_bytes_max) else None

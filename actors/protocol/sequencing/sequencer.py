@@ -124,7 +124,7 @@ from trilogue.actors.protocol.sequencing.sequencer_events import (
 )
 from trilogue.actors.protocol.sequencing.session_cache import (
     InMemory,
-    Parked,
+    ParkedSubmission,
     SessionState,
     SessionStates,
     with_expired_keys_unused,
@@ -446,7 +446,7 @@ class Sequencer:
         state = states.find(session)
         size = mutation.size_bytes + (4 if mutation.form else 3) * RECORD_OVERHEAD_BYTES
         if state is None or session in states.awaited or (sender_id and not state.whole and sender_id not in state.last_n):
-            states.park(session, Parked(source, mutation, size, [sender_id] if sender_id else []))
+            states.park(session, ParkedSubmission(source, mutation, size, [sender_id] if sender_id else []))
             return [*states.ask()]
         now_us = self._stored_at(now_us)
         answer, records = decide(mutation, state.last_seq, state.last_n.get(sender_id, 0), state.properties, now_us)
@@ -472,7 +472,7 @@ class Sequencer:
         state = states.find(session)
         sender_ids = [*placement.sender_ids]
         if state is None or session in states.awaited or not (state.whole or state.last_n.keys() >= {*sender_ids}):
-            states.park(session, Parked(source, placement, size, sender_ids))
+            states.park(session, ParkedSubmission(source, placement, size, sender_ids))
             return [*states.ask()]
         now_us = self._stored_at(now_us)
         decision = decide_placement(
@@ -601,7 +601,7 @@ class Sequencer:
         size = MESSAGE_OVERHEAD_BYTES * count + RECORD_OVERHEAD_BYTES
         for column in item[SUBMITTED_BODIES:SUBMITTED_AFTER]:
             size += sum(map(len, filter(None, column or ())))
-        states.park(session, Parked(source, item, size, (sender_id,), keys))
+        states.park(session, ParkedSubmission(source, item, size, (sender_id,), keys))
         return None
 
     def _give_up(self, source: Source, numbers: list[list[Any]], now_us: int) -> list[Effect]:
@@ -861,10 +861,10 @@ def _unavailable(item: list[Any]) -> RunRefusal:
     return unavailable(session, sender_id, n, len(item[SUBMITTED_BODIES]) if len(item) >= SUBMITTED_FIELDS else 1)
 
 
-def _group_parked(parked: list[Parked]) -> Iterator[tuple[Source, type, list[Any]]]:
+def _group_parked(parked: list[ParkedSubmission]) -> Iterator[tuple[Source, type, list[Any]]]:
     """Group consecutive waiting items by source and by kind (run, abandoned number or mutation), preserving their order."""
 
-    def source_and_kind(waiting: Parked) -> tuple[Source, type]:
+    def source_and_kind(waiting: ParkedSubmission) -> tuple[Source, type]:
         source, item = waiting.source, waiting.item
         if isinstance(item, Mutation | Placement):
             return source, type(item)

@@ -123,7 +123,7 @@ class _Waiter:
         self.held: list[SessionState] = []
 
 
-class Parked(NamedTuple):
+class ParkedSubmission(NamedTuple):
     """A submission that waits for a lookup, with the senders and keys that are needed to decide it."""
 
     source: Source
@@ -140,7 +140,7 @@ class _Awaited:
 
     def __init__(self) -> None:
         self.senders: list[str] = []  # those that the waiters need
-        self.parked: list[Parked] = []
+        self.parked: list[ParkedSubmission] = []
         self.waiters: list[_Waiter] = []
 
 
@@ -180,7 +180,7 @@ class SessionStates:
         self._keys = 0  # the total across all states
         self._with_keys = OrderedDict[str, SessionState]()  # the states with cached keys, in the order in which they lose them
         self._evicted_keys = EvictedKeys(FILTER_WORDS_PER_HOT_KEY * limits.keys_hot_max)
-        self._unreleased: dict[str, list[Parked]] = {}  # from `told` until `ask_again`
+        self._unreleased: dict[str, list[ParkedSubmission]] = {}  # from `told` until `ask_again`
         self._asked: dict[str, int] = {}  # {session: the number of names in its outstanding query}
         self._asked_names = 0
         self._evictions: deque[_Committed] = deque(maxlen=EVICTIONS_KEPT_MAX)
@@ -209,7 +209,7 @@ class SessionStates:
         """Return True only if the session has no record. Unlike `find`, this caches nothing."""
         return session not in self.hot and session not in self.awaited and self.uncached.excludes(session)
 
-    def park(self, session: str, one: Parked) -> None:
+    def park(self, session: str, one: ParkedSubmission) -> None:
         """Hold a submission until the session has been looked up, together with the submission's senders and keys."""
         self._await(session).parked.append(one)
         self.parked_bytes += one.size_bytes
@@ -279,12 +279,14 @@ class SessionStates:
 
     # ------------------------------------------------------------------ lookup results
 
-    def told(self, asked: list[SessionStateQuery], told: list[StoredSessionState]) -> tuple[list[Parked], list[_Waiter]]:
+    def told(
+        self, asked: list[SessionStateQuery], told: list[StoredSessionState]
+    ) -> tuple[list[ParkedSubmission], list[_Waiter]]:
         """Apply a store's lookup results. Return the submissions, in order, and the waiters that can now proceed.
 
         Call `ask_again` after those submissions have been handled.
         """
-        parked: list[Parked] = []
+        parked: list[ParkedSubmission] = []
         ready: list[_Waiter] = []
         for (session, senders, keys), answer in zip(asked, told, strict=True):
             last_seq, last_n, whole, stored_keys, keys_whole, properties = answer
@@ -324,9 +326,9 @@ class SessionStates:
                         ready.append(one)
         return parked, ready
 
-    def _take_decidable(self, session: str, state: SessionState, queue: list[Parked]) -> list[Parked]:
+    def _take_decidable(self, session: str, state: SessionState, queue: list[ParkedSubmission]) -> list[ParkedSubmission]:
         """Remove and return the first submissions of the queue, as far as they need no further lookup."""
-        taken: list[Parked] = []
+        taken: list[ParkedSubmission] = []
         for one in queue:
             if _lacking_senders(state, one.senders) or (one.keys and any(self.lacking_keys(session, state, one.keys))):
                 self._unreleased[session] = queue
@@ -344,9 +346,9 @@ class SessionStates:
             awaited.parked = queue
         self._unreleased.clear()
 
-    def lookup_failed(self, asked: list[SessionStateQuery]) -> tuple[list[Parked], list[HeadsLoadedEffect]]:
+    def lookup_failed(self, asked: list[SessionStateQuery]) -> tuple[list[ParkedSubmission], list[HeadsLoadedEffect]]:
         """Handle a failed lookup. Return the submissions that waited for it, and a failure for each waiting request."""
-        parked: list[Parked] = []
+        parked: list[ParkedSubmission] = []
         failed: list[HeadsLoadedEffect] = []
         for session, _, _ in asked:
             awaited = self._answered(session)

@@ -237,7 +237,7 @@ from trilogue.data_tools.importing.sources import InputSource
 
 def read(path):
     files = InputSource(path, None, None, Columns({}, {}, InputFindings("")), InputFindings("")).files()
-    rows = sum(1 for file in files for _ in file.records)
+    rows = sum(len(block.numbers) for file in files for block in file.blocks)
     print(rows, re.search(r"VmHWM:\s*(\d+)", open("/proc/self/status").read())[1])
 
 for path in sys.argv[1:]:

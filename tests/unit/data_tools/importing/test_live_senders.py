@@ -63,6 +63,7 @@ def earlier_release() -> Iterator[None]:
     """Give imported messages and a handler's first sends the sender id that earlier releases gave to both."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("trilogue.data_tools.importing.rows.IMPORTED_ID", EARLIER_ID)
+        patch.setattr("trilogue.data_tools.importing.rows.imported_id_of", lambda *_: EARLIER_ID)
         patch.setattr(commits, "FIRST_IDENTITY", 1, raising=False)
         patch.setattr(commits, "FORMER_IDENTITY", -1, raising=False)
         patch.setattr(dispatcher, "displaced_writes", lambda *_: [], raising=False)

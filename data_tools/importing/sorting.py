@@ -1,0 +1,146 @@
+"""Sorts the validated rows of an input by session and within each session, with bounded memory.
+
+The rows wait in a temporary SQLite file as *parts*. A part is a packed list with those of a session's rows that were in memory
+at one time. Only a large session whose parts overlap is sorted row by row, which takes several times as long.
+"""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import count, pairwise, repeat
+from operator import itemgetter
+from typing import Any, Final
+
+import msgpack
+
+from trilogue.actors.protocol.limits import MIB
+
+MEMORY_BYTES: Final = 24 * MIB
+ROW_BYTES: Final = 400
+"""What a row takes in memory besides its body and headers."""
+# A sorted row begins with these fields, and continues with the other ones of `Row`. Without a seq, it has 0.
+SEQ, ORDER, INDEX, FILE, NUMBER, SENT_AT_US, IS_AT_CLOCK_CHANGE, SENDER = range(8)
+SortedRows = Iterator[Sequence[Sequence[Any]]]
+"""Yields the rows of a session in portions."""
+_TABLES: Final = """
+    CREATE TABLE parts (session TEXT, size_bytes, data);
+    CREATE TABLE large_arguments (row INTEGER PRIMARY KEY, value);
+    CREATE TABLE unsorted (seq, place, row, data);
+"""
+_FRACTION: Final = re.compile(r"(?<=[0-9])\.0\Z")
+
+
+class RowSorter:
+    """Takes the rows with `add`, and then returns them. A row's *index* is its position in the whole input."""
+
+    def __init__(self, database: sqlite3.Connection) -> None:
+        self._database = database
+        database.executescript(_TABLES)
+        self._waiting: defaultdict[str, list[tuple[Any, ...]]] = defaultdict(list)
+        self._waiting_bytes = 0
+        self._count = 0
+        self._drops_fractions = False
+        self.has_seqs = self.has_times = False
+
+    def add(self, file: int, numbers: Sequence[int], rows: Sequence[tuple[Any, ...]]) -> None:
+        """Add `Row`s, with their line or row numbers."""
+        sessions, seqs, senders, are_written, times_us, bodies, headers, orders, *more = zip(*rows, strict=True)
+        former_bodies, former_headers, arguments, outbox_ids, order_times_us, at_changes = more
+        self.has_seqs |= any(seqs)
+        self.has_times |= min(times_us.count(None), order_times_us.count(None)) < len(rows)
+        if arguments.count(None) < len(rows):
+            values = (one for one in enumerate(arguments, self._count) if one[1] is not None)
+            self._database.executemany("INSERT INTO large_arguments VALUES (?, ?)", values)
+        staged = zip(
+            [seq or 0 for seq in seqs], orders, count(self._count), repeat(file), numbers, times_us, at_changes, senders,
+            are_written, bodies, headers, former_bodies, former_headers, outbox_ids, order_times_us,
+        )  # fmt: skip
+        waiting = self._waiting
+        for session, row in zip(sessions, staged, strict=True):
+            waiting[session].append(row)
+        self._count += len(rows)
+        contents = bodies + headers + former_bodies + former_headers
+        self._waiting_bytes += ROW_BYTES * len(rows) + sum(map(len, filter(None, contents)))
+        if self._waiting_bytes >= MEMORY_BYTES:
+            self._flush()
+
+    def _flush(self) -> None:
+        pack = msgpack.Packer().pack
+        parts = ((name, ROW_BYTES * len(rows) + len(data := pack(rows)), data) for name, rows in self._waiting.items())
+        self._database.executemany("INSERT INTO parts VALUES (?, ?, ?)", parts)
+        self._waiting.clear()
+        self._waiting_bytes = 0
+
+    def drop_fractions(self, field: str) -> None:
+        """Change the ids such as 42.0 to 42, in the field "session" or "sender"."""
+        if field == "sender":
+            self._drops_fractions = True
+        else:
+            self._flush()
+            self._database.execute(
+                "UPDATE parts SET session = substr(session, 1, length(session) - 2) WHERE session GLOB '*[0-9].0'"
+            )
+
+    def large_arguments(self, index: int) -> bytes | None:
+        """Return the value to which a row refers, or None if the input lacks it."""
+        found = self._database.execute("SELECT value FROM large_arguments WHERE row = ?", (index,)).fetchone()
+        return bytes(found[0]) if found else None
+
+    def sessions(self, *, is_reversed: bool) -> Iterator[tuple[str, SortedRows]]:
+        """Yield the sessions in name order. Their rows are sorted by seq, then by `Row.order`, and then by index."""
+        self._flush()
+        self._database.execute("CREATE INDEX IF NOT EXISTS by_session ON parts (session, size_bytes)")
+        query = """
+            SELECT name, size_bytes, (SELECT data FROM parts WHERE rowid = only) FROM (
+                SELECT session AS name, sum(size_bytes) AS size_bytes, CASE count(*) WHEN 1 THEN rowid END AS only
+                FROM parts GROUP BY session ORDER BY session
+            )
+        """
+        for session, size_bytes, data in self._database.execute(query):
+            if data is None and size_bytes > MEMORY_BYTES:
+                yield session, self._large(session, is_reversed)
+            else:
+                yield session, iter([self._sorted([data] if data else self._parts(session, False), is_reversed)])
+
+    def _parts(self, session: str, is_reversed: bool) -> Iterator[bytes]:
+        found = sorted(self._database.execute("SELECT rowid FROM parts WHERE session = ?", (session,)), reverse=is_reversed)
+        return (self._database.execute("SELECT data FROM parts WHERE rowid = ?", one).fetchone()[0] for one in found)
+
+    def _sorted(self, parts: Iterable[bytes], is_reversed: bool) -> list[Sequence[Any]]:
+        rows: list[Sequence[Any]] = []
+        for data in parts:
+            rows += msgpack.unpackb(data, use_list=False)
+        if len(rows) > 1:
+            rows.sort(key=itemgetter(INDEX), reverse=is_reversed)
+            if self.has_seqs or rows[0][ORDER] is not None:
+                rows.sort(key=itemgetter(SEQ, ORDER))
+        if self._drops_fractions:
+            return [(*row[:SENDER], _FRACTION.sub("", row[SENDER]), *row[SENDER + 1 :]) for row in rows]
+        return rows
+
+    def _large(self, session: str, is_reversed: bool) -> SortedRows:
+        def portions() -> SortedRows:
+            return (self._sorted([data], is_reversed) for data in self._parts(session, is_reversed))
+
+        def key(row: Sequence[Any]) -> tuple[Any, ...]:
+            return row[SEQ], row[ORDER], -row[INDEX] if is_reversed else row[INDEX]
+
+        ends = ((key(rows[0]), key(rows[-1])) for rows in portions())
+        if all(last < first for (_, last), (first, _) in pairwise(ends)):
+            yield from portions()
+            return
+        database, pack = self._database, msgpack.Packer().pack
+        database.execute("DELETE FROM unsorted")
+        for rows in portions():
+            database.executemany("INSERT INTO unsorted VALUES (?, ?, ?, ?)", ((*key(row), pack(row)) for row in rows))
+        portion, size_bytes = [], 0
+        for (data,) in database.execute("SELECT data FROM unsorted ORDER BY seq, place, row"):
+            portion.append(msgpack.unpackb(data, use_list=False))
+            if (size_bytes := size_bytes + ROW_BYTES + len(data)) >= MEMORY_BYTES // 8:
+                yield portion
+                portion, size_bytes = [], 0
+        if portion:
+            yield portion

@@ -39,12 +39,14 @@ def is_of_actor(session: str, class_names: Container[str]) -> bool:
 async def unread_counts_in(parts: ClientParts, scope: RoomScope, session: str | None) -> tuple[dict[str, UnreadCount], int]:
     """Return the counts of the member's rooms, or of one, and the number of messages that were read for them."""
     known = await parts.positions.load(scope.member)
-    rooms = {name for name in (*scope.granted, *known.sessions()) if is_room(name, scope.granted, known, scope.may_read)}
+    granted = scope.granted
+    joined = {name for name in known.sessions() if name not in granted and is_room(name, granted, known, scope.may_read)}
     if session is None:
-        listed = sorted(name for name in rooms if not is_of_actor(name, scope.class_names))
+        listed = sorted(name for name in (*granted, *joined) if not is_of_actor(name, scope.class_names))
     else:
-        listed = [session] if check_session(session) in rooms else []
-    return await count_unread(parts.history, scope.member, {name: known.of(name) for name in listed}, depth_for(len(rooms)))
+        listed = [session] if check_session(session) in granted or session in joined else []
+    depth = depth_for(len(granted) + len(joined))
+    return await count_unread(parts.history, scope.member, {name: known.of(name) for name in listed}, depth)
 
 
 async def unread_counts(parts: ClientParts, member: str, read: Sequence[str], session: str | None) -> dict[str, UnreadCount]:
@@ -58,6 +60,6 @@ async def unread_counts(parts: ClientParts, member: str, read: Sequence[str], se
     else:
         catalogue = await parts.history.history(CATALOGUE, START, None, last=1) if session is None else []
         class_names = unpack(catalogue[0].body) if catalogue and catalogue[0].body else ()
-        scope = RoomScope(member, await parts.grants.of(member), may_read, class_names)
+        scope = RoomScope(member, await parts.grants.levels(member), may_read, class_names)
     counts, _ = await unread_counts_in(parts, scope, session)
     return counts

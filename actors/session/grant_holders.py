@@ -14,6 +14,7 @@ from itertools import count
 from typing import Final
 
 from trilogue.actors.net.connection import Refused
+from trilogue.actors.protocol.delivery.fan_out import SHORT_PAGE_MESSAGES_MAX
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.actors.protocol.format.grants import GRANTS, SENDER, changes_in, ending_body
 from trilogue.actors.protocol.format.records import BODIES, FIRST_SEQ, SESSION, Run
@@ -21,7 +22,6 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.protocol.ids import OUTBOX_ID_HEX_DIGITS, RELAYED, sender_id_of
 from trilogue.actors.protocol.sequencing.mutations import APPEND, Mutation, MutationOutcome, MutationResult, number_of
 from trilogue.actors.session.open_partition import OpenPartition
-from trilogue.actors.session.page_reads import SHORT_PAGE_MESSAGES_MAX
 
 MEMBERS_AT_ONCE_MAX: Final = 256
 KEPT_GRANTS_MAX: Final = 250_000

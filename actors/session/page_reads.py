@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Final, NamedTuple, cast
 
+from trilogue.actors.protocol.delivery.fan_out import SHORT_PAGE_MESSAGES_MAX
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.headers import compared_headers
 from trilogue.actors.protocol.format.records import ERASED, NO_BODIES, run_of
@@ -19,7 +20,6 @@ from trilogue.actors.protocol.format.wire_messages import MessageType
 from trilogue.actors.replication.replicated_log import ReplicatedLog, StoresBehind
 from trilogue.actors.runtime.process import spawn
 
-SHORT_PAGE_MESSAGES_MAX: Final = 128
 HEADERS_PAGE_BYTES: Final = 256 * 1024
 SHARED_PAGES_MAX: Final = 64  # Larger groups gain little, and keep the SessionActor idle while the store reads them.
 

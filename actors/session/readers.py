@@ -12,11 +12,14 @@ A subscription that is behind catches up by reading stored messages, one *page* 
    reading pages.
 5. A signal goes once to each connection that subscribes to its session, unless that socket's send buffer is full. Only gateways
    use signals, so connections with a restricted token get none.
+6. The short pages of all subscriptions wait in one queue. `SHORT_READS_AT_ONCE` requests read them, and each response has only
+   as many as fit one page. So the memory that they take is bounded, whatever the sizes of their messages.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Iterable
 from functools import partial
 from itertools import islice
@@ -26,7 +29,9 @@ import msgpack
 
 from trilogue.actors.net.connection import Connection, Refused
 from trilogue.actors.net.framing import pack, pack_item, pack_items
+from trilogue.actors.net.request_strategies import next_batch_items
 from trilogue.actors.protocol.delivery.fan_out import (
+    PAGES_AT_ONCE,
     CreditEvent,
     Deliver,
     Effect,
@@ -40,23 +45,26 @@ from trilogue.actors.protocol.delivery.fan_out import (
     SourceUnblockedEvent,
     SubscribedEvent,
 )
-from trilogue.actors.protocol.errors import InvalidRange, ProtocolError, Unavailable, UsageError
+from trilogue.actors.protocol.errors import InvalidRange, ProtocolError, TrilogueError, Unavailable, UsageError
 from trilogue.actors.protocol.format.records import (
     SESSION,
     Run,
     message_count,
     run_of,
-    unpack_record,
 )
 from trilogue.actors.protocol.format.wire_messages import DELIVER, SIGNAL_BYTES_MAX, Code, MessageType
 from trilogue.actors.protocol.ids import check_sender
 from trilogue.actors.protocol.limits import LAGGING_PLACES_MAX
 from trilogue.actors.runtime.process import spawn
 from trilogue.actors.session.open_partition import OpenPartition
+from trilogue.actors.session.page_reads import Page
 from trilogue.actors.session.reads import check_read
 from trilogue.actors.session.router import UnknownShape
 
 CREDIT_END: Final = 1 << 32
+SHORT_READS_AT_ONCE: Final = 2
+SHORT_PAGES_PER_READ_MAX: Final = 256
+"""Acks wait while the pages of one response are delivered, which takes a few milliseconds."""
 _DELIVER: Final = pack_item(DELIVER)
 
 
@@ -77,6 +85,8 @@ class Readers:
         self._subscriptions = PartitionSubscriptions(limits.page_messages_max, limits.page_bytes_max, limits.credit_bytes_max)
         self._beginning: set[_Subscribe] = set()  # requests whose sessions are being looked up
         self._draining: set[Connection] = set()
+        self._short_pages = deque[ReadPage]()
+        self._short_reads = 0
 
     @property
     def count(self) -> int:
@@ -93,8 +103,9 @@ class Readers:
     def subscribe(self, connection: Connection, request: int, arguments: list[Any]) -> None:
         """Serve SUBSCRIBE."""
         match arguments:
-            case [int(number), list(sessions), int(messages), int(size_bytes)]:
+            case [int(number), list(sessions), int(messages), int(size_bytes), *coming] if [*map(type, coming)] in ([], [int]):
                 places = self._places(sessions)
+                self._check_room(connection, max([len(places), *coming]))
                 self._open(connection, number, messages, size_bytes)
                 asked = _Subscribe(connection, number, request)
                 self._beginning.add(asked)
@@ -182,17 +193,22 @@ class Readers:
         """Respond to SUBSCRIBE and subscribe to `places`, each (session, after, last readable seq). Raises `InvalidRange`."""
         connection, number, request = asked
         subscriptions = self._subscriptions
-        if subscriptions.count(connection) + len(places) > self._limits.subscriptions_per_connection_max:
-            raise InvalidRange(f"one connection may follow at most {self._limits.subscriptions_per_connection_max} sessions")
-        if (principal := connection.principal) is not None and (rights := connection.rights) is not None:
-            most = rights.subscriptions_max
-            if sum(map(subscriptions.count, principal.connections)) + len(places) > most:
-                raise InvalidRange(f"{rights.name} may follow {most} sessions in a partition: end some subscriptions")
+        self._check_room(connection, len(places))
         for session, _, _ in places:
             if subscriptions.is_in(connection, number, session):
                 raise InvalidRange(f"subscription {number} has session {session!r} already")
         connection.reply(request, [after for _, after, _ in places])
         self._run(subscriptions.handle(SubscribedEvent(connection, number, places, 0, 0)))
+
+    def _check_room(self, connection: Connection, sessions: int) -> None:
+        """Raise `InvalidRange` unless the connection may subscribe to so many more sessions."""
+        count = self._subscriptions.count
+        if count(connection) + sessions > (most := self._limits.subscriptions_per_connection_max):
+            raise InvalidRange(f"one connection may follow at most {most} sessions in a partition: use `follow` with a pattern")
+        if (principal := connection.principal) is not None and (rights := connection.rights) is not None:
+            most = rights.subscriptions_max
+            if sum(map(count, principal.connections)) + sessions > most:
+                raise InvalidRange(f"{rights.name} may follow {most} sessions in a partition: end some subscriptions")
 
     def _refuse(self, asked: _Subscribe, code: Code, text: str) -> None:
         self._subscriptions.refused(asked.connection, asked.number)
@@ -242,17 +258,25 @@ class Readers:
                     spawn(self._free(connection), "a full connection")
             elif isinstance(effect, EndSubscriptionEffect):
                 self._end(effect)
+            elif effect.is_short:
+                self._short_pages.append(effect)
+                if self._short_reads < SHORT_READS_AT_ONCE:
+                    self._short_reads += 1
+                    spawn(self._read_short_pages(), "short pages for subscriptions")
             else:
-                reading = spawn(self._read_page(effect), "page for subscriptions")
-                self._charge(self._subscriptions.first_to_wait(effect.session, effect.after), reading)
+                self._read_alone(effect)
 
-    @staticmethod
-    def _charge(asker: Any, reading: asyncio.Task[None]) -> None:
-        """Charge a page read to a restricted token's rate limits. The read does not count toward the token's concurrency limit,
-        because other readers may share the page."""
-        if asker.principal is not None:
-            asker.owes(1)
-            reading.add_done_callback(lambda _: asker.owes(-1))
+    def _read_alone(self, page: ReadPage) -> None:
+        self._charge([page], spawn(self._read_page(page), "page for subscriptions"))
+
+    def _charge(self, pages: list[ReadPage], reading: asyncio.Task[Any]) -> None:
+        """Charge a read to the rate limits of restricted tokens. The read does not count toward a token's concurrency limit,
+        because other readers may share its pages."""
+        for asker in dict.fromkeys(self._subscriptions.first_to_wait(page.session, page.after) for page in pages):
+            assert isinstance(asker, Connection)
+            if asker.principal is not None:
+                asker.owes(1)
+                reading.add_done_callback(partial(_settle, asker))
 
     @staticmethod
     def _end(end: EndSubscriptionEffect) -> None:
@@ -267,25 +291,75 @@ class Readers:
         self._run(self._subscriptions.handle(SourceUnblockedEvent(connection)))
 
     async def _read_page(self, page: ReadPage) -> None:
-        partition = self._partition
-        session, after = page.session, page.after
+        session, after, messages, size_bytes, _ = page
         while self._subscriptions.awaits(session, after):
             try:
-                hit = partition.tails.read(session, after, page.messages, page.size_bytes, partition.time.now_us())
-                cached = [*map(msgpack.unpackb, hit.runs)] if hit else None
-                raw = cached or await partition.page(session, after, page.messages, page.size_bytes)
-                if isinstance(raw, int):
-                    self._run(self._subscriptions.handle(PageTrimmedEvent(session, after, raw)))
-                    return
-                runs = [run for run in map(unpack_record, raw) if isinstance(run, Run)]
-                await partition.load([session], partial(self._page_read, session, after, runs))
+                await self._deliver(
+                    [page], [self._cached(page) or await self._partition.page(session, after, messages, size_bytes)]
+                )
                 return
             except (Unavailable, Refused):
                 await asyncio.sleep(self._limits.page_again_ms / 1000)
-        self._subscriptions.handle(PageReadEvent(session, after, [], after))  # no subscription needs the page any more
+        self._drop(page)
 
-    def _page_read(self, session: str, after: int, runs: list[Run], heads: list[int]) -> None:
-        self._run(self._subscriptions.handle(PageReadEvent(session, after, runs, heads[0])))
+    async def _read_short_pages(self) -> None:
+        """Read the queue of rule 6 until it is empty."""
+        queue = self._short_pages
+        count = most = min(SHORT_PAGES_PER_READ_MAX, self._limits.subscribe_sessions_max)
+        while queue:
+            pages: list[ReadPage] = []
+            while queue and len(pages) < count:
+                if self._subscriptions.awaits((page := queue.popleft()).session, page.after):
+                    pages.append(page)
+                else:
+                    self._drop(page)
+            self._charge(pages, reading := asyncio.ensure_future(self._read_together(pages)))
+            try:
+                left = await reading
+            except TrilogueError:  # A page that cannot be read must not hold up the others forever, so some go alone.
+                for page in pages[:PAGES_AT_ONCE]:
+                    self._read_alone(page)
+                left = pages[PAGES_AT_ONCE:]
+                await asyncio.sleep(self._limits.page_again_ms / 1000)
+            count = min(most, next_batch_items(len(pages) - len(left))) if left else most
+            queue.extendleft(reversed(left))
+        self._short_reads -= 1
+
+    async def _read_together(self, pages: list[ReadPage]) -> list[ReadPage]:
+        """Deliver some of the pages, and return the others."""
+        log = self._partition.log
+        found = {page: runs for page in pages if (runs := self._cached(page))}
+        if not found and pages:
+            wanted = [(page.session, page.after, page.messages, page.size_bytes) for page in pages]
+            found = dict(zip(pages, await log.ask(MessageType.PAGES, log.partition, log.committed, wanted), strict=False))
+        await self._deliver([*found], [*found.values()])
+        return [page for page in pages if page not in found]
+
+    def _cached(self, page: ReadPage) -> list[Any] | None:
+        partition = self._partition
+        hit = partition.tails.read(page.session, page.after, page.messages, page.size_bytes, partition.time.now_us())
+        return [*map(msgpack.unpackb, hit.runs)] if hit else None
+
+    async def _deliver(self, pages: list[ReadPage], found: list[Page]) -> None:
+        """Deliver what was read for these pages, once their sessions' last seqs are known again (rule 1)."""
+
+        def loaded(heads: list[int]) -> None:
+            for (session, after, *_), raw, head in zip(pages, found, heads, strict=True):
+                if isinstance(raw, int):
+                    self._run(self._subscriptions.handle(PageTrimmedEvent(session, after, raw)))
+                else:
+                    self._run(self._subscriptions.handle(PageReadEvent(session, after, [*map(run_of, raw)], head)))
+
+        if pages:
+            await self._partition.load([page.session for page in pages], loaded)
+
+    def _drop(self, page: ReadPage) -> None:
+        """End the read of a page that no subscription needs any more."""
+        self._subscriptions.handle(PageReadEvent(page.session, page.after, [], page.after))
+
+
+def _settle(asker: Connection, _: object) -> None:
+    asker.owes(-1)
 
 
 def _is_credit(messages: int, size_bytes: int) -> bool:

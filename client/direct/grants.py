@@ -33,6 +33,9 @@ from trilogue.client.direct.mutation_requests import MutationSender
 CHECK_EVERY: Final = 32
 COMPACTION_WAIT_S: Final = 2.0
 TABLES_KEPT_MAX: Final = 16
+CACHED_GRANTS_MAX: Final = 200_000
+"""For the members whose grants were read last. Each member counts as `_MEMBER_GRANTS` more."""
+_MEMBER_GRANTS: Final = 8
 
 
 class GrantsResponse(NamedTuple):
@@ -74,13 +77,30 @@ class Grants:
         self._unasked: dict[int, _Batch] = {}  # by log
         self._batches = 0
         self._tables = OrderedDict[str, GrantTable]()  # Of the sessions that this client has last checked for compaction.
+        self._cached = OrderedDict[str, GrantTable]()  # By session, the least recently read first.
+        self._cached_grants = 0
+        self._cached_restore: str | None = None
 
     async def of(self, member: str) -> dict[str, Level]:
         """Implement `Client.grants`."""
+        return dict(sorted((await self.levels(member)).items()))
+
+    async def levels(self, member: str) -> Mapping[str, Level]:
+        """Return the member's current grants. A later call reads only the changes since."""
         session = grants_session(member)
         self._links.routes.trust.need_all_rights("read grants")
-        table, _ = await self.read(session, GrantTable())
-        return dict(sorted(table.levels.items()))
+        head = await self.confirmed_head(session)
+        if (restore := self._links.routes.restores.restore_id) != self._cached_restore:  # It may have taken changes back.
+            self._cached.clear()
+            self._cached_grants, self._cached_restore = 0, restore
+        table, _ = await self.read(session, self._cached.get(session) or GrantTable(), head)
+        if (former := self._cached.pop(session, None)) is not None:
+            self._cached_grants -= len(former.levels) + _MEMBER_GRANTS
+        self._cached[session] = table
+        self._cached_grants += len(table.levels) + _MEMBER_GRANTS
+        while self._cached_grants > CACHED_GRANTS_MAX:
+            self._cached_grants -= len(self._cached.popitem(last=False)[1].levels) + _MEMBER_GRANTS
+        return table.levels
 
     async def change(self, member: str, changes: Mapping[str, Level | None]) -> None:
         """Grant or revoke (None) sessions. After `Unavailable`, any of the changes may have been made."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from itertools import chain, count, groupby, repeat
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import msgpack
 
@@ -37,7 +37,7 @@ class Stretch(NamedTuple):
         unpacker = msgpack.Unpacker(use_list=False, max_buffer_size=len(self.runs), read_size=len(self.runs))
         unpacker.feed(self.runs)
         unpacker.read_array_header()
-        return iter(unpacker)
+        return cast(Iterable[Sequence[Any]], unpacker)
 
     def steps(self, partition: int, end: Position) -> list[Step]:
         """Return a step for each message. The last one moves to `end`."""

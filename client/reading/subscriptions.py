@@ -48,7 +48,14 @@ from trilogue.actors.protocol.errors import (
     UsageError,
 )
 from trilogue.actors.protocol.format.records import Run, messages_of, part_of
-from trilogue.actors.protocol.format.wire_messages import Code, MessageType, error_of, has_moved, is_final
+from trilogue.actors.protocol.format.wire_messages import (
+    SUBSCRIBED_TOTAL_SINCE,
+    Code,
+    MessageType,
+    error_of,
+    has_moved,
+    is_final,
+)
 from trilogue.actors.protocol.ids import check_session
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.limits import EARLY_MESSAGES, SHARE_BYTES_MIN, SHARE_MESSAGES_MIN, WINDOW_BYTES, WINDOW_MESSAGES
@@ -291,7 +298,8 @@ class PartitionReader:
         for at in range(0, len(sessions), size):
             chunk = sessions[at : at + size]
             read = partial(read_start_seqs, len(chunk))
-            begun = await link.ask(connection, read, MessageType.SUBSCRIBE, number, chunk, *credit)
+            total = [len(sessions)] if not at and len(sessions) > size and connection.version >= SUBSCRIBED_TOTAL_SINCE else []
+            begun = await link.ask(connection, read, MessageType.SUBSCRIBE, number, chunk, *credit, *total)
             if self._over:
                 return False
             for (session, after), started_after in zip(chunk, begun, strict=True):

@@ -9,6 +9,8 @@ how much more the reader accepts. New runs are sent *live*. Older runs are read 
    its sessions share the credit. Runs that cannot be sent now are neither dropped nor queued. They are read from a store once
    there is credit again.
 3. A subscription has at most one page read in flight per session, and `PAGES_AT_ONCE` in total. Lagging sessions take turns.
+   If more sessions lag, those that lack only a few messages get *short* pages, of which many are read together. A short page
+   reserves only as much credit as it probably needs.
 4. Subscriptions on one connection (*source*) that need the same runs share a `Deliver`. If several subscriptions need the same
    page, it is read only once.
 5. If a subscription's next page was trimmed, the subscription ends and its reader is given the session's first available seq.
@@ -18,6 +20,7 @@ how much more the reader accepts. New runs are sent *live*. Older runs are read 
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Hashable, Iterable, Iterator, Sequence
 from itertools import chain
 from typing import NamedTuple
@@ -30,6 +33,8 @@ from trilogue.actors.protocol.messages import Message, MessageWithHeaders
 Source = Hashable
 
 PAGES_AT_ONCE = 4
+SHORT_PAGES_AT_ONCE = 1024
+SHORT_PAGE_MESSAGES_MAX = 128
 MESSAGE_COST_BYTES = 128
 """The flow-control credit that a message costs in addition to its body and headers.
 
@@ -132,6 +137,7 @@ class ReadPage(NamedTuple):
     after: int
     messages: int
     size_bytes: int
+    is_short: bool = False
 
 
 Event = (
@@ -149,27 +155,31 @@ Effect = Deliver | EndSubscriptionEffect | ReadPage
 class _SubscriptionPosition:
     """A subscription's position in one session."""
 
-    __slots__ = ("at", "over", "reserved_bytes", "reserved_messages", "session", "subscription", "waits")
+    __slots__ = ("at", "head", "is_short", "over", "reserved_bytes", "reserved_messages", "session", "subscription", "waits")
 
-    def __init__(self, subscription: _Subscription, session: str, after: int) -> None:
+    def __init__(self, subscription: _Subscription, session: str, after: int, head: int) -> None:
         self.subscription = subscription
         self.session = session
         self.at = after  # the last seq that was sent
+        self.head = head  # while it lags: the session's last seq, as far as it is known
+        self.is_short = False  # whether the page being read is short
         self.waits = False  # True while a page read for this position is in flight or queued.
         self.over = False
         self.reserved_messages = self.reserved_bytes = 0  # the credit reserved for the page being read
 
 
 class _Subscription:
-    __slots__ = ("behind", "messages", "number", "pages", "positions", "size_bytes", "source")
+    __slots__ = ("behind", "bytes_each", "messages", "number", "pages", "positions", "short_pages", "size_bytes", "source")
 
     def __init__(self, source: Source, number: int) -> None:
         self.source = source
         self.number = number
         self.messages = self.size_bytes = 0  # the remaining credit
-        self.pages = 0  # the number of page reads in flight
+        self.pages = self.short_pages = 0  # the numbers of page reads in flight
+        self.bytes_each = 8 * MESSAGE_COST_BYTES  # the credit that a message has recently cost
         self.positions: dict[str, _SubscriptionPosition] = {}
-        self.behind: dict[str, _SubscriptionPosition] = {}  # sessions that need a page, in FIFO order
+        # The sessions that need a page, in FIFO order. A plain dict would search past all removed entries for its first.
+        self.behind = OrderedDict[str, _SubscriptionPosition]()
 
 
 class PartitionSubscriptions:
@@ -284,7 +294,7 @@ class PartitionSubscriptions:
         self._add_credit(subscription, event.messages, event.size_bytes)
         for session, after, head in event.sessions:
             require(session not in subscription.positions, "a session is followed once by a subscription")
-            position = subscription.positions[session] = _SubscriptionPosition(subscription, session, after)
+            position = subscription.positions[session] = _SubscriptionPosition(subscription, session, after, head)
             self._by_session.setdefault(session, {})[(source, number)] = position
             if after < head:
                 self._fall_behind(position)
@@ -301,6 +311,7 @@ class PartitionSubscriptions:
         groups: dict[Source, list[int]] = {}
         slow: list[_Subscription] = []
         for position in self._by_session.get(runs[0].session, {}).values():
+            position.head = last_seq
             if position.waits:
                 continue  # The subscription will read these runs from a store later.
             subscription = position.subscription
@@ -333,20 +344,30 @@ class PartitionSubscriptions:
         for subscription in subscriptions:
             if subscription.source in self._blocked:
                 continue
-            while subscription.behind and subscription.pages < PAGES_AT_ONCE:
-                if subscription.messages <= 0 or subscription.size_bytes <= 0:
+            behind = subscription.behind
+            while behind and subscription.messages > 0 and subscription.size_bytes > 0:
+                session, position = next(iter(behind.items()))
+                lag = position.head - position.at
+                has_many = subscription.short_pages > 0 or len(behind) + subscription.pages > PAGES_AT_ONCE
+                is_short = has_many and 0 < lag <= SHORT_PAGE_MESSAGES_MAX
+                if subscription.short_pages >= SHORT_PAGES_AT_ONCE if is_short else subscription.pages >= PAGES_AT_ONCE:
                     break
-                session = next(iter(subscription.behind))
-                position = subscription.behind.pop(session)
-                position.reserved_messages = min(subscription.messages, self._page_messages_max)
-                position.reserved_bytes = min(subscription.size_bytes, self._page_bytes_max)
-                subscription.messages -= position.reserved_messages
-                subscription.size_bytes -= position.reserved_bytes
-                subscription.pages += 1
+                del behind[session]
+                messages = min(subscription.messages, self._page_messages_max)
+                reserved_bytes = size_bytes = min(subscription.size_bytes, self._page_bytes_max)
+                if is_short:
+                    messages = min(messages, lag)
+                    reserved_bytes = min(size_bytes, messages * subscription.bytes_each)
+                    subscription.short_pages += 1
+                else:
+                    subscription.pages += 1
+                position.is_short, position.reserved_messages, position.reserved_bytes = is_short, messages, reserved_bytes
+                subscription.messages -= messages
+                subscription.size_bytes -= reserved_bytes
                 waiting = self._pages.get((session, position.at))
                 if waiting is None:
                     self._pages[(session, position.at)] = [position]
-                    effects.append(ReadPage(session, position.at, position.reserved_messages, position.reserved_bytes))
+                    effects.append(ReadPage(session, position.at, messages, size_bytes, is_short))
                 else:
                     waiting.append(position)
         return effects
@@ -362,15 +383,19 @@ class PartitionSubscriptions:
             subscription = position.subscription
             subscription.messages += position.reserved_messages
             subscription.size_bytes += position.reserved_bytes
-            subscription.pages -= 1
+            if position.is_short:
+                subscription.short_pages -= 1
+            else:
+                subscription.pages -= 1
             runs, count, size = _fitting(event.runs, subscription.messages, subscription.size_bytes)
             if count:
+                subscription.bytes_each = (3 * subscription.bytes_each + size // count) // 4
                 position.at += count
                 subscription.messages -= count
                 subscription.size_bytes -= size
                 numbers, _ = groups.setdefault((subscription.source, position.at), ([], runs))
                 numbers.append(subscription.number)
-            position.waits = False
+            position.waits, position.head = False, event.head
             if position.at < event.head:
                 self._fall_behind(position)
         effects: list[Effect] = [Deliver(source, numbers, runs) for (source, _), (numbers, runs) in groups.items()]

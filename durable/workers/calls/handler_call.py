@@ -85,7 +85,7 @@ class _StopMissed(asyncio.CancelledError):
 class HandlerCall(CallServices):
     """One call of a handler."""
 
-    __slots__ = ("_may_begin", "_timeout", "outcome")
+    __slots__ = ("_is_suspended", "_may_begin", "_timeout", "outcome")
 
     def __init__(
         self,
@@ -98,6 +98,7 @@ class HandlerCall(CallServices):
         """`may_begin` is asked before each message except the first. Without `writers`, what the call emits is dropped."""
         super().__init__(effect, host, writers, holds)
         self._may_begin = may_begin
+        self._is_suspended = False
         self._timeout: tuple[str, TimeoutError] | None = None
         self.outcome: CallResult | None = None  # The return value of `run`.
 
@@ -291,6 +292,8 @@ class HandlerCall(CallServices):
             child = failure_behind(error)  # The stop may have closed a child, whose error would end each retry.
             if isinstance(error, _StopMissed) or not may_retry or (child is not None and child.type_name == CANCELLED_TYPE):
                 return self.end() if requests is not None and requests.move_stop() else self._stopped(error)
+        if self._is_suspended:  # Its result is reported, so nobody would read the failure, which is costly to describe.
+            return self.end()
         return replace(self.result_of_failure(error), is_undoing=is_undoing)
 
     async def _await_last_steps(self, attempt: Attempt) -> None:
@@ -457,7 +460,7 @@ class HandlerCall(CallServices):
         """End the call and return what to commit, if its event only waits, and is not due within `brief_us`."""
         if self._requests is None or not self._requests.suspend(brief_us):
             return None
-        result = self.end()
+        result, self._is_suspended = self.end(), True
         self.waits().unwind()
         return result
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+import traceback
 from collections import Counter
 from dataclasses import dataclass
 from types import SimpleNamespace
@@ -49,6 +50,12 @@ class Pilot:
 
     async def ring(self, ctx: Context) -> None:
         world.rung.add(ctx.id)
+
+    async def rest(self, ctx: Context) -> None:
+        try:
+            await ctx.sleep(3600)
+        finally:
+            world.rung.add(ctx.id)
 
     def greet(self) -> None:
         pass
@@ -245,3 +252,19 @@ async def test_a_waiting_call_is_not_blamed_for_the_crashes_during_its_wait(syst
             worker.cancel()
     async with system.working(callers), system.working(app):
         assert await handle.result() == "a"
+
+
+@pytest.fixture
+def formatted(monkeypatch):
+    errors = []
+    monkeypatch.setattr(traceback, "format_exception", lambda *error: errors.append(error) or [])
+    return errors
+
+
+@in_system
+async def test_a_suspension_formats_no_traceback(system, formatted):
+    async with system.working(app):
+        await system.client.actor(Pilot, "tired").rest.send()
+        await until(lambda: world.rung)
+        await system.client.actor(Pilot, "awake").greet()
+    assert formatted == []

@@ -46,7 +46,8 @@ SCALE_SESSIONS = 256
 ON_THIS_MACHINE = ("failover", "handlers", "idle", "peers", "sessions")  # They signal or watch the actors' processes.
 PEERS = ("trilogue", "nats", "kafka", "redis")
 PEER_CONFIGURATIONS = ("default", "syncing")
-PEER_WORKLOADS = ("lone", "callers", "new-sessions", "history", "pipelined", "failover", "cold-reads", BULK)
+REAL_TRAFFIC = ("read-bulk", "chat", "read-chat", "orders", "read-orders")
+PEER_WORKLOADS = ("lone", "callers", "new-sessions", "history", "pipelined", "failover", "cold-reads", BULK, *REAL_TRAFFIC)
 
 app = Commands(
     name="bench",
@@ -227,7 +228,8 @@ def peers(
     Each system is started on loopback with three copies, once in its default configuration and once configured to sync to disk.
     All run at once, and take turns in rounds. A ratio is the median of the rounds, and is a tie if their range includes 1.
 
-    In the workload `bulk`, each client uses its own call for many messages. The output names each call.
+    In `bulk`, `chat` and `orders`, each client uses its own call for many messages. The chat has many senders, and each order
+    is a short session whose events have a header. The `read-` workloads read those messages back. The output names each call.
 
     Servers are found on the PATH, or through NATS_SERVER, KAFKA_HOME and REDIS_SERVER. If a server is missing, its install
     command is printed.

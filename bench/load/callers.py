@@ -11,9 +11,10 @@ import signal
 import time
 from abc import ABC, abstractmethod
 from array import array
-from collections import deque
-from collections.abc import Awaitable, Sequence
+from collections import defaultdict, deque
+from collections.abc import Awaitable, Iterable, Sequence
 from contextlib import closing
+from dataclasses import replace
 from typing import Final
 
 import numpy as np
@@ -22,10 +23,11 @@ from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
 from trilogue.bench.load import open_loop
 from trilogue.bench.load.checker import Anomalies, LogChecker
-from trilogue.bench.load.driver import CallerJob, Report, jobs_of
-from trilogue.bench.load.endpoint import Endpoint, LogConnection
+from trilogue.bench.load.driver import CallerJob, Report, Shape, jobs_of
+from trilogue.bench.load.endpoint import Endpoint, Labels, LogConnection, ReadBatch, Row, WrittenMessages
 from trilogue.bench.load.subprocesses import Parent
-from trilogue.bench.load.workload import Noise, Workload
+from trilogue.bench.load.traffic import TRAFFIC, Traffic
+from trilogue.bench.load.workload import Bodies, Noise, Workload
 
 RECENT_MESSAGES: Final = 20
 
@@ -33,31 +35,37 @@ RECENT_MESSAGES: Final = 20
 class Receipts:
     """The messages of one job, which are made as the callers need them, and their acked positions."""
 
-    def __init__(self, noise: Noise) -> None:
+    def __init__(self, bodies: Bodies, traffic: Traffic | None = None) -> None:
+        self.traffic = traffic
         self.sessions: list[str] = []  # each message's session, by message number
         self.positions = array("q")  # each message's acked position, by message number; the sender fills it in
         self.verdict = Anomalies()  # what the callers' own reads have found
-        self._noise = noise
+        self._bodies = bodies
 
     def issue(self, session: str) -> tuple[int, bytes]:
         """Return the number and the body of the next message."""
         number = len(self.sessions)
         self.sessions.append(session)
         self.positions.append(0)
-        return number, self._noise((number,))[0]
+        return number, self._bodies((number,))[0]
 
     def issue_many(self, sessions: Sequence[str]) -> list[tuple[str, int, bytes]]:
         """Create one message for each item of `sessions`, and return their (session, number, body) tuples."""
         numbers = range(len(self.sessions), len(self.sessions) + len(sessions))
         self.sessions += sessions
         self.positions.extend([0] * len(sessions))
-        return list(zip(sessions, numbers, self._noise(numbers), strict=True))
+        return list(zip(sessions, numbers, self._bodies(numbers), strict=True))
+
+    def rows(self) -> Iterable[Row]:
+        """Return the messages as a reader must get them."""
+        labels = itertools.cycle(self.traffic.values if self.traffic else [None])
+        return zip(self.sessions, self._bodies(range(len(self.sessions))), labels, strict=False)
 
     def checker(self, *, counts_from_one: bool) -> LogChecker:
         """Return a checker that expects these messages. Call this only after the last ack."""
         indexes = {session: k for k, session in enumerate(dict.fromkeys(self.sessions))}
         order = np.fromiter(map(indexes.__getitem__, self.sessions), np.int64)
-        workload = Workload(np.array([*indexes], object), order, self._noise)
+        workload = Workload(np.array([*indexes], object), order, self._bodies)
         return LogChecker(workload, self.positions, counts_from_one=counts_from_one)
 
 
@@ -141,6 +149,7 @@ class Share(TimedShare):
         """Keep the maximum number of messages in flight. Latency is measured from the submission of a burst to its last ack."""
         connection = self._connection
         receipts = self._receipts
+        traffic = receipts.traffic
         submit = connection.submit_bulk if self._job.shape.kind == "bulk" else connection.submit
         draw = random.Random(self._seed).choices
         sessions = list(itertools.chain(*self._sessions_by_caller))
@@ -154,9 +163,12 @@ class Share(TimedShare):
         gc.disable()  # The collector would keep scanning the pending futures. `bench throughput` disables it too.
         try:
             while (first := len(receipts.sessions)) < limits.MESSAGES_MAX:
-                burst = receipts.issue_many(draw(sessions, k=connection.burst_messages))
-                began_ns = time.monotonic_ns()
-                in_flight.append(asyncio.create_task(collect(first, began_ns, await submit(burst))))
+                if traffic is None:
+                    submission = submit(receipts.issue_many(draw(sessions, k=connection.burst_messages)))
+                else:
+                    own, values = traffic.addressing(self._job.prefix, first, connection.burst_messages)
+                    submission = connection.submit_bulk(receipts.issue_many(own), Labels(traffic.label, values))
+                in_flight.append(asyncio.create_task(collect(first, time.monotonic_ns(), await submission)))
                 await asyncio.sleep(0)
                 while in_flight and (in_flight[0].done() or len(in_flight) >= connection.bursts_in_flight):
                     await in_flight.popleft()
@@ -195,18 +207,78 @@ class Share(TimedShare):
         self._stall_ns = time.monotonic_ns() - killed_ns
 
 
-async def serve(parent: Parent, *, endpoint: Endpoint, seed: int, process: int, processes: int) -> dict[str, Anomalies]:
+class ReadingShare(TimedShare):
+    """A workload that reads the messages of an earlier job. Latency is the wait for a batch."""
+
+    def __init__(self, connection: LogConnection, receipts: Receipts, prefix: str, bookmark: str, job: CallerJob) -> None:
+        super().__init__(job, 0, 1)
+        label = receipts.traffic.label if receipts.traffic else ""
+        self._written = WrittenMessages(prefix, bookmark, min(receipts.positions), len(receipts.sessions), label)
+        self._connection = connection
+        self._receipts = receipts
+        self._batches: list[ReadBatch] = []
+
+    async def run(self) -> Report:
+        """Read, and then check that each session has its messages in the posted order, with their labels."""
+        gc.disable()  # The collector would keep scanning the messages that are kept for the check.
+        try:
+            report = await super().run()
+        finally:
+            gc.enable()
+        verdict = Anomalies()
+        got = _by_session(row for batch in self._batches for row in batch.rows())
+        for session, posted in _by_session(self._receipts.rows()).items():
+            if (own := got.pop(session, [])) == posted:
+                continue
+            if missing := len({*posted}.difference(own)):
+                verdict.found("lost", f"{session}: a reader did not get all messages as they were sent", missing)
+            else:
+                verdict.found("duplicated" if len(own) > len(posted) else "reordered", f"{session}: in what a reader got")
+        for session, rows in got.items():
+            verdict.found("duplicated", f"{session}: a reader got messages that were never submitted", len(rows))
+        return replace(report, verdict=verdict)
+
+    async def _work(self) -> int:
+        began_ns = time.monotonic_ns()
+        async for batch in self._connection.follow(self._written):
+            self._batches.append(batch)
+            self._waits_ns.append((now_ns := time.monotonic_ns()) - began_ns)
+            began_ns = now_ns
+        return sum(batch.messages for batch in self._batches)
+
+
+def _by_session(rows: Iterable[Row]) -> dict[str, list[Row]]:
+    found = defaultdict[str, list[Row]](list)
+    for row in rows:
+        found[row[0]].append(row)
+    return found
+
+
+async def serve(
+    parent: Parent, *, endpoint: Endpoint, seed: int, process: int, processes: int, shapes: Sequence[Shape] = ()
+) -> dict[str, Anomalies]:
     """Run the parent's jobs. Then verify them with a new client, and return each job's `Anomalies`, by its prefix.
 
-    Raises `Unavailable` if a request fails.
+    `shapes` must have those of the jobs that read, or that write a `Traffic`. Raises `Unavailable` if a request fails.
     """
     noise, by_prefix = Noise(limits.BODY_BYTES, seed), dict[str, Receipts]()
+    traffics = {shape.name: TRAFFIC[shape.name](seed) for shape in shapes if shape.name in TRAFFIC}
+    has_readers = any(shape.reads for shape in shapes)
+    latest: dict[str, tuple[Receipts, str, str]] = {}  # each workload's last job: its messages, prefix and bookmark
+    bookmark = ""  # from after the previous job, which is at least a warm-up
     try:
         async with endpoint.connect() as connection:
             async for job in jobs_of(parent):
+                if job.shape.reads:
+                    parent.send(await ReadingShare(connection, *latest[job.shape.reads], job).run())
+                    continue
                 connection.tune(job.shape.callers)
-                receipts = by_prefix[job.prefix] = Receipts(noise)
-                parent.send(await Share(connection, receipts, job, process, processes, seed).run())
+                traffic = traffics.get(job.shape.name)
+                receipts = by_prefix[job.prefix] = Receipts(traffic.bodies if traffic else noise, traffic)
+                latest[job.shape.name] = receipts, job.prefix, bookmark
+                report = await Share(connection, receipts, job, process, processes, seed).run()
+                bookmark = await connection.bookmark() if has_readers else ""
+                parent.send(report)
         parent.enter("reading back", sum(len(receipts.sessions) for receipts in by_prefix.values()))
         checkers = {prefix: one.checker(counts_from_one=endpoint.counts_from_one) for prefix, one in by_prefix.items()}
         owners = {session: checkers[prefix] for prefix, one in by_prefix.items() for session in set(one.sessions)}

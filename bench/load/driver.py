@@ -54,11 +54,12 @@ class Shape:
 
     name: str
     title: str
-    kind: Literal["send", "history", "pipelined", "bulk", "open", "failover", "call", "read-only", "workflow"]
+    kind: Literal["send", "history", "pipelined", "bulk", "open", "failover", "call", "read-only", "workflow", "reading"]
     callers: int
     sessions: int
     per_s: float = 0.0  # requests per second that an open-loop workload schedules
     reuses_actors: bool = False  # whether calls go to the actors of the preceding job, if any, instead of new ones
+    reads: str = ""  # the workload whose latest messages a reading workload reads
 
 
 CLIENT_CALLS: Final = {"pipelined": "post", "bulk": "post_many"}
@@ -150,11 +151,13 @@ def disable_gc() -> None:
         gc.disable()
 
 
-async def post_many_when_room(client: Client, messages: Sequence[tuple[str, bytes]]) -> asyncio.Future[Sequence[Ack]]:
+async def post_many_when_room(
+    client: Client, messages: Sequence[tuple[str, bytes]], **options: Any
+) -> asyncio.Future[list[Ack]]:
     """Wait until the outbox has room for these messages, and return their future."""
     while True:
         try:
-            return client.post_many(messages)
+            return client.post_many(messages, **options)
         except Overloaded:
             await client.drain()
 

@@ -8,20 +8,47 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
+from typing import Any, NamedTuple
 
 from trilogue.actors.protocol.errors import Overloaded, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.tasks import for_each
 from trilogue.bench import limits
 from trilogue.bench.load.driver import LoadTarget, pages_of, post_many_when_room
+from trilogue.bench.load.traffic import SENDER_LABEL
 from trilogue.client import Ack, Client
 
 Outgoing = tuple[str, int, bytes]  # the session, a number that is unique within it, and the body
 Visitor = Callable[[str, int, bytes], None]  # receives the session, position and body of a stored message
+Row = tuple[str, bytes, str | None]  # the session, the body and the label of a message that a reader has got
+
+
+class Labels(NamedTuple):
+    """What each message of a burst carries beside its body: its sender, or else the header `name`."""
+
+    name: str
+    values: Sequence[str]
+
+
+class WrittenMessages(NamedTuple):
+    """Consecutive messages of a log, all in sessions with this prefix. `bookmark` was taken before the first was sent."""
+
+    prefix: str
+    bookmark: str
+    first_position: int
+    messages: int
+    label: str
+
+
+class ReadBatch(NamedTuple):
+    """Messages as a reader returns them. `rows` converts them for the checker, which is not timed."""
+
+    messages: int
+    rows: Callable[[], Iterable[Row]]
 
 
 class LogConnection(ABC):
@@ -38,12 +65,20 @@ class LogConnection(ABC):
         """Store one message and return its position. The message must be stored exactly once, even if a failover occurs."""
 
     @abstractmethod
-    async def submit(self, burst: Sequence[Outgoing]) -> Awaitable[Sequence[int]]:
+    async def submit_bulk(self, burst: Sequence[Outgoing], labels: Labels | None = None) -> Awaitable[Sequence[int]]:
         """Enqueue messages, in call order. Return an awaitable that gives their positions once all of them are acked."""
 
-    async def submit_bulk(self, burst: Sequence[Outgoing]) -> Awaitable[Sequence[int]]:
-        """Like `submit`, through the client's call for many messages. The default suits a `submit` that already uses it."""
-        return await self.submit(burst)
+    async def submit(self, burst: Sequence[Outgoing]) -> Awaitable[Sequence[int]]:
+        """Like `submit_bulk`, through the client's call for one message. The default suits a client with only one such call."""
+        return await self.submit_bulk(burst)
+
+    async def bookmark(self) -> str:
+        """Return the log's present end, if `follow` cannot begin at a position."""
+        return ""
+
+    def follow(self, written: WrittenMessages) -> AsyncIterator[ReadBatch]:
+        """Yield these messages, through the client's fastest reader of many sessions."""
+        raise Unavailable("this log has no reader of many sessions")
 
     async def recent(self, session: str, count: int) -> list[bytes]:
         """Return the bodies of the session's last `count` messages, oldest first."""
@@ -96,13 +131,30 @@ class _TrilogueConnection(LogConnection):
                     await self._client.drain()
         return self._positions(futures)
 
-    async def submit_bulk(self, burst: Sequence[Outgoing]) -> Awaitable[Sequence[int]]:
-        return self._bulk_positions(await post_many_when_room(self._client, [(session, body) for session, _, body in burst]))
+    async def submit_bulk(self, burst: Sequence[Outgoing], labels: Labels | None = None) -> Awaitable[Sequence[int]]:
+        options: dict[str, Any] = {}
+        if labels is not None:
+            name, values = labels
+            options = {"sender": values} if name == SENDER_LABEL else {"headers": [{name: value} for value in values]}
+        pairs = [(session, body) for session, _, body in burst]
+        return self._bulk_positions(await post_many_when_room(self._client, pairs, **options))
+
+    async def bookmark(self) -> str:
+        async with self._client.follow("*", "now") as reader:
+            return reader.cursor
+
+    async def follow(self, written: WrittenMessages) -> AsyncIterator[ReadBatch]:
+        left = written.messages
+        async with self._client.follow(f"{written.prefix}*", written.bookmark) as reader:
+            while left > 0:
+                table = await reader.table()
+                left -= len(table)
+                yield ReadBatch(len(table), partial(_rows_of, table, written.label))
 
     async def _positions(self, futures: Sequence[asyncio.Future[Ack]]) -> list[int]:
         return self._positions_of([await future for future in futures])
 
-    async def _bulk_positions(self, future: asyncio.Future[Sequence[Ack]]) -> list[int]:
+    async def _bulk_positions(self, future: asyncio.Future[list[Ack]]) -> list[int]:
         return self._positions_of(await future)
 
     def _positions_of(self, acks: Sequence[Ack]) -> list[int]:
@@ -118,3 +170,11 @@ class _TrilogueConnection(LogConnection):
                     visit(session, message.seq, message.body)
 
         await for_each(sessions, read_session, limits.READ_AT_ONCE_SESSIONS)
+
+
+def _rows_of(table: Any, label: str) -> Iterable[Row]:
+    if label == SENDER_LABEL:
+        labels = table["sender"].to_pylist()
+    else:
+        labels = [dict(headers or ()).get(label) for headers in table["headers"].to_pylist()]
+    return zip(table["session"].to_pylist(), table["body"].to_pylist(), labels, strict=True)

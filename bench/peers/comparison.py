@@ -17,6 +17,7 @@ from trilogue.bench.limits import BODY_BYTES
 from trilogue.bench.load import callers
 from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.driver import Shape
+from trilogue.bench.load.traffic import OPEN_ORDERS, ROOMS
 from trilogue.bench.output.report import BenchOutcome
 from trilogue.bench.peers import output
 from trilogue.bench.peers.on_kafka import KAFKA
@@ -31,13 +32,17 @@ PIPELINED: Final = Shape("pipelined", "pipelined, 64 sessions", "pipelined", 1, 
 BULK: Final = Shape("bulk", "in bulk, 64 sessions", "bulk", 1, 64)
 FAILOVER: Final = Shape("failover", "leader killed, 64 callers", "failover", 64, 64)
 COLD_READS: Final = Shape("cold-reads", "send and read the last 20, 256 callers, 10,000 new sessions", "history", 256, 10_000)
-SHAPES: Final = (*CLOSED_LOOPS, PIPELINED, FAILOVER, COLD_READS, BULK)  # the order of the results, which programs may rely on
-RUNNING_ORDER: Final = (
-    *CLOSED_LOOPS,
-    COLD_READS,
-    PIPELINED,
-    BULK,
-)  # The failover follows the rounds, because it leaves a server dead.
+READ_BULK: Final = Shape("read-bulk", "reading what was sent in bulk", "reading", 1, 64, reads="bulk")
+REAL_TRAFFIC: Final = (
+    Shape("chat", "a chat with many senders, in bulk", "bulk", 1, ROOMS),
+    Shape("read-chat", "reading the chat", "reading", 1, ROOMS, reads="chat"),
+    Shape("orders", "order events with a header, in bulk", "bulk", 1, OPEN_ORDERS),
+    Shape("read-orders", "reading the order events", "reading", 1, OPEN_ORDERS, reads="orders"),
+)
+SHAPES: Final = (*CLOSED_LOOPS, PIPELINED, FAILOVER, COLD_READS, BULK, READ_BULK, *REAL_TRAFFIC)
+"""The order of the results, which programs may rely on."""
+RUNNING_ORDER: Final = (*CLOSED_LOOPS, COLD_READS, PIPELINED, BULK, READ_BULK, *REAL_TRAFFIC)
+"""The failover follows the rounds, because it leaves a server dead."""
 BEFORE_KILL_S: Final = 1.0
 
 Value = TypeVar("Value")
@@ -58,7 +63,8 @@ def peers(
     missing = {peer.name: advice for peer in chosen if (advice := peer.missing())}
     if missing and peers is not None:
         raise Unavailable("; ".join(line for advice in missing.values() for line in advice))
-    shapes = [shape for shape in SHAPES if shape.name in workloads]
+    needed = {*workloads, *(shape.reads for shape in SHAPES if shape.name in workloads)}
+    shapes = [shape for shape in SHAPES if shape.name in needed]
     # A system that has only one configuration always runs it, whichever configurations were chosen.
     entrants = [
         _Entrant(bench, peer, configuration, shapes, warm_up or max(seconds / 3, peer.warm_up_s_min))
@@ -124,7 +130,7 @@ class _Entrant:
         bench.progress.phase("starting the system")
         directory = self.stack.enter_context(scratch_directory(bench.options))
         self._deployment = self.stack.enter_context(self._peer.deploy(directory, self._configuration, bench.progress))
-        loads = shares_of(callers.serve, 1, endpoint=self._deployment.endpoint, seed=bench.seed)
+        loads = shares_of(callers.serve, 1, endpoint=self._deployment.endpoint, seed=bench.seed, shapes=self.shapes)
         self._trial = Trial(self.stack, loads, LocalClients(self._deployment.pids), bench.progress)
         self.turn(WARM_UP, self._warm_up_s)
 

@@ -17,9 +17,10 @@ from typing import Any, Final
 from trilogue.actors.protocol.errors import Unavailable
 from trilogue.bench import limits
 from trilogue.bench.harness.redis_process import HOST
-from trilogue.bench.load.endpoint import Endpoint, LogConnection, Outgoing, Visitor
+from trilogue.bench.load.endpoint import Endpoint, Labels, LogConnection, Outgoing, ReadBatch, Row, Visitor, WrittenMessages
 from trilogue.bench.output.report import Progress
 from trilogue.bench.peers.peer import (
+    FOLLOWING_WORKLOADS,
     PARTITIONS,
     READING_WORKLOADS,
     Peer,
@@ -46,6 +47,8 @@ CLIENT_SETTINGS: Final = {"enable.metrics.push": False, "log_level": 0, "socket.
 PRODUCER_SETTINGS: Final = {"acks": "all", "enable.idempotence": True}
 # Kafka's linger.ms, by the number of concurrent callers from which it applies. Each was measured as the best of 0, 1 and 5 ms.
 LINGER_MS: Final = {1: 0, 64: 1, 256: 5}
+CONSUMER_SETTINGS: Final = {"group.id": "bench", "enable.auto.commit": False, "fetch.queue.backoff.ms": 10}
+CONSUMED_MESSAGES_MAX: Final = 10_000
 POLL_S: Final = 0.1
 
 
@@ -96,8 +99,9 @@ class _KafkaConnection(LogConnection):
     bursts_in_flight = 64
 
     def __init__(self, settings: dict[str, Any]) -> None:
-        from confluent_kafka import Producer
+        from confluent_kafka import Consumer, Producer
 
+        self._consumer = Consumer(settings | CONSUMER_SETTINGS)
         self._settings, producing = settings, settings | PRODUCER_SETTINGS
         self._producers = {callers: _AsyncProducer(producing | {"linger.ms": ms}) for callers, ms in LINGER_MS.items()}
         self._current = self._producers[1]
@@ -105,6 +109,7 @@ class _KafkaConnection(LogConnection):
         self._polls_bursts = asyncio.Lock()
 
     def close(self) -> None:
+        self._consumer.close()
         for producer in self._producers.values():
             producer.close()
 
@@ -133,7 +138,7 @@ class _KafkaConnection(LogConnection):
             produce(TOPIC, body, session, on_delivery=partial(delivered, k))
         return acked()
 
-    async def submit_bulk(self, burst: Sequence[Outgoing]) -> Awaitable[Sequence[int]]:
+    async def submit_bulk(self, burst: Sequence[Outgoing], labels: Labels | None = None) -> Awaitable[Sequence[int]]:
         """All messages share one callback. The topic has one partition, so their reports arrive in order."""
         positions = list[int]()
         errors = list[Any]()
@@ -148,6 +153,11 @@ class _KafkaConnection(LogConnection):
             await self._reported(len(burst), positions, errors)
             return positions
 
+        if labels is not None:  # `produce_batch` takes no headers.
+            produce, name = self._batching.produce, labels.name
+            for (session, _, body), value in zip(burst, labels.values, strict=True):
+                produce(TOPIC, body, session, headers={name: value}, on_delivery=delivered)
+            return acked()
         batch = [{"key": session, "value": body} for session, _, body in burst]
         if self._batching.produce_batch(TOPIC, batch, on_delivery=delivered) < len(batch):
             raise Unavailable(str(next(message["_error"] for message in batch if "_error" in message)))
@@ -164,11 +174,28 @@ class _KafkaConnection(LogConnection):
         if errors:
             raise Unavailable(str(errors[0]))
 
+    async def follow(self, written: WrittenMessages) -> AsyncIterator[ReadBatch]:
+        from confluent_kafka import TopicPartition
+
+        def rows(messages: Sequence[Any]) -> Iterator[Row]:
+            for one in messages:
+                if (error := one.error()) is not None:
+                    raise Unavailable(str(error))
+                label = dict(one.headers() or ()).get(written.label)
+                yield one.key().decode(), one.value(), label and label.decode()
+
+        self._consumer.assign([TopicPartition(TOPIC, 0, written.first_position - 1)])
+        left = written.messages
+        while left > 0:
+            if messages := self._consumer.consume(min(left, CONSUMED_MESSAGES_MAX), POLL_S):
+                left -= len(messages)
+                yield ReadBatch(len(messages), partial(rows, messages))
+        self._consumer.unassign()
+
     async def read(self, sessions: Collection[str], visit: Visitor) -> None:
         from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, TopicPartition
 
-        settings = self._settings | {"group.id": "verify", "enable.auto.commit": False, "enable.partition.eof": True}
-        with closing(Consumer(settings | {"fetch.queue.backoff.ms": 10})) as consumer:
+        with closing(Consumer(self._settings | CONSUMER_SETTINGS | {"enable.partition.eof": True})) as consumer:
             unfinished = set(range(PARTITIONS))
             consumer.assign([TopicPartition(TOPIC, partition, OFFSET_BEGINNING) for partition in unfinished])
             while unfinished:
@@ -291,7 +318,8 @@ KAFKA: Final = Peer(
     },
     missing=_missing,
     deploy=_deploy,
-    client_calls={"pipelined": "produce", "bulk": "produce_batch"},
+    client_calls={"pipelined": "produce", "bulk": "produce_batch", "chat": "produce", "orders": "produce"}
+    | dict.fromkeys(FOLLOWING_WORKLOADS, "consume"),
     unsupported=dict.fromkeys(READING_WORKLOADS, "no request returns the last 20 messages of a key"),
     warm_up_s_min=45,  # on two cores, the JIT compiler keeps raising the rate for about 40 s
 )

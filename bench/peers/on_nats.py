@@ -14,9 +14,11 @@ from typing import Any, Final
 
 from trilogue.bench import limits
 from trilogue.bench.harness.redis_process import HOST, find_server
-from trilogue.bench.load.endpoint import Endpoint, LogConnection, Outgoing, Visitor
+from trilogue.bench.load.endpoint import Endpoint, Labels, LogConnection, Outgoing, ReadBatch, Row, Visitor, WrittenMessages
 from trilogue.bench.output.report import Progress
 from trilogue.bench.peers.peer import (
+    BULK_WORKLOADS,
+    FOLLOWING_WORKLOADS,
     READING_WORKLOADS,
     Peer,
     PeerDeployment,
@@ -77,25 +79,45 @@ class _NatsConnection(LogConnection):
                     raise
                 await asyncio.sleep(RETRY_PAUSE_S)
 
-    async def submit(self, burst: Sequence[Outgoing]) -> Awaitable[Sequence[int]]:
+    async def submit_bulk(self, burst: Sequence[Outgoing], labels: Labels | None = None) -> Awaitable[Sequence[int]]:
         """Publish the burst as one atomic batch if the server supports that. A batch is faster, because it has only one ack."""
+        own = [{labels.name: value} for value in labels.values] if labels else [{}] * len(burst)
         if not _has_atomic_batches(self._client):
-            futures = [await self._stream.publish_async(f"{STREAM}.{session}", body) for session, _, body in burst]
+            publish = self._stream.publish_async
+            futures = [
+                await publish(f"{STREAM}.{name}", body, headers=own[k] or None) for k, (name, _, body) in enumerate(burst)
+            ]
             return self._positions(futures)
         batch = secrets.token_hex(6)
         for k, (session, _, body) in enumerate(burst[:-1], 1):
-            headers = {"Nats-Batch-Id": batch, "Nats-Batch-Sequence": str(k)}
+            headers = {"Nats-Batch-Id": batch, "Nats-Batch-Sequence": str(k), **own[k - 1]}
             await self._client.publish(f"{STREAM}.{session}", body, headers=headers)
-        return self._commit(batch, burst)
+        return self._commit(batch, burst, own[-1])
 
     async def _positions(self, futures: Sequence[Awaitable[Any]]) -> list[int]:
         return [(await future).seq for future in futures]
 
-    async def _commit(self, batch: str, burst: Sequence[Outgoing]) -> range:
+    async def _commit(self, batch: str, burst: Sequence[Outgoing], own: dict[str, str]) -> range:
         session, _, body = burst[-1]
-        headers = {"Nats-Batch-Id": batch, "Nats-Batch-Sequence": str(len(burst)), "Nats-Batch-Commit": "1"}
+        headers = {"Nats-Batch-Id": batch, "Nats-Batch-Sequence": str(len(burst)), "Nats-Batch-Commit": "1", **own}
         ack = await self._stream.publish(f"{STREAM}.{session}", body, headers=headers)
         return range(ack.seq - len(burst) + 1, ack.seq + 1)
+
+    async def follow(self, written: WrittenMessages) -> AsyncIterator[ReadBatch]:
+        from nats.js.api import AckPolicy, ConsumerConfig, DeliverPolicy
+
+        def rows(messages: Sequence[Any]) -> list[Row]:
+            return [(one.subject.partition(".")[2], one.data, (one.headers or {}).get(written.label)) for one in messages]
+
+        start = {"deliver_policy": DeliverPolicy.BY_START_SEQUENCE, "opt_start_seq": written.first_position}
+        config = ConsumerConfig(ack_policy=AckPolicy.NONE, mem_storage=True, **start)
+        consumer = await self._stream.pull_subscribe(f"{STREAM}.*", None, STREAM, config)
+        left = written.messages
+        while left > 0:
+            messages = await consumer.fetch(min(left, limits.PAGE_MESSAGES), limits.STUCK_S)
+            left -= len(messages)
+            yield ReadBatch(len(messages), partial(rows, messages))
+        await consumer.unsubscribe()
 
     async def read(self, sessions: Collection[str], visit: Visitor) -> None:
         from nats.js.api import AckPolicy, ConsumerConfig
@@ -181,6 +203,7 @@ NATS: Final = Peer(
     acks={"default": "two of three copies, not synced", "syncing": "two of three copies, synced"},
     missing=_missing,
     deploy=_deploy,
-    client_calls=dict.fromkeys(("pipelined", "bulk"), "an atomic batch, or publish_async before NATS 2.12"),
+    client_calls=dict.fromkeys(("pipelined", *BULK_WORKLOADS), "an atomic batch, or publish_async before NATS 2.12")
+    | dict.fromkeys(FOLLOWING_WORKLOADS, "fetch of a pull consumer"),
     unsupported=dict.fromkeys(READING_WORKLOADS, "no request returns the last 20 messages of a subject"),
 )

@@ -14,9 +14,9 @@ import redis.asyncio
 from trilogue.actors.runtime.tasks import for_each
 from trilogue.bench import limits
 from trilogue.bench.harness.redis_process import HOST, find_server, replicated_servers
-from trilogue.bench.load.endpoint import Endpoint, LogConnection, Outgoing, Visitor
+from trilogue.bench.load.endpoint import Endpoint, Labels, LogConnection, Outgoing, Visitor
 from trilogue.bench.output.report import Progress
-from trilogue.bench.peers.peer import Peer, PeerDeployment, is_program, wait_until
+from trilogue.bench.peers.peer import BULK_WORKLOADS, FOLLOWING_WORKLOADS, Peer, PeerDeployment, is_program, wait_until
 
 REPLICAS: Final = limits.COPIES - 1
 CONNECTIONS_MAX: Final = 1_000  # WAIT blocks its connection, so each caller needs its own
@@ -38,13 +38,13 @@ class _RedisConnection(LogConnection):
     async def send(self, session: str, number: int, body: bytes) -> int:
         return (await self._append([(session, number, body)]))[0]
 
-    async def submit(self, burst: Sequence[Outgoing]) -> Awaitable[Sequence[int]]:
-        return self._append(burst)
+    async def submit_bulk(self, burst: Sequence[Outgoing], labels: Labels | None = None) -> Awaitable[Sequence[int]]:
+        return self._append(burst, labels)
 
-    async def _append(self, burst: Sequence[Outgoing]) -> list[int]:
+    async def _append(self, burst: Sequence[Outgoing], labels: Labels | None = None) -> list[int]:
         pipeline = self._client.pipeline(transaction=False)
-        for session, _, body in burst:
-            pipeline.execute_command("XADD", session, "*", "b", body)
+        for k, (session, _, body) in enumerate(burst):
+            pipeline.execute_command("XADD", session, "*", "b", body, *((labels.name, labels.values[k]) if labels else ()))
         *entry_ids, replicas = await pipeline.execute_command("WAIT", REPLICAS, int(limits.STUCK_S * 500)).execute()
         return [_position(entry_id) if replicas >= REPLICAS else -_position(entry_id) for entry_id in entry_ids]
 
@@ -107,6 +107,7 @@ REDIS: Final = Peer(
     },
     missing=_missing,
     deploy=_deploy,
-    client_calls=dict.fromkeys(("pipelined", "bulk"), "a pipeline of XADD with one WAIT"),
-    unsupported={"failover": "no automatic failover without Sentinel or Cluster, which this benchmark does not start"},
+    client_calls=dict.fromkeys(("pipelined", *BULK_WORKLOADS), "a pipeline of XADD with one WAIT"),
+    unsupported={"failover": "no automatic failover without Sentinel or Cluster, which this benchmark does not start"}
+    | dict.fromkeys(FOLLOWING_WORKLOADS, "no request reads all streams that match a pattern"),
 )

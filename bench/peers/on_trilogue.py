@@ -13,7 +13,7 @@ from trilogue.bench.limits import OWN_DEFERRAL_S
 from trilogue.bench.load.driver import CLIENT_CALLS
 from trilogue.bench.load.endpoint import trilogue_endpoint
 from trilogue.bench.output.report import Progress
-from trilogue.bench.peers.peer import PARTITIONS, Peer, PeerDeployment
+from trilogue.bench.peers.peer import BULK_WORKLOADS, FOLLOWING_WORKLOADS, PARTITIONS, Peer, PeerDeployment
 
 
 @contextmanager
@@ -37,6 +37,8 @@ TRILOGUE: Final = Peer(
     acks={"default": "three copies, all synced"},
     missing=list,
     deploy=_deploy,
-    client_calls=CLIENT_CALLS,
+    client_calls=CLIENT_CALLS
+    | dict.fromkeys(BULK_WORKLOADS, CLIENT_CALLS["bulk"])
+    | dict.fromkeys(FOLLOWING_WORKLOADS, "follow, with table"),
     deferral_s=OWN_DEFERRAL_S,
 )

@@ -23,6 +23,8 @@ from trilogue.cluster.config.ports import PORTS, free_port
 
 PARTITIONS: Final = 1  # the default of trilogue, and of a topic in Kafka
 READING_WORKLOADS: Final = ("history", "cold-reads")  # They need a request that returns a session's last messages.
+BULK_WORKLOADS: Final = ("bulk", "chat", "orders")
+FOLLOWING_WORKLOADS: Final = tuple(f"read-{name}" for name in BULK_WORKLOADS)  # They need a reader of many sessions.
 
 Value = TypeVar("Value")
 
@@ -43,7 +45,7 @@ class Peer:
 
     `acks` describes what an ack means in each configuration. `missing` lists what must be installed first, with the install
     commands. ``deploy(directory, configuration, progress)`` starts the system on loopback. `unsupported` names the workloads
-    that the system cannot run, each with the reason. `client_calls` names the client's call in the workloads that pipeline.
+    that the system cannot run, each with the reason. `client_calls` names the client's call where it has a choice.
     """
 
     name: str

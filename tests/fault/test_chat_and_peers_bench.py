@@ -117,6 +117,7 @@ def test_the_peers_benchmark_runs_every_supported_workload_in_each_configuration
     systems = bench(f"peers --peers {peer.name} --warm-up 1 --rounds 2")["systems"]
     assert [one["configuration"] for one in systems] == (["default"] if peer.name == "trilogue" else ["default", "syncing"])
     names = ["lone", "callers", "new-sessions", "history", "pipelined", "failover", "cold-reads", "bulk"]
+    names += ["read-bulk", "chat", "read-chat", "orders", "read-orders"]
     for system in systems:
         measured = [one["workload"] for one in system["workloads"] if one["operations"]]
         assert measured == [name for name in names if name not in system["unsupported"]]

@@ -25,6 +25,13 @@ WORKLOADS = {
     ("calls", "lone-steps"): "Steps in a row, 1 caller",
     ("calls", "fan-out"): "Child calls, 1,000 at once",
 }
+TRAFFIC = {
+    ("traffic", "chat"): "Writing a chat with many senders",
+    ("traffic", "orders"): "Writing order events with a header",
+    ("traffic", "read-chat"): "Reading the chat",
+    ("traffic", "read-orders"): "Reading the order events",
+    ("traffic", "read-bulk"): "Reading 64 long sessions",
+}
 
 
 class Headline(NamedTuple):
@@ -37,9 +44,9 @@ class Headline(NamedTuple):
     ratio: RoundRatio
 
 
-def headlines(results: Any) -> Iterator[Headline]:
+def headlines(results: Any, titles: Mapping[tuple[str, str], str] = WORKLOADS) -> Iterator[Headline]:
     """Yield each workload that a comparable peer has run. That is one which syncs before its ack."""
-    for (run, workload), title in WORKLOADS.items():
+    for (run, workload), title in titles.items():
         ours, *others = results[run]["systems"]
         peers = [one for one in others if one.get("configuration") != "default" and workload in one["trilogue_ratios"]]
         if peers:

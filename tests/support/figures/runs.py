@@ -54,6 +54,10 @@ def _script(command: str, small: str = "") -> Run:
 
 RUNS = {
     "peers": _bench("peers", "--seconds 1 --warm-up 1 --rounds 1"),
+    "traffic": _bench(
+        "peers --configurations syncing --workloads chat,read-chat,orders,read-orders,read-bulk",
+        "--seconds 1 --warm-up 1 --rounds 1",
+    ),
     "calls": _bench("calls", "--seconds 1 --rounds 1"),
     "chat": _bench("chat --workloads open-loop --seconds 3", "--seconds 1"),
     "throughput": _bench("throughput", "--messages 5000"),
@@ -90,7 +94,8 @@ def planned(restate: Path | None, *, is_small: bool) -> dict[str, Run]:
     """Return the runs that this machine can make, and print which peers they leave out."""
     runs = {name: replace(run, command=f"{run.command} {run.small}") if is_small else run for name, run in RUNS.items()}
     missing = {peer.name: advice for peer in PEERS if (advice := peer.missing())}
-    runs["peers"] = replace(runs["peers"], added=("--peers", ",".join(peer.name for peer in PEERS if peer.name not in missing)))
+    for name in ("peers", "traffic"):
+        runs[name] = replace(runs[name], added=("--peers", ",".join(peer.name for peer in PEERS if peer.name not in missing)))
     if restate is None:
         missing["Restate"] = ["give the path of restate-server as --restate"]
     else:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from figures.headlines import NAMES, headlines, ratio_in
+from figures.headlines import NAMES, TRAFFIC, Headline, headlines, ratio_in
 from figures.runs import Results
 from trilogue.actors.release import RELEASE
 from trilogue.bench.cli import COUNTER_WORKLOADS, WORKFLOW_WORKLOADS
@@ -151,6 +151,20 @@ def peers(results: Results) -> Paragraphs:
     yield table(("trilogue's rate ÷ that of", *PEER_COLUMNS.values()), rows)
     yield table(("trilogue", "Latency, p50 / p99", SEND_CPU), map(costs, PEER_COLUMNS))
     yield steadiness(results, "peers")
+
+
+@block
+def traffic(results: Results) -> Paragraphs:
+    def row(title: str, name: str) -> list[str]:
+        one = workloads(ours)[name]
+        ratios = (ranged(other["trilogue_ratios"].get(name)) for other in others)
+        return [f"{title} (`{name}`)", number(one["operations_per_s"]), *ratios, cpu(one["cpu_us_per_operation"])]
+
+    ours, *others = systems = results["traffic"]["systems"]
+    yield commands(results, "traffic", more=beside(systems))
+    headings = (f"÷ {NAMES[one['system']]}" for one in others)
+    yield table(("Workload", "trilogue, per second", *headings, SEND_CPU), (row(t, name) for (_, name), t in TRAFFIC.items()))
+    yield steadiness(results, "traffic")
 
 
 def calls_table(result: Json, plain: Json | None, names: Sequence[str]) -> str:
@@ -439,14 +453,22 @@ def recipe(results: Results) -> Paragraphs:
     )
 
 
-@block
-def ratios(results: Results) -> Paragraphs:
+def ratio_table(found: Iterable[Headline]) -> str:
     def verdict(ratio: RoundRatio) -> str:
         return f"**loss: {ratio.text}**" if ratio.high < 1 else ratio.text
 
-    found = [*headlines(results)]
     rows = [(one.title, number(one.per_s), one.peer, verdict(one.ratio)) for one in found]
-    yield table(("Workload", "trilogue, per second", "Fastest peer that syncs", "trilogue ÷ that peer"), rows)
+    return table(("Workload", "trilogue, per second", "Fastest peer that syncs", "trilogue ÷ that peer"), rows)
+
+
+@block
+def traffic_ratios(results: Results) -> Paragraphs:
+    yield ratio_table(headlines(results, TRAFFIC))
+
+
+@block
+def ratios(results: Results) -> Paragraphs:
+    yield ratio_table(found := [*headlines(results)])
     acks = {"trilogue": results["peers"]["systems"][0]["ack_means"]} | {one.peer: one.ack for one in found}
     yield "An ack or a result means:"
     yield "\n".join(f"- **{name}:** {ack}." for name, ack in acks.items())

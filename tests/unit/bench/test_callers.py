@@ -4,6 +4,7 @@ import asyncio
 import heapq
 import itertools
 import time
+from collections import Counter
 
 import numpy as np
 import pytest
@@ -11,9 +12,11 @@ import pytest
 from trilogue.bench import limits
 from trilogue.bench.harness.trial import HISTORY
 from trilogue.bench.load import open_loop
-from trilogue.bench.load.callers import Receipts, Share
+from trilogue.bench.load.callers import ReadingShare, Receipts, Share
 from trilogue.bench.load.checker import Anomalies
 from trilogue.bench.load.driver import CallerJob, Shape
+from trilogue.bench.load.endpoint import ReadBatch
+from trilogue.bench.load.traffic import TRAFFIC
 from trilogue.bench.load.workload import Noise
 from trilogue.bench.peers.comparison import COLD_READS
 
@@ -140,6 +143,64 @@ def test_processes_divide_the_sessions_between_them(few_messages):
     for process, log in enumerate(logs):
         run_share(log, Shape("send", "", "send", callers=3, sessions=7), process, 4)
     assert [sorted(log.sessions) for log in logs] == [["s0", "s3", "s6"], ["s1", "s4"], ["s2", "s5"], []]
+
+
+class LabelledLog:
+    burst_messages, bursts_in_flight = 50, 2
+
+    def __init__(self, damage):
+        self.rows, self.damage = [], damage
+
+    async def submit_bulk(self, burst, labels):
+        self.rows += [(session, body, label) for (session, _, body), label in zip(burst, labels.values, strict=True)]
+        return asyncio.sleep(0, range(len(self.rows) - len(burst) + 1, len(self.rows) + 1))
+
+    async def follow(self, written):
+        assert (written.first_position, written.messages) == (1, len(self.rows))
+        rows = self.damage(self.rows)
+        yield ReadBatch(len(rows), lambda: rows)
+
+
+@pytest.mark.parametrize(
+    ("damage", "kind"),
+    [
+        pytest.param(lambda rows: sorted(rows, key=lambda row: row[0]), None, id="intact"),
+        pytest.param(lambda rows: rows[1:], "lost", id="one lost"),
+        pytest.param(lambda rows: [(*row[:2], None) for row in rows], "lost", id="without senders"),
+        pytest.param(lambda rows: [*rows, rows[0]], "duplicated", id="one twice"),
+        pytest.param(lambda rows: [*rows, ("other", b"", None)], "duplicated", id="never sent"),
+        pytest.param(lambda rows: sorted(rows, key=lambda row: row[2]), "reordered", id="grouped by sender"),
+    ],
+)
+def test_a_reading_workload_checks_each_sessions_messages_and_their_order(damage, kind, few_messages):
+    log, traffic = LabelledLog(damage), TRAFFIC["chat"](1)
+    receipts = Receipts(traffic.bodies, traffic)
+    job = CallerJob(Shape("chat", "", "bulk", 1, 1), "s", time.monotonic_ns(), seconds=3600)
+    asyncio.run(Share(log, receipts, job, 0, 1, 1).run())
+    verdict = asyncio.run(ReadingShare(log, receipts, "s", "", job).run()).verdict
+    assert [one for one in ("lost", "duplicated", "reordered") if getattr(verdict, one)] == ([kind] if kind else [])
+
+
+def test_the_generated_chat_has_the_mix_of_a_real_one():
+    chat = TRAFFIC["chat"](1)
+    rooms = {name: [] for name in chat.names}
+    for name, sender in zip(chat.names, chat.values, strict=True):
+        rooms[name].append(sender)
+    repeats = [one == other for senders in rooms.values() for one, other in itertools.pairwise(senders)]
+    lengths = [*map(len, chat.bodies(range(10_000)))]
+    assert len(rooms) == 77
+    assert np.median([len(set(senders)) for senders in rooms.values()]) == pytest.approx(132, rel=0.1)
+    assert np.mean(repeats) == pytest.approx(0.147, rel=0.1)
+    assert np.percentile(lengths, [25, 50, 90]) == pytest.approx([24, 47, 117], rel=0.1)
+
+
+def test_generated_orders_have_their_events_in_order_and_get_new_names_in_each_cycle():
+    orders = TRAFFIC["orders"](1)
+    first, kinds = orders.addressing("p-", 0, 10**6)
+    again, _ = orders.addressing("p-", len(first), 10**6)
+    events = [kind for name, kind in zip(first, kinds, strict=True) if name == first[0]]
+    assert events == ["placed", "reserved", "paid", "packed", "shipped"]
+    assert max(Counter(first + again).values()) == 5
 
 
 def test_send_times_have_the_requested_rate_and_exponentially_distributed_gaps():

@@ -81,7 +81,7 @@ def _run(app: typer.Typer, arguments: list[str]) -> int:
         return _print_error(stopped, INTERRUPTED)
     except TrilogueError as error:
         return _print_error(error, USAGE_ERROR if isinstance(error, UsageError) else FAILURE)
-    except (KeyboardInterrupt, typer.Abort):
+    except KeyboardInterrupt, typer.Abort:
         return _print_error("interrupted", INTERRUPTED)
     except BrokenPipeError:
         # The output pipe is closed, so prevent Python from flushing the buffered output at exit.

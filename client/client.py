@@ -158,7 +158,7 @@ class Client:
         self._ending: asyncio.Task[None] | None = None  # Closes the client after a restore.
         self._closing: asyncio.Future[None] | None = None  # Pending while a call closes the client.
         self._sweeping = Timer(lambda: self._outbox.failures.sweep())  # Lets asyncio log the failures of dropped futures.
-        self._loop_watch: AsyncGenerator[None, None] | None = None
+        self._loop_watch: AsyncGenerator[None] | None = None
         # What closing has left for `close` to report: its error, and the futures of the posts without an outcome.
         self._end_error: TrilogueError | None = None
         self._left: list[AnyFuture] = []
@@ -986,7 +986,7 @@ class Client:
                 await routes.refresh()
         except OtherSystem as other:
             raise own.refusal(other) from None
-        except (TimeoutError, Unavailable):
+        except TimeoutError, Unavailable:
             own.not_reached(self._found)
             routes.cluster = own.id
 

@@ -105,7 +105,7 @@ def close_first_at_exit() -> None:
     atexit.register(_at_exit)
 
 
-async def at_loop_shutdown(work: Callable[[], Awaitable[object]]) -> AsyncGenerator[None, None]:
+async def at_loop_shutdown(work: Callable[[], Awaitable[object]]) -> AsyncGenerator[None]:
     """Once started, await `work` when the loop closes its generators, which it does after all tasks have ended."""
     try:
         yield

@@ -395,7 +395,7 @@ class App:
         return _call_with(client, partial(state_tables.table, selection=listing.select(self.group, of)))
 
     @overload
-    def batches(self, client: Client, of: type | str) -> AsyncGenerator[pyarrow.RecordBatch, None]: ...
+    def batches(self, client: Client, of: type | str) -> AsyncGenerator[pyarrow.RecordBatch]: ...
 
     @overload
     def batches(self, client: SyncClient, of: type | str) -> Iterator[pyarrow.RecordBatch]: ...
@@ -432,8 +432,8 @@ def _call_with(client: Client | SyncClient, work: Callable[[Client], Coroutine[A
     return work(client) if isinstance(client, Client) else with_client(client, work)
 
 
-def _iterate_with(client: SyncClient, start: Callable[[Client], AsyncGenerator[Item, None]]) -> Iterator[Item]:
-    items: AsyncGenerator[Item, None] | None = None
+def _iterate_with(client: SyncClient, start: Callable[[Client], AsyncGenerator[Item]]) -> Iterator[Item]:
+    items: AsyncGenerator[Item] | None = None
 
     async def following(inner: Client) -> Item | None:
         nonlocal items

@@ -598,7 +598,7 @@ def _read_json(path: Path, newest: int) -> tuple[int, dict[str, Any]] | None:
         raise DirectoryUnusable(f"{path} is damaged: restore it from a backup, or correct the {where}") from None
     except OSError as error:
         raise DirectoryUnusable(f"cannot read {path}: {error.strerror}; make it readable") from None
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+    except ValueError, KeyError, TypeError, AttributeError, RecursionError:
         raise DirectoryUnusable(f"{path} is damaged: restore it from a backup") from None
     if version > newest:
         advice = f"upgrade trilogue to {writer}, which wrote it" if writer else "upgrade trilogue"

@@ -470,7 +470,7 @@ def _belongs(directory: str, cluster: str) -> bool:
     try:
         with open(os.path.join(directory, "store.json"), "rb") as file:
             return bool(json.load(file)["cluster"] == cluster)
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         return True
     except OSError:
         return os.path.isdir(directory) and len(os.listdir(directory)) > 0

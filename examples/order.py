@@ -66,7 +66,7 @@ def main(client: SyncClient) -> None:
     approval = next(event.value for event in call.events())
     try:
         answer = input(f"{approval}? [y/n] ")
-    except (KeyboardInterrupt, EOFError):
+    except KeyboardInterrupt, EOFError:
         sys.exit(f"\norder {number} keeps waiting: run this program again")
     call.signal(approval, answer.strip().lower() in ("y", "yes"))
     print(f"order {number} is {call.result()}")

@@ -153,7 +153,7 @@ def is_wanted(item: pytest.Item) -> bool:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None, None, None]:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> Generator[None]:
     """Complete and check the markers, apply the options, and order the tests for `--dist loadgroup`."""
     for item in items:
         add_implied_markers(item)
@@ -167,7 +167,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 @pytest.fixture(scope="session", autouse=True)
-def own_home(tmp_path_factory: pytest.TempPathFactory) -> Generator[None, None, None]:
+def own_home(tmp_path_factory: pytest.TempPathFactory) -> Generator[None]:
     """Keep the tests out of the user's home directory, and keep Ray from contacting other hosts."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("HOME", quiet_home(tmp_path_factory.mktemp("home")))
@@ -176,7 +176,7 @@ def own_home(tmp_path_factory: pytest.TempPathFactory) -> Generator[None, None, 
 
 
 @pytest.fixture(scope="module", autouse=True)
-def forgotten_clients() -> Generator[None, None, None]:
+def forgotten_clients() -> Generator[None]:
     """Tests abandon clients with posts on purpose, which must not delay and fail the end of pytest's own process."""
     yield
     if (program_end := sys.modules.get("trilogue.client.program_end")) is not None:

@@ -276,7 +276,7 @@ class Encoder:
     def _is_data(self, value: Any) -> bool:
         try:
             size_bytes = len(packed := pack_bounded(value, self._bound_bytes))
-        except (TypeError, ValueError, OverflowError):
+        except TypeError, ValueError, OverflowError:
             return False
         self._count(size_bytes - size_bytes // 8)  # See ``size_bounds`` on floats.
         self.checked = value

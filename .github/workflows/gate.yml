@@ -35,6 +35,6 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: python -m pip install --constraint constraints.txt '.[http]' pytest pytest-timeout pytest-xdist hypothesis
       - run: pytest tests/e2e/test_system_on_macos.py

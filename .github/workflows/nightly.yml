@@ -15,7 +15,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        part: [core, programs, web, clusters, pythons, dependencies]
+        part: [core, programs, web, clusters, dependencies]
     steps:
       - uses: actions/checkout@v5
         with:

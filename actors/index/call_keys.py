@@ -114,7 +114,7 @@ class CallKeys:
                 return 0
             late = (first - 1 for first, _, ended_us in late_calls_in(*commits.newest) if ended_us > over_us)
             return min([_cursor_at(commits, over_us), *late])
-        except (Corrupt, Unavailable):
+        except Corrupt, Unavailable:
             return 0
 
     def is_actor(self, session: str) -> bool:

@@ -100,7 +100,7 @@ class FrameRecords:
             first_seqs, at = self._values(_NUMBER, at)
             stored_at_us, at = self._values(_NUMBER, at)
             messages, _ = self._values(_ARRAY, at)
-        except (IndexError, ValueError):
+        except IndexError, ValueError:
             return None
         if not (first_ns.all() and first_seqs.all() and messages.all()):
             return None

@@ -201,7 +201,7 @@ class Scanner:
         try:
             found = self._record(file, 0)
             record = self._decode_head(found.header, found.payload, number) if found is not None else None
-        except (_UnreadableRecord, ProtocolError):
+        except _UnreadableRecord, ProtocolError:
             record = None
         if not isinstance(record, HeadRecord) or found is None:
             return _Segment(number, file, damage=Damage(number, 0, HEADER_BYTES, "its head cannot be read"))

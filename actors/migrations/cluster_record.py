@@ -33,7 +33,7 @@ def _absorb_places(fields: Fields, data: Path) -> Fields:
         hosts = {}
         ports = {}
         directories = {}
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         raise DirectoryUnusable(
             f"{data / PLACES_FILE} cannot be read: restore it; it says which machine has which store"
         ) from None
@@ -63,6 +63,6 @@ def convert_record(path: Path, fields: Fields, found: int, current: int) -> Fiel
     try:
         for step in steps:
             fields = step.apply(fields, path.parent)
-    except (KeyError, TypeError):
+    except KeyError, TypeError:
         raise DirectoryUnusable(f"{path} is damaged: restore it from a backup") from None
     return fields

@@ -24,7 +24,7 @@ def is_beyond_loopback(socket_address: Any) -> bool:
     """Return whether other machines might reach this address of a socket. A transport in memory has no IP address."""
     try:
         return not ipaddress.ip_address(socket_address[0]).is_loopback
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
 
 

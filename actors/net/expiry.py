@@ -45,7 +45,7 @@ def _own_ends(tls: str, _marks: object) -> list[tuple[str, int]]:
     try:
         chain = x509.load_pem_x509_certificates(read_pem(os.path.join(tls, CERTIFICATE)))
         trusted = x509.load_pem_x509_certificates(read_pem(os.path.join(tls, AUTHORITY)))
-    except (OSError, ValueError):  # `doctor` reports unreadable files.
+    except OSError, ValueError:  # `doctor` reports unreadable files.
         return []
     ends = [("certificate", min(one.not_valid_after_utc for one in chain))]
     if issuers := [one.not_valid_after_utc for one in trusted if one.subject == chain[-1].issuer]:

@@ -233,7 +233,7 @@ def file_mark(path: str) -> object:
     """Return a value that changes whenever the file does."""
     try:
         found = os.stat(path)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return found.st_ino, found.st_ctime_ns, found.st_size
 

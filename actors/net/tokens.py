@@ -147,7 +147,7 @@ def rights_in(grant: str) -> Rights | None:
     invalid too, because it might restrict access."""
     try:
         return check_rights(Rights(**json.loads(base64.urlsafe_b64decode(grant + "==")))) if grant else None
-    except (ValueError, TypeError, RecursionError, UsageError):
+    except ValueError, TypeError, RecursionError, UsageError:
         raise NotAuthorized("the token is damaged, or is from a newer trilogue: copy it again, or ask for a new one") from None
 
 

@@ -8,7 +8,7 @@ import warnings
 
 def warn_caller(message: str, category: type[Warning]) -> None:
     """Issue a warning that is attributed to the first caller outside this package."""
-    # The public way, `skip_file_prefixes`, needs Python 3.12.
+    # `skip_file_prefixes` goes by paths, and the subpackages of an editable installation have no common one.
     frame = inspect.currentframe()
     level = 1
     while frame is not None and _is_internal(str(frame.f_globals.get("__name__"))):

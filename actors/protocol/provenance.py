@@ -104,7 +104,7 @@ def values_of(text: str, form: BodyForm) -> list[Any] | None:
     try:
         values: list[Any]
         values, end = _decode(f"[{text}]")
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
     if end != len(text) + 2:
         return None

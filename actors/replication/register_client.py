@@ -289,7 +289,7 @@ class RegisterClient:
         asks = [partial(ask, link) for link in links]
         try:
             self._voter_sets.learn(await first_response(asks, self._limits.hedge_ms / 1000, at_once=len(asks)))
-        except (Unavailable, Refused):
+        except Unavailable, Refused:
             await asyncio.sleep(self._limits.register_backoff_longest_ms / 1000)
 
     def _everyone(self) -> list[str]:

@@ -379,7 +379,7 @@ class ReplicatedLog:
         """
         try:
             await first_response((self.confirm_epoch, self._confirm_record), self._limits.hedge_ms / 1000)
-        except (Unavailable, Refused):
+        except Unavailable, Refused:
             return False
         return True
 

@@ -67,9 +67,9 @@ class _AsyncioState:
 
 
 def _swap_task(loop: asyncio.AbstractEventLoop | None, task: object) -> object:
-    """Set the thread's current task, and return the previous one. Before Python 3.14, each loop has its own instead."""
+    """Set the thread's current task, and return the previous one."""
     tasks: Any = asyncio.tasks
-    return tasks._swap_current_task(loop, task) if sys.version_info >= (3, 14) and loop is not None else None
+    return tasks._swap_current_task(loop, task) if loop is not None else None
 
 
 _states: dict[object, _AsyncioState] = {}  # by the greenlet of each loop

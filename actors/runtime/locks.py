@@ -99,7 +99,7 @@ def holder_of(path: str | os.PathLike[str]) -> str:
             # now belong to an unrelated process.
             if pid != "-1" and any(_is_same_file(seen, opened) for opened in os.scandir(f"/proc/{pid}/fd")):
                 return f"process {pid}"
-    except (OSError, ValueError):
+    except OSError, ValueError:
         pass
     return "another process"
 

@@ -34,7 +34,7 @@ BUSY_CORES = 0.1  # CPU use, in cores, above which a process is busy
 BUSY_WINDOW_S = 5.0  # interval over which CPU use is averaged
 REUSED_BUFFER_BYTES_MAX = 8 * 1024 * 1024
 FREE_HEAP_BYTES_MAX = 16 * 1024 * 1024  # Free memory at the top of a heap is returned to the kernel above this size.
-_DEFAULT_THRESHOLDS = 700, 2_000  # up to Python 3.12, and from 3.13 on
+_DEFAULT_THRESHOLD = 2_000  # that of Python's youngest generation
 # These parameters are defined in glibc's malloc.h.
 _M_TRIM_THRESHOLD = -1
 _M_MMAP_THRESHOLD = -3
@@ -132,7 +132,7 @@ def rare_collections() -> Iterator[None]:
     Calls leave reference cycles, so the older generations must not wait for ten of these long intervals each.
     """
     before = gc.get_threshold()
-    if is_default := before[0] in _DEFAULT_THRESHOLDS:
+    if is_default := before[0] == _DEFAULT_THRESHOLD:
         gc.set_threshold(NEW_OBJECTS_MAX, 1, 1)
     try:
         yield

@@ -151,7 +151,7 @@ class CallResults:
                 self.waiters.found(lookup, lookup.seqs)
             _ask_to_repeat(connection)
             return []
-        except (Unavailable, Refused):
+        except Unavailable, Refused:
             return lookups
         others, found = list[ResultLookup](), list[tuple[str, int, bytes | None]]()
         for lookup, name in zip(lookups, names, strict=True):
@@ -206,7 +206,7 @@ class CallResults:
                 self.waiters.found(lookup, [seq])
                 _send(connection, [(session, seq, newest.get(seq) or older.get(seq))])
                 await connection.drained()
-        except (Unavailable, Refused):
+        except Unavailable, Refused:
             self.waiters.found(lookup, seqs)  # Drop the failed lookup.
             _ask_to_repeat(connection)
 

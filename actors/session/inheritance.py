@@ -235,7 +235,7 @@ class Inheritance:
         while True:
             try:
                 return await work()
-            except (TrilogueError, Refused):
+            except TrilogueError, Refused:
                 await asyncio.sleep(RETRY_S)
             with contextlib.suppress(TrilogueError, Refused):
                 await self._look()
@@ -246,7 +246,7 @@ class Inheritance:
             _, self._writer = (await self._log.where({"addresses": []})).get("writers", {}).get(self._parent, (0, ""))
         try:
             upto, holders = await self._request(self._writer, MessageType.HOLDERS, self._parent)
-        except (TrilogueError, Refused):
+        except TrilogueError, Refused:
             self._writer = ""
             raise
         self._upto = max(self._upto, upto)
@@ -259,7 +259,7 @@ class Inheritance:
             if found := await self._request(next(iter(self._holders), ""), message_type, self._parent, *items):
                 return found
             raise Unavailable("a store lacks the old log's frames")
-        except (TrilogueError, Refused):
+        except TrilogueError, Refused:
             self._holders = [*self._holders[1:], *self._holders[:1]]
             raise
 

@@ -191,7 +191,7 @@ class MutationRequests:
                 async with asker.connection.turn():
                     stored = await self._partition.headers(mutation.session, answer.seq, len(mutation.bodies))
                 answer = compare_headers(mutation, answer, stored)
-            except (Unavailable, Refused):
+            except Unavailable, Refused:
                 answer = MutationResult(MutationOutcome.UNAVAILABLE)
         self._respond(asker, mutation, answer)
 

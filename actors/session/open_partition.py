@@ -249,7 +249,7 @@ class OpenPartition:
                     pages = await log.ask(MessageType.RECALLS, log.partition, log.committed, wanted)
                 else:
                     pages = [await log.ask(MessageType.RECALL, log.partition, log.committed, *wanted[0])]
-        except (Unavailable, Refused):
+        except Unavailable, Refused:
             return []
         found = [[one for one in map(unpack_record, page) if not isinstance(one, Unnumbered)] for page in pages]
         asker.spend(sum(sum(map(len, one.bodies)) for records in found for one in records if isinstance(one, Run)))

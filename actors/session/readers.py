@@ -298,7 +298,7 @@ class Readers:
                     [page], [self._cached(page) or await self._partition.page(session, after, messages, size_bytes)]
                 )
                 return
-            except (Unavailable, Refused):
+            except Unavailable, Refused:
                 await asyncio.sleep(self._limits.page_again_ms / 1000)
         self._drop(page)
 

@@ -348,7 +348,7 @@ def _cell_from(path: Path, number: int, key: str, data: bytes, crc: int) -> Acce
             match msgpack.unpackb(data, use_list=True, raw=False):
                 case [named, name, promised, accepted, value] if (named, name) == (number, key):
                     return AcceptorCell(Ballot(*promised), Ballot(*accepted), None if value is None else Value(*value))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         pass
     raise _corrupt(path, f"the row for key {key!r} of voter set {number} fails its check")
 

@@ -180,7 +180,7 @@ class Reclaimable:
         """
         try:
             frame = self._journal.read(position)
-        except (Corrupt, Unavailable):
+        except Corrupt, Unavailable:
             return []
         return [(item, size) for item, _, size in items_of(frame)] if only_with in frame else []
 
@@ -255,7 +255,7 @@ class Reclaimable:
     def _may_have_erased(self, index: PartitionIndex, position: Position) -> bool:
         try:
             frame = self._journal.read(position)
-        except (Corrupt, Unavailable):
+        except Corrupt, Unavailable:
             return True
         return not is_compacted(frame) or has_erased(index, frame)
 

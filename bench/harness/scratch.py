@@ -66,7 +66,7 @@ def _remove_leftovers(base: Path) -> None:
             continue  # the directory is still being created, or does not belong to a benchmark
         try:
             lock = lock_directory(directory)
-        except (DirectoryInUse, OSError):
+        except DirectoryInUse, OSError:
             continue
         with contextlib.suppress(TrilogueError):
             if (known := read_run_file(data_run_file(directory / "data"))) is not None:

@@ -107,7 +107,7 @@ def commit() -> str:
         command = ["git", "-C", str(here), "describe", "--always", "--dirty", "--tags"]
         try:
             return subprocess.run(command, capture_output=True, text=True, timeout=10, check=True).stdout.strip()
-        except (OSError, subprocess.SubprocessError):
+        except OSError, subprocess.SubprocessError:
             pass
     try:
         return f"trilogue {metadata.version('trilogue')}"

@@ -66,7 +66,7 @@ class Parent:
         """Send an object to the parent immediately. Exits this process if the parent has died."""
         try:
             self._pipe.send(report)
-        except (BrokenPipeError, ConnectionResetError):
+        except BrokenPipeError, ConnectionResetError:
             os._exit(1)
 
     async def receive(self) -> Any:
@@ -83,7 +83,7 @@ class Parent:
     def _read(self) -> Any:
         try:
             return self._pipe.recv()
-        except (EOFError, ConnectionResetError):
+        except EOFError, ConnectionResetError:
             os._exit(1)
 
     @property
@@ -132,7 +132,7 @@ class BenchSubprocess:
         while not self.ended and self._pipe.poll(wait_s):
             try:
                 report = self._pipe.recv()
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 self.ended = True
                 raise Unavailable(f"a benchmark subprocess exited early ({self._exit_reason()}): see above") from None
             if isinstance(report, SubprocessResult):

@@ -153,7 +153,7 @@ async def _ensure_stream(ports: Sequence[int]) -> tuple[int, str] | None:
             stream = client.jetstream(timeout=RETRY_TIMEOUT_S)
             await stream.add_stream(name=STREAM, subjects=[f"{STREAM}.*"], num_replicas=limits.COPIES, **options)
             cluster, version = (await stream.stream_info(STREAM)).cluster, client.connected_server_version
-    except (Error, OSError):
+    except Error, OSError:
         return None
     if not cluster.leader or not all(replica.current for replica in cluster.replicas):
         return None

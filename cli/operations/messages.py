@@ -215,7 +215,7 @@ async def is_pattern(system: LocatedSystem, text: str) -> bool:
     async with client_of(system) as client:
         try:
             return not (await client.heads([text]))[text]
-        except (Forbidden, InvalidSession):
+        except Forbidden, InvalidSession:
             return True
 
 
@@ -319,5 +319,5 @@ def default_sender(system: LocatedSystem) -> str:
         return system.trust.rights.name
     try:
         return getpass.getuser()
-    except (OSError, KeyError):
+    except OSError, KeyError:
         return "cli"

@@ -192,7 +192,7 @@ def _read(data: Path) -> list[RememberedApp]:
         ]
     except FileNotFoundError:
         return []
-    except (OSError, ValueError, TypeError, KeyError):
+    except OSError, ValueError, TypeError, KeyError:
         raise DirectoryUnusable(f"the system is up, but {data / FILE} is damaged: give --app again") from None
 
 

@@ -33,7 +33,7 @@ def _is_output_private() -> bool:
     """Return whether the output is a terminal, a pipe or a private file. systemd's journal is a socket."""
     try:
         mode = os.fstat(sys.stdout.fileno()).st_mode
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return sys.stdout.isatty() or stat.S_ISFIFO(mode) or (stat.S_ISREG(mode) and not mode & 0o077)
 

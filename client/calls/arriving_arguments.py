@@ -45,7 +45,7 @@ class ArrivingArguments:
                 if is_complete:
                     data = self._data.getvalue()
                     self._arguments[self._name] = data.decode() if self._is_text else data
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             self._arguments = None
 
     def getvalue(self) -> Arguments | None:

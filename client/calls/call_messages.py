@@ -100,7 +100,7 @@ def unpack_call(body: bytes) -> CallMessage | None:
     """Decode a message body, or return None if it is not a call."""
     try:
         items = msgpack.unpackb(body)
-    except (ValueError, TypeError, msgpack.UnpackException):
+    except ValueError, TypeError, msgpack.UnpackException:
         return None
     if type(items) is not list or (count := len(items)) < CALL_ITEMS_MIN:
         return None

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Generic, NamedTuple, Protocol
-
-from typing_extensions import TypeVar
+from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 
 from trilogue.actors.protocol.ids import check_key
 from trilogue.client.calls.call_messages import OutgoingCall, check_name

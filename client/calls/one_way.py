@@ -5,9 +5,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from datetime import datetime
-from typing import Any, Final, Generic, NoReturn, ParamSpec, Protocol, Self
-
-from typing_extensions import TypeVar
+from typing import Any, Final, Generic, NoReturn, ParamSpec, Protocol, Self, TypeVar
 
 from trilogue.actors.protocol.errors import UsageError
 from trilogue.client.calls.call_messages import SCHEDULE, SEND, UNSCHEDULE, Arguments, OutgoingCall, ReplyTarget, check_name

@@ -51,9 +51,9 @@ async def original_body(
                     return found[0].body if original is stored else detached(original)
                 if original is not None:
                     raise conflict
-    except (Forbidden, HistoryTrimmed, MessageTooLarge):
+    except Forbidden, HistoryTrimmed, MessageTooLarge:
         pass  # The arguments cannot be compared.
-    except (TimeoutError, Unavailable):
+    except TimeoutError, Unavailable:
         why = "could not be compared with this one in time, and may still run: is a worker running?"
         raise CallTimeout(f"the earlier call to {session!r} with this key {why}") from None
     if (call := whole_call(body)) is not None:

@@ -133,7 +133,7 @@ def unix_time_us(name: str, time: object) -> int:
 def _zone(name: str) -> Any:
     try:
         return UTC if name == "UTC" else ZoneInfo(name)
-    except (KeyError, ValueError, TypeError, OSError):
+    except KeyError, ValueError, TypeError, OSError:
         raise UsageError(f"timezone={name!r} is unknown: pass an IANA name, such as 'Europe/Paris'") from None
 
 

@@ -88,7 +88,7 @@ async def last_before(history: History, name: str, seq: int, upto: int) -> tuple
     return low, highest
 
 
-async def pages(history: History, name: str, after: int, upto: int) -> AsyncGenerator[tuple[int, list[bytes]], None]:
+async def pages(history: History, name: str, after: int, upto: int) -> AsyncGenerator[tuple[int, list[bytes]]]:
     """Yield the untrimmed messages with `after` < number <= `upto` in pages, each after its last number."""
     while after < upto:
         try:

@@ -92,7 +92,7 @@ class PartitionAccess:
                     return [*found.values()][: [*found].index(runs[-1].session) + 1]
         return [*found.values()]
 
-    async def pages(self, *spans: SeqRange) -> AsyncGenerator[list[Run], None]:
+    async def pages(self, *spans: SeqRange) -> AsyncGenerator[list[Run]]:
         """Yield all untrimmed runs of these ranges, in one list for each `read`. The ranges must be in distinct sessions."""
         unread = [span for span in spans if span.after < span.upto]
         while unread:
@@ -103,7 +103,7 @@ class PartitionAccess:
             if found[-1] and (after := page[-1].first_seq + len(page[-1].bodies) - 1) < last.upto:
                 unread.insert(0, last._replace(after=after))
 
-    async def runs(self, *spans: SeqRange) -> AsyncGenerator[Run, None]:
+    async def runs(self, *spans: SeqRange) -> AsyncGenerator[Run]:
         """Yield the runs of `pages` one at a time."""
         async for page in self.pages(*spans):  # It holds nothing between its pages, so it needs no closing.
             for run in page:
@@ -188,7 +188,7 @@ class PartitionAccess:
         """Write message `number` of an internal session, unless that number is taken. Return True on success."""
         try:
             await self.writes.write(session, sender_of(WRITER), number, body, layout=self.layout)
-        except (ConflictingRetry, NumberTooHigh):
+        except ConflictingRetry, NumberTooHigh:
             return False
         return True
 
@@ -235,7 +235,7 @@ class PartitionAccess:
         found = zip(sessions, await self.newest(sessions), strict=True)
         return {session.removeprefix(CHECKPOINTS).rpartition("~")[0]: body != REMOVED for session, (_, body) in found}
 
-    async def named(self, prefix: str, above: str = "", *, reserved: bool = True) -> AsyncGenerator[SessionBounds, None]:
+    async def named(self, prefix: str, above: str = "", *, reserved: bool = True) -> AsyncGenerator[SessionBounds]:
         """Yield the sessions whose names are `prefix` plus a suffix, and sort after `above`.
 
         `$trilogue/` sessions are omitted unless `reserved`.
@@ -247,7 +247,7 @@ class PartitionAccess:
                     return
                 yield bounds
 
-    async def with_messages(self, prefix: str, size: int) -> AsyncGenerator[list[SessionBounds], None]:
+    async def with_messages(self, prefix: str, size: int) -> AsyncGenerator[list[SessionBounds]]:
         """Yield those sessions of `named` that have untrimmed messages, in lists of at most `size`."""
         page: list[SessionBounds] = []
         async with aclosing(self.named(prefix)) as sessions:

@@ -81,7 +81,7 @@ def buffers_in(packed: bytes, stream: range) -> list[ColumnBuffer]:
                 if body + offset < done or (done := body + offset + size) > min(at, stream.stop) or len(buffers) >= BUFFERS_MAX:
                     return []
                 buffers.append(ColumnBuffer(range(body + offset, done), lengths))
-    except (struct.error, OverflowError):
+    except struct.error, OverflowError:
         return []
     return buffers
 

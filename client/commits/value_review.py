@@ -86,7 +86,7 @@ async def classes_with_values(access: PartitionAccess, classes: Collection[str])
     return [markers[marker] for marker, head in (await access.heads(markers)).items() if head]
 
 
-def value_pages(access: PartitionAccess, prefix: str) -> AsyncGenerator[list[SessionBounds], None]:
+def value_pages(access: PartitionAccess, prefix: str) -> AsyncGenerator[list[SessionBounds]]:
     """Yield the sessions of the stored values with this prefix."""
     return access.with_messages(prefix, PAGE_VALUES_MAX)
 
@@ -161,7 +161,7 @@ class _ActorReview:
         waiting = await self.waiting()
         try:
             scheduled = await self._scheduled()
-        except (Unavailable, UsageError):  # Timers that are changing or lost must not hold up the review of other actors.
+        except Unavailable, UsageError:  # Timers that are changing or lost must not hold up the review of other actors.
             return {one.bounds.session: TEMPORARY for one in values}
         in_failures: dict[bytes, tuple[str, int]] = {}
         for names, number, _ in self._commits:
@@ -282,7 +282,7 @@ async def _is_unsent(access: PartitionAccess, header: ValueHeader, holder: str, 
     return False
 
 
-async def _runs(access: PartitionAccess, session: str, after: int, upto: int) -> AsyncGenerator[Run, None]:
+async def _runs(access: PartitionAccess, session: str, after: int, upto: int) -> AsyncGenerator[Run]:
     """Yield the untrimmed runs with `after` < seq <= `upto`."""
     while after < upto:
         try:

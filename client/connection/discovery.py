@@ -173,7 +173,7 @@ def _read_run_file(path: Path | None) -> dict[str, Any] | None:
         return None
     try:
         run = json.loads(read_text(path))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     match run:
         case {"addresses": [str(), *_] as addresses, "token_file": str()} if all(isinstance(a, str) for a in addresses):
@@ -215,7 +215,7 @@ async def from_ray() -> DiscoveredSystem | None:
     try:
         async with asyncio.timeout(RECHECK_S_MAX if namespace in _known else RAY_ANSWER_S):
             where = await first_response((partial(ask, name) for name in SUPERVISORS), RAY_HEDGE_S)
-    except (Unavailable, TimeoutError):
+    except Unavailable, TimeoutError:
         return None if absent == {*SUPERVISORS} else _known.get(namespace)
     match where:
         case {"addresses": [_, *_] as addresses, "token": str(token)}:

@@ -269,7 +269,7 @@ class PartitionLink:
             response = await connection.request(message_type, *items, timeout_ms=self._timeout_ms(deadline))
         except Refused as refused:
             raise self._error_of(connection, refused) from None
-        except (asyncio.CancelledError, Unavailable):
+        except asyncio.CancelledError, Unavailable:
             if message_type in READS:
                 self._abandoned.add(connection)
             raise
@@ -684,7 +684,7 @@ class PartitionLink:
     async def _ping(self, connection: Connection) -> None:
         try:
             await connection.request(MessageType.PING, timeout_ms=self._limits.pong_ms + self._limits.link_tick_ms)
-        except (Unavailable, Refused):
+        except Unavailable, Refused:
             return
         if connection is self.connection:
             self._heard_at = self._loop.time()

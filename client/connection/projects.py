@@ -142,7 +142,7 @@ def _is_running(run: dict[str, Any], runs: dict[Path, dict[str, Any]]) -> bool:
             socket.create_connection((host.strip("[]"), int(port)), PROBE_S).close()
         except TimeoutError:
             return True  # It may only be overloaded.
-        except (OSError, ValueError, OverflowError):
+        except OSError, ValueError, OverflowError:
             continue
         return True
     return False

@@ -121,7 +121,7 @@ class Batches:
         try:
             batch = [(body, pack_headers(trace | unpack_headers(packed))) for body, packed in mutation.batch]
             return check_batch(mutation._replace(batch=batch), self._links.limits)
-        except (InvalidHeaders, MessageTooLarge):
+        except InvalidHeaders, MessageTooLarge:
             return mutation
 
     async def _store(self, mutation: Mutation, sender: str, key: str | None) -> list[Ack]:

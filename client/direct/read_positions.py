@@ -68,7 +68,7 @@ class MemberPositions:
         self.upto += 1
         try:
             update = json.loads(body)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             return
         for session, seq in update.items() if isinstance(update, dict) else ():
             if not session and isinstance(seq, dict):

@@ -264,7 +264,7 @@ async def _body_after(history: History, name: str, after: int) -> bytes:
     return b""
 
 
-async def _pipelined(requests: Iterable[Coroutine[Any, Any, T]], at_once_max: int) -> AsyncGenerator[T, None]:
+async def _pipelined(requests: Iterable[Coroutine[Any, Any, T]], at_once_max: int) -> AsyncGenerator[T]:
     """Begin the requests in order, up to `at_once_max` at a time, and yield their results in order."""
     running: deque[asyncio.Task[T]] = deque()
     try:

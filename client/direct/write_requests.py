@@ -118,7 +118,7 @@ class Writes:
             call = _Call([session, sender_id_of(sender, SHARED_ID), n, [time_ns() // 1000], *columns])
         try:
             return await self.write(session, sender, n, content, call=call)
-        except (Unavailable, asyncio.CancelledError):
+        except Unavailable, asyncio.CancelledError:
             self._unanswered.append((wanted or arguments(), call))
             raise
 

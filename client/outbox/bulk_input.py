@@ -81,7 +81,7 @@ def _read_pairs(messages: Iterable[tuple[str, bytes]], limits: Limits) -> tuple[
     for position, message in enumerate(messages):
         try:
             session, body = message
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             raise _no_pair(message, position) from None
         if type(body) is not bytes or len(body) > limits.body_bytes_max:
             if isinstance(message, Mapping | str | bytes):  # Its two keys, characters or bytes were unpacked.

@@ -287,7 +287,7 @@ class OutboxFile:
         """Recreate the removed file, and return whether that worked. A failure is raised only if the file held messages."""
         try:
             self._recreate()
-        except (TrilogueError, sqlite3.Error, OSError):
+        except TrilogueError, sqlite3.Error, OSError:
             if self._database.execute("SELECT 1 FROM batches").fetchone():
                 raise
             return False

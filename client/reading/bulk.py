@@ -299,7 +299,7 @@ class PartitionStores:
             heard[address] = routes.heard(address)
             try:
                 return address, await routes.ask(address, *request)
-            except (Unavailable, Refused):
+            except Unavailable, Refused:
                 self._failed.add(address)
                 del heard[address]
                 raise
@@ -357,7 +357,7 @@ class BulkReader:
 
     async def sessions(
         self, stores: PartitionStores, above: str = "", *, reserved: bool = False
-    ) -> AsyncGenerator[SessionBounds, None]:
+    ) -> AsyncGenerator[SessionBounds]:
         """Yield the non-empty sessions of a partition whose names sort after `above`, in name order.
 
         Sessions that are created during the scan may be missing. `$trilogue/` sessions are included only with `reserved`.
@@ -433,7 +433,7 @@ class BulkReader:
 
     async def runs(
         self, stores: PartitionStores, spans: AsyncIterator[SeqRange], *, passes_over_gone: bool = False
-    ) -> AsyncGenerator[list[Run], None]:
+    ) -> AsyncGenerator[list[Run]]:
         """Yield the runs of all seq ranges in order, about a page at a time. Sessions must be in the partition of `stores`.
 
         Raises `HistoryTrimmed` for trimmed messages unless `passes_over_gone` is set.

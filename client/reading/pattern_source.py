@@ -180,7 +180,7 @@ class PatternSource:
         stores = self._bulk.stores_of(self._log, self._host)
         return await stores.ask(_origin_of, MessageType.ORIGIN)
 
-    async def stored(self, span: LogSpan) -> AsyncGenerator[PatternPage[Run], None]:
+    async def stored(self, span: LogSpan) -> AsyncGenerator[PatternPage[Run]]:
         """Read the frames of `span` from a store, and yield the matching runs in pages."""
         position = span.start
         while position.frame < span.last:
@@ -189,7 +189,7 @@ class PatternSource:
             entries = unpacked_entries(page.entries)
             yield page._replace(entries=[(*at, one if type(one) is not list else run_of(one)) for *at, one in entries])  # type: ignore[misc]
 
-    async def stored_pages(self, span: LogSpan, last_mark: Mark) -> AsyncGenerator[PackedPage, None]:
+    async def stored_pages(self, span: LogSpan, last_mark: Mark) -> AsyncGenerator[PackedPage]:
         """Read the frames of `span` from a store, and yield at least one page. `last_mark` must vouch for `span.last`."""
 
         def request(position: LogPosition, changes: ChangePosition | None) -> asyncio.Task[PackedPage]:
@@ -207,7 +207,7 @@ class PatternSource:
     def _query(self, position: LogPosition, changes: ChangePosition | None) -> PageQuery:
         return PageQuery(position, self._filters, self._size_bytes, changes)
 
-    async def next_pages(self, span: LogSpan, known: Mark) -> AsyncGenerator[PackedPage, None]:
+    async def next_pages(self, span: LogSpan, known: Mark) -> AsyncGenerator[PackedPage]:
         """Yield one or more pages after `span.start`, whose mark is `known`. Wait for at most `feed_wait_ms` for a message."""
         link = self._links.link(self._log)
         query = self._query(span.start, span.changes)

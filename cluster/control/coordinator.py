@@ -160,7 +160,7 @@ class Coordinator:
                 MessageType.WHERE, state.addresses, timeout_ms=state.limits.supervisor_silent_ms
             )
             epochs = {int(partition): int(epoch) for partition, (epoch, _) in response["writers"].items()}
-        except (Unavailable, Refused, TypeError, ValueError, KeyError, AttributeError):
+        except Unavailable, Refused, TypeError, ValueError, KeyError, AttributeError:
             return False
         self.handle(assignment.StoreEpochsEvent(name, epochs, state.now_ms()))
         return True
@@ -180,7 +180,7 @@ class Coordinator:
                 if status["partition"] != partition_number(log) or not is_open or not status["ranges"]:
                     return None
                 needed |= {str(store) for _, stores in status["ranges"] for store in stores}
-            except (Unavailable, Refused, TypeError, ValueError, KeyError):
+            except Unavailable, Refused, TypeError, ValueError, KeyError:
                 return None
         self.all_open_s = self._state.clock()
         return needed
@@ -203,7 +203,7 @@ class Coordinator:
             status = await connection.request(MessageType.STATUS)
             is_its_writer = (status["partition"], status["generation"]) == (partition_number(log), generation_of(log))
             return bool(is_its_writer and len(status["ranges"]) == 1 and status["whole_copies"] >= copies)
-        except (Unavailable, Refused, TypeError, KeyError, AttributeError):
+        except Unavailable, Refused, TypeError, KeyError, AttributeError:
             return False
 
     async def is_needed(self, store: str) -> bool:

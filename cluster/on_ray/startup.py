@@ -525,7 +525,7 @@ def call_actor(actor: Any, *methods: str) -> list[Any] | None:
         calls = [getattr(actor, method).remote() for method in methods]
         found: list[Any] = ray.get(calls, timeout=DEFAULT_LIMITS.ray_answer_ms / 1000)
         return found
-    except (ray.exceptions.GetTimeoutError, ray.exceptions.ActorUnavailableError):
+    except ray.exceptions.GetTimeoutError, ray.exceptions.ActorUnavailableError:
         return None
 
 

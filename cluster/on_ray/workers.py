@@ -168,7 +168,7 @@ class WorkerActor:
         """Return how the worker was made, or None if it does not say."""
         try:
             found = ray.get(self._handle.origin.remote(), timeout=DEFAULT_LIMITS.ray_answer_ms / 1000)
-        except (AttributeError, ray.exceptions.RayError):  # Ray restarts an actor with the class that it was created with.
+        except AttributeError, ray.exceptions.RayError:  # Ray restarts an actor with the class that it was created with.
             return None
         group = self.name.removeprefix(WORKERS).rsplit("/", 2)[0]
         blueprint = Blueprint(group, self._namespace, found["code"], found["options"], found["system"])

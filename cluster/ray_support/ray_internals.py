@@ -21,7 +21,7 @@ def private_name(module: str, name: str, loss: str) -> Any:
         return None
     try:
         return attrgetter(name)(sys.modules.get(module) or import_module(module))
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         warn_of_missing(f"{module}.{name}", loss)
         return None
 

@@ -97,7 +97,7 @@ def _same_code(first: Group, second: Group) -> bool:
     try:
         return _identity_of_group(first) == _identity_of_group(second)
     # The comparison fails if a handler's closure has an unset variable, or a value such as an array whose `==` is not a bool.
-    except (ValueError, TypeError, RuntimeError):
+    except ValueError, TypeError, RuntimeError:
         return False
 
 

@@ -158,7 +158,7 @@ def decode_manifest(content: bytes, name: str) -> BackupManifest:
         earlier = tuple(KeptState(*map(_frozen, state)) for state in fields.get("earlier", ()))
         known = {key: _frozen(fields[key]) for key in BackupManifest._fields if key in fields}
         return BackupManifest(**known)._replace(logs=tuple(map(_log_of, fields["logs"])), earlier=earlier)
-    except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+    except ValueError, KeyError, TypeError, AttributeError, RecursionError:
         raise Corrupt(f"{name} is damaged: it is not a whole manifest") from None
 
 

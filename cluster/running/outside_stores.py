@@ -75,7 +75,7 @@ def _is_copy(record: ClusterRecord, data: Path) -> bool:
     if (noted := _noted_in(data)) is None:
         try:  # The directory has had no start with these stores that noted its home.
             noted = now._replace(witness=(data / FINGERPRINT).read_text())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return False
     if former_directory(record, data) is not None:
         return True
@@ -92,7 +92,7 @@ def _noted_in(data: Path) -> Home | None:
     try:
         fields = json.loads((data / HOME).read_bytes())
         return Home(str(fields["path"]), fields["file_system"], str(fields["witness"]))
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return None
 
 

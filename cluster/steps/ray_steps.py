@@ -179,7 +179,7 @@ class _StepOnRay:
             assignment, metadata = result
             assignment.add_done_callback(functools.partial(_check_sending, request))
             future = request.begin(assignment, metadata.call_method, lambda: self._is_cancelled and not is_clean_up)
-        except (AttributeError, TypeError, ValueError):
+        except AttributeError, TypeError, ValueError:
             _warn_of_unowned("its handles return something unknown", "requests to Serve")
             return result
         self._add(_Submission(self._run.name, request, False, is_clean_up, sys.exception() is not None))
@@ -220,7 +220,7 @@ def _hooked_ray() -> Any:
         try:
             cls = getattr(getattr(ray, module), name)
             cls._remote = _reporting(cls._remote, is_task=is_task)
-        except (AttributeError, TypeError):
+        except AttributeError, TypeError:
             _warn_of_unowned(f"its ray.{module}.{name}._remote cannot be wrapped", _kind(is_task))
     after_import(_SERVE_HANDLES, _hook_serve)
     return ray

@@ -194,7 +194,7 @@ def copies_of(partition: int, index: int, crc: int, stores: list[ScannedStore]) 
             frame = store.medium.read(*position)
             if header_of(frame, position.size).header_crc == link.crc:
                 yield frame
-        except (Corrupt, ProtocolError):
+        except Corrupt, ProtocolError:
             continue
 
 

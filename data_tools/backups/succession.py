@@ -63,6 +63,6 @@ async def _is_served_at(address: str, previous: BackupManifest, system: LocatedS
     try:
         async with asyncio.timeout(PROBE_WAIT_S), connection_to(address, system.trust) as actor:
             found = actor.peer_info.get("cluster"), actor.peer_info.get("restore")
-    except (TimeoutError, TrilogueError):
+    except TimeoutError, TrilogueError:
         return False
     return found == (previous.record.cluster, previous.record.restore_id)

@@ -59,7 +59,7 @@ from trilogue.data_tools.export.sessions import read_session_page
 from trilogue.data_tools.export.state_files import read_part
 from trilogue.data_tools.export.target import ExportTarget
 
-Parts = AsyncGenerator[pa.Table, None]
+Parts = AsyncGenerator[pa.Table]
 BATCH_ROWS: Final = 16 * 1024
 
 

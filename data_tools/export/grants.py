@@ -124,6 +124,6 @@ def read_grants(target: ExportTarget, path: str) -> list[GrantsOfMember]:
             grants_session(one.member)
             for session in one.levels:
                 check_grantable(session)
-    except (ValueError, zlib.error, msgpack.UnpackException, UsageError):
+    except ValueError, zlib.error, msgpack.UnpackException, UsageError:
         raise pa.ArrowInvalid("it has no valid grants") from None
     return members

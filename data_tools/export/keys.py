@@ -86,6 +86,6 @@ def read_keys(target: ExportTarget, path: str) -> list[ExportedKey]:
         keys = _SHAPE.validate_python(msgpack.unpackb(zlib.decompress(data)))
         for one in keys:
             check_key(one.key)
-    except (ValueError, zlib.error, msgpack.UnpackException, UsageError):
+    except ValueError, zlib.error, msgpack.UnpackException, UsageError:
         raise pa.ArrowInvalid("it has no valid keys") from None
     return keys

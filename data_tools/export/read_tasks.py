@@ -85,7 +85,7 @@ def read(part: AnyPart, columns: list[str], *, is_retry: bool, limits: Limits = 
         yield block.select(columns)
 
 
-async def _blocks(part: AnyPart, is_retry: bool, limits: Limits) -> AsyncGenerator[pa.Table, None]:
+async def _blocks(part: AnyPart, is_retry: bool, limits: Limits) -> AsyncGenerator[pa.Table]:
     cutter = Cutter(limits)
     async with Client(address=part.address, token=part.token, tls=part.tls) as client:
         pages = _ranges(client, part, is_retry) if isinstance(part, Part) else _span(client, part, is_retry)
@@ -126,9 +126,9 @@ async def _ranges(client: Client, part: Part, is_retry: bool) -> AsyncIterator[l
             return
 
 
-async def _merged(sources: list[AsyncGenerator[list[Item], None]], key: Callable[[Item], Any]) -> AsyncIterator[list[Item]]:
+async def _merged(sources: list[AsyncGenerator[list[Item]]], key: Callable[[Item], Any]) -> AsyncIterator[list[Item]]:
     """Merge sorted pages into sorted, non-empty pages. No two sources may have the same key."""
-    unread: dict[AsyncGenerator[list[Item], None], list[Item]] = {source: [] for source in sources}
+    unread: dict[AsyncGenerator[list[Item]], list[Item]] = {source: [] for source in sources}
     try:
         while True:
             for source in [*unread]:
@@ -155,7 +155,7 @@ async def _entries(client: Client, part: SpanPart) -> AsyncIterator[list[Entry]]
     """Yield the entries of the task's span in the order of the log for which it was planned (rule 4)."""
     span = part.span
 
-    async def of_log(log: int, span: LogSpan) -> AsyncGenerator[list[Entry], None]:
+    async def of_log(log: int, span: LogSpan) -> AsyncGenerator[list[Entry]]:
         source = source_of(client, log, part.host or None)
         await source.span(LogPosition(span.last))  # This fails if a restore has shortened the log since the plan was made.
         async for page in source.stored(span):
@@ -228,7 +228,7 @@ class Cutter:
         return pa.Table.from_batches([columns.batch(columns.cut())]).cast(PLAIN)
 
 
-def _prefetched(source: Callable[[], AsyncGenerator[pa.Table, None]]) -> Iterator[pa.Table]:
+def _prefetched(source: Callable[[], AsyncGenerator[pa.Table]]) -> Iterator[pa.Table]:
     """Run an async generator on its own thread, and yield its blocks. The generator stays one block ahead (rule 3)."""
     ready: SimpleQueue[pa.Table | BaseException | None] = SimpleQueue()
     taken = asyncio.Semaphore(1)

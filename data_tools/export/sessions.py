@@ -117,7 +117,7 @@ def read_session_page(target: ExportTarget, path: str) -> SessionPage:
             check_writable(one.name)
             if not 0 <= one.properties.after < one.first_seq <= one.last_seq + 1:
                 raise ValueError(one.name)
-    except (ValueError, zlib.error, msgpack.UnpackException, UsageError):
+    except ValueError, zlib.error, msgpack.UnpackException, UsageError:
         raise pa.ArrowInvalid("it has no valid description") from None
     return page
 

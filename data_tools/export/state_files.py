@@ -118,6 +118,6 @@ def read_stream(target: ExportTarget, paths: Iterable[str], kind: type[Item]) ->
         unpacker.feed(read_part(target, path))
         try:
             items = [shape.validate_python(item[: len(kind._fields)]) for item in unpacker]
-        except (ValueError, TypeError, msgpack.UnpackException):
+        except ValueError, TypeError, msgpack.UnpackException:
             raise pa.ArrowInvalid(f"{path} has no valid states") from None
         yield items

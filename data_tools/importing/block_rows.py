@@ -173,6 +173,6 @@ def _headers(value: Any) -> dict[str, str]:
         headers = {name: text for name, text in dict(value).items() if text is not None}
         if not all(isinstance(one, str) for pair in headers.items() for one in pair):
             raise TypeError
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ValueError(f"headers is {short(value)}: it must map text to text") from None
     return headers if isinstance(value, Map) else dict(sorted(headers.items()))

@@ -44,7 +44,7 @@ def packed_headers(value: Any, kept: Mapping[str, str]) -> tuple[bytes, bytes | 
         raise
     except UnicodeDecodeError:
         raise ValueError("a header is binary, but must be text: encode it, or ignore all with --column headers=") from None
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         fix = "write an object or a list of names and values, or ignore it with --column headers="
         raise ValueError(f"headers is {short(value)}: {fix}") from None
     headers = dict(pairs)

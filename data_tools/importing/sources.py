@@ -117,7 +117,7 @@ class InputSource:
         for entry in manifest.files:
             try:
                 yield from deletions_in(read_ranges(target, entry)).items()
-            except (OSError, pa.ArrowInvalid):
+            except OSError, pa.ArrowInvalid:
                 self._findings.note("some of the export's metadata is unreadable, so its deleted sessions are not all known")
 
     def _begin(self, name: str, *, is_alone: bool, partition: dict[str, str | None] | None = None) -> Reading:

@@ -103,7 +103,7 @@ class TimeReader:
             fix = str(unclear)
             if formats := [*map(repr, _formats_of(str(value).strip()))][:2]:
                 fix += f", so give its --time-format, such as {' or '.join(formats)}"
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             if self._format is not None:
                 fix = f"correct it, or the --time-format {self._format!r}"
         if not 0 <= time_us < TIME_END_US:
@@ -124,7 +124,7 @@ class TimeReader:
                 return None
             if not has_zone and (times := self._in_zone(times)) is None:
                 return None
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             return None
         return times.tolist() if times.min() >= 0 and times.max() <= time_ns() // 1000 else None
 
@@ -236,7 +236,7 @@ def _keeps_all_fields(time_format: str) -> bool:
     """Return whether a time comes back from this format, up to some field. `strptime` silently drops what it cannot use."""
     try:
         found = _formatted(datetime(*_PROBE, tzinfo=UTC).strftime(time_format), time_format).timetuple()[:6]
-    except (ValueError, re.error):
+    except ValueError, re.error:
         return False
     is_prefix = any(found == (*_PROBE[:kept], *(0, 1, 1, 0, 0, 0)[kept:]) for kept in range(1, 7))
     return is_prefix and ("%p" not in time_format or "%I" in time_format)

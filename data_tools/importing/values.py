@@ -84,7 +84,7 @@ def body_of(body: Any, encoded: Any, to_json: Callable[[Any], str] = json_of) ->
             raise ValueError("the row has both a body and a body_base64: keep one")
         try:
             return b64decode(encoded, validate=True)
-        except (binascii.Error, TypeError, ValueError):
+        except binascii.Error, TypeError, ValueError:
             raise ValueError(f"body_base64 is {short(encoded)}, which is not Base64") from None
     if body is None or isinstance(body, bytes):
         return body

@@ -116,7 +116,7 @@ async def release_kept(access: PartitionAccess, names: GroupSessionNames, awaite
 async def _review(
     access: PartitionAccess,
     name: str,
-    pages: AsyncGenerator[tuple[int, list[list[KeptOutcome]]], None],
+    pages: AsyncGenerator[tuple[int, list[list[KeptOutcome]]]],
     after: int,
     failed: _FailedCallers,
 ) -> None:
@@ -154,7 +154,7 @@ async def _replace(access: PartitionAccess, name: str, upto: int, messages: list
 
 async def _pages(
     access: PartitionAccess, name: str, after: int, upto: int
-) -> AsyncGenerator[tuple[int, list[list[KeptOutcome]]], None]:
+) -> AsyncGenerator[tuple[int, list[list[KeptOutcome]]]]:
     """Yield the untrimmed messages with `after` < seq <= `upto` in pages, each after its last seq."""
     async for runs in access.pages(SeqRange(name, after, upto)):
         after = runs[-1].first_seq + len(runs[-1].bodies) - 1

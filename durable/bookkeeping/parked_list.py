@@ -30,7 +30,7 @@ async def commits_of(access: PartitionAccess, names: GroupSessionNames, sessions
 
 async def each_commit(
     access: PartitionAccess, names: GroupSessionNames, sessions: Sequence[str]
-) -> AsyncGenerator[tuple[str, HandlerCommit], None]:
+) -> AsyncGenerator[tuple[str, HandlerCommit]]:
     """Yield the items of `commits_of` for any number of sessions."""
     for at in range(0, len(sessions), PAGE_SESSIONS):
         for item in (await commits_of(access, names, sessions[at : at + PAGE_SESSIONS])).items():
@@ -43,7 +43,7 @@ async def _parked_among(access: PartitionAccess, names: GroupSessionNames, sessi
 
 async def read_from_both_ends(
     access: PartitionAccess, names: GroupSessionNames, page_entries: int
-) -> AsyncGenerator[tuple[list[str], int], None]:
+) -> AsyncGenerator[tuple[list[str], int]]:
     """Yield the listed sessions in pages, each with the number of entries that are still unread.
 
     Half of a page comes from the oldest entries, and half from the newest. Some sessions may have resumed, or may repeat.

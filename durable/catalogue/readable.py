@@ -86,7 +86,7 @@ def schedule_text(call: CallMessage) -> str:
     try:
         schedule = schedule_of(call.detail)
         at = None if schedule.at_us == UNSET else datetime.fromtimestamp(schedule.at_us / 1e6, UTC)
-    except (UsageError, ValueError, OverflowError):
+    except UsageError, ValueError, OverflowError:
         return "an invalid schedule"
     parts = (
         schedule.name and f"name {schedule.name}",

@@ -44,7 +44,7 @@ def resource_in(resources: Resources, set_up: object) -> Any:
     """Return a resource's value, or raise `UsageError`."""
     try:
         return resources[set_up]  # type: ignore[index]
-    except (KeyError, TypeError):
+    except KeyError, TypeError:
         for known, value in resources.items():  # The worker keeps its resource if a notebook defines the function again.
             if callable(set_up) and _has_same_name(known, set_up):
                 return value

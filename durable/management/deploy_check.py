@@ -154,7 +154,7 @@ class _PartitionCheck:
                 work = [(session, one, messages.get(session)) for session, one in commits.items()]
                 await for_each(work, lambda one: self._check(*one), TRIALS_AT_ONCE_MAX)
 
-    async def _pages(self, deployed_classes: Iterable[str]) -> AsyncGenerator[list[str], None]:
+    async def _pages(self, deployed_classes: Iterable[str]) -> AsyncGenerator[list[str]]:
         """Yield each session that may have an unfinished event once, also if the new code has no handler for it."""
         access, names, handlers = self._access, self._names, self._group.handlers
         [(_, body)] = await access.newest([names.checkpoints])
@@ -199,7 +199,7 @@ class _PartitionCheck:
                     found = found._replace(detail=f"{found.detail}\nIt is running a step: accept the reason again later.")
                     break
                 self._accepted.add(session)
-            except (_Outdated, CommitConflict):
+            except _Outdated, CommitConflict:
                 found = _Finding("a worker keeps changing the call, so it could not be tried", "Repeat the check.")
             _, commit = await self._access.newest_commit(self._names, session)
             message = (await self._next_messages({session: commit})).get(session)

@@ -74,7 +74,7 @@ async def ids(client: Client, selection: Selection) -> list[str]:
     return sorted([selection.id_of(session) async for page in pages(client, selection) for session in page])
 
 
-async def pages(client: Client, selection: Selection) -> AsyncGenerator[Page, None]:
+async def pages(client: Client, selection: Selection) -> AsyncGenerator[Page]:
     """Yield the selected sessions that have a state, partition by partition and in name order within each."""
     parts, group = parts_of(client), selection.group.name
     size = PAGE_SESSIONS_FIRST
@@ -104,9 +104,7 @@ async def _take(sessions: AsyncIterator[str], count: int) -> list[str]:
     return taken
 
 
-async def _sessions(
-    access: PartitionAccess, names: GroupSessionNames, selection: Selection, above: str
-) -> AsyncGenerator[str, None]:
+async def _sessions(access: PartitionAccess, names: GroupSessionNames, selection: Selection, above: str) -> AsyncGenerator[str]:
     """Yield the partition's selected sessions that sort after `above`, whether or not they have a commit."""
     group, handler, only, _ = selection
 

@@ -110,7 +110,7 @@ async def table(client: Client, selection: Selection) -> pa.Table:
     return whole.sort_by(whole.column_names[0])
 
 
-async def batches(client: Client, selection: Selection) -> AsyncGenerator[pa.RecordBatch, None]:
+async def batches(client: Client, selection: Selection) -> AsyncGenerator[pa.RecordBatch]:
     """Implement `App.batches`."""
     builder = _BatchBuilder(selection)
     async with aclosing(_rows(client, selection)) as found:
@@ -118,7 +118,7 @@ async def batches(client: Client, selection: Selection) -> AsyncGenerator[pa.Rec
             yield builder.batch(rows)
 
 
-async def _rows(client: Client, selection: Selection) -> AsyncGenerator[Rows, None]:
+async def _rows(client: Client, selection: Selection) -> AsyncGenerator[Rows]:
     def load(session: str, packed: State) -> Any:
         try:
             return StateCodec(selection.handler.state).load(packed)

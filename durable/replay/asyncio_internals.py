@@ -350,20 +350,16 @@ def given_to(as_completed: FrameType) -> object:
 # ---------------------------------------------------------------------- task groups
 
 _repaired_loops: Final = WeakSet[asyncio.AbstractEventLoop]()
-_LEAVES_COUNT_RAISED: Final = sys.version_info < (3, 13)
 
 
 class _GroupParent:
-    """What a `TaskGroup` sees of its task. It keeps a failed group from passing for a cancellation, which happens in two ways:
+    """What a `TaskGroup` sees of its task. It keeps a failed group from passing for a cancellation.
 
-    1. Before Python 3.13, a group that fails in `__aexit__` cancels its task and never calls `uncancel`. A timeout around it
-       then raises `CancelledError` (python/cpython#116720).
-    2. From then on, a failed group cancels its task again if the count is raised, even by a cancellation that was delivered
-       before the group began. That would cut a compensation short.
+    A failed group cancels its task again if the count is raised, even by a cancellation that was delivered before the group
+    began. That would cut a compensation short.
     """
 
     def __init__(self, group: Any) -> None:
-        self._group = ref(group)
         self._task: asyncio.Task[Any] = group._parent_task
         self._earlier_cancellations = self._task.cancelling()
 
@@ -372,13 +368,6 @@ class _GroupParent:
 
     def cancelling(self) -> int:
         return max(0, self._task.cancelling() - self._earlier_cancellations)
-
-    def cancel(self, *args: Any, **kwargs: Any) -> bool:
-        is_cancelled = self._task.cancel(*args, **kwargs)
-        if _LEAVES_COUNT_RAISED and (group := self._group()) is not None and group._exiting:
-            group._parent_cancel_requested = False
-            self._task.uncancel()  # These versions deliver the cancellation all the same, and the group swallows it.
-        return is_cancelled
 
 
 def repair_task_groups(loop: asyncio.AbstractEventLoop) -> None:
@@ -395,7 +384,7 @@ def _wrap_group_entry() -> None:
     async def enter_and_repair(group: Any) -> Any:
         entered = await enter(group)
         task = getattr(group, "_parent_task", None)
-        if task is not None and task.get_loop() in _repaired_loops and (_LEAVES_COUNT_RAISED or task.cancelling()):
+        if task is not None and task.get_loop() in _repaired_loops and task.cancelling():
             group._parent_task = _GroupParent(group)
         return entered
 

@@ -204,7 +204,7 @@ def _set_timer(
 class _TaskFactory:
     def __init__(self, factory: Any) -> None:
         self._factory = factory
-        self._is_eager: bool | None = None if factory and hasattr(asyncio, "eager_task_factory") else False
+        self._is_eager: bool | None = None if factory else False
 
     def __call__(self, loop: asyncio.AbstractEventLoop, work: Any, /, **options: Any) -> Any:
         if (scope := _scope.get()) is None and self._is_eager is False:

@@ -209,7 +209,7 @@ class GrantCache:
                 response = await self._changes(watch, position, applied, may_wait)
             except Divided:
                 break
-            except (TrilogueError, TimeoutError):
+            except TrilogueError, TimeoutError:
                 await asyncio.sleep(0 if may_wait else RETRY_S)
                 may_wait = False
                 continue

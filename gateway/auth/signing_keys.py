@@ -101,7 +101,7 @@ def _keys_in_pem(label: str, content: str) -> list[Key]:
     pem = "\n".join([f"-----BEGIN {label}-----", *content.split(), f"-----END {label}-----"]).encode()
     try:
         return _usable(load_pem_x509_certificate(pem).public_key() if label == "CERTIFICATE" else load_pem_public_key(pem))
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         return []
 
 
@@ -109,7 +109,7 @@ def _keys_in_json(text: str, path: str | Path) -> list[Key]:
     """Return the signature keys of a JWKS or a single JWK. Other keys are skipped, as RFC 7517 requires."""
     try:
         document = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise InvalidSettings(f"{path} has no key: it starts like a JWKS, but is not valid JSON") from None
     entries = [document] if isinstance(document, dict) and "kty" in document else document
     if isinstance(entries, dict):

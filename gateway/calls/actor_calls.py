@@ -222,7 +222,7 @@ class ActorRoutes:
             if (cached := self._catalogue) is not None:
                 try:
                     return await use(cached)
-                except (NotInCatalogue, InvalidArguments, BadRequest):
+                except NotInCatalogue, InvalidArguments, BadRequest:
                     if await self.current_catalogue() is cached:
                         raise
             return await use(self._catalogue or await self.current_catalogue())

@@ -155,7 +155,7 @@ class _Adapter:
             return False
         try:
             _FORMATS.get(schema.get("format", ""), str)(value)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             return False
         return value in schema.get("enum", [schema.get("const", value)])
 

@@ -88,7 +88,7 @@ def _element_texts(array: str, count: int) -> list[bytes]:
 def _from_base64(element: Any, number: int) -> bytes:
     try:
         return base64.b64decode(element, validate=True)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise BadRequest(400, f"element {number} is not a base64 string, which ?type= requires") from None
 
 

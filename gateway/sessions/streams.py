@@ -226,7 +226,7 @@ def _codec_of(kind: str) -> str:
     try:
         name = codecs.lookup(kind.partition("; charset=")[2] or "utf-8").name
         b"a".decode(name, "replace")  # This fails for codecs that are not text encodings.
-    except (LookupError, UnicodeError):
+    except LookupError, UnicodeError:
         return ""
     return "" if name in _PYTHON_ONLY_CODECS else name
 

@@ -109,7 +109,7 @@ def _short_content(whole: bytes) -> bytes:
         if len(values) <= SHORT_VALUES_BYTES_MAX and value_of(values):  # A number may have overflowed to `Infinity`.
             text = b',"text":%b' % json_of(_with_short_texts(message["text"])) if "text" in message else b""
             return values + text + (b',"verbatim":true' if "verbatim" in message else b"")
-    except (BadRequest, RecursionError):
+    except BadRequest, RecursionError:
         pass
     return b"[]"
 

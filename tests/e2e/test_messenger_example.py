@@ -5,7 +5,6 @@ import re
 import secrets
 import shutil
 import subprocess
-import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
@@ -370,11 +369,10 @@ def test_the_packed_client_runs_the_node_example_outside_the_checkout(messenger:
         return done.stdout
 
     assert not tmp_path.is_relative_to(ROOT)
-    programs = Path(sys.executable).parent
-    npm = (programs / "npm", "--offline", "--no-audit", "--no-fund", "--no-update-notifier", "--cache", tmp_path / "cache")
+    npm = ("npm", "--offline", "--no-audit", "--no-fund", "--no-update-notifier", "--cache", tmp_path / "cache")
     (tmp_path / "package.json").write_text("{}")
     (tmp_path / "tea.mjs").write_text((messenger.folder / "tea.mjs").read_text())
     tarball = run(*npm, "pack", ROOT / "gateway/javascript").split()[-1]
     run(*npm, "install", f"./{tarball}")
     assert (tmp_path / "node_modules/trilogue/trilogue.d.ts").is_file()
-    assert run(programs / "node", "tea.mjs") == block_with("bob invites himself", language="text")
+    assert run("node", "tea.mjs") == block_with("bob invites himself", language="text")

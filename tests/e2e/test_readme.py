@@ -102,7 +102,6 @@ def user(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Newcomer]:
         user.run("sh", "-c", down)
 
 
-@pytest.mark.environments("pythons-manual")
 class TestWhileTheSystemIsUp:
     def test_the_quick_start_gives_the_documented_output(self, user: Newcomer) -> None:
         output = {line.split()[1]: user.run("sh", "-c", line) for line in QUICK_START[1:-1]}

@@ -62,7 +62,7 @@ def node(*arguments: str, **options: Any) -> subprocess.Popen[str]:
         missing("conformance-suite")
     for source in SOURCES.glob("*.mjs"):
         shutil.copy(source, INSTALLED)
-    return subprocess.Popen([Path(sys.prefix, "bin/node"), *arguments], cwd=INSTALLED, text=True, **options)
+    return subprocess.Popen(["node", *arguments], cwd=INSTALLED, text=True, **options)
 
 
 class Suite(Workload):

@@ -8,7 +8,7 @@ import pytest
 
 from hinted_programs import PROGRAMS
 
-pytestmark = [pytest.mark.part("programs"), pytest.mark.environments("pythons")]
+pytestmark = pytest.mark.part("programs")
 
 PACK = """
 import sys

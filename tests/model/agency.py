@@ -183,7 +183,7 @@ class Trip(Service):
             await ctx.receive("answer", str)
             bug(ctx, "trip")
             await do(ctx, "ticket")
-        except (Exception, asyncio.CancelledError):
+        except Exception, asyncio.CancelledError:
             await do(ctx, "refund")
             await do(ctx, "release")
             raise

@@ -413,7 +413,7 @@ async def retried_step(attempt, name, mishaps):
         earlier = asyncio.current_task().cancelling()
         try:
             await mishaps[mishap]()
-        except (ExceptionGroup, TimeoutError):
+        except ExceptionGroup, TimeoutError:
             await asyncio.sleep(0)
         if asyncio.current_task().cancelling() > earlier:  # A group that is failing swallows a cancellation.
             raise asyncio.CancelledError

@@ -30,7 +30,6 @@ CI_SEEDS = range(28)
 
 pytestmark = [
     pytest.mark.part("programs"),
-    pytest.mark.environments("pythons"),
 ]
 
 

@@ -95,7 +95,7 @@ class BatchLoad:
             try:
                 async with asyncio.timeout(self._rng.uniform(0, 0.005) if self._rng.random() < 0.2 else None):
                     return [ack.seq for ack in await client.send_batch(SESSION, bodies, expected_seq=expected_seq, key=key)]
-            except (Unavailable, TimeoutError):
+            except Unavailable, TimeoutError:
                 self.counts["repeated"] += 1
 
     async def _read_on(self, client: Client) -> None:

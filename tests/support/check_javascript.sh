@@ -6,7 +6,6 @@ venv=$(cd "${1:-.venv}" && pwd)
 tools=$venv/javascript_checks/node_modules/.bin
 [ -x "$tools/tsc" ] || { echo "no tsc: see $venv/javascript_checks/npm.log, and run \`make servers\`" >&2; exit 1; }
 cd "$(dirname "$0")/../.."
-export PATH=$venv/bin:$PATH
 status=0
 "$tools/tsc" --project tests/support/javascript/tsconfig.json || status=1
 "$tools/oxlint" --config tests/support/javascript/oxlint.json --deny-warnings --format unix \

@@ -14,7 +14,7 @@ have() { [ -x "$venv/bin/$1" ] || command -v "$1" >/dev/null 2>&1; }
 # Install the packages that are locked in the folder $1, beside this script, into the folder $2 of the environment.
 npm_install() {
     mkdir -p "$venv/$2" && cp "$(dirname "$0")/$1"/package*.json "$venv/$2" &&
-        (cd "$venv/$2" && PATH=$venv/bin:$PATH timeout 600 npm ci --ignore-scripts --no-audit --no-fund >npm.log 2>&1)
+        (cd "$venv/$2" && timeout 600 npm ci --ignore-scripts --no-audit --no-fund >npm.log 2>&1)
 }
 npm_install durable_streams durable_streams ||
     echo "no conformance suite: see $venv/durable_streams/npm.log. Its tests will be skipped; \`make servers\` tries again" >&2

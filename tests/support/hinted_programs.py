@@ -1,7 +1,5 @@
 """Programs with the kinds of type hints that each Python has. In each, `Shelf.put` takes and returns a `Book`, and no text."""
 
-import sys
-
 _START = """
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -93,15 +91,13 @@ class Label(TypedDict):
 """
 # Each program, and the first version of Python that runs it: as it is, and with postponed hints.
 _ALL = {
-    "generic base": (_INHERITED, 11, 11),
-    "generic model": (_MODEL, 11, 11),
-    "backported alias": (_BACKPORT, 11, 11),
-    "type parameters": (_PARAMETERS, 12, 12),
-    "aliases": (_ALIASES, 12, 12),
-    "later and missing names": (_DEFERRED, 14, 11),
+    "generic base": _INHERITED,
+    "generic model": _MODEL,
+    "backported alias": _BACKPORT,
+    "type parameters": _PARAMETERS,
+    "aliases": _ALIASES,
+    "later and missing names": _DEFERRED,
 }
-PROGRAMS = {name: _START + text for name, (text, minor, _) in _ALL.items() if sys.version_info >= (3, minor)} | {
-    f"{name}, postponed": f"from __future__ import annotations{_START}{text}"
-    for name, (text, _, minor) in _ALL.items()
-    if sys.version_info >= (3, minor)
+PROGRAMS = {name: _START + text for name, text in _ALL.items()} | {
+    f"{name}, postponed": f"from __future__ import annotations{_START}{text}" for name, text in _ALL.items()
 }

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
-import sys
 from pathlib import Path
 
-NODE = Path(sys.executable).with_name("node")
+NODE = shutil.which("node") or "node"  # Some tests change the PATH.
 DEADLINE_S = 100
 
 

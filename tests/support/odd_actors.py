@@ -4,11 +4,10 @@ import enum
 from dataclasses import dataclass, field
 from datetime import date, datetime, timedelta
 from decimal import Decimal
-from typing import Annotated, Any, Generic, Literal, TypeVar
+from typing import Annotated, Any, Generic, Literal, TypeAliasType, TypeVar
 from uuid import UUID
 
 import pydantic
-from typing_extensions import TypeAliasType
 
 from trilogue.cluster import App, read_only
 

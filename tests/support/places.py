@@ -17,7 +17,7 @@ TESTS = Path(__file__).absolute().parents[1]
 GATE = "gate"
 PARTS = (GATE, "core", "programs", "web", "clusters")
 """The arguments of the marker `part`: the gate, and the parts of the release check that run in `.venv`."""
-ENVIRONMENTS = ("replay", "pythons", "pythons-manual", "lowest", "lowest-extras", "lowest-tables", "newest")
+ENVIRONMENTS = ("lowest", "lowest-extras", "lowest-tables", "newest")
 """The arguments of the marker `environments`: the runs of check_versions.sh."""
 PART_OF_LEVEL = {
     "tidy": GATE,

@@ -25,9 +25,8 @@ def test_the_markers_name_each_part_and_environment_and_no_others():
 
 def test_the_script_for_versions_runs_the_tests_of_each_environment():
     script = (TESTS / "support/check_versions.sh").read_text()
-    named = re.findall(r"^ +run(?:_fast)?_tests \S+ ([a-z-]+)", script, re.MULTILINE)
-    by_own_name = re.findall(r"^ +([a-z-]+)\) check_(?:dependencies|tables)", script, re.MULTILINE)
-    assert sorted(named + by_own_name) == sorted(ENVIRONMENTS)
+    named = re.findall(r"^ +([a-z-]+)\) check_(?:dependencies|tables)", script, re.MULTILINE)
+    assert sorted(named) == sorted(ENVIRONMENTS)
 
 
 def files_that_start_nodes():

@@ -82,7 +82,7 @@ def pack_primitive(value: Any) -> bytes | None:
         try:
             packed: bytes = pack_small(value)
             return packed
-        except (OverflowError, ValueError):  # Only the full codec can store huge integers and invalid text.
+        except OverflowError, ValueError:  # Only the full codec can store huge integers and invalid text.
             pass
     return None
 

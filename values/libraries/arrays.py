@@ -184,7 +184,7 @@ def as_array(value: Any, kinds: Sequence[type], *, may_round: bool = False) -> A
                     array, converted, may_round
                 ):
                     return converted
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         pass
     declared = " | ".join(one.__name__ for one in kinds) or "a regular array of numbers or text"
     raise Mismatch(f"the value is a {found}, but {declared} is declared, which cannot hold it exactly")
@@ -212,7 +212,7 @@ def are_equal_arrays(one: Any, other: Any) -> bool:
     """Whether two arrays have the same shape and equal items. NaN counts as equal to itself."""
     try:
         return one.shape == other.shape and bool(load_numpy().all((one == other) | ((one != one) & (other != other))))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return False
 
 

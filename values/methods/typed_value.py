@@ -61,7 +61,7 @@ class TypedValue:
             try:
                 packed: bytes = pack_bounded(value) if type(value) in (str, bytes) else pack_small(value)
                 return packed
-            except (OverflowError, ValueError, TypeError):
+            except OverflowError, ValueError, TypeError:
                 pass  # The full codec handles huge integers and invalid text.
         return self._dump(value)
 
@@ -71,7 +71,7 @@ class TypedValue:
             try:
                 if type(value := unpackb(packed)) in self._loaded_as_is:
                     return value
-            except (ValueError, UnpackException):
+            except ValueError, UnpackException:
                 pass  # The full codec reports the error.
         return self._load(packed)
 

@@ -82,7 +82,7 @@ class PandasWriter:
         for at in sorted(others):
             try:
                 columns.arrays[at], forms[at] = self._column(others[at])
-            except (FarTooLarge, _TooMuchText):
+            except FarTooLarge, _TooMuchText:
                 raise
             except (BadValue, pa.ArrowException, UnicodeError) as error:
                 raise refused_column(labels[at], str(error)) from None

@@ -1,6 +1,6 @@
-"""Reads the type hints of users' classes and functions, alike on each version of Python. No other module may do so.
+"""Reads the type hints of users' classes and functions. No other module may do so.
 
-Python 3.14 evaluates a hint when it is first read. A hint that cannot be evaluated yet is treated as if it were in quotes.
+Python evaluates a hint when it is first read. A hint that cannot be evaluated yet is treated as if it were in quotes.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ import dataclasses
 import inspect
 import sys
 import typing
+from annotationlib import Format, get_annotations
 from collections.abc import Callable, Container, Mapping
 from dataclasses import InitVar
 from typing import Annotated, Any, Final, TypeVar, get_args, get_origin
@@ -27,26 +28,18 @@ _carried: Final = WeakKeyDictionary[type, dict[str, Any]]()
 
 def written_hints(owner: Any) -> dict[str, Any]:
     """Return the hints that a function or a class itself declares. Some may be text."""
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format, get_annotations
-
-        try:
-            return get_annotations(owner)
-        except UNRESOLVED:
-            values, texts = (get_annotations(owner, format=one) for one in (Format.FORWARDREF, Format.STRING))
-            return {name: texts[name] if "ForwardRef(" in repr(one) else one for name, one in values.items()}
-    return inspect.get_annotations(owner)
+    try:
+        return get_annotations(owner)
+    except UNRESOLVED:
+        values, texts = (get_annotations(owner, format=one) for one in (Format.FORWARDREF, Format.STRING))
+        return {name: texts[name] if "ForwardRef(" in repr(one) else one for name, one in values.items()}
 
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
     """Like `inspect.signature`, but the hints are text if one cannot be evaluated."""
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format
-
-        with contextlib.suppress(*UNRESOLVED):
-            return inspect.signature(function)
-        return inspect.signature(function, annotation_format=Format.STRING)
-    return inspect.signature(function)
+    with contextlib.suppress(*UNRESOLVED):
+        return inspect.signature(function)
+    return inspect.signature(function, annotation_format=Format.STRING)
 
 
 def annotations_of(cls: type) -> dict[str, Any]:
@@ -157,8 +150,6 @@ def specialized(hint: Any, variables: Variables) -> Any:
 
 def _resolved(written: Any, module: dict[str, Any], scope: dict[str, Any]) -> Any:
     """Evaluate all parts of one hint."""
-    if sys.version_info < (3, 14) and isinstance(written, typing.ForwardRef):  # It would keep its value, and pickle that.
-        written = typing.ForwardRef(written.__forward_arg__, module=written.__forward_module__, is_class=True)
     holder = type("Holder", (), {"__annotations__": {"hint": written}})
     hint = typing.get_type_hints(holder, module, scope, include_extras=True)["hint"]
     waiting, seen = [hint], set()

@@ -14,12 +14,10 @@ runs:
   steps:
     - uses: actions/setup-python@v6
       with:
-        # The last version becomes python3.
-        python-version: |
-          3.14
-          3.13
-          3.12
-          3.11
+        python-version-file: .python-version
+    - uses: actions/setup-node@v6
+      with:
+        node-version: 26
     - shell: bash
       env:
         COMMAND: ${{ inputs.command }}

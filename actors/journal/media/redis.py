@@ -150,7 +150,7 @@ def read_witness(directory: Path) -> Witness | None:
             int(stored["changes"]),
             tuple(RedisClusterNode(str(name), str(host), int(port)) for name, host, port in stored["nodes"]),
         )
-    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+    except OSError, ValueError, KeyError, TypeError, AttributeError:
         return None
 
 
@@ -575,7 +575,7 @@ class UnusableStoreWatcher:
             if self._server is None:
                 self._server = CheckedRedisServer.reach(*self._reach, known=self._known)
             there = self._server.link.ask("HMGET", self._key, "identity", "owner")
-        except (RedisConnectionLost, ServerUnusable):
+        except RedisConnectionLost, ServerUnusable:
             there = None
         if there is None or isinstance(there, RedisErrorReply):
             self.close()

@@ -37,7 +37,7 @@ def unpack_patterns(packed: bytes) -> list[str]:
     """Return the group, followed by the patterns. Raises `ProtocolError` if the bytes are malformed."""
     try:
         names = msgpack.unpackb(packed, unicode_errors="surrogatepass")
-    except (ValueError, msgpack.UnpackException):
+    except ValueError, msgpack.UnpackException:
         names = None
     if type(names) is not list or {*map(type, names)} != {str}:
         raise ProtocolError("the patterns of a FEED request have an unknown shape")

@@ -177,7 +177,7 @@ def share_of_run(run: Sequence[Any]) -> int:
     if session.startswith(ALARMS):
         try:
             _, session = msgpack.unpackb(run[_BODIES][0])
-        except (ValueError, TypeError, LookupError, msgpack.UnpackException):
+        except ValueError, TypeError, LookupError, msgpack.UnpackException:
             return 0
     return share_of(str(session))
 

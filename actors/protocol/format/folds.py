@@ -89,7 +89,7 @@ class FoldedNumbers:
             numbers.name_bytes = sum(map(len, numbers._places))
             is_valid = len(numbers._who) == len(numbers._sizes) and {*numbers._who} == {*range(len(senders))}
             is_valid = is_valid and sum([size for size in numbers._sizes if size > 0]) == fold.before - fold.first_seq
-        except (_ZlibError, ValueError, TypeError, msgpack.UnpackException):
+        except _ZlibError, ValueError, TypeError, msgpack.UnpackException:
             is_valid = False
         if not is_valid:
             raise ProtocolError(f"a fold of session {fold.session!r} is malformed")

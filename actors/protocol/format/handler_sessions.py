@@ -176,7 +176,7 @@ def results_in_commit(body: bytes) -> tuple[int, Results, bool, Sequence[int], S
             cancelled = [seq for seq, why in dict(fields[CANCELLED_FIELD]).items() if why == REQUESTED and seq > cursor]
         if len(fields) > CLAIM_FIELD and (fields[PARKED_FIELD] or fields[CLAIM_FIELD]):
             stall = _stall_in(fields[PARKED_FIELD] or (), fields[CLAIM_FIELD] or ())
-    except (ValueError, TypeError, LookupError, msgpack.UnpackException):
+    except ValueError, TypeError, LookupError, msgpack.UnpackException:
         return 0, {}, False, (), None
     is_commit = type(cursor) is int and type(results) is dict
     return (cursor, results, forgets, cancelled, stall) if is_commit else (0, {}, False, (), None)
@@ -198,7 +198,7 @@ def archive_identity_in(body: bytes) -> int:
     """
     try:
         identity = msgpack.unpackb(body, strict_map_key=False)[ARCHIVE_FIELD][0]
-    except (ValueError, TypeError, LookupError, msgpack.UnpackException):
+    except ValueError, TypeError, LookupError, msgpack.UnpackException:
         return 0
     return identity if type(identity) is int else 0
 
@@ -207,7 +207,7 @@ def has_timers(body: bytes) -> bool:
     """Return whether a commit has timers."""
     try:
         return bool(msgpack.unpackb(body, strict_map_key=False, use_list=False)[TIMERS_FIELD])
-    except (ValueError, TypeError, LookupError, msgpack.UnpackException):
+    except ValueError, TypeError, LookupError, msgpack.UnpackException:
         return False
 
 
@@ -220,7 +220,7 @@ def is_call_body(body: bytes) -> bool:
     """Return whether a body has the fields of a call, which ``trilogue.client.calls.call_messages`` defines."""
     try:
         items = msgpack.unpackb(body)
-    except (ValueError, TypeError, msgpack.UnpackException):
+    except ValueError, TypeError, msgpack.UnpackException:
         return False
     match items:
         case [int(), str(), dict(), bool(), _, *_]:
@@ -232,7 +232,7 @@ def class_names_in(body: bytes) -> frozenset[str]:
     """Return the names in a message of `CLASS_NAMES`. An erased or malformed message has none."""
     try:
         return frozenset(msgpack.unpackb(body))
-    except (ValueError, TypeError, msgpack.UnpackException):
+    except ValueError, TypeError, msgpack.UnpackException:
         return frozenset()
 
 
@@ -245,6 +245,6 @@ def archived_results(body: bytes) -> Results:
     """Return the results in a message of a results session. An erased or malformed message has none."""
     try:
         results = msgpack.unpackb(body, strict_map_key=False)
-    except (ValueError, TypeError, msgpack.UnpackException):
+    except ValueError, TypeError, msgpack.UnpackException:
         return {}
     return results if type(results) is dict and {*map(type, results)} == {int} else {}

@@ -52,5 +52,5 @@ def late_calls_in(body: bytes, stored_at_us: int) -> LateCalls:
     try:
         fields = msgpack.unpackb(body, strict_map_key=False, use_list=False)
         return [(int(first), int(last), int(ended_us) or stored_at_us) for first, last, ended_us in fields[LATE_FIELD]]
-    except (ValueError, TypeError, LookupError, msgpack.UnpackException):
+    except ValueError, TypeError, LookupError, msgpack.UnpackException:
         return ()

@@ -192,7 +192,7 @@ class PartitionFailures:
         await read_published(self._access, self._names, actors)
         self._whole |= sessions
 
-    async def _pages(self, bounds: SessionBounds) -> AsyncGenerator[list[ListedFailure], None]:
+    async def _pages(self, bounds: SessionBounds) -> AsyncGenerator[list[ListedFailure]]:
         """Yield the selected entries of a list, the newest pages first."""
         name, first_seq, upto = bounds
         expired_us = self._now_us - shelf_of(self._names, name).kept_us

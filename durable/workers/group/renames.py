@@ -123,7 +123,7 @@ def _new_pattern(group: Group, handler: Handler, session: str) -> UsageError:
 
 async def _found_by(
     access: PartitionAccess, names: GroupSessionNames, group: Group, handler: Handler, known: set[str]
-) -> AsyncGenerator[list[str], None]:
+) -> AsyncGenerator[list[str]]:
     """Yield the handler's sessions that have messages, and that are new to its group. No list is empty."""
     async with aclosing(_pages(access, names, handler.pattern)) as pages:
         async for page in pages:
@@ -138,7 +138,7 @@ async def _found_by(
                 yield found
 
 
-async def _pages(access: PartitionAccess, names: GroupSessionNames, pattern: str) -> AsyncGenerator[list[SessionBounds], None]:
+async def _pages(access: PartitionAccess, names: GroupSessionNames, pattern: str) -> AsyncGenerator[list[SessionBounds]]:
     """Yield the partition's sessions that match the pattern."""
     prefix, page = re.split(r"[*?\[]", pattern, maxsplit=1)[0], list[SessionBounds]()
     # The scan omits the prefix itself, which may also be a session's name.

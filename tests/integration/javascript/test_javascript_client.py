@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,7 +14,7 @@ from playwright.sync_api import sync_playwright
 from local_system.bare import BareSystem, serving
 from local_system.browser import chromium
 from local_system.gateway import SECRET, LocalGateway, token_of
-from node_tests import NODE, run_node_tests
+from node_tests import run_node_tests
 from seeds import seed
 
 pytestmark = pytest.mark.part("web")
@@ -76,7 +75,7 @@ def test_two_tabs_of_another_origin_import_the_client_and_use_it(gateway: LocalG
 
 def test_npm_packs_the_modules_that_the_gateway_serves(gateway: LocalGateway, tmp_path: Path) -> None:
     folder = HERE.parents[2] / "gateway/javascript"
-    command = [sys.executable, NODE.with_name("npm"), "pack", "--dry-run", "--json", "--offline", "--cache", tmp_path, folder]
+    command = ["npm", "pack", "--dry-run", "--json", "--offline", "--cache", tmp_path, folder]
     [package] = json.loads(subprocess.run(command, capture_output=True, check=True).stdout)
     with gateway.http() as http:
         modules = http.get(f"{gateway.url}/trilogue/files.json").json()

@@ -125,7 +125,7 @@ def _describe(data: bytes) -> str:
     try:
         message = msgpack.unpackb(data[PREFIX_BYTES : PREFIX_BYTES + int.from_bytes(data[4:8], "little")], strict_map_key=False)
         return f"{MessageType(message[0]).name} {str(message[1:])[:150]}"
-    except (ValueError, TypeError, LookupError):  # The data is a partial frame or a handshake.
+    except ValueError, TypeError, LookupError:  # The data is a partial frame or a handshake.
         return f"{len(data)} bytes" if data else "the end"
 
 

@@ -142,7 +142,7 @@ class BareSystem:
 
         try:
             return asyncio.run(asked())
-        except (TrilogueError, Refused):
+        except TrilogueError, Refused:
             return ""
 
     def client(self, sender: str, outbox: Path | None = None, limits: Limits = DEFAULT_LIMITS) -> Client:

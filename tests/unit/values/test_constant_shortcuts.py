@@ -9,8 +9,6 @@ from hypothesis import strategies as st
 from trilogue.values.codec import ValueCodec
 from trilogue.values.large.size_bounds import pack_primitive
 
-pytestmark = pytest.mark.environments("pythons")
-
 CONSTANTS = st.none() | st.booleans() | st.integers(-(2**63), 2**64 - 1) | st.floats() | st.text(max_size=50) | st.binary()
 
 

@@ -12,8 +12,6 @@ from trilogue.values.methods.typed_value import TypedValue
 from trilogue.values.type_hints.hints import ANY
 from trilogue.values.value_format import BadValue, Memory, join
 
-pytestmark = pytest.mark.environments("pythons")
-
 SIZE_BYTES = 4 << 20
 WEIGHTS = np.arange(SIZE_BYTES // 8)
 

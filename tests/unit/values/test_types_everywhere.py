@@ -25,8 +25,6 @@ from trilogue.durable.states import StateCodec, has_changed
 from trilogue.values.codec import ValueCodec
 from value_routes import ROUTES, TYPED_ROUTES, as_argument, from_http, holder_of, in_state, method_of
 
-pytestmark = pytest.mark.environments("pythons")
-
 Vector = Annotated[np.ndarray, pydantic.BeforeValidator(np.asarray), pydantic.PlainSerializer(lambda array: array.tolist())]
 ARRAYS = [
     np.arange(6, dtype=np.float32).reshape(2, 3),

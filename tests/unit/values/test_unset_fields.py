@@ -11,8 +11,6 @@ from trilogue.durable.states import StateCodec
 from trilogue.values.codec import ValueCodec
 from value_routes import ROUTES, TYPED_ROUTES, in_state
 
-pytestmark = pytest.mark.environments("pythons")
-
 
 class Address(pydantic.BaseModel, frozen=True):
     city: str | None = None

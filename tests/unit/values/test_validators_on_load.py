@@ -11,8 +11,6 @@ import pytest
 from trilogue.durable.states import StateCodec
 from value_routes import ROUTES, in_state, method_of
 
-pytestmark = pytest.mark.environments("pythons")
-
 
 def before(function):
     return pydantic.model_validator(mode="before")(classmethod(function))

@@ -29,8 +29,6 @@ from trilogue.client import UsageError
 from trilogue.durable.states import StateCodec, check_state_class
 from trilogue.values.codec import ValueCodec
 
-pytestmark = pytest.mark.environments("pythons")
-
 T = TypeVar("T")
 OSLO = ZoneInfo("Europe/Oslo")
 Color = enum.Enum("Color", {"RED": "red", "PAIR": (1, 2)})

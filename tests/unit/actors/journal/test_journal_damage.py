@@ -168,7 +168,7 @@ def test_checker_detects_a_journal_scan_that_breaks_the_recovery_rules(
     for at in range(0, written(files[FILE]), 5):
         try:
             small.open_damaged(with_bytes(files, at, b"\xee"))
-        except (AssertionError, InvariantBroken, DataError):
+        except AssertionError, InvariantBroken, DataError:
             caught += 1
     assert caught
 

@@ -20,8 +20,6 @@ from trilogue.cluster import App, TerminalError
 from trilogue.durable.replay.step_errors import describe, restore
 from trilogue.values.exceptions import lineage_of
 
-pytestmark = pytest.mark.environments("pythons")
-
 
 @App("errors").actor
 @dataclass

@@ -33,7 +33,7 @@ from trilogue.client.calls.outcomes import describe_error
 from trilogue.durable.replay.step_errors import describe
 from trilogue.testing import TestSystem
 
-pytestmark = [pytest.mark.environments("pythons"), pytest.mark.real_clock]
+pytestmark = pytest.mark.real_clock
 
 BATCH = 25
 SECRET = "s3cr3t"

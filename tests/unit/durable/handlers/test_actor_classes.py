@@ -14,8 +14,6 @@ from trilogue.client.calls.interface import interface_of
 from trilogue.client.calls.outcomes import describe_error, error_of_failure, failure_in
 from trilogue.cluster import App, RetryPolicy, read_only, retried
 
-pytestmark = pytest.mark.environments("pythons")
-
 
 def actor(**members):
     return App("app").actor(dataclass(type("Thing", (), members)))

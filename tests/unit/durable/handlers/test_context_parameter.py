@@ -8,8 +8,6 @@ import pytest
 from trilogue.client import UsageError
 from trilogue.client.calls.interface import interface_of
 
-pytestmark = pytest.mark.environments("pythons")
-
 MODULE = """
 {future}
 import typing

@@ -12,7 +12,6 @@ from trilogue.client import UsageError
 from trilogue.testing import TestSystem
 
 pytestmark = [
-    pytest.mark.environments("replay", "pythons"),
     pytest.mark.real_clock,
     pytest.mark.filterwarnings("ignore:coroutine .* was never awaited"),
 ]
@@ -297,7 +296,7 @@ def test_a_compensation_that_raise_would_discard_fails_the_call(system, undo, en
     async def body(order, ctx):
         try:
             await (ctx.receive("never") if ending == "stop" else stock(ctx).refuse())
-        except (CallFailed, asyncio.CancelledError):
+        except CallFailed, asyncio.CancelledError:
             undo(ctx)
             if ending == "refuse":
                 raise TerminalError("no order") from None

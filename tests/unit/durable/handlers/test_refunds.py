@@ -8,7 +8,7 @@ import pytest
 from trilogue import App, Context
 from trilogue.testing import TestSystem
 
-pytestmark = [pytest.mark.environments("replay", "pythons"), pytest.mark.real_clock]
+pytestmark = pytest.mark.real_clock
 
 app = App("job")
 quota, pace = app.limit("quota", rate=1, per=86_400), app.limit("pace", rate=1, per=3_600)

@@ -21,8 +21,6 @@ from trilogue.durable.replay.once import Steps
 from trilogue.durable.replay.recorder import Recorder
 from trilogue.values.comparing.surroundings import Surroundings
 
-pytestmark = pytest.mark.environments("pythons")
-
 Level = enum.IntEnum("Level", "LOW HIGH")
 
 

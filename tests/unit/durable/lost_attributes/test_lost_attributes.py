@@ -17,8 +17,6 @@ from trilogue.client import UsageError
 from trilogue.cluster import App
 from trilogue.durable.states import StateCodec
 
-pytestmark = pytest.mark.environments("pythons")
-
 SHARED_CLIENT = object()
 
 

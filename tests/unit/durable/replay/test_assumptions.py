@@ -14,8 +14,6 @@ from trilogue.client import UsageError
 from trilogue.durable.replay import assumptions, loop_hooks
 from trilogue.durable.workers.worker import HandlerWorker
 
-pytestmark = pytest.mark.environments("replay", "pythons")
-
 LOOPS = {"asyncio": asyncio.SelectorEventLoop, "uvloop": Loop}
 
 
@@ -44,7 +42,6 @@ def test_all_assumptions_hold_and_their_trials_leave_nothing_behind(loop, caplog
     assert caplog.text == ""
 
 
-@pytest.mark.skipif(not hasattr(asyncio, "eager_task_factory"), reason="Python 3.12 has introduced eager tasks")
 def test_all_assumptions_hold_with_eager_tasks():
     def new_loop():
         loop = Loop()

@@ -16,7 +16,7 @@ from trilogue.durable.replay.frames import release_frames
 from trilogue.durable.workers.calls.handler_call import HandlerCall
 from trilogue.testing import TestSystem
 
-pytestmark = [pytest.mark.environments("replay", "pythons"), pytest.mark.real_clock]
+pytestmark = pytest.mark.real_clock
 
 app = App("memory")
 made = []

@@ -11,7 +11,7 @@ from trilogue.client import MessageTooLarge
 from trilogue.durable.replay import journal
 from trilogue.testing import TestSystem
 
-pytestmark = [pytest.mark.environments("replay", "pythons"), pytest.mark.real_clock]
+pytestmark = pytest.mark.real_clock
 
 app = App("party")
 seen = []

@@ -29,7 +29,6 @@ threads = []
 has_begun, may_continue, may_start = threading.Event(), threading.Event(), threading.Event()
 pytestmark = [
     pytest.mark.filterwarnings("ignore:.*(has blocked its worker)"),
-    pytest.mark.environments("replay", "pythons"),
     pytest.mark.real_clock,
 ]
 

@@ -11,7 +11,7 @@ from trilogue.client import CallFailed
 from trilogue.cluster import App, Context
 from trilogue.testing import TestSystem
 
-pytestmark = [pytest.mark.environments("replay", "pythons"), pytest.mark.real_clock]
+pytestmark = pytest.mark.real_clock
 
 app = App("concurrent-waits")
 delays_s: dict[str, float] = {}

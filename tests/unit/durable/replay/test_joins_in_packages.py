@@ -9,7 +9,7 @@ import pytest
 from trilogue import App, Context
 from trilogue.testing import TestSystem
 
-pytestmark = [pytest.mark.environments("replay", "pythons"), pytest.mark.real_clock]
+pytestmark = pytest.mark.real_clock
 
 SOURCE = """
 import asyncio

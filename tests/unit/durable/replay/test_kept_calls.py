@@ -10,7 +10,7 @@ from trilogue import App, Context, RetryPolicy, retried
 from trilogue.client import CallStalled, UsageError
 from trilogue.testing import TestSystem
 
-pytestmark = [pytest.mark.environments("replay", "pythons"), pytest.mark.real_clock]
+pytestmark = pytest.mark.real_clock
 
 app = App("street")
 rung = []

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextvars
-import sys
 from dataclasses import dataclass
 
 import pytest
@@ -10,7 +9,7 @@ import pytest
 from trilogue import App, Context
 from trilogue.testing import HandlerFailed, TestSystem
 
-pytestmark = [pytest.mark.environments("replay", "pythons"), pytest.mark.real_clock]
+pytestmark = pytest.mark.real_clock
 
 
 def from_callback(work):
@@ -43,13 +42,11 @@ STARTS = {
     "constructor with a new context": lambda work: asyncio.Task(work, context=contextvars.Context()),
     "no factory": under(None),
     "chained factory": under_chained_factory,
+    "eager constructor": lambda work: asyncio.Task(work, loop=asyncio.get_running_loop(), eager_start=True),
+    "eager factory": under(asyncio.eager_task_factory),
+    "own eager factory": under(lambda loop, work, **options: asyncio.eager_task_factory(loop, work, **options)),
+    "eager_start": lambda work: asyncio.create_task(work, eager_start=True),
 }
-if sys.version_info >= (3, 12):
-    STARTS["eager constructor"] = lambda work: asyncio.Task(work, loop=asyncio.get_running_loop(), eager_start=True)
-    STARTS["eager factory"] = under(asyncio.eager_task_factory)
-    STARTS["own eager factory"] = under(lambda loop, work, **options: asyncio.eager_task_factory(loop, work, **options))
-if sys.version_info >= (3, 14):
-    STARTS["eager_start"] = lambda work: asyncio.create_task(work, eager_start=True)
 
 
 def run(method, calls=1, crash_after=None):
@@ -132,7 +129,6 @@ def test_a_cancellation_that_does_not_recur_in_an_unfollowed_task_is_an_error():
     assert log == ["slow", "other"]
 
 
-@pytest.mark.skipif(sys.version_info < (3, 12), reason="eager tasks need Python 3.12")
 def test_a_task_within_a_step_starts_eagerly_if_the_program_asks_for_that():
     async def nothing(): ...
 

@@ -159,7 +159,7 @@ class Order:
                 await part("reserve")
             else:
                 await asyncio.gather(part("charge"), part("reserve"))
-        except (Exception, asyncio.CancelledError):
+        except Exception, asyncio.CancelledError:
             await do(ctx, "refund")
             raise
 

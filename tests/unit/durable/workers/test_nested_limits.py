@@ -10,8 +10,6 @@ import pytest
 from in_process_system import in_system
 from trilogue import App, Context, RetryPolicy, retried
 
-pytestmark = pytest.mark.environments("replay", "pythons")
-
 HURRIED = RetryPolicy(attempts=1, timeout_s=4)
 SIZES = [70] * 5 + [1] * 12
 

@@ -6,7 +6,7 @@ import pytest
 
 from trilogue.client import CallFailed, InvalidArguments, NoResult
 
-pytestmark = [pytest.mark.environments("pythons"), pytest.mark.real_clock]
+pytestmark = pytest.mark.real_clock
 
 ORDER = """
 @dataclass

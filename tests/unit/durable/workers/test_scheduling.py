@@ -12,8 +12,6 @@ from trilogue.actors.protocol.limits import tuned
 from trilogue.durable.management import group_status
 from trilogue.durable.workers.rules.scheduling import scheduler
 
-pytestmark = pytest.mark.environments("pythons")
-
 FEW_SLOTS = tuned(calls_at_once_max=4)
 
 

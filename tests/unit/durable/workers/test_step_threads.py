@@ -11,7 +11,7 @@ import pytest
 from trilogue import App, Context
 from trilogue.testing import TestSystem
 
-pytestmark = [pytest.mark.environments("pythons"), pytest.mark.real_clock]
+pytestmark = pytest.mark.real_clock
 
 app = App("threads")
 tenant = ContextVar("tenant", default="nobody")

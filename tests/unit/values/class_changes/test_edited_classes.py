@@ -27,8 +27,6 @@ from trilogue.values.methods.typed_value import TypedValue
 from trilogue.values.value_format import Memory, split
 from value_routes import holder_of, method_of
 
-pytestmark = pytest.mark.environments("pythons")
-
 HEADER = """
 import enum
 from dataclasses import dataclass, field

@@ -18,8 +18,6 @@ from trilogue.values.codec import ValueCodec
 from trilogue.values.methods.parameters import Parameter
 from trilogue.values.methods.typed_value import TypedValue
 
-pytestmark = pytest.mark.environments("pythons")
-
 RESULT = TypedValue(Any, "result")
 LOAD = """
 import msgpack, sys

@@ -18,8 +18,6 @@ from trilogue.durable.catalogue.arguments import encode_json
 from trilogue.durable.catalogue.entries import read_catalogue
 from value_routes import described, from_http, from_python, method_of
 
-pytestmark = pytest.mark.environments("pythons")
-
 REFUSAL = "got an unexpected field"
 OLD, NEW = {"amount": int}, {"amount": int, "currency": str}
 PAYMENT = {"amount": 5, "currency": "JPY"}

@@ -18,8 +18,6 @@ from trilogue.durable.catalogue.readable import readable
 from trilogue.durable.states import StateCodec, has_changed
 from trilogue.values.methods.typed_value import TypedValue
 
-pytestmark = pytest.mark.environments("pythons")
-
 T = TypeVar("T")
 NOON = datetime(2020, 1, 1, 12, tzinfo=UTC)
 

@@ -13,8 +13,6 @@ from trilogue.durable import states
 from trilogue.durable.states import StateCodec, has_changed
 from trilogue.values.collections.references import data_of
 
-pytestmark = pytest.mark.environments("pythons")
-
 both_forms = pytest.mark.parametrize("splits", [True, False], ids=["apart", "in place"])
 
 

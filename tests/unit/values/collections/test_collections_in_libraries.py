@@ -17,8 +17,6 @@ import pytest
 from trilogue import DurableDict, DurableList
 from trilogue.durable.states import StateCodec
 
-pytestmark = pytest.mark.environments("pythons")
-
 # Each sample is built again from the classes `L` and `D`.
 LISTS = {
     "numbers": "L([3, 1, 2])",
@@ -226,7 +224,7 @@ def outcome(use, sample, list_class, dict_class):
     try:
         with warnings.catch_warnings(action="ignore"):
             result = eval(use, NAMES | {"x": x})  # noqa: S307
-    except (Exception, pl.exceptions.PanicException):
+    except Exception, pl.exceptions.PanicException:
         return RAISED
     return contents(result)
 

@@ -34,8 +34,6 @@ from trilogue.values.codec import ValueCodec
 from trilogue.values.comparing.surroundings import Surroundings
 from trilogue.values.value_format import Memory
 
-pytestmark = pytest.mark.environments("pythons")
-
 
 @dataclass
 class Line:

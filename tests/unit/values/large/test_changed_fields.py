@@ -13,8 +13,6 @@ from trilogue.client import UsageError
 from trilogue.durable.states import StateCodec
 from trilogue.testing import TestSystem
 
-pytestmark = pytest.mark.environments("pythons")
-
 ITEMS = 300_000
 Count = Annotated[int, pydantic.Field(ge=0)]
 

@@ -11,8 +11,6 @@ import pytest
 from trilogue import DurableList
 from trilogue.durable.states import StateCodec
 
-pytestmark = pytest.mark.environments("pythons")
-
 ARRAY = np.arange(150_000.0)
 BLOB = b"x" * 70_000
 

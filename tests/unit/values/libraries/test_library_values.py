@@ -19,8 +19,6 @@ from trilogue.client import UsageError
 from trilogue.values.codec import ValueCodec
 from value_routes import ROUTES, TYPED_ROUTES, as_result, from_http, from_python, in_state, method_of
 
-pytestmark = pytest.mark.environments("pythons")
-
 PARIS = ZoneInfo("Europe/Paris")
 REPEATED_HOUR = pd.Timestamp("2030-10-27 01:30Z").tz_convert(PARIS)
 TIMES = [REPEATED_HOUR.as_unit("s"), pd.Timestamp(1), pd.Timedelta(-1), pd.Timedelta(days=400, seconds=1), pd.Period("2030Q1")]

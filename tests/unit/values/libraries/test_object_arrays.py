@@ -24,7 +24,7 @@ from trilogue.values.comparing.equality import are_equal
 from trilogue.values.value_format import join, split
 from value_routes import ROUTES, TYPED_ROUTES, as_argument, from_http, in_state, method_of
 
-pytestmark = pytest.mark.environments("pythons", "lowest-tables")
+pytestmark = pytest.mark.environments("lowest-tables")
 
 dump, load = ValueCodec().dump, ValueCodec().load
 NESTED = pa.table(

@@ -18,8 +18,6 @@ from trilogue.client.calls.call_messages import CALL, CallMessage
 from trilogue.cluster import App, Context, TerminalError, read_only
 from value_routes import as_reply, described, from_http, from_python, method_of
 
-pytestmark = pytest.mark.environments("pythons")
-
 BOTH = pytest.mark.parametrize("call", [from_python, from_http])
 
 

@@ -30,7 +30,7 @@ from trilogue.values.comparing.equality import are_equal
 from trilogue.values.value_format import join, split
 from value_routes import ROUTES, as_argument, from_http, in_state, method_of
 
-pytestmark = pytest.mark.environments("pythons", "lowest-tables")
+pytestmark = pytest.mark.environments("lowest-tables")
 
 ROWS = [{"n": (1 << 60) + 1, "ok": True, "text": "a"}, {"n": None, "ok": False, "text": None}]
 ARROW = pa.Table.from_pylist(ROWS)

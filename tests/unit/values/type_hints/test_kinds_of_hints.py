@@ -6,12 +6,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from datetime import date
 from types import new_class
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, TypeAliasType, TypeVar
 
 import numpy as np
 import pydantic
 import pytest
-from typing_extensions import TypeAliasType
 
 from hinted_programs import PROGRAMS
 from trilogue import App, DurableList, InvalidArguments
@@ -20,7 +19,7 @@ from trilogue.client.calls.interface import interface_of
 from trilogue.testing import TestSystem
 from trilogue.values.methods.typed_value import TypedValue
 
-pytestmark = [pytest.mark.environments("pythons"), pytest.mark.real_clock]
+pytestmark = pytest.mark.real_clock
 
 T = TypeVar("T")
 
@@ -48,7 +47,6 @@ def test_arguments_results_and_fields_have_their_declared_types(name, load):
     assert interface_of(code.Shelf).method("put").decode({"book": '{"pages": 3}'}, True) == {"book": code.Book(3)}
 
 
-@pytest.mark.skipif(sys.version_info < (3, 14), reason="deferred hints need Python 3.14")
 @pytest.mark.parametrize("hint", ["list[missing.Type]", "Unknown"])
 def test_a_parameter_whose_type_is_missing_gets_an_error_that_names_the_method(hint, load):
     code = load(PROGRAMS["aliases"].replace("Tree[Item]", hint))

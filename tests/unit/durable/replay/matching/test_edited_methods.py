@@ -6,7 +6,7 @@ import pytest
 
 from trilogue.client import CallFailed, CallStalled
 
-pytestmark = [pytest.mark.guarantee("G12"), pytest.mark.environments("pythons"), pytest.mark.real_clock]
+pytestmark = [pytest.mark.guarantee("G12"), pytest.mark.real_clock]
 
 ORDER = """
 def pay(amount):

@@ -15,7 +15,6 @@ from trilogue.testing import HandlerFailed, TestSystem
 app = App("attempts")
 versions = []
 pytestmark = [
-    pytest.mark.environments("pythons"),
     pytest.mark.real_clock,
 ]
 

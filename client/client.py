@@ -43,7 +43,7 @@ from trilogue.actors.protocol.messages import Ack, Edit, Message, SessionInfo
 from trilogue.actors.protocol.name_filter import NameFilter
 from trilogue.actors.protocol.plain_numbers import plain_number
 from trilogue.actors.protocol.retention_policy import RetentionPolicy, policy_in
-from trilogue.actors.runtime.tasks import Tasks, Timer
+from trilogue.actors.runtime.tasks import Tasks, Timer, shielded
 from trilogue.client import ownership, program_end, tracing
 from trilogue.client.calls import tracer
 from trilogue.client.calls.call_messages import ActorId
@@ -855,7 +855,7 @@ class Client:
                     self._closing.set_result(None)
         elif (closing := self._ending or self._closing) is not None and not closing.done():
             owner.check_loop()
-            await asyncio.shield(closing)
+            await shielded(closing)
 
     @property
     def _has_lost_posts(self) -> bool:

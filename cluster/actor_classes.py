@@ -27,6 +27,7 @@ from trilogue.actors.protocol.errors import DataError, Unavailable
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 from trilogue.actors.runtime.event_log import begin_logs
 from trilogue.actors.runtime.process import aligned_delay_s, defer_collections, end_process, settle_process, spawn
+from trilogue.actors.runtime.tasks import shielded
 from trilogue.client.connection.discovery import name_of_system
 from trilogue.client.connection.ray_calls import await_ray
 from trilogue.cluster.config.ports import outward_address
@@ -206,7 +207,7 @@ class Worker:
 
     async def ready(self) -> None:
         """Return once the worker is running."""
-        await asyncio.shield(asyncio.wrap_future(self._thread.ready))
+        await shielded(asyncio.wrap_future(self._thread.ready))
 
     async def stop(self) -> None:
         """Ask the worker to finish its pending commits and then exit."""
@@ -215,7 +216,7 @@ class Worker:
 
     async def ended(self) -> None:
         """Return once the worker has exited."""
-        await asyncio.shield(asyncio.wrap_future(self._thread.ended))
+        await shielded(asyncio.wrap_future(self._thread.ended))
         if self._moves_because:
             end_process(self._moves_because)
 

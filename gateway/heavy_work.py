@@ -24,6 +24,7 @@ from time import process_time, thread_time
 from typing import Any, Final, NamedTuple, TypeVar
 
 from trilogue.actors.protocol.errors import ClientClosed, Unavailable
+from trilogue.actors.runtime.tasks import shielded
 from trilogue.gateway.auth.authentication import AdmittedRequest
 from trilogue.gateway.responses import BadRequest
 
@@ -78,7 +79,7 @@ class HeavyWork:
         # The turn lasts as long as the computation, even if the request is cancelled, and at least one loop iteration.
         running.add_done_callback(lambda _: self._end_turn(call, running))
         value: T
-        value, error, _ = await asyncio.shield(running)
+        value, error, _ = await shielded(running)
         if error is not None:
             raise error
         return value

@@ -54,7 +54,7 @@ from trilogue.actors.protocol.replication.disk_space import full_disk_in
 from trilogue.actors.protocol.retention_policy import policy_as_json
 from trilogue.actors.protocol.sequencing.mutations import ANY, APPEND, CREATE, DELETE, Mutation, MutationOutcome, MutationResult
 from trilogue.actors.runtime.clocks import wall_us
-from trilogue.actors.runtime.tasks import Tasks
+from trilogue.actors.runtime.tasks import Tasks, shielded
 from trilogue.client import Client
 from trilogue.client.client import parts_of
 from trilogue.client.commits.unfinished_work import check_deletable
@@ -286,7 +286,7 @@ class Gateway:
         if self._opening is None or self._opening.done() or self._opening.get_loop() is not asyncio.get_running_loop():
             self._opening = asyncio.create_task(self._open_in_server())
         try:
-            await asyncio.shield(self._opening)
+            await shielded(self._opening)
         except TrilogueError as error:
             raise Unavailable(f"the gateway cannot start: {error}") from None
 

@@ -110,6 +110,12 @@ class InProcessActors:
         for actor in reversed(self._actors):
             await actor._server.close()
 
+    def close_files(self) -> None:
+        """Close the store's files and databases. Call this once the event loop has ended."""
+        for actor in self._actors:
+            if isinstance(actor, StoreActor):
+                actor.close()
+
 
 class MemoryBackend:
     """Runs `InProcessActors` in their own thread, on the clock `now_us`.
@@ -144,3 +150,4 @@ class MemoryBackend:
     def close(self) -> None:
         """Stop the actors, and discard their data."""
         self._thread.close(self._actors.close)
+        self._actors.close_files()

@@ -34,6 +34,7 @@ from trilogue.actors.protocol.format.wire_messages import GOODBYE, REPLY, Code, 
 from trilogue.actors.protocol.limits import KIB, Limits
 from trilogue.actors.protocol.rights import Budget, Rights
 from trilogue.actors.runtime.counters import Counts
+from trilogue.actors.runtime.tasks import shielded
 
 logger = logging.getLogger(__name__)
 
@@ -205,7 +206,7 @@ class Connection(asyncio.BufferedProtocol):
         while not self.writable and not self.closed:
             if self._drained is None:
                 self._drained = self._loop.create_future()
-            await asyncio.shield(self._drained)
+            await shielded(self._drained)
 
     def _wake_writers(self) -> None:
         if self._drained is not None and not self._drained.done():

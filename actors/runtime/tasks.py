@@ -43,6 +43,26 @@ async def cancel_and_wait(tasks: Collection[asyncio.Future[Any]]) -> None:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
+async def shielded(future: asyncio.Future[Result]) -> Result:
+    """Await a future that others share. Cancelling the wait does not cancel the future.
+
+    Unlike `asyncio.shield`, this logs nothing if the future fails after its waiters have left, as is usual in an outage.
+    """
+    if not future.done():
+        try:
+            await asyncio.wait((future,))
+        except asyncio.CancelledError:
+            future.remove_done_callback(_retrieve)
+            future.add_done_callback(_retrieve)
+            raise
+    return future.result()
+
+
+def _retrieve(future: asyncio.Future[Any]) -> None:
+    if not future.cancelled():
+        future.exception()
+
+
 def settle(future: Future[Any] | asyncio.Future[Any], error: BaseException | None, result: object = None) -> None:
     """Give a future its error, or else its result, unless it is done."""
     with suppress(InvalidStateError, asyncio.InvalidStateError):
@@ -83,7 +103,7 @@ class Tasks:
         assert waiter is not None
         earlier_cancellations = waiter.cancelling()
         try:
-            result: Result = await asyncio.shield(task)
+            result: Result = await shielded(task)
         except asyncio.CancelledError:
             if self._end is not None and task.cancelled() and waiter.cancelling() <= earlier_cancellations:
                 raise self._end from None
@@ -103,8 +123,6 @@ class Tasks:
     def _unshare(self, task: asyncio.Task[Any]) -> None:
         if self._shared.get(task.get_name()) is task:
             del self._shared[task.get_name()]
-        if not task.cancelled():
-            task.exception()  # mark the exception as retrieved, since no waiter may be left
 
 
 class Timer:

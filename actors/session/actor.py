@@ -41,6 +41,7 @@ from trilogue.actors.protocol.replication.writer_events import MoveOrderedEvent,
 from trilogue.actors.protocol.retention_policy import rules_of
 from trilogue.actors.replication.replicated_log import ReplicatedLog
 from trilogue.actors.runtime.process import Usage, end_process, guarded, settle_process, spawn
+from trilogue.actors.runtime.tasks import shielded
 from trilogue.actors.session.folding import Folding
 from trilogue.actors.session.inheritance import Inheritance
 from trilogue.actors.session.open_partition import read_log_end
@@ -137,7 +138,7 @@ class SessionActor:
 
     async def ready(self) -> str:
         """Wait until the actor is listening, and return its address. `status` reports whether its partition is open."""
-        await asyncio.shield(self._listening)
+        await shielded(self._listening)
         return self._server.address
 
     async def status(self) -> SessionActorStatus:

@@ -59,6 +59,7 @@ from trilogue.actors.protocol.timing.log_clock import SteadyClock
 from trilogue.actors.runtime.clocks import boot_us, wall_us
 from trilogue.actors.runtime.locks import DirectoryLock
 from trilogue.actors.runtime.process import aligned_delay_s, end_process, guarded, settle_process, spawn
+from trilogue.actors.runtime.tasks import shielded
 from trilogue.actors.status import StoreStatus
 from trilogue.actors.store.acceptor import VOTES, Acceptor, set_aside
 from trilogue.actors.store.contents import StoreContents
@@ -136,7 +137,7 @@ class StoreActor:
 
         Raises `DataError` if the journal cannot be opened for any other reason.
         """
-        await asyncio.shield(self._settled)
+        await shielded(self._settled)
         if self._problem is not None and not isinstance(self._problem, ServerUnusable):
             raise self._problem
         return self._server.address

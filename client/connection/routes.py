@@ -43,7 +43,7 @@ from trilogue.actors.protocol.layout import GENERATIONS_MAX, Layout
 from trilogue.actors.protocol.limits import ADDRESSES_MAX, WHERE_AT_ONCE, Limits
 from trilogue.actors.protocol.timing.backoff import ReconnectPacer
 from trilogue.actors.protocol.timing.response_time import ResponseTime
-from trilogue.actors.runtime.tasks import Tasks, Timer
+from trilogue.actors.runtime.tasks import Tasks, Timer, shielded
 from trilogue.client.connection.discovery import DiscoveredSystem
 from trilogue.client.connection.restores import RestoreWatch
 
@@ -84,7 +84,7 @@ class Dialer:
     async def connect(self, address: str, trust: Trust | str, *, on_message: OnMessage, on_closed: OnClosed) -> Connection:
         """Wait until the backoff allows an attempt, then connect."""
         while (ahead := self._in_flight.get(address)) is not None:
-            if (error := await asyncio.shield(ahead)) is not None:
+            if (error := await shielded(ahead)) is not None:
                 raise type(error)(*error.args)
         mine = self._in_flight[address] = asyncio.get_running_loop().create_future()
         failure: TrilogueError | None = None

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 import msgpack
 import numpy as np
+import numpy.typing as npt
 import pyarrow as pa
 
 from trilogue.actors.protocol.errors import ProtocolError
@@ -131,7 +132,9 @@ class _PackedBytes:
             raise ProtocolError("the arrays of a packed run differ in length")
         return self.items(arrays.starts, counts, limits, kind)
 
-    def column(self, starts: Ints, ends: Ints, rows: Ints, kind: pa.DataType, nulls: Ints | None = None) -> pa.Array:
+    def column(
+        self, starts: Ints, ends: Ints, rows: Ints, kind: pa.DataType, nulls: npt.NDArray[np.bool] | None = None
+    ) -> pa.Array:
         """Return the bytes of the range that each row names. The ranges must ascend."""
         offsets = np.zeros(2 * len(starts) + 1, np.int32)  # Every other item is a range, and the rest lies between them.
         offsets[1::2], offsets[2::2] = starts, ends

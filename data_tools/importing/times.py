@@ -221,6 +221,8 @@ def _naive(time_us: int) -> datetime:
 
 def _formatted(text: str, time_format: str) -> datetime:
     """Like `strptime`, whose own `%Z` knows only the names of this machine's zone, and then drops the zone."""
+    if re.search("%-?[de]", time_format) and not re.search("%-?[YyGcxDF]", time_format):
+        raise ValueError  # `strptime` would warn of a day without a year.
     if "%Z" not in time_format:
         return datetime.strptime(text, time_format)
     for name in re.findall(r"[A-Za-z][\w/+-]*", text) + re.findall("[A-Za-z]+", text):

@@ -22,7 +22,7 @@ from typing import Final, Protocol
 from trilogue.actors.protocol.errors import TrilogueError, Unavailable
 from trilogue.actors.protocol.format.grants import ENDINGS_SINCE, GrantTable, grants_session
 from trilogue.actors.protocol.format.wire_messages import MessageType
-from trilogue.actors.runtime.tasks import Tasks
+from trilogue.actors.runtime.tasks import Tasks, shielded
 from trilogue.client.connection.links import Links
 from trilogue.client.connection.routes import Divided
 from trilogue.client.direct.grants import Grants, GrantsResponse, ask_grants
@@ -132,7 +132,7 @@ class GrantCache:
                 while True:
                     member.next_read = member.next_read or self._loop.create_future()
                     self._read_soon(member)
-                    if (error := await asyncio.shield(member.next_read)) is not None:
+                    if (error := await shielded(member.next_read)) is not None:
                         raise type(error)(*error.args)
                     if self.is_confirmed(member):
                         return

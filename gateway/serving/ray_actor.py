@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from trilogue.actors.runtime.event_log import begin_logs
 from trilogue.actors.runtime.process import spawn
+from trilogue.actors.runtime.tasks import shielded
 from trilogue.cluster.on_ray.former_processes import note_gateway, noted_gateway
 from trilogue.cluster.ray_support.former_ray import refuse_without_supervisor
 from trilogue.cluster.running.locate import locate
@@ -28,7 +29,7 @@ class Gateway:
 
     async def ready(self) -> str:
         """Return the gateway's URL once it is serving."""
-        return await asyncio.shield(self._url)
+        return await shielded(self._url)
 
 
 async def _serve_when_free(data: str, options: GatewayOptions, on_ready: Callable[[str], object]) -> None:

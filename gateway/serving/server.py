@@ -254,7 +254,7 @@ class HttpConnection(HttpToolsProtocol):
         self.forget()
         super().connection_lost(exc)
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         if self._ignores_input:
             self.heard_s = self.loop.time()
             self._discard(len(data))
@@ -262,7 +262,7 @@ class HttpConnection(HttpToolsProtocol):
         self._expect_head()
         self._head_bytes += len(data)
         self._unset_keepalive_if_required()
-        self._parse(data)
+        self._parse(bytes(data))
         if self._head_bytes > (most := self._tracker.limits.http_head_bytes_max):
             self.refuse(431, f"a request's headers have {most} bytes at most")
 

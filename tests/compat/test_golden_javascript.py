@@ -2,7 +2,6 @@
 
 import base64
 import json
-import os
 import re
 import subprocess
 import sys
@@ -112,7 +111,6 @@ def test_the_served_client_has_the_exports_and_the_types_of_the_release(release,
     (tmp_path / "program.ts").write_text(f'{USES_RELEASED_TYPES}export type {{ {types} }} from "./current/trilogue.js"\n')
     (tmp_path / "program.mjs").write_text(f'import {{ {values} }} from "./current/trilogue.js"\n')
     settings = ["--strict", "--noEmit", "--skipLibCheck", "--target", "es2023", "--module", "preserve"]
-    environment = os.environ | {"PATH": f"{NODE.parent}{os.pathsep}{os.environ['PATH']}"}
     for command in ([TSC, *settings, "program.ts"], [NODE, "program.mjs"]):
-        done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=DEADLINE_S)
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=DEADLINE_S)
         assert done.returncode == 0, done.stdout + done.stderr

@@ -56,8 +56,7 @@ class System:
 
     def close_files(self) -> None:
         """Call this once the event loop has ended. Otherwise each test's journal would take 64 MiB until pytest exits."""
-        for store in self._actors._actors[:1]:
-            store.close()
+        self._actors.close_files()
 
     async def divide(self, partitions: int) -> None:
         """Take the steps of a division, as the Supervisor does. Return when the old logs are dropped."""

@@ -8,7 +8,7 @@ from collections import abc
 from typing import Annotated, Any, Literal, get_args, get_origin
 
 from trilogue.values.tables.kinds import annotated_table
-from trilogue.values.type_hints.annotations import is_alias, substituted, variables_of
+from trilogue.values.type_hints.annotations import annotations_of, is_alias, substituted, variables_of
 from trilogue.values.type_hints.hints import has_table_schema
 
 
@@ -25,6 +25,8 @@ def json_hint(hint: Any, enclosing: tuple[type, ...] = ()) -> Any:
         return hint if has_table_schema(hint) else table
     if (origin or hint) in (abc.Iterable, abc.Collection):
         return types.GenericAlias(list, json_hint(arguments[0], enclosing) if arguments else Any)
+    if typing.is_typeddict(hint) and hint not in enclosing:
+        return _json_typed_dict(hint, enclosing)
     if is_alias(alias := origin or hint) and alias not in enclosing:
         value = substituted(alias.__value__, variables_of(hint))
         if (usable := json_hint(value, (*enclosing, alias))) is not value:
@@ -37,3 +39,15 @@ def json_hint(hint: Any, enclosing: tuple[type, ...] = ()) -> Any:
         return hint
     generic: Any = typing.Union if origin is types.UnionType else origin
     return generic[replaced if len(replaced) > 1 else replaced[0]]
+
+
+def _json_typed_dict(hint: Any, enclosing: tuple[type, ...]) -> Any:
+    written = annotations_of(hint)
+    fields = {name: json_hint(one, (*enclosing, hint)) for name, one in written.items()}
+    if all(fields[name] is one for name, one in written.items()):
+        return hint
+    required: Any = typing.Required
+    make: Any = typing.TypedDict
+    is_marked = {name: get_origin(one) in (required, typing.NotRequired) for name, one in fields.items()}
+    fields |= {name: required[fields[name]] for name in hint.__required_keys__ if not is_marked[name]}
+    return make(hint.__name__, fields, total=False)

@@ -8,7 +8,7 @@ from typing import Final
 
 from trilogue.actors.protocol.errors import TrilogueError
 from trilogue.actors.protocol.format.handler_sessions import LogKind
-from trilogue.actors.runtime.tasks import Tasks
+from trilogue.actors.runtime.tasks import Tasks, shielded
 from trilogue.client.commits.chunked_log import is_manifest, manifest_of, states_of
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
 from trilogue.client.commits.partition_io import PartitionAccess, retry_forever
@@ -50,7 +50,7 @@ class StateLoader:
         if (done := self._loading.get((access.log, session, packed))) is None:
             done = self._loading[access.log, session, packed] = asyncio.get_running_loop().create_future()
             self._tasks.spawn(self._load(access, names, session, kind, packed), "trilogue-state")
-        return await asyncio.shield(done)
+        return await shielded(done)
 
     async def load_log(
         self, effect: LoadLogEffect, access: PartitionAccess, names: GroupSessionNames

@@ -195,11 +195,11 @@ def test_indexing_and_flushing_need_far_fewer_python_calls_and_objects_than_ther
         log.append(records)
     keeper = IndexManager(None, "mark", log.crc_at, SMALL)
     objects = len(gc.get_objects())
-    with cProfile.Profile(builtins=False) as profile:
+    with cProfile.Profile() as profile:
         log.index(keeper)
         assert len(gc.get_objects()) - objects < 100
         keeper.tidy(FOR_EVER, rest=True)
-    assert sum(one.callcount for one in profile.getstats()) < 2000
+    assert sum(one.callcount for one in profile.getstats() if not isinstance(one.code, str)) < 2000
     assert keeper.disk_index.database.total_changes < 400
 
 

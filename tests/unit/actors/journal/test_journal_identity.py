@@ -218,10 +218,10 @@ def test_real_tmpfs_mount_is_detected(make_store: Callable[..., Store], tmp_path
 def test_directory_that_cannot_be_written_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int) -> None:
     real = os.open
 
-    def refuse(path: Any, flags: int, *mode: int) -> int:
+    def refuse(path: Any, flags: int, *mode: int, **options: Any) -> int:
         if flags & os.O_CREAT:
             raise OSError(number, os.strerror(number))
-        return real(path, flags, *mode)
+        return real(path, flags, *mode, **options)
 
     monkeypatch.setattr(os, "open", refuse)
     with pytest.raises(DirectoryUnusable, match=r"cannot be written.*give another directory"):
@@ -250,10 +250,10 @@ def test_directory_on_a_full_disk_can_still_be_locked(tmp_path: Path, monkeypatc
     try_lock(tmp_path, allow_tmpfs=True).release()
     real = os.open
 
-    def full(path: Any, flags: int, *mode: int) -> int:
+    def full(path: Any, flags: int, *mode: int, **options: Any) -> int:
         if flags & os.O_CREAT:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
-        return real(path, flags, *mode)
+        return real(path, flags, *mode, **options)
 
     monkeypatch.setattr(os, "open", full)
     try_lock(tmp_path, allow_tmpfs=True).release()

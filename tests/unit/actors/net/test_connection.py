@@ -739,7 +739,8 @@ def test_unfinished_handshake_times_out_on_both_sides() -> None:
             assert b"the handshake took too long" in received
             writer.close()
             assert heard == []
-        silent = await asyncio.start_server(lambda *_: asyncio.sleep(DEADLINE_S), "127.0.0.1", 0)
+        writers = []  # A stream closes when its writer is collected.
+        silent = await asyncio.start_server(lambda _, writer: writers.append(writer), "127.0.0.1", 0)
         with pytest.raises(Unavailable, match="did not finish the handshake"):
             await dial(join_address("127.0.0.1", silent.sockets[0].getsockname()[1]), limits=IMPATIENT)
         silent.close()

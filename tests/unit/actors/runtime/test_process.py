@@ -27,7 +27,7 @@ def test_garbage_collection_is_deferred_only_while_the_process_is_busy(monkeypat
     assert thresholds == [process.BUSY_NEW_OBJECTS_MAX, process.BUSY_NEW_OBJECTS_MAX, process.NEW_OBJECTS_MAX]
 
 
-@pytest.mark.parametrize(("own", "inside"), [(700, 50_000), (0, 0), (123, 123)])
+@pytest.mark.parametrize(("own", "inside"), [(2_000, 50_000), (0, 0), (123, 123)])
 def test_a_worker_program_collects_rarely_unless_it_has_its_own_threshold(own, inside):
     before = gc.get_threshold()
     gc.set_threshold(own)

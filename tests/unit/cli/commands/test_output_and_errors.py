@@ -325,7 +325,8 @@ from trilogue.cluster.running.locate import LocatedSystem
 
 def wait():
     print("waiting", flush=True)
-    time.sleep(60)
+    for _ in range(6000):  # Python handles a signal that arrives just before a sleep only after it.
+        time.sleep(0.01)
 
 def cleaning_up(*_):
     try:

@@ -140,7 +140,8 @@ async def test_a_response_from_an_old_epoch_on_the_new_connection_is_ignored() -
 @in_loop
 async def test_a_hanging_connection_attempt_is_abandoned_after_a_takeover() -> None:
     accepted = asyncio.Event()
-    paused = await asyncio.start_server(lambda reader, writer: accepted.set(), "127.0.0.1", 0)
+    writers = []  # A stream closes when its writer is collected.
+    paused = await asyncio.start_server(lambda _, writer: writers.append(writer) or accepted.set(), "127.0.0.1", 0)
     spare = FakeSessionActor(Cluster())
     spare.is_spare = True
     spare.cluster.writers[0] = (1, "{}:{}".format(*paused.sockets[0].getsockname()))

@@ -70,7 +70,8 @@ async def test_stale_actors_do_not_hide_the_writer_with_the_highest_epoch() -> N
 async def test_dead_and_unresponsive_actors_do_not_delay_a_look_up() -> None:
     cluster = Cluster()
     cluster.writers[0] = (3, "10.0.0.3:1")
-    paused = await asyncio.start_server(lambda reader, writer: None, "127.0.0.1", 0)
+    writers = []  # A stream closes when its writer is collected.
+    paused = await asyncio.start_server(lambda _, writer: writers.append(writer), "127.0.0.1", 0)
     silent = "{}:{}".format(*paused.sockets[0].getsockname())
     async with actors(cluster, cluster) as [mute, good]:
         mute.silent = True

@@ -82,7 +82,8 @@ async def test_concurrent_connects_to_one_address_share_one_attempt_and_its_fail
 
 @in_loop
 async def test_a_cancelled_connection_attempt_lets_the_next_caller_try() -> None:
-    server = await asyncio.start_server(lambda reader, writer: None, "127.0.0.1", 0)
+    writers = []  # A stream closes when its writer is collected.
+    server = await asyncio.start_server(lambda _, writer: writers.append(writer), "127.0.0.1", 0)
     address = "{}:{}".format(*server.sockets[0].getsockname())
     dialer = Dialer(DEFAULT_LIMITS)
     first, second = asyncio.create_task(connect(dialer, address)), asyncio.create_task(connect(dialer, address))

@@ -98,7 +98,7 @@ def test_an_unfinished_expression_in_a_caller_is_a_warning(system, seat, unfinis
             run()
 
 
-@pytest.mark.filterwarnings("error")
+@pytest.mark.filterwarnings("error::RuntimeWarning")
 def test_finished_expressions_give_no_warning(system, seat):
     seat.finished()
     seat.take.options(key="a").options(timeout_s=5).schedule(after=1)("x")

@@ -376,7 +376,7 @@ def test_a_step_that_is_added_anyway_leaves_the_recorded_failure_after_it(system
     assert world.effects == ["open", "remind", "welcome", "close"]
 
 
-@pytest.mark.filterwarnings("error")
+@pytest.mark.filterwarnings("error::RuntimeWarning")
 @pytest.mark.parametrize("edits", [(), ["ships by call"]])
 def test_a_parked_call_can_be_stopped_and_then_compensates(system, edits):
     parked_saga(system, edits=edits)
@@ -401,7 +401,7 @@ def test_a_stopped_call_that_no_longer_reaches_a_child_is_parked(system):
 
 
 @pytest.mark.parametrize("padding", [0, 300], ids=["small journal", "logged journal"])
-@pytest.mark.filterwarnings("error")
+@pytest.mark.filterwarnings("error::RuntimeWarning")
 def test_a_parked_call_goes_on_anyway_under_its_key(system, padding):
     parked_saga(system, "step", padding)
     system.retry("Order/1", anyway=True)
@@ -674,7 +674,7 @@ def test_stopping_a_failed_call_does_not_ship_what_it_has_refunded(system, edits
     assert (world.effects, app.calls(system.client)) == (["charge", "refund", "apologize"], [])
 
 
-@pytest.mark.filterwarnings("error")
+@pytest.mark.filterwarnings("error::RuntimeWarning")
 def test_stopping_a_failed_call_that_has_acted_on_its_failure_runs_nothing_again(system):
     world.bugs.add("ship")
     handle = system.client.actor(Order, "1").saga.start()

@@ -53,7 +53,7 @@ class Pilot:
 
     async def rest(self, ctx: Context) -> None:
         try:
-            await ctx.sleep(3600)
+            await ctx.sleep("nap", 3600)
         finally:
             world.rung.add(ctx.id)
 

@@ -189,7 +189,7 @@ async def test_mistakes_are_named_and_leave_the_call_waiting(system):
             (approval, b"yes", 400, "value is not valid JSON"),
             (approval, b"NaN", 400, "value is not valid JSON"),
             (approval, b'"\\ud800"', 400, "value is not valid JSON"),
-            (approval, b"[" * 5_000, 400, "nested"),
+            (approval, b"[" * 5_000 + b"]" * 5_000, 400, "nested"),
             (approval, "x" * 70_000, 413, "65,536"),
             (approval, "x" * 700_000, 413, "65,536"),
             (approval, [1], 400, "has refused the signal 'approval'"),

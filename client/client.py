@@ -263,8 +263,8 @@ class Client:
         deadline_s: float | None = None,
         keys: Keys = None,
         headers: BatchHeaders = None,
-    ) -> asyncio.Future[list[Ack]]:
-        """Enqueue pairs of a session and a body, and immediately return one future for the list of their acks, in order.
+    ) -> asyncio.Future[Sequence[Ack]]:
+        """Enqueue pairs of a session and a body, and immediately return one future for their acks, in the same order.
 
         The effect is that of one `post` for each pair, with all its guarantees, but it costs less. The messages are not stored
         atomically; `send_batch` does that within one session. `sender` is one name for all messages, or a list with a name or
@@ -289,7 +289,7 @@ class Client:
         if deadline_s is not None:
             deadline_s = check_deadline(deadline_s)
         many = read_messages(messages, sender, keys, headers, self._limits)
-        future: asyncio.Future[list[Ack]] = self._loop.create_future()
+        future: asyncio.Future[Sequence[Ack]] = self._loop.create_future()
         if tracer.spans is None:
             self._enqueue_many(many, future, deadline_s)
         else:
@@ -357,7 +357,7 @@ class Client:
         name = self._outbox.writer(session, sender)
         return await parts_of(self).batches.send(session, bodies_of(bodies), name, expected_seq, key, headers)
 
-    def cancel(self, future: asyncio.Future[Ack] | asyncio.Future[list[Ack]]) -> bool:
+    def cancel(self, future: asyncio.Future[Ack] | asyncio.Future[Sequence[Ack]]) -> bool:
         """Give up the message of a future from `post`, if the message has not been sent yet.
 
         Returns True, also on repeated calls, if the message will never be stored. The future then fails with `GivenUp`. With an

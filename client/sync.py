@@ -158,7 +158,7 @@ class SyncClient:
         deadline_s: float | None = None,
         keys: Keys = None,
         headers: BatchHeaders = None,
-    ) -> Future[list[Ack]]:
+    ) -> Future[Sequence[Ack]]:
         """Enqueue pairs of a session and a body, or an Arrow table, and return one future at once. See `Client.post_many`."""
         check_write("post_many")
         loop = self._running()
@@ -166,7 +166,7 @@ class SyncClient:
             deadline_s = check_deadline(deadline_s)
         many = read_messages(messages, sender, keys, headers, self._client._limits)
         self._client._outbox.check_names(many)
-        future: Future[list[Ack]] = PostFuture()
+        future: Future[Sequence[Ack]] = PostFuture()
         if tracer.spans is None:
             self._queue(loop, "", many, None, future, None, deadline_s)
         else:
@@ -238,7 +238,7 @@ class SyncClient:
         send = partial(self._client.send_batch, session, bodies_of(bodies))  # Consume a generator in the caller's thread.
         return self._call(lambda: send(expected_seq=expected_seq, key=key, sender=sender, headers=headers))
 
-    def cancel(self, future: Future[Ack] | Future[list[Ack]]) -> bool:
+    def cancel(self, future: Future[Ack] | Future[Sequence[Ack]]) -> bool:
         """Give up a posted message if it has not been sent yet. See `Client.cancel`."""
 
         async def cancel() -> bool:

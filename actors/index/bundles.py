@@ -18,6 +18,7 @@ from itertools import accumulate, islice
 from typing import Any, Final
 
 import msgpack
+import msgspec
 from zlib_ng.zlib_ng import crc32
 
 from trilogue.actors.index.rows import DiskIndexDamaged, Job, has_table, insert, segments_in
@@ -120,7 +121,7 @@ class DiskBundles:
     def add(self, segment: int, names: Sequence[str], values: Iterable[Any], sizes_bytes: Iterable[int]) -> None:
         """Write names that are in order, and follow those that the segment has. Their packed sizes may be estimates."""
         ends = [0, *accumulate(sizes_bytes)]
-        items, pack, rows = zip(names, values, strict=True), msgpack.Packer().pack, []
+        items, pack, rows = zip(names, values, strict=True), msgspec.msgpack.encode, []
         first = 0
         while first < len(names):
             end = max(first + 1, bisect_right(ends, ends[first] + BUNDLE_BYTES_MAX) - 1)

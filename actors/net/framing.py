@@ -10,11 +10,12 @@ from functools import cache
 from typing import Any, Final
 
 import msgpack
+import msgspec
 from zlib_ng.zlib_ng import crc32, crc32_combine
 
 from trilogue.actors.protocol.errors import ProtocolError, VersionMismatch
 from trilogue.actors.protocol.format.frames import HEADER_BYTES, payload_bytes_in, payload_crc_in
-from trilogue.actors.protocol.format.wire_messages import APPEND
+from trilogue.actors.protocol.format.wire_messages import APPEND, SUBMIT
 from trilogue.actors.protocol.limits import DEFAULT_LIMITS
 
 MAGIC: Final = 0x4C54  # b"TL"
@@ -32,6 +33,7 @@ unpack_prefix = struct.Struct("<III").unpack_from
 _BIN32: Final = b"\xc6"
 _BIN32_BYTES_MIN: Final = 1 << 16
 _unpack = msgpack.unpackb
+_encode_into = msgspec.msgpack.Encoder(enc_hook=str.__str__).encode_into  # Names and keys may have a subclass of `str`.
 _pack_array_head: Callable[[int], bytes] = msgpack.Packer(autoreset=True).pack_array_header
 _ARRAYS = [bytes([0x90 | length]) for length in range(16)]  # msgpack headers of short arrays, by length
 
@@ -48,6 +50,7 @@ def pack(message: list[Any]) -> bytes:
 class _Buffer(threading.local):
     def __init__(self) -> None:
         self.packer = msgpack.Packer(use_bin_type=True, autoreset=False)
+        self.submission = bytearray()
 
 
 _buffer = _Buffer()
@@ -60,6 +63,12 @@ def pack_large(message: list[Any]) -> bytes:
     packer.pack(message)
     with packer.getbuffer() as payload:
         return b"".join((pack_prefix(MARK, len(payload), crc32(payload)), payload))
+
+
+def pack_submit(runs: list[list[Any]]) -> bytes:
+    """Like `pack_large`, for a SUBMIT. Its many small items take msgspec a quarter of the time."""
+    _encode_into([SUBMIT, runs], payload := _buffer.submission)
+    return b"".join((pack_prefix(MARK, len(payload), crc32(payload)), payload))
 
 
 def pack_items(*items: bytes) -> bytes:

@@ -15,6 +15,7 @@ from trilogue.actors.protocol.format.wire_messages import ACKED, Code, MessageTy
 from trilogue.actors.protocol.ids import sender_of
 from trilogue.actors.protocol.rights import Rights
 from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite, check_write_ids
+from trilogue.actors.protocol.sequencing.mixed_runs import unmixed
 from trilogue.actors.protocol.sequencing.refusals import gap_or_closed_refusal
 from trilogue.actors.protocol.sequencing.restricted_calls import (
     has_call,
@@ -57,7 +58,7 @@ class Submissions:
         if connection.principal is None:
             self._submit(connection, runs)
         else:
-            runs = self._allowed(connection, runs)
+            runs = self._allowed(connection, [*unmixed(runs)])
             self._classes.when_known(connection, _sessions_of(runs), partial(self._submit_restricted, connection, runs))
 
     def _submit_restricted(self, connection: Connection, runs: list[Any]) -> None:
@@ -78,7 +79,7 @@ class Submissions:
     def _submit(self, connection: Connection, runs: list[Any]) -> None:
         partition = self._partition
         if refusal := partition.closed_to(connection) or partition.log.space.refusal:
-            self._refuse_for_now(connection, runs, refusal)
+            self._refuse_for_now(connection, [*unmixed(runs)], refusal)
             return
         sequencer = partition.sequencer
         partition.counts.lookups += len(runs)
@@ -94,7 +95,7 @@ class Submissions:
         if [*map(type, arguments)] != [list]:
             raise UnknownShape
         [runs] = arguments
-        check_runs(runs, self._partition.limits)
+        check_runs(runs, self._partition.limits, may_be_mixed=False)
         check_write_ids(runs)
         write = PendingWrite(connection, request, runs)
         if connection.principal is None:

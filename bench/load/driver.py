@@ -153,7 +153,7 @@ def disable_gc() -> None:
 
 async def post_many_when_room(
     client: Client, messages: Sequence[tuple[str, bytes]], **options: Any
-) -> asyncio.Future[list[Ack]]:
+) -> asyncio.Future[Sequence[Ack]]:
     """Wait until the outbox has room for these messages, and return their future."""
     while True:
         try:

@@ -154,7 +154,7 @@ class _TrilogueConnection(LogConnection):
     async def _positions(self, futures: Sequence[asyncio.Future[Ack]]) -> list[int]:
         return self._positions_of([await future for future in futures])
 
-    async def _bulk_positions(self, future: asyncio.Future[list[Ack]]) -> list[int]:
+    async def _bulk_positions(self, future: asyncio.Future[Sequence[Ack]]) -> list[int]:
         return self._positions_of(await future)
 
     def _positions_of(self, acks: Sequence[Ack]) -> list[int]:

@@ -3,14 +3,21 @@
 1. The messages have consecutive tickets (``session_queue``), so a ticket gives a message's position in the call.
 2. Wherever a message does not simply get its ack, it has its own `Waiter`, and the rules of `post` apply to it.
 3. The future is resolved when the last message has its outcome. If any outcome is an error, it fails with `PostsFailed`.
+4. The messages that one response simply acks stay columns, which their calls share. Their acks are built on first use.
 """
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple, Protocol
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple, Protocol, overload
 
 from trilogue.actors.protocol.errors import PostsFailed, TrilogueError
+from trilogue.actors.protocol.ids import sender_of
 from trilogue.actors.protocol.messages import Ack
+
+_new = tuple.__new__  # Builds an `Ack` without the Python-level call of its constructor.
 
 
 class Waiter(Protocol):
@@ -26,28 +33,111 @@ class Waiter(Protocol):
         """Fail the future with the error."""
 
 
+class StoredMessages:
+    """The messages that one response has acked (rule 4). `details` are its copies, epoch and machines."""
+
+    __slots__ = ("_by_ticket", "_columns", "_details", "_tickets")
+
+    def __init__(
+        self,
+        tickets: list[int],
+        sessions: list[str],
+        sender_ids: list[str],
+        numbers: list[int],
+        seqs: list[int],
+        details: tuple[int, int, int],
+    ) -> None:
+        self._tickets = tickets
+        self._columns = sessions, sender_ids, numbers, seqs
+        self._details = details
+        self._by_ticket: list[int] = []
+
+    def settle(self, waiters: list[Any]) -> int:
+        """Report these messages to those of their waiters that are calls of `post_many`. Return how many these have."""
+        settled = 0
+        for post, messages in Counter(waiters).items():
+            if type(post) is BulkPost:
+                post.acks.parts.append(self)
+                post.count(messages)
+                settled += messages
+        return settled
+
+    def fill(self, acks: list[Any], first_ticket: int) -> None:
+        """Put the acks of one call's messages at their positions."""
+        tickets, (sessions, sender_ids, numbers, seqs), (copies, epoch, machines) = self._tickets, self._columns, self._details
+        order = self._by_ticket = self._by_ticket or sorted(range(len(tickets)), key=tickets.__getitem__)
+        start, end = (bisect_left(order, one, key=tickets.__getitem__) for one in (first_ticket, first_ticket + len(acks)))
+        for at in order[start:end]:
+            sender_id = sender_ids[at]
+            ack = sessions[at], seqs[at], sender_of(sender_id), sender_id, numbers[at], copies, epoch, False, machines
+            acks[tickets[at] - first_ticket] = _new(Ack, ack)
+
+
+class PostedAcks(Sequence[Ack]):
+    """The result of `post_many`: the acks in the order of the messages. It equals the list of them."""
+
+    __slots__ = ("_first_ticket", "known", "parts")
+
+    def __init__(self, first_ticket: int, messages: int) -> None:
+        self._first_ticket = first_ticket
+        self.known: list[Any] = [None] * messages
+        self.parts: list[StoredMessages] = []  # Those whose acks `known` still lacks.
+
+    def listed(self) -> list[Any]:
+        """Return each message's ack, or None if it has none. Thread-safe."""
+        for part in self.parts:
+            part.fill(self.known, self._first_ticket)
+        self.parts = []
+        return self.known
+
+    def __len__(self) -> int:
+        return len(self.known)
+
+    @overload
+    def __getitem__(self, index: int) -> Ack: ...
+
+    @overload
+    def __getitem__(self, index: slice) -> list[Ack]: ...
+
+    def __getitem__(self, index: int | slice) -> Ack | list[Ack]:
+        return self.listed()[index]
+
+    def __iter__(self) -> Iterator[Ack]:
+        return iter(self.listed())
+
+    def __eq__(self, other: object) -> bool:
+        return self.listed() == [*other] if isinstance(other, list | PostedAcks) else NotImplemented
+
+    def __repr__(self) -> str:
+        return f"PostedAcks({self.listed()!r})"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return list, (self.listed(),)  # So no pickle depends on this class.
+
+
 class BulkPost:
     """The outcomes of one `post_many`, by the positions of its messages."""
 
-    __slots__ = ("acks", "errors", "first_ticket", "future", "left")
+    __slots__ = ("_left", "acks", "errors", "first_ticket", "future")
 
     def __init__(self, future: Waiter, first_ticket: int, messages: int) -> None:
         self.future = future
         self.first_ticket = first_ticket
-        self.left = messages  # How many messages have no outcome yet.
-        self.acks: list[Ack | None] = [None] * messages
+        self.acks = PostedAcks(first_ticket, messages)
         self.errors: dict[int, TrilogueError] = {}
+        self._left = messages  # How many messages have no outcome yet.
 
     def waiter_of(self, ticket: int) -> PositionWaiter:
         """Return the waiter of one message (rule 2)."""
         return PositionWaiter(self, ticket - self.first_ticket)
 
-    def report(self) -> None:
-        """Resolve the future, unless it was cancelled (rule 3)."""
-        if self.future.done():
+    def count(self, messages: int) -> None:
+        """Record that so many more messages have their outcomes. Apply rule 3, unless the future was cancelled."""
+        self._left -= messages
+        if self._left or self.future.done():
             return
         if self.errors:
-            self.future.set_exception(PostsFailed(dict(sorted(self.errors.items())), self.acks))
+            self.future.set_exception(PostsFailed(dict(sorted(self.errors.items())), self.acks.listed()))
         else:
             self.future.set_result(self.acks)
 
@@ -61,22 +151,17 @@ class PositionWaiter(NamedTuple):
     def done(self) -> bool:
         """Return whether the message has an outcome, or the program has stopped waiting."""
         post, position = self
-        return post.future.done() or post.acks[position] is not None or position in post.errors
+        return post.future.done() or post.acks.known[position] is not None or position in post.errors
 
     def set_result(self, ack: Ack, /) -> None:
         """Record the message's ack."""
-        self.post.acks[self.position] = ack
-        self._count()
+        self.post.acks.known[self.position] = ack
+        self.post.count(1)
 
     def set_exception(self, error: TrilogueError, /) -> None:
         """Record the message's error."""
         self.post.errors[self.position] = error
-        self._count()
-
-    def _count(self) -> None:
-        self.post.left -= 1
-        if not self.post.left:
-            self.post.report()
+        self.post.count(1)
 
 
 def future_of(waiter: Waiter | BulkPost) -> Waiter:

@@ -199,7 +199,7 @@ class Outbox:
                 numberings[position] = numbering
         post = BulkPost(future, self.last_ticket + 1, len(numberings))
         if not numberings:
-            post.report()
+            post.count(0)
             return
         self.last_ticket += len(numberings)
         self.bulk_calls += 1

@@ -59,7 +59,7 @@ from trilogue.actors.protocol.limits import ANSWERS_KEPT_MAX, Limits
 from trilogue.actors.protocol.messages import Ack
 from trilogue.actors.protocol.timing.backoff import retry_after_s
 from trilogue.actors.protocol.timing.response_time import ResponseTime
-from trilogue.client.outbox.bulk_posts import BulkPost
+from trilogue.client.outbox.bulk_posts import BulkPost, StoredMessages
 from trilogue.client.outbox.bulk_window import BulkWindow, cost_bytes
 from trilogue.client.outbox.drains import Drains
 from trilogue.client.outbox.failures import PostFailures
@@ -104,6 +104,7 @@ class FlowOwner(Protocol):
     failures: PostFailures
     messages: int
     bytes: int
+    bulk_calls: int
     drains: Drains
     new_pacer: Callable[[], Pacer]
     window: BulkWindow
@@ -485,24 +486,33 @@ class PartitionFlow:
                 fields = queue.fields
                 start = taken.get(queue, 0)
                 stop = start + messages * WIDTH
-                if start < stop <= queue.sent * WIDTH and seq > 0 and not (duplicate or queue.early or queue.refusals):
+                is_plain = start < stop <= queue.sent * WIDTH and seq > 0
+                is_plain = is_plain and not (duplicate or queue.early or queue.refusals or queue.conflicted)
+                if type(sender_id) is not str:
+                    if is_plain := is_plain and queue.has_mixed_run(start // WIDTH, messages, sender_id, first_n):
+                        numberings = fields[start + NUMBERING : stop : WIDTH]
+                        for numbering, n in zip(numberings, fields[start + N : stop : WIDTH], strict=True):
+                            numbering.first_n = n + 1
+                elif is_plain:
                     numbering = fields[start + NUMBERING]
                     last = stop - WIDTH
                     is_run = fields[last + NUMBERING] is numbering and fields[last + N] - first_n == messages - 1
-                    if is_run and fields[start + N] == first_n and numbering.sender_id == sender_id and not queue.conflicted:
-                        if messages == 1:
-                            seqs.append(seq)
-                        else:
-                            seqs += range(seq, seq + messages)
-                            seq += messages - 1
-                        stored += fields[start:stop]
-                        taken[queue] = stop
+                    if is_plain := is_run and fields[start + N] == first_n and numbering.sender_id == sender_id:
                         numbering.first_n = first_n + messages
-                        if seq > heads.get(session, 0):
-                            heads[session] = seq
-                        continue
-                self._buffer(queue, sender_id, first_n, messages, SubmitOutcome(seq, duplicate, copies, epoch, machines))
-                buffered[queue] = None
+                if not is_plain:
+                    buffer = self._buffer if type(sender_id) is str else self._buffer_mixed
+                    buffer(queue, sender_id, first_n, messages, SubmitOutcome(seq, duplicate, copies, epoch, machines))
+                    buffered[queue] = None
+                    continue
+                if messages == 1:
+                    seqs.append(seq)
+                else:
+                    seqs += range(seq, seq + messages)
+                    seq += messages - 1
+                stored += fields[start:stop]
+                taken[queue] = stop
+                if seq > heads.get(session, 0):
+                    heads[session] = seq
         finally:
             oldest = self._settle_stored(taken, stored, seqs, now, (copies, epoch, machines))
         for queue in buffered:
@@ -551,17 +561,17 @@ class PartitionFlow:
             queue.is_careful = False
             if queue.flushes or queue.batches or queue.attachments or queue.saved > queue.sent:
                 self._progressed(queue)
+        waiters = stored[WAITER::WIDTH]
+        if self._outbox.bulk_calls and BulkPost in map(type, waiters):
+            numberings = stored[NUMBERING::WIDTH]
+            names = [one.session for one in numberings], [one.sender_id for one in numberings]
+            if StoredMessages(stored[TICKET::WIDTH], *names, stored[N::WIDTH], seqs, details).settle(waiters) == len(seqs):
+                return oldest
         copies, epoch, machines = details
-        columns = stored[TICKET::WIDTH], stored[NUMBERING::WIDTH], stored[N::WIDTH], seqs, stored[WAITER::WIDTH]
-        for ticket, numbering, n, seq, waiter in zip(*columns, strict=True):
-            ack = _new(Ack, (numbering.session, seq, numbering.sender, numbering.sender_id, n, copies, epoch, False, machines))
-            if type(waiter) is BulkPost:
-                waiter.acks[ticket - waiter.first_ticket] = ack
-                waiter.left -= 1
-                if not waiter.left:
-                    waiter.report()
-            elif waiter is not None and not waiter.done():
-                waiter.set_result(ack)
+        for numbering, n, seq, waiter in zip(stored[NUMBERING::WIDTH], stored[N::WIDTH], seqs, waiters, strict=True):
+            if type(waiter) is not BulkPost and waiter is not None and not waiter.done():
+                ack = numbering.session, seq, numbering.sender, numbering.sender_id, n, copies, epoch, False, machines
+                waiter.set_result(_new(Ack, ack))
         return oldest
 
     def _progressed(self, queue: SessionQueue) -> None:
@@ -703,6 +713,16 @@ class PartitionFlow:
             own = _new(SubmitOutcome, (seq + n - first_n, *details, None) if seq else (0, *details, own_error))
             queue.early.setdefault((numbering, n), own)
             self._with_early.add(queue)
+
+    def _buffer_mixed(self, queue: SessionQueue, sender_ids: Any, numbers: Any, messages: int, outcome: SubmitOutcome) -> None:
+        """Like `_buffer`, for a mixed run. If some of its messages have left the queue, a retry settles the others."""
+        if (first := self._numbering_of(queue.session, sender_ids[0])) is None:
+            return
+        for ticket in queue.tickets_of(first, range(numbers[0], numbers[0] + 1)):
+            if queue.has_mixed_run(at := queue.count_upto(ticket) - 1, messages, sender_ids, numbers):
+                own = zip(queue.column(NUMBERING, at, at + messages), queue.column(N, at, at + messages), strict=True)
+                for seq, (numbering, n) in enumerate(own, outcome.seq):
+                    self._buffer(queue, numbering.sender_id, n, 1, outcome._replace(seq=seq))
 
     def _settle_early(self, queue: SessionQueue) -> bool:
         """Settle the queue's first messages, as far as their outcomes are buffered. Return whether there were any."""

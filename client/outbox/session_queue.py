@@ -253,6 +253,14 @@ class SessionQueue:
         first, last = start * WIDTH, (end - 1) * WIDTH
         return fields[first + NUMBERING] is fields[last + NUMBERING] and fields[last + N] - fields[first + N] == end - 1 - start
 
+    def has_mixed_run(self, at: int, messages: int, sender_ids: Sequence[str], numbers: Sequence[int]) -> bool:
+        """Return whether the messages from index `at` on are still those of a mixed run with this first and last message."""
+        ends = at * WIDTH, (at + messages - 1) * WIDTH
+        return ends[0] <= ends[1] < len(self.fields) and all(
+            (self.fields[end + NUMBERING].sender_id, self.fields[end + N]) == (sender_id, n)
+            for end, sender_id, n in zip(ends, sender_ids, numbers, strict=True)
+        )
+
     def mark_urgent(self) -> None:
         """Mark the newest message as urgent. The pacer learns of it once the queue is scheduled."""
         self.urgent = self.fields[TICKET - WIDTH]

@@ -2,17 +2,20 @@
 
 The system orders each sender's messages by their numbers. A run that follows a pending message of another sender names that
 message as its *predecessor*, and the SessionActor stores it only after that one. So the whole session keeps its posted order,
-whichever runs are lost, refused or repeated.
+whichever runs are lost, refused or repeated. Messages whose senders keep changing go as one mixed run (``mixed_runs``).
 """
 
 from __future__ import annotations
 
 from itertools import compress, count
 from operator import is_not
-from typing import Any
+from typing import Any, Final
 
 from trilogue.actors.protocol.sequencing.sequencer_events import SUBMITTED_FIELDS, optional_items
 from trilogue.client.outbox.session_queue import BODY, HEADERS, KEY, NUMBERING, SENT_AT, WIDTH, Fields, N
+
+MIXED_RUN_LENGTH_MAX: Final = 3
+"""A mixed run is stored as a record for each message, so it pays only if the senders change this often."""
 
 
 def add_runs(runs: list[list[Any]], fields: Fields, first: int, end: int, is_one_run: bool) -> None:
@@ -41,6 +44,12 @@ def add_runs(runs: list[list[Any]], fields: Fields, first: int, end: int, is_one
         return
     numberings = fields[start + NUMBERING : stop : WIDTH]
     numbers = fields[start + N : stop : WIDTH]
+    if keys is None and sum(map(is_not, numberings, numberings[1:])) * MIXED_RUN_LENGTH_MAX >= end - first:
+        for numbering, n in zip(numberings, numbers, strict=True):
+            if n > numbering.submitted_n:
+                numbering.submitted_n = n
+        runs.append([session, [[one.sender_id for one in numberings], numbers, times, bodies], headers, after])
+        return
     at, *ends = *compress(count(1), map(is_not, numberings, numberings[1:])), end - first
     add_runs(runs, fields, first, first + at, True)
     sender_id = numbering.sender_id

@@ -72,7 +72,7 @@ class _Sending:
         self._client = client
         self._written = written
         self._outage = asyncio.timeout(OUTAGE_S_MAX)
-        self._posted: deque[tuple[list[BlockRow], asyncio.Future[list[Ack]]]] = deque()
+        self._posted: deque[tuple[list[BlockRow], asyncio.Future[Sequence[Ack]]]] = deque()
 
     async def send(self, rows: list[BlockRow]) -> None:
         """Raise `TimeoutError` after an outage, or else the first error of a row."""

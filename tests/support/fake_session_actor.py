@@ -106,6 +106,18 @@ def opened(actor: FakeSessionActor, **settings: Any) -> SyncClient:
     return SyncClient("ann", address=actor.server.address, token=TOKEN, **settings)
 
 
+def single_runs(runs: list[list[Any]]) -> Iterator[list[Any]]:
+    """Yield the runs, with one for each message of a mixed run."""
+    for run in runs:
+        if len(run) > 4:
+            yield run
+            continue
+        session, columns, _, after = run
+        for sender_id, n, sent_at_us, body in zip(*columns, strict=True):
+            yield [session, sender_id, n, [sent_at_us], [body], None, None, after]
+            after = sender_id, n
+
+
 class Cluster:
     """State shared by all fake actors: each partition's writer and the stored messages."""
 
@@ -330,7 +342,7 @@ class FakeSessionActor:
     def submit(self, connection: Connection, runs: list[list[Any]]) -> None:
         acks: list[list[Any]] = []
         refusals: list[list[Any]] = []
-        for session, sender_id, first_n, _, bodies, *optional in runs:
+        for session, sender_id, first_n, _, bodies, *optional in single_runs(runs):
             keys, _, after, *_ = *optional, None, None, None
             for n, body in enumerate(bodies, first_n):
                 key = keys[n - first_n] if keys else None

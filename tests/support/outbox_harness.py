@@ -8,6 +8,7 @@ from __future__ import annotations
 import itertools
 from typing import Any
 
+from fake_session_actor import single_runs
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.messages import Ack
 from trilogue.client.outbox.durable import FileOutbox, OutboxCommit, OutboxContents
@@ -65,7 +66,7 @@ class OutboxHarness:
         found: list[tuple[str, int, list[bytes]]] = []
         while (taken := self.flow.take(now)) is not None:
             runs, given_up = taken
-            found += [(run[1], run[2], run[4]) for run in runs]
+            found += [(run[1], run[2], run[4]) for run in single_runs(runs)]
             found += [("give up", n, []) for _, _, n in given_up]
         return found
 

@@ -22,7 +22,7 @@ MODULES = sorted(path for folder in ("root", *FOLDERS) for path in (ROOT / folde
 PROTOCOL = sorted((ROOT / "actors" / "protocol").rglob("*.py"))
 ALLOWED_IN_PROTOCOL = {
     "__future__", "array", "bisect", "collections", "dataclasses", "enum", "hashlib", "itertools", "msgpack", "struct",
-    "fnmatch", "functools", "json", "math", "operator", "re", "typing", "unicodedata", "zlib_ng",
+    "fnmatch", "functools", "json", "math", "operator", "re", "typing", "unicodedata", "zlib_ng", "msgspec",
 }  # fmt: skip
 
 

@@ -88,7 +88,8 @@ class MessageType(IntEnum):
 
     # [[session, sender_id, first_n, [sent_at_us …], [body …]] …]: store these runs. A run with keys has a sixth item, [key or
     # None …]. A seventh item may follow: [packed headers …] (``headers``). Since version 16, either may be None, and an eighth
-    # item may name a predecessor, [sender_id, n]: the run is out of order unless the session has that number
+    # item may name a predecessor, [sender_id, n]: the run is out of order unless the session has that number. An item may also
+    # be a mixed run (``mixed_runs``)
     SUBMIT = 21
     # [[session, sender_id, n] …]: these numbers were abandoned. The log skips them, and each is ACKED with seq 0
     GIVE_UP = 22

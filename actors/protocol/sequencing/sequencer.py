@@ -22,7 +22,8 @@ in memory. Rules, in the order in which they are applied:
 7. Trims, low watermarks and clock jumps are records without a sender number. `RecordCommittedEffect` reports their commit.
 8. A closed session accepts no new runs. Mutations, imports and moves also follow rule 0, and are then decided by
    ``mutations``, ``placements`` and ``copies``.
-9. A commit updates the cache of recent messages (``message_cache``) before any of its effects is returned.
+9. Mixed runs have a short path (``mixed_runs``).
+10. A commit updates the cache of recent messages (``message_cache``) before any of its effects is returned.
 
 `submit` and `committed` run for every frame, so they take plain arguments. Going through the events of `handle` would cost 4.4
 µs for a single message instead of 2.7.
@@ -84,6 +85,7 @@ from trilogue.actors.protocol.sequencing.conditional_writes import PendingWrite
 from trilogue.actors.protocol.sequencing.copies import Copy, decide_copy
 from trilogue.actors.protocol.sequencing.duplicates import resolve_retry
 from trilogue.actors.protocol.sequencing.message_cache import Tails
+from trilogue.actors.protocol.sequencing.mixed_runs import MIXED_FIELDS, MIXED_RECORD_BYTES, MixedAck, records_of, unmixed
 from trilogue.actors.protocol.sequencing.mutations import Mutation, MutationOutcome, MutationResult, decide
 from trilogue.actors.protocol.sequencing.placements import Placement, decide_placement
 from trilogue.actors.protocol.sequencing.refusals import (
@@ -136,6 +138,7 @@ MESSAGE_OVERHEAD_BYTES = 16
 """Upper bounds on the bytes that names, numbers and timestamps take in a frame: per record, and per message."""
 
 _MUTATION = object()  # the placeholder `Source` for the records of a mutation; these records get no acks
+_MIXED = object()  # the same for the records of a mixed run, except its last
 _FRAME_INDEX: Final = 0  # in an item of `Sequencer._in_frames`, which is a plain tuple because every frame has one
 _new = tuple.__new__
 
@@ -308,6 +311,10 @@ class Sequencer:
             elif fields == SUBMITTED_HEADERS:
                 session, sender_id, first_n, sent_at_us, bodies, keys = run
                 headers = after = None
+            elif fields == MIXED_FIELDS:
+                if not self._number_mixed(source, run):
+                    self._number_runs(source, [*unmixed([run])], effects, refusals, False)
+                continue
             else:
                 session, sender_id, first_n, sent_at_us, bodies, keys, headers, after = run
             state = hot.get(session)
@@ -354,6 +361,33 @@ class Sequencer:
             sizes.append(size)
             total += size
         self.waiting_bytes += total
+
+    def _number_mixed(self, source: Source, run: list[Any]) -> bool:
+        """Queue the records of a mixed run if all its messages are plainly new and next. Otherwise return False."""
+        session, (sender_ids, ns, _, bodies), headers, after = run
+        state = self._admit(session, sender_ids[0])
+        if state is None or state.properties.closed or (after and state.last_n.get(after[0], 0) < after[1]):
+            return False
+        content_bytes = sum(map(len, bodies)) + sum(map(len, headers or ()))
+        size = content_bytes + len("".join(sender_ids).encode()) + (len(session.encode()) + MIXED_RECORD_BYTES) * len(ns)
+        if content_bytes > self._limits.body_bytes_max or size > self._run_bytes_max:
+            return False
+        last_ns = dict.fromkeys(sender_ids, 0)
+        for sender_id in last_ns:
+            if sender_id not in state.last_n and self._admit(session, sender_id) is None:
+                return False
+            last_ns[sender_id] = state.last_n[sender_id]
+        for sender_id, n in zip(sender_ids, ns, strict=True):
+            if last_ns[sender_id] != n - 1:
+                return False
+            last_ns[sender_id] = n
+        state.last_n |= last_ns
+        first_seq = state.last_seq + 1
+        state.last_seq += len(ns)
+        self._queue(session, state, records_of(run, first_seq, self._last_stored_at_us), size, _MIXED)
+        ack = session, (sender_ids[0], sender_ids[-1]), (ns[0], ns[-1]), len(ns), first_seq, False
+        self._waiting_from[-1] = MixedAck(source, ack)
+        return True
 
     def _decide(self, source: Source, run: list[Any], effects: list[Effect], refusals: list[RunRefusal]) -> None:
         """Apply all rules to one run. Its new parts go back to `_number_runs`."""
@@ -525,11 +559,13 @@ class Sequencer:
                 self._states.add_sender(session, sender_id)
             state.last_n[sender_id] = n
 
-    def _queue(self, session: str, state: SessionState, records: list[tuple[Any, ...]], size_bytes: int) -> None:
+    def _queue(
+        self, session: str, state: SessionState, records: list[tuple[Any, ...]], size_bytes: int, source: Source = _MUTATION
+    ) -> None:
         """Queue records that get no acks, for one frame."""
         if records:
             self._waiting += records
-            self._waiting_from += [_MUTATION] * len(records)
+            self._waiting_from += [source] * len(records)
             # The last record carries the whole size, so that a frame cannot fill up between these records.
             self._waiting_sizes += [0] * (len(records) - 1) + [size_bytes]
             self.waiting_bytes += size_bytes
@@ -723,9 +759,13 @@ class Sequencer:
             self._committed_records += len(records)
             if self._retries:
                 self._answer_retries(records, sources)
-            acks: dict[Source, list[tuple[str, str, int, int, int, int]]] = {}
-            ack: tuple[str, str, int, int, int, int]
+            acks: dict[Source, list[tuple[Any, ...]]] = {}
+            ack: tuple[Any, ...]
             for record, source in zip(records, sources, strict=True):
+                if source is _MIXED:
+                    readable.append(record)  # type: ignore[arg-type]
+                    messages += 1
+                    continue
                 kind = record[KIND]
                 if kind == RUN or kind == KEYED:  # noqa: SIM109  # the hot path, which makes no call for a run
                     session = record[SESSION]
@@ -738,6 +778,8 @@ class Sequencer:
                     readable.append(run)  # A plain tuple in the shape of a `Run` saves 0.3 µs.
                     if source is _MUTATION:
                         continue
+                    if type(source) is MixedAck:
+                        source, ack = source
                 elif source is _MUTATION:
                     if kind in (REVISED, CLEARED, GONE):
                         effects.append(self._revised(record))

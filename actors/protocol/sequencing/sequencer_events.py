@@ -11,6 +11,7 @@ from trilogue.actors.protocol.format.idempotency_keys import KnownKey
 from trilogue.actors.protocol.format.records import NO_PROPERTIES, Numbered, Properties, Run, Unnumbered
 from trilogue.actors.protocol.ids import KEY_BYTES_MAX, check_key
 from trilogue.actors.protocol.limits import Limits
+from trilogue.actors.protocol.sequencing.mixed_runs import MIXED_FIELDS, check_mixed
 from trilogue.actors.protocol.sequencing.mutations import Mutation, MutationResult
 
 Source = Hashable
@@ -102,11 +103,12 @@ class RunRefusal(NamedTuple):
 class AckedEffect(NamedTuple):
     """Acknowledge stored runs, each [session, sender_id, first_n, count, first_seq, duplicate]. A skip has first_seq 0.
 
-    `duplicate` is false for a new number, true for a number that was stored before, or `REPEATED_KEY`.
+    `duplicate` is false for a new number, true for a number that was stored before, or `REPEATED_KEY`. A mixed run has
+    pairs for `sender_id` and `first_n` (``mixed_runs``).
     """
 
     source: Source
-    acks: list[tuple[str, str, int, int, int, int]]
+    acks: list[tuple[Any, ...]]
 
 
 class RefusedEffect(NamedTuple):
@@ -218,7 +220,7 @@ SUBMITTED_HEADERS: Final = 6
 SUBMITTED_AFTER: Final = 7
 """The positions of a submitted run's items."""
 PREDECESSORS_SINCE: Final = 16
-"""The first wire version in which a run may name a predecessor, and have None in place of its keys or headers."""
+"""The first wire version in which a run may be mixed, name a predecessor, and have None in place of its keys or headers."""
 
 _BYTES = {bytes}
 _INTS = {int}
@@ -231,7 +233,7 @@ def optional_items(run: list[Any]) -> list[Any]:
     return [*run, *_ABSENT][SUBMITTED_KEYS : SUBMITTED_AFTER + 1]
 
 
-def check_runs(runs: list[Any], limits: Limits) -> None:
+def check_runs(runs: list[Any], limits: Limits, *, may_be_mixed: bool = True) -> None:
     """Validate the shape of submitted runs, but not their names. Raises `ProtocolError`.
 
     This is the hot path, so it makes no call for a run, and checks the keys and headers of all runs together.
@@ -253,6 +255,9 @@ def check_runs(runs: list[Any], limits: Limits) -> None:
             session, sender_id, first_n, sent_at_us, bodies, keys, headers, after = run
             if type(after) is not list or len(after) != 2 or type(after[0]) is not str or type(after[1]) is not int:
                 raise ProtocolError(_UNKNOWN_SHAPE)
+        elif fields == MIXED_FIELDS and may_be_mixed:
+            all_headers += check_mixed(run, run_messages_max)
+            continue
         else:
             raise ProtocolError(_UNKNOWN_SHAPE)
         if type(session) is not str or type(sender_id) is not str or type(first_n) is not int or first_n <= 0:

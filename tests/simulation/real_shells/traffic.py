@@ -16,6 +16,7 @@ from real_shells.system import PORT, TOKEN
 from real_shells.world import BEGIN_S, Process
 from trilogue.actors.protocol.limits import tuned
 from trilogue.actors.protocol.sequencing.evicted_keys import EvictedKeys
+from trilogue.actors.protocol.sequencing.mixed_runs import unmixed
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.client import Client, ConflictingKey
 from trilogue.cluster.files import SUPERVISOR
@@ -62,16 +63,18 @@ class TrafficRun(SystemRun):
         expected, keyed, outcomes = defaultdict(list), [], []
         open_sessions = ["room", *(f"order-{next(numbers)}" for _ in range(8))]
         while self.world.now < BEGIN_S + FAULTS_END_S + 1:
+            has_keys = rng.random() < 0.5  # Only messages without keys go as mixed runs.
             for _ in range(rng.choice((1, 3, 30))):
                 sender, body = rng.choice(SENDERS), b"%d" % next(numbers)
-                if keyed and rng.random() < 0.1:
+                if has_keys and keyed and rng.random() < 0.1:
                     session, key, seq = rng.choice(keyed)
                     _, original, headers = expected[session][seq - 1]
                     body, seq = rng.choice(((original, seq), (body, None)))
                     covered["repeated keys" if seq else "conflicting keys"] += 1
                 else:
                     session = open_sessions[slot := rng.randrange(len(open_sessions))]
-                    key, headers = rng.choice((None, *3 * [f"key {body}"])), rng.choice(({}, {"type": rng.choice("abc")}))
+                    key = rng.choice((None, *3 * has_keys * [f"key {body}"]))
+                    headers = rng.choice(({}, {"type": rng.choice("abc")}))
                     expected[session].append((sender, body, headers))
                     seq = len(expected[session])
                     keyed += [(session, key, seq)] if key else []
@@ -84,7 +87,7 @@ class TrafficRun(SystemRun):
 
 
 def _without_predecessors(self, source, runs, now_us, submit=Sequencer.submit):
-    return submit(self, source, [run[:7] for run in runs], now_us)
+    return submit(self, source, [run[:7] for run in unmixed(runs)], now_us)
 
 
 TRAFFIC_BUGS = {

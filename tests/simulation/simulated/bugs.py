@@ -44,6 +44,7 @@ from trilogue.actors.protocol.replication.writer_events import (
     WriterTickEvent,
 )
 from trilogue.actors.protocol.sequencing import duplicates, sequencer, session_cache
+from trilogue.actors.protocol.sequencing.mixed_runs import unmixed
 from trilogue.actors.protocol.sequencing.sequencer import Sequencer
 from trilogue.actors.protocol.sequencing.sequencer_events import (
     AckedEffect,
@@ -400,7 +401,7 @@ def _seq_starts_again(self: Any, asked: Any, told: Any, believe: Any = SessionSt
 
 
 def _retry_as_new(self: Any, source: Any, runs: list[Any], now_us: int, submit: Any = Sequencer.submit) -> list[Any]:
-    for session, sender_id, first_n, *_ in runs:
+    for session, sender_id, first_n, *_ in (runs := [*unmixed(runs)]):
         state = self._states.hot.get(session)
         if state is not None and first_n <= state.last_n.get(sender_id, 0):
             state.last_n[sender_id] = first_n - 1
@@ -410,7 +411,7 @@ def _retry_as_new(self: Any, source: Any, runs: list[Any], now_us: int, submit: 
 
 def _refuse_first(self: Any, source: Any, runs: list[Any], now_us: int, submit: Any = Sequencer.submit) -> list[Any]:
     effects: list[Any] = []
-    for run in runs:
+    for run in unmixed(runs):
         session, sender_id, first_n, _, bodies, *_ = run
         state = self._states.hot.get(session)
         last_n = state.last_n.get(sender_id) if state is not None else None
@@ -424,7 +425,7 @@ def _refuse_first(self: Any, source: Any, runs: list[Any], now_us: int, submit: 
 
 
 def _holes_in_n(self: Any, source: Any, runs: list[Any], now_us: int, submit: Any = Sequencer.submit) -> list[Any]:
-    for session, sender_id, first_n, *_ in runs:
+    for session, sender_id, first_n, *_ in (runs := [*unmixed(runs)]):
         state = self._states.hot.get(session)
         if state is not None and sender_id in state.last_n and first_n > state.last_n.get(sender_id, 0) + 1:
             state.last_n[sender_id] = first_n - 1
@@ -585,7 +586,7 @@ def _oldest_is_meant(
 ) -> None:
     meant = []
     for session, sender_id, first_n, count, first_seq, duplicate in runs:
-        numbering = self._numbering_of(session, sender_id)
+        numbering = type(sender_id) is str and self._numbering_of(session, sender_id)
         n = numbering.first_n if numbering and numbering.submitted_n - numbering.first_n >= count - 1 else first_n
         meant.append([session, sender_id, n, count, first_seq, duplicate])
     acked(self, now, epoch, copies, meant)

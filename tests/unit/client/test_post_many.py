@@ -98,6 +98,28 @@ def test_one_acked_run_can_span_several_calls_and_end_inside_one() -> None:
     assert (harness.outbox.messages, harness.outbox.bytes) == (0, 0)
 
 
+def test_the_ack_of_a_mixed_run_is_ignored_once_some_of_its_messages_have_left():
+    harness = OutboxHarness()
+    callers = [harness.post(b"", sender=sender)[0] for sender in ("bob", "ann", "cy", "bob")]
+    [(_, (sender_ids, *_), _, _)], _ = harness.flow.take(0.0)
+    later = harness.post(b"", sender="dee") + harness.post(b"", sender="eve")
+    harness.refuse(1, 1, Code.FORBIDDEN)
+    harness.flow.take(0.0)
+    harness.flow.acked(0.0, 1, 3, [["red", [sender_ids[0], sender_ids[-1]], [1, 2], 4, 1, False]])
+    assert [caller.done() for caller in callers + later] == [False, True, False, False, False, False]
+
+
+@in_loop
+async def test_names_and_keys_may_have_a_subclass_of_str() -> None:
+    class Name(str):
+        def __str__(self):
+            return "another text"
+
+    async with system() as (client, actor):
+        await client.post_many([(Name("red"), b"1")], keys=[Name("k")])
+        assert actor.cluster.keys == {("red", "k"): 1}
+
+
 @in_loop
 async def test_bodies_are_copied_even_if_a_generator_reuses_its_buffer() -> None:
     buffer = bytearray(b"0")

@@ -11,6 +11,7 @@ from functools import partial
 from random import Random
 from typing import Any
 
+from fake_session_actor import single_runs
 from simulated.scheduler import Link, Process
 from simulated.shells.file import OutboxFile
 from trilogue.actors.protocol.errors import ConflictingKey, GivenUp, MessageTooLarge, ProofOfLoss, TrilogueError
@@ -125,6 +126,7 @@ class ClientProcess(Process):
         self.sent: dict[tuple[str, str, int], bytes] = {}
         self.link: Link | None = None
         self.acked_here: dict[str, int] = {}  # session -> highest seq acked on this connection
+        self.mixed: dict[tuple[Any, ...], list[tuple[str, int]]] = {}  # The numbers in each submitted mixed run.
         self._heard_at = 0
         self._woken = False
         self._numbers = 0
@@ -306,9 +308,11 @@ class ClientProcess(Process):
                 link.send(self, [MessageType.GIVE_UP, given_up])
 
     def _submit(self, link: Link, runs: list[Any]) -> None:
-        for session, sender_id, first_n, _, bodies, *_keys in runs:
+        for session, sender_id, first_n, _, bodies, *_keys in single_runs(runs):
             for n in range(first_n, first_n + len(bodies)):
                 self.world.history.append(("submitted", self.world.now, sender_id, session, n))
+        for session, (sender_ids, ns, *_), *_ in (run for run in runs if len(run) == 4):
+            self.mixed[session, sender_ids[0], ns[0], len(ns)] = [*zip(sender_ids, ns, strict=True)]
         link.send(self, [MessageType.SUBMIT, runs])
 
     # ------------------------------------------------------------------ responses
@@ -373,9 +377,10 @@ class ClientProcess(Process):
 
     def _note_acks(self, runs: list[Any]) -> None:
         """Record the SessionActor's acks for the checker, regardless of how the client handles them."""
-        for session, sender_id, first_n, count, first_seq, duplicate in runs:
-            for k in range(count):
-                n, seq = first_n + k, first_seq and first_seq + k
+        for session, named, first_n, count, first_seq, duplicate in runs:
+            mixed = None if type(named) is str else self.mixed[session, named[0], first_n[0], count]
+            for k, (sender_id, n) in enumerate(mixed or [(named, first_n + k) for k in range(count)]):
+                seq = first_seq and first_seq + k
                 self.world.note(self.name, "acked", session, n, seq, duplicate)
                 self.acked_here[session] = max(seq, self.acked_here.get(session, 0))
                 self.world.history.append(("acked", self.world.now, sender_id, session, n, seq))

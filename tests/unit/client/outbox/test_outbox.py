@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from fake_session_actor import single_runs
 from outbox_harness import FIRST_ID, OutboxHarness, seqs
 from trilogue.actors.protocol.errors import (
     ConflictingRetry,
@@ -107,7 +108,7 @@ def test_a_submission_has_a_bounded_number_of_runs() -> None:
     for sender in "abcde":
         bench.post(b"1", sender=sender)
     taken = [bench.flow.take(0.0) for _ in range(4)]
-    assert [len(one[0]) if one is not None else 0 for one in taken] == [2, 2, 1, 0]
+    assert [len([*single_runs(one[0])]) if one is not None else 0 for one in taken] == [2, 2, 1, 0]
 
 
 @pytest.mark.guarantee("G4")

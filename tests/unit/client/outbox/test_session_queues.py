@@ -12,6 +12,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
+from fake_session_actor import single_runs
 from sizes import examples
 from trilogue.actors.protocol.errors import GivenUp, MessageTooLarge, OutboxDiskFull, TrilogueError
 from trilogue.actors.protocol.format.wire_messages import Code
@@ -196,8 +197,8 @@ class MemoryMachine(RuleBasedStateMachine):
             runs, given_up = taken
             if runs:
                 assert self.knows_predecessors or {len(run) for run in runs} == {5}
-                assert all(len(run[4]) <= SMALL.run_messages_max for run in runs)
-                for run in runs:
+                assert all(len(run[4] if run[4:] else run[1][0]) <= SMALL.run_messages_max for run in runs)
+                for run in single_runs(runs):
                     self.note_submitted(run)
                 self.to_server.append(("submit", runs))
             if given_up:
@@ -237,6 +238,8 @@ class MemoryMachine(RuleBasedStateMachine):
         if lose == 9:
             return
         refusals: list[list[Any]] = []
+        for mixed in [item for item in items if len(item) == 4]:
+            items = [item for item in items if item is not mixed] + self.take_mixed(mixed)
         for item in items:
             session, sender_id, first_n = item[:3]
             for n, body in enumerate(item[4] if kind == "submit" else [None], first_n):
@@ -249,6 +252,18 @@ class MemoryMachine(RuleBasedStateMachine):
             self.to_client.append(("refused", self.server.epoch, refusals))
         self.answer()
 
+    def take_mixed(self, mixed: list[Any]) -> list[list[Any]]:
+        """Store a mixed run whole, for one ack, if all of it is new. Otherwise return its runs."""
+        server, runs, before = self.server, [*single_runs([mixed])], len(self.server.log)
+        for session, sender_id, n, _, [body], _, _, after in runs:
+            server.take(session, sender_id, n, body, after)
+        if len(server.log) < before + len(runs):
+            del server.log[before:]
+            return runs
+        (session, *first), (_, *last) = runs[0][:3], runs[-1][:3]
+        self.awaited.append((len(server.log), [session, *map(list, zip(first, last, strict=True)), len(runs)]))
+        return []
+
     @rule(count=st.integers(1, 10))
     def commit(self, count: int) -> None:
         self.server.committed = min(self.server.committed + count, len(self.server.log))
@@ -257,7 +272,8 @@ class MemoryMachine(RuleBasedStateMachine):
     def answer(self) -> None:
         ready = [ack for upto, ack in self.awaited if upto <= self.server.committed]
         self.awaited = [(upto, ack) for upto, ack in self.awaited if upto > self.server.committed]
-        runs = [[*ack, 1, self.server.seq(*ack), False] for ack in ready]
+        runs = [[*ack, 1, self.server.seq(*ack), False] for ack in ready if len(ack) == 3]
+        runs += [[*ack, self.server.seq(ack[0], ack[1][0], ack[2][0]), False] for ack in ready if len(ack) == 4]
         if runs:
             self.to_client.append(("acked", self.server.epoch, runs))
 

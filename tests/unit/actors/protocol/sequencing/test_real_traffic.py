@@ -86,6 +86,66 @@ def one(n, body=b"x", key=None, headers=None, after=None, session="s", sender=AN
     return [session, sender, n, [5], [body], key and [key], headers and [headers], *([after] if after else ())]
 
 
+# ---------------------------------------------------------------------- mixed runs
+
+
+def mixed(*messages, after=None, headers=None):
+    """Return a mixed run. Each message is a sender id and a number."""
+    sender_ids, ns = map(list, zip(*messages, strict=True))
+    return ["s", [sender_ids, ns, [5] * len(ns), [b"x"] * len(ns)], headers, after]
+
+
+@pytest.mark.guarantee("G4", "G5")
+@pytest.mark.parametrize("seed", range(20))
+def test_a_mixed_run_stores_what_its_messages_would_as_single_runs(seed):
+    rng, senders = random.Random(seed), [ANN, BOB, "cy/" + "2" * 32]
+    together, apart = Partition(knows_names=seed % 2), Partition(knows_names=seed % 2)
+    for _ in range(30):
+        numbers, messages = Counter(apart.last_n["s"]), []
+        for sender in rng.choices([*senders * 20, "no sender id"], k=rng.randint(1, 6)):
+            numbers[sender] += rng.choice([1] * 30 + [0, 2])
+            messages.append([sender, max(1, numbers[sender])])
+        headers = [rng.choice([b"", HEADER]) for _ in messages]
+        after = rng.choice([None, None, [ANN, apart.last_n["s"].get(ANN, 0)], [ANN, 1000]])
+        together.submit(mixed(*messages, after=after, headers=headers)).settle()
+        for (sender, n), packed, before in zip(messages, headers, [after, *messages], strict=False):
+            apart.submit(one(n, headers=packed or None, after=before, sender=sender))
+        apart.settle()
+        assert msgpack.packb(together.log) == msgpack.packb(apart.log)
+    assert len(together.heard) < len(apart.heard)
+
+
+def test_a_mixed_run_stays_in_one_frame_of_bounded_size_and_gets_one_ack():
+    run = mixed(*[(sender, n) for n in range(1, 51) for sender in (ANN, BOB)])
+    sequencer = Partition(tuned(frame_bytes_target=1024)).submit(run).sequencer
+    size_bytes = sequencer.waiting_bytes
+    records = sequencer.cut_frame(1)
+    assert (len(records), sequencer.waiting) == (100, 0)
+    assert len(msgpack.packb(records)) <= size_bytes
+    [acked] = [effect for effect in sequencer.committed(1) if isinstance(effect, AckedEffect)]
+    assert acked == ("client", [("s", (ANN, BOB), (1, 50), 100, 1, False)])
+    assert sequencer.head_of("s") == 100
+
+
+@pytest.mark.parametrize(
+    "run",
+    [
+        mixed((ANN, 0)),
+        mixed((ANN, True)),
+        mixed((b"ann", 1)),
+        mixed((ANN, 1), headers=[]),
+        mixed((ANN, 1), headers=[b"\x01"]),
+        mixed((ANN, 1), after=[ANN]),
+        ["s", [[], [], [], []], None, None],
+        ["s", [[ANN, BOB], [1, 1], [5], [b"x", b"y"]], None, None],
+        ["s", [[ANN], [1], [5], ["text"]], None, None],
+    ],
+)
+def test_a_malformed_mixed_run_is_a_protocol_error(run):
+    with pytest.raises(ProtocolError):
+        check_runs([run], DEFAULT_LIMITS)
+
+
 # ---------------------------------------------------------------------- predecessors
 
 

@@ -146,9 +146,10 @@ def test_a_client_opened_after_a_fork_works_in_both_processes(
 
 
 PROGRAM = """
-import os, sys
+import os, sys, warnings
 from trilogue.client import SyncClient
 
+warnings.filterwarnings("ignore", "This process .* is multi-threaded")
 client = SyncClient("ann", address=sys.argv[1], token=sys.argv[2], outbox=sys.argv[3] or None).open()
 client.send("room", b"1")
 if os.fork() == 0:

@@ -7,9 +7,11 @@ import pytest
 from local_system.scripts import Scripts
 
 PRELUDE = """
-    import asyncio, gc, os, socket, sys, threading, time
+    import asyncio, gc, os, socket, sys, threading, time, warnings
     import psutil
     from trilogue import App, SyncClient, launch
+
+    warnings.filterwarnings("ignore", "This process .* is multi-threaded")
 
     def ports_in_child():
         \"""Fork, and return the local ports of the child's sockets. The child exits normally.\"""
@@ -40,6 +42,7 @@ def test_a_child_keeps_no_socket_of_a_system_a_worker_a_client_or_a_gateway(scri
         from http.client import HTTPConnection
         from trilogue.cluster.gateway import Gateway
         from trilogue.gateway.serving import server
+        from trilogue.cluster.gateway import owner_token
 
         app = App("echoes")
 
@@ -50,7 +53,8 @@ def test_a_child_keeps_no_socket_of_a_system_a_worker_a_client_or_a_gateway(scri
                 return text
 
         def head():
-            browser.request("HEAD", "/v1/stream/room")
+            with open("data/token") as file:
+                browser.request("HEAD", "/v1/stream/room", headers={"authorization": f"Bearer {owner_token(file.read())}"})
             with browser.getresponse() as response:
                 return response.status
 

@@ -87,7 +87,7 @@ class System:
             StoreConfig=partial(StoreConfig, limits=tuned(journal_file_bytes=8 << 20)),  # Each backup copies whole files.
         ):
             self.test = TestSystem(partitions=partitions, timeout_s=DEADLINE_S)
-        self.client, self.kept = self.test.client, 0
+        self.client, self.kept = self.test.client, None
         self.located = LocatedSystem(self.test.address.split(","), self.test.token, None)
 
     def start_workers(self) -> None:

@@ -315,18 +315,22 @@ def test_calls_that_fail_or_wait_between_two_rounds_of_a_move_keep_their_keys(tm
 
 
 def test_a_stamp_survives_the_resumption_of_a_scheduled_call_and_a_rebuild(tmp_path, monkeypatch):
-    with running(tmp_path / "data", monkeypatch):
+    def bill(client):
+        client.actor(Diary, "ann").bill.schedule(at=ANCHOR)()
+        until(lambda: app.calls(client, status="failed"))
+
+    with running(tmp_path / "data", monkeypatch) as client:
         back_up(tmp_path / "data", tmp_path / "backup")
+        with app.start():
+            bill(client)
     restore(tmp_path / "backup", tmp_path / "restored")
     with running(tmp_path / "restored", monkeypatch) as client, app.start():
-        client.actor(Diary, "ann").bill.schedule(after=0)()
-        until(lambda: app.calls(client, status="failed"))
+        bill(client)
         provider.is_refusing = False
         app.resume(client, app.calls(client, status="failed"))
-        until(lambda: len(provider.keys["bill"]) == 2)
-        first, resumed = provider.keys["bill"]
-        assert first == resumed
-        assert "." in first.rpartition("@")[2]
+        until(lambda: len(provider.keys["bill"]) == 3)
+        lost, first, resumed = provider.keys["bill"]
+        assert lost != first == resumed
 
         key = client.actor(Diary, "bob").note()
         assert not app.rebuild(client, "Diary/bob").refused

@@ -43,7 +43,7 @@ def check_equal(old: System, new: System, calls: list, ignored: set[str] = froze
 def move(old: System, new: System, place, *, is_last: bool) -> None:
     """The old system stays open, because the test goes on to use both."""
     old.export(place)
-    if old.kept:  # A test system has no Supervisor that the import could ask for this.
+    if old.kept is not None:  # A test system has no Supervisor that the import could ask for this.
         new.keep(EXPIRING, old.kept)
     import_messages(place, address=new.test.address, token=new.test.token, source_stopped=is_last, progress=lambda _: None)
 

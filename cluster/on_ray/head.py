@@ -372,7 +372,7 @@ def check_ray_accepts_token(address: str) -> None:
     try:
         assert process.stdout is not None
         for line in process.stdout:
-            if "WELCOME" in line:
+            if line.strip() == "WELCOME":  # A traceback quotes the program.
                 return
             if any(refusal in line for refusal in ("InvalidAuthToken", "Unauthenticated", "AuthenticationError")):
                 raise LaunchError(

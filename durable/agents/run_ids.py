@@ -3,7 +3,7 @@
 A run finds its recorded id as a call finds its record (``lookup``). Its arguments are its agent's name and its input. Its
 instructions, its context and its *setup*, such as its model and its tools, may change. They only tell equal runs apart.
 
-A run takes an id only at its first step. So a run that raises before that leaves the other runs' records alone.
+A run takes an id only at its first step or guardrail. So a run that raises before that leaves the other runs' records alone.
 """
 
 from __future__ import annotations
@@ -97,6 +97,11 @@ class RunIds:
             if entry.kind in (REQUESTED, RETURNED) and (id := _id_in(entry.subject)) and id not in self._ids:
                 self._ids.add(id)
                 lookup.add(self._record_of(id, entry.subject))
+        # A run has an id but no step during its guardrails. Without a record, it would replace that of a run within them.
+        for entry in attempt.journal.entries:
+            if entry.kind == Kind.RUN and (id := _id_in(subject := f" [{entry.subject!s}]")) and id not in self._ids:
+                self._ids.add(id)
+                lookup.add(self._record_of(id, subject))
 
     def _record_of(self, id: RunId, first_request: Subject) -> Record:
         journal = self.attempt.journal

@@ -1,4 +1,4 @@
-"""A call that a release has left waiting continues under edited code, and after a rollback to the latest release."""
+"""A call that a release has left waiting continues under accepted edits, and after a rollback to the latest release."""
 
 import json
 import subprocess
@@ -45,9 +45,19 @@ class Plan:
                 await ctx.sleep("month", 0)
         return receipts
 
+def result_of(handle):
+    # A new price parks the call, and an operator accepts that.
+    while True:
+        try:
+            return handle.result(300)
+        except Exception as error:
+            if type(error).__name__ != "CallStalled":
+                raise
+            app.resume(client, app.calls(client, status="parked"), anyway=True)
+
 with SyncClient("planner", connect_timeout_s=300) as client, app.start():
     handle = client.actor(Plan, "1").run.options(key="once").start()
-    print(json.dumps([handle.result(300), app.state(client, "Wallet/1").paid]))
+    print(json.dumps([result_of(handle), app.state(client, "Wallet/1").paid]))
 """
 
 

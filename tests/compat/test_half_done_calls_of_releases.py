@@ -61,8 +61,18 @@ class Move:
                 if stage < 2:
                     os._exit(0)
 
+def result_of(handle):
+    # The clock parks the call, and an operator accepts that.
+    while True:
+        try:
+            return handle.result(300)
+        except Exception as error:
+            if type(error).__name__ != "CallStalled":
+                raise
+            app.resume(client, app.calls(client, status="parked"), anyway=True)
+
 with SyncClient("mover", connect_timeout_s=300) as client, app.start():
-    client.actor(Move, "1").run.options(key="once", timeout_s=300)()
+    result_of(client.actor(Move, "1").run.options(key="once").start())
     report("items", app.state(client, "Van/1").items)
 """
 

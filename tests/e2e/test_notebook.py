@@ -35,6 +35,9 @@ CLASS = """
 @dataclass
 class Chat:
     {0}: int = 0
+    @staticmethod
+    def __migrate__(fields):
+        return {{}}
     def ask(self, ctx: Context) -> Answer:
         return Answer("{0}-" + ctx.resource(model))
 """
@@ -85,10 +88,13 @@ def test_a_start_after_an_autoreload_runs_the_new_code(cell, tmp_path, app):
     (module := tmp_path / "chat.py").write_text(program("old", "small"))
     cell("%load_ext autoreload\n%autoreload 2\nimport chat\nfrom chat import app, Chat\nfirst = app.start()")
     assert cell("answers(10)") == "old-small"
-    module.write_text("\n\n" + program("new", "large"))
+    module.write_text("\n\n" + program("new", "large").replace("new: int", "old: int"))
     os.utime(module, (0, module.stat().st_mtime + 5))
     assert "%autoreload replaces only the bodies of functions: call app.start()" in cell("pass")
     assert cell("answers(20)") == "new-small"
+    module.write_text(program("new", "large"))
+    os.utime(module, (0, module.stat().st_mtime + 10))
+    cell("pass")
     assert "old definition" not in cell(f"{app}.start(); first.wait()")
     assert cell("answers(30)") == "new-large"
     assert cell("print(app.state(client, 'Chat/29'))") == "Chat(new=0)"

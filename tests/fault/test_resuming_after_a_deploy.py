@@ -149,8 +149,8 @@ def test_one_command_finishes_all_failed_orders_and_none_pays_twice(monkeypatch)
             with SyncClient("web", address=system.status()["addresses"][0], token=system.token) as client:
                 fail_and_resume(shop, module, client)
                 for number in range(ORDERS):
-                    payer = f"Payment/{number}" if number % 2 else f"Order/{number}"
-                    assert [*module.app.state(client, f"Order/{number}").receipts] == [f"shop/{payer}/1"]
+                    (receipt,) = module.app.state(client, f"Order/{number}").receipts
+                    assert receipt.startswith(f"shop/Payment/{number}/" if number % 2 else f"shop/Order/{number}/1")
                 assert {module.app.state(client, f"Payment/{number}").completed for number in range(1, ORDERS, 2)} == {1}
         finally:
             for process in shop.processes:

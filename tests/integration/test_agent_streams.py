@@ -76,7 +76,7 @@ def ask(sdk, server):
         server.faults[:], server.requests[:], bodies[:], seen[:] = faults, [], [body], []
         values = {}
         if is_durable:
-            with TestSystem(app, timeout_s=DEADLINE_S) as system:
+            with TestSystem(app, timeout_s=DEADLINE_S, replays=False) as system:
                 handle = system.client.actor(Guide, "1").run.start()
                 eventually(lambda: seen, DEADLINE_S, "the run ends")
                 system.advance(hours=2)

@@ -712,6 +712,7 @@ def approving(sdk, unwound: list[str], *, is_nested: bool = False) -> Any:
 @pytest.mark.parametrize("is_nested", [False, True])
 def test_a_call_is_suspended_while_its_tools_wait_and_each_has_its_own_steps(system, sdk, is_nested, caplog):
     unwound: list[str] = []
+    system.replays = False  # The test counts how often the tools unwind.
     handle = start(system, answer_of(approving(sdk, unwound, is_nested=is_nested)))
     eventually(lambda: len(unwound) == 2, DEADLINE_S, "the call is suspended")
     handle.signal("approve b", True)

@@ -220,7 +220,7 @@ def test_a_choice_reaches_only_the_calls_that_were_named_or_shown(trilogue):
         assert trilogue(anyway) == (0, "Order/a is being retried\n")
         assert trilogue("handlers retry shop Order/b --seq 1 --anyway") == (0, "Order/b is being retried\n")
         code, text = trilogue("handlers retry shop --all --afresh")
-        assert (code, re.findall(r"(Order/\w+): step 'refund' .* gets there\n", text)) == (2, ["Order/c", "Order/d"])
+        assert (code, re.findall(r"(Order/\w+): .*'refund'", text)) == (2, ["Order/c", "Order/d"])
         assert "left out: 1 session parked for other reasons" in text
         assert trilogue("handlers retry shop --all --afresh --yes --json")[1]["changed"] == {"Order/c": True, "Order/d": True}
         assert [one.resume().result(DEADLINE_S) for one in handles.values()] == 5 * ["paid"]

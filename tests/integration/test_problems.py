@@ -379,13 +379,9 @@ def test_a_signal_that_no_wait_gets_is_reported_also_after_its_worker_has_ended(
 
 
 @causes("worker_warning")
-def test_a_handler_that_leaves_a_task_behind(operator, shop):
+def test_a_handler_that_blocks_its_worker(operator, shop):
     app, _, client, _ = shop
-    tasks = []
-
-    @app.on("mail/*")
-    async def deliver(event, ctx):
-        tasks.append(asyncio.create_task(asyncio.Event().wait()))
+    app.on("mail/*")(lambda event, ctx: time.sleep(1.5))
 
     with app.start():
         client.send("mail/1", b"")

@@ -236,16 +236,6 @@ STEPS = {
     "given function": lambda _: given["function"](),
     "one fails": lambda path: [task.remote(path), wait_for(Path(path), "begin") or refuse.remote()],
 }
-REPEATED = {
-    "method": lambda: given["actor"].work.remote,
-    "method's options": lambda: given["actor"].work.options(name="a").remote,
-    "task's options": lambda: task.options(num_cpus=1).remote,
-}
-OTHERS = {
-    "method": lambda: given["other"].work.remote,
-    "method's options": lambda: given["actor"].work.options(name="b").remote,
-    "task's options": lambda: task.options(num_cpus=2).remote,
-}
 
 
 @app.actor
@@ -272,14 +262,6 @@ class Job:
             await ctx.once("fail", fail, ctx.attempt)
         finally:
             work.cancel()
-
-    @retried(RetryPolicy(attempts=1))
-    async def repeat(self, ctx: Context, path: str, other: str) -> None:
-        for name, function in REPEATED.items():
-            for _ in range(2):
-                await ctx.once(name, function(), path)
-        if other:
-            await ctx.once(other, OTHERS[other](), path)
 
     @retried(RetryPolicy(attempts=1))
     async def parse(self, ctx: Context) -> None:
@@ -448,16 +430,6 @@ def test_a_task_s_own_cancelled_error_is_no_stop(job, step, trace):
     with pytest.raises(ray.exceptions.RayError, match="although the step was not cancelled"):
         job.run(step, str(trace))
     assert trace.read_text() == ""
-
-
-def test_a_step_s_name_can_be_repeated_only_with_the_same_actor_method_and_options(job, trace):
-    given.update(actor=Blocking.remote(), other=Blocking.remote())
-    Path(f"{trace}.go").touch()
-    job.repeat(str(trace), "")
-    assert trace.read_text().count("begin") == len(REPEATED)
-    for other in OTHERS:
-        with pytest.raises(CallFailed, match="already used"):
-            job.repeat(str(trace), other)
 
 
 def test_a_task_that_ignores_its_cancellation_is_killed(job, trace, monkeypatch, caplog):

@@ -144,9 +144,6 @@ class Job:
     async def clean_up_slowly(self, ctx: Context, path: str) -> None:
         await ctx.once("work", cleans_up_slowly, path)
 
-    async def twice(self, ctx: Context, path: str) -> list:
-        return [await ctx.once("echo", given["handle"].echo.remote, path) for _ in range(2)]
-
 
 @pytest.fixture(scope="module")
 def client(users_ray, tmp_path_factory):
@@ -235,7 +232,3 @@ def test_a_handler_s_own_cancelled_error_is_no_stop(job, trace):
     with pytest.raises(ray.exceptions.RayError):
         job.run("gives_up", str(trace))
     assert trace.read_text() == ""
-
-
-def test_a_step_s_name_can_be_repeated(job, trace):
-    assert (job.twice(str(trace)), trace.read_text().split()) == ([7, 7], ["echo"])

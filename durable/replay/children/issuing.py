@@ -160,6 +160,12 @@ class CallIssuer:
         self._match_sends()
         return [*(one.send for one in self._turns.leaving if one.wait is None), *self._one_way_sends()]
 
+    def held_through_waits(self) -> list[Send]:
+        """Like `held_back`, without the sends that a call is about to take along (rule 2)."""
+        waits = *self._waits.values(), *(one.wait for one in self._turns.leaving if one.wait is not None)
+        called = {wait.call.session for wait in waits if not wait.is_abandoned}
+        return [send for send in self.held_back() if send[0] not in called]
+
     def finish(self) -> None:
         """Remove those of the event's sends that have left in an earlier attempt (rule 2)."""
         self._dropped |= {key: wait.call.send for key, wait in self._waits.items() if not wait.is_new}

@@ -53,6 +53,7 @@ if sys.platform == "linux":
     for module, names in LINUX_ONLY.items():
         for name in names.split():
             vars(module).pop(name, None)
+    os.process_cpu_count = os.cpu_count
     fcntl.fcntl, os.fsync, time.clock_gettime_ns, sys.platform = control, plain_sync, read_clock, "darwin"
     __import__("tempfile")._O_TMPFILE_WORKS = False  # It notes this when it is imported.
     resource.setrlimit(resource.RLIMIT_NOFILE, (256, 256))

@@ -261,6 +261,20 @@ def test_a_wait_with_a_held_send_fails_the_call(system, send, is_parallel):
     assert effects == []
 
 
+def test_a_send_that_leaves_with_a_call_is_not_held_by_a_wait_in_another_task(system):
+    async def body(order, ctx):
+        async def announce():
+            stock(ctx).add.send("first")
+            await stock(ctx).add("second")
+
+        await asyncio.gather(announce(), ctx.sleep("a day", 86_400))
+
+    handle = system.client.actor(Order, "1").run.start(program(body).__name__)
+    system.advance(days=2)
+    handle.result()
+    assert effects == ["first", "second"]
+
+
 def test_a_call_that_has_already_waited_with_a_held_send_continues(system):
     sends = []
 

@@ -193,6 +193,15 @@ class ReplayOrder:
             if timer.is_held and not timer.is_sleep and self.timers[timer] is None:
                 self._resume(timer)
 
+    def end_sleep(self, branch: Branch, entry: JournalEntry) -> bool:
+        """End the branch's sleep that began before `entry`, and has no recorded end. Return whether it had one."""
+        for timer in [one for one in branch.timers if one.is_sleep and one.is_held and self.timers[one] is None]:
+            if (began := self._journal.get(Kind.SET, timer.id)) is not None and began.place < entry.place:
+                self.release(timer)
+                timer.fire()
+                return True
+        return False
+
     def _hold_timer(self, timer: BranchTimer, entry: JournalEntry | None) -> None:
         timer.is_held = True
         self.timers[timer] = entry

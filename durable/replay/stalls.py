@@ -7,7 +7,8 @@ does the first of these that applies:
 2. It inserts the work on which the owner may depend although the journal lacks its outcome: a request that has failed and is
    retried, or one that now holds a lock. The branches' *order is lost* from then on, so any work may be what the owner needs.
 3. While an operator's choice is open and no stop is due, it inserts the owner's new steps, and calls that replace nothing.
-4. It gives the next outcome out of turn, because the method may come to the entry later.
+4. It ends the owner's `asyncio.sleep`, which another attempt may have passed without a delay. Or else it gives the next outcome
+   out of turn, because the method may come to the entry later.
 5. It lets requests replace records that lie elsewhere, because one edit may both move a call and change its arguments.
 6. It abandons the entries. New work then finds the difference (``premises``).
 """
@@ -113,7 +114,7 @@ class Stalls:
             needed = [one for one in earlier if owner in one.branch.lineage() and not any(self._replaceable_by(one))]
         for request in needed:
             order.insert(request)
-        if not needed:
+        if not needed and (is_elsewhere or entry.kind != REQUESTED or not order.end_sleep(owner, entry)):
             self._skip(entry, awaited)
         return True
 

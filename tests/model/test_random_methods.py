@@ -164,6 +164,10 @@ def test_many_methods_survive_a_failure_and_a_crash(seeds):
     assert interrupted > len(seeds) / 3
 
 
+def test_a_sleep_that_one_attempt_has_skipped_does_not_stall_the_next():
+    assert run(generate(148), 148, [("method", 4), ("after_step", 1)]) == ([], True)
+
+
 def stop_and_crashes(seed):
     random = Random(seed)
     stop = "stop_in_minute" if generate(seed).kinds & WAITS and random.random() < 0.6 else "stop_in_work"

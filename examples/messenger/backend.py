@@ -43,7 +43,7 @@ def id_of(name: str) -> str:
 
 def sign(subject: str, **rights: object) -> str:
     claims = {"sub": subject, "exp": time.time() + 600, "trilogue": rights}
-    return jwt.encode(claims, Path("jwt.key").read_text().strip())
+    return jwt.encode(claims, jwt.Key.load(Path("jwt.key").read_text().strip(), "HS256"))
 
 
 @web.get("/")

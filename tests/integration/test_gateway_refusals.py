@@ -25,10 +25,13 @@ PATIENCE_S = 120
 BODY = b"x" * 8_000_000
 SIZE = b"content-length: %d\r\n\r\n" % len(BODY)
 REQUESTS = {
-    "close": (413, b"POST / HTTP/1.1\r\nconnection: close\r\n" + SIZE),
+    "close": (413, b"POST / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n" + SIZE),
     "HTTP/1.0": (413, b"POST / HTTP/1.0\r\n" + SIZE),
-    "chunked": (413, b"POST / HTTP/1.1\r\nconnection: close\r\ntransfer-encoding: chunked\r\n\r\n%x\r\n" % len(BODY)),
-    "pipelined": (413, b"GET / HTTP/1.1\r\n\r\nPOST / HTTP/1.1\r\n" + SIZE),
+    "chunked": (
+        413,
+        b"POST / HTTP/1.1\r\nhost: a\r\nconnection: close\r\ntransfer-encoding: chunked\r\n\r\n%x\r\n" % len(BODY),
+    ),
+    "pipelined": (413, b"GET / HTTP/1.1\r\nhost: a\r\n\r\nPOST / HTTP/1.1\r\nhost: a\r\n" + SIZE),
     "large head": (431, b"POST / HTTP/1.1\r\nlong: " + b"a" * 40_000 + b"\r\n" + SIZE),
     "malformed": (400, b"POST / HTTP/1.1\r\nno colon\r\n" + SIZE),
 }

@@ -156,15 +156,12 @@ class CallIssuer:
         return not (is_left and any(may_proceed(one, branches) for one in branches.by_task.values()))
 
     def held_back(self) -> list[Send]:
-        """Return the one-way sends that will leave only when the event ends."""
+        """Return the one-way sends that will leave only when the event ends, because no call takes them along (rule 2)."""
         self._match_sends()
-        return [*(one.send for one in self._turns.leaving if one.wait is None), *self._one_way_sends()]
-
-    def held_through_waits(self) -> list[Send]:
-        """Like `held_back`, without the sends that a call is about to take along (rule 2)."""
         waits = *self._waits.values(), *(one.wait for one in self._turns.leaving if one.wait is not None)
         called = {wait.call.session for wait in waits if not wait.is_abandoned}
-        return [send for send in self.held_back() if send[0] not in called]
+        sends = *(one.send for one in self._turns.leaving if one.wait is None), *self._one_way_sends()
+        return [send for send in sends if send[0] not in called]
 
     def finish(self) -> None:
         """Remove those of the event's sends that have left in an earlier attempt (rule 2)."""

@@ -103,7 +103,7 @@ class EventRequests:
         if self.awaited is None and self.attempt.journal.left:  # Only the issuer knows which have left in earlier attempts.
             self._host.awaited_calls()
         if self.awaited is not None:
-            return self.awaited.issuer.held_through_waits()
+            return self.awaited.issuer.held_back()
         return [send for send in self._host.sends if id(send) not in self.attempt.branches.expressions.calls]
 
     def _held_target(self) -> str | None:

@@ -177,7 +177,7 @@ class Client:
     ) -> asyncio.Future[Ack]:
         """Enqueue `body` for `session`, and immediately return a future for its `Ack`.
 
-        This client's messages to one session are stored in call order, whoever their senders are (G4), each exactly once (G5).
+        This client's messages to one session are stored in call order, across all senders (G4), each exactly once (G5).
         Cancelling the future only stops the waiting. The future fails with `ConflictingRetry` if the message's number is
         already used, with `ProofOfLoss` if the system has lost acked messages, and with `ClientClosed` or `Unsent` if the
         client closes first. `body` is bytes; a bytearray or memoryview is copied. The program need not keep the future: a

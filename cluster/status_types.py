@@ -129,7 +129,7 @@ class SupervisorStatus(ServerStatus):
     leads: bool
     pid: int
     ray_moves: int
-    ray_has_token: bool
+    ray_has_token: bool | None  # None for a system in one process.
     state: str
     run: RunFacts | None
     is_current: bool  # whether `record` is known to be up to date

@@ -29,8 +29,8 @@ Pure: events are method calls that receive `now`, and `PartitionFlow.take` retur
    buffered. Responses from an older epoch are ignored, and outcomes buffered in that epoch are dropped.
 7. After a transient refusal, the queue waits for its next retry. A permanently refused message is *given up*: the client asks
    the SessionActor to skip the message's number, so that later messages can follow. If the message turns out to be stored, it
-   is acked instead. The SessionActor skips the number of a conflicting key by itself. If the session name or the sender name
-   is refused, that sender's numbering stops.
+   is acked instead. The SessionActor skips the number of a conflicting key automatically. If the session name or the sender
+   name is refused, that sender's numbering stops.
 8. If a SessionActor expects a number that is already settled, the system has lost messages, and the numbering stops. If the
    system was restored, the loss is reported once instead: the messages that have waiters fail, and all are renumbered. The
    messages of a previous process have no waiter who could send them again, so they are stored.

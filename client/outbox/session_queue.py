@@ -1,4 +1,4 @@
-"""The pending messages of one session, in the order in which they were posted, whoever their senders are. Pure.
+"""The pending messages of one session, in the order in which they were posted, regardless of their senders. Pure.
 
 Each message has a *ticket*, which counts the messages of the whole outbox and never changes. It also has a number (n) in its
 sender's `Numbering`, by which the system knows it. Only this package modifies a `SessionQueue`. Its messages pass these stages:

@@ -48,7 +48,10 @@ class Supervisor:
         deployment: Deployment,
         limits: Limits = DEFAULT_LIMITS,
         name: str = SUPERVISOR,
+        *,
+        is_on_ray: bool = True,
     ) -> None:
+        self._is_on_ray = is_on_ray
         self._state = state = SupervisorState(name, desired, deployment, limits)
         self._leadership = leadership = Leadership(state)
         self._coordinator, self._run_files = Coordinator(state, leadership), RunFileUpdater(state, leadership)
@@ -142,7 +145,7 @@ class Supervisor:
             "pid": os.getpid(),
             "ray_moves": record.ray_moves,
             **self._server.status(),
-            "ray_has_token": ray_has_token(),
+            "ray_has_token": ray_has_token() if self._is_on_ray else None,
             "state": state.problem or "open",
             "run": self._run_files.facts,
             "is_current": state.is_current.is_set(),

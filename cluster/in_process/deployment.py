@@ -45,7 +45,7 @@ class ThreadDeployment:
     def _actor(self, name: str) -> Actor:
         desired = self._desired
         if name == SUPERVISOR:
-            return Supervisor(desired, self, self)
+            return Supervisor(desired, self, self, is_on_ray=False)
         if name in store_names(desired.record):
             return StoreActor(store_config(desired, name))
         return SessionActor(session_config(desired, name), self)

@@ -8,7 +8,7 @@ import pytest
 
 import next_version
 import releases
-from left_data import left_by, one_store
+from left_data import ACCEPTING, left_by, one_store
 from local_system.bare import PATIENCE_S
 
 PROGRAM = """
@@ -45,16 +45,6 @@ class Plan:
                 await ctx.sleep("month", 0)
         return receipts
 
-def result_of(handle):
-    # A new price parks the call, and an operator accepts that.
-    while True:
-        try:
-            return handle.result(300)
-        except Exception as error:
-            if type(error).__name__ != "CallStalled":
-                raise
-            app.resume(client, app.calls(client, status="parked"), anyway=True)
-
 with SyncClient("planner", connect_timeout_s=300) as client, app.start():
     handle = client.actor(Plan, "1").run.options(key="once").start()
     print(json.dumps([result_of(handle), app.state(client, "Wallet/1").paid]))
@@ -66,7 +56,10 @@ PAID = [PRICES, [1, 2, 1000, 10, 1200, 12, 1200, 12, 1400, 14]]
 
 
 def run_month(month, loop, code=None):
-    command, environment = [sys.executable, "-c", PROGRAM, str(month), str(PRICES[month]), loop], next_version.environment(code)
+    command, environment = (
+        [sys.executable, "-c", ACCEPTING + PROGRAM, str(month), str(PRICES[month]), loop],
+        next_version.environment(code),
+    )
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
     assert done.returncode == 0, done.stderr
     return done.stdout

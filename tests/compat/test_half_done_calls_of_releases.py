@@ -8,7 +8,7 @@ import sys
 
 import next_version
 import releases
-from left_data import left_by, one_store
+from left_data import ACCEPTING, left_by, one_store
 from local_system.bare import PATIENCE_S
 
 PROGRAM = """
@@ -61,16 +61,6 @@ class Move:
                 if stage < 2:
                     os._exit(0)
 
-def result_of(handle):
-    # The clock parks the call, and an operator accepts that.
-    while True:
-        try:
-            return handle.result(300)
-        except Exception as error:
-            if type(error).__name__ != "CallStalled":
-                raise
-            app.resume(client, app.calls(client, status="parked"), anyway=True)
-
 with SyncClient("mover", connect_timeout_s=300) as client, app.start():
     result_of(client.actor(Move, "1").run.options(key="once").start())
     report("items", app.state(client, "Van/1").items)
@@ -78,7 +68,7 @@ with SyncClient("mover", connect_timeout_s=300) as client, app.start():
 
 
 def run_stage(stage, code=None):
-    command, environment = [sys.executable, "-c", PROGRAM, str(stage)], next_version.environment(code)
+    command, environment = [sys.executable, "-c", ACCEPTING + PROGRAM, str(stage)], next_version.environment(code)
     done = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
     assert done.returncode == 0, done.stderr
     return [*map(json.loads, done.stdout.splitlines())]

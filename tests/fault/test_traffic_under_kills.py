@@ -1,4 +1,4 @@
-"""A client's messages keep their posted order, whoever their senders are, while writers and stores are killed."""
+"""A client's messages keep their posted order, regardless of their senders, while writers and stores are killed."""
 
 import asyncio
 

@@ -192,7 +192,6 @@ def refuse(*_):
 
 def test_a_healthy_system_has_no_problem_and_no_alert(operator, shop):
     app, order, client, _ = shop
-    eventually(lambda: "ray_without_token" not in kinds_in(operator.run("metrics")[1]), DEADLINE_S, "the run file is read")
     with app.start():
         client.actor(order, "1").place()
         text = operator.run("metrics")[1]

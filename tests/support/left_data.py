@@ -18,6 +18,18 @@ import releases
 from local_system.bare import NEW, TOKEN, BareSystem
 from trilogue.actors.net import connection
 
+ACCEPTING = """
+def result_of(handle):
+    while True:
+        try:
+            return handle.result(300)
+        except Exception as error:
+            if type(error).__name__ != "CallStalled":
+                raise
+            app.resume(client, app.calls(client, status="parked"), anyway=True)
+"""
+"""Source for a program that runs on several releases: it waits for a call, and lets it continue whenever it is parked."""
+
 FOLDER = golden.FOLDER.with_name("left_data")
 STORE, FACTS = "store-1", "facts.json"
 

@@ -206,7 +206,7 @@ def check_run(history: list[tuple[Any, ...]], logs: dict[str, list[bytes]], stil
 
 
 def _check_posted_order(history: list[tuple[Any, ...]], placed: list[Placed]) -> list[str]:
-    """Check that each session has one outbox's messages in the order of the calls, whoever their senders are."""
+    """Check that each session has one outbox's messages in the order of the calls, regardless of their senders."""
     calls = {(fact[1], fact[0], fact[2]): at for at, (kind, _, *fact) in enumerate(history) if kind == "handed"}
     found: list[str] = []
     latest: dict[tuple[str, str], int] = {}

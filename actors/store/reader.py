@@ -33,8 +33,7 @@ import sqlite3
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import cache, partial
-from itertools import count, groupby
-from operator import itemgetter
+from itertools import count
 from time import monotonic
 from typing import Any, TypeVar
 
@@ -43,6 +42,7 @@ from trilogue.actors.index.call_keys import CallKeys
 from trilogue.actors.index.disk_index import DiskIndexDamaged
 from trilogue.actors.index.entries import RecordLocation, sender_crc
 from trilogue.actors.index.fold_search import FoldSearch
+from trilogue.actors.index.key_pages import valid_keys
 from trilogue.actors.index.manager import IndexManager
 from trilogue.actors.index.partition import SEQ_END, PartitionIndex, ReadRecord
 from trilogue.actors.index.search import find_times, list_sessions
@@ -61,7 +61,6 @@ from trilogue.actors.protocol.format.wire_messages import HistoryRange, MessageT
 from trilogue.actors.protocol.limits import Limits
 from trilogue.actors.protocol.name_filter import NameFilter
 from trilogue.actors.protocol.sequencing.sequencer_events import SessionStateQuery
-from trilogue.actors.protocol.timing.log_clock import ago
 from trilogue.actors.runtime.clocks import wall_us
 from trilogue.actors.runtime.process import aligned_delay_s
 from trilogue.actors.store.backlog import StoreBacklog
@@ -254,7 +253,10 @@ class StoreReader:
             case MessageType.WITH_PROPERTIES, [int(partition), int(upto), str(start), int(size)] if size > 0:
                 return lambda: self._ask(partition, upto, lambda index, _: index.names_with_properties(start, min(size, most)))
             case MessageType.KEYS, [int(partition), int(upto), str(session), str(key), int(now_us)]:
-                return lambda: self._ask(partition, upto, partial(self._keys, (session, key), most, now_us))
+                keys = (session, key), now_us, self._limits
+                return lambda: self._ask(
+                    partition, upto, lambda index, read: valid_keys(index, *keys, _size_and_time_limit(most), read)
+                )
             case MessageType.TIMES, [int(partition), int(upto), sessions, int(time_us)] if _are_strings(sessions):
                 return lambda: self._ask(
                     partition, upto, lambda index, read: find_times(index, sessions, time_us, _size_and_time_limit(most), read)
@@ -512,24 +514,6 @@ class StoreReader:
         now_us = max(now_us, index.recent.last_stored_at_us)
         renew = partial(CallKeys(index, read).renew, now_us=now_us, limits=limits)
         return index.states(_within_time_slice(asked), limits.senders_answered_max, limits.history_bytes_max, renew)
-
-    def _keys(self, after: tuple[str, str], count: int, now_us: int, index: PartitionIndex, read: ReadRecord) -> list[Any]:
-        """Build the KEYS response."""
-        over_us = ago(index.recent.jumps, now_us, self._limits.key_honoured_ms * 1000)
-        kept_us = ago(index.recent.jumps, now_us, self._limits.key_kept_us)
-        calls, page = CallKeys(index, read), index.keys_after(after, count)
-        valid = []
-        for session, keys in groupby(page, itemgetter(0)):
-            deleted_upto, first_seq = index.deleted_upto(session), index.first_available(session)
-            released_upto = calls.released_upto(session, kept_us) if calls.is_actor(session) else None
-            for _, key, (seq, stored_at_us, digest, *_) in keys:
-                if released_upto is None:
-                    is_valid = seq > deleted_upto and stored_at_us > over_us
-                else:
-                    is_valid = seq > released_upto or stored_at_us > kept_us
-                if is_valid:
-                    valid.append([session, key, seq, stored_at_us, digest if seq < first_seq else b""])
-        return [valid, page[-1][:2] if len(page) == count else None]
 
     def _scan(self, query: PageQuery, last: int, baseline: list[int], index: PartitionIndex, read: ReadRecord) -> list[Any]:
         """Build the SCAN response."""

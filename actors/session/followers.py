@@ -158,8 +158,12 @@ class Followers:
             if known is not None:
                 await self._marks.check(known)
             page = await self._next_page(connection, query) if query.size_bytes else None
-            response = [self._partition.last_frame_with_records, page and page_for(connection.version, page)]
-            connection.reply(request, response if known is None else [*response, self._marks.newest()])
+            response: list[Any] = [self._partition.last_frame_with_records, page and page_for(connection.version, page)]
+            if known is not None:
+                response.append(self._marks.newest())
+            elif not query.size_bytes:
+                response.append(self._partition.time.now_us())
+            connection.reply(request, response)
         except InvalidRange as error:
             connection.refuse(request, Code.INVALID_RANGE, str(error))
         except Unavailable as error:

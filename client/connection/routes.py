@@ -318,14 +318,19 @@ class Routes:
 
     # ------------------------------------------------------------------ requests
 
-    async def ask(self, address: str, message_type: MessageType, *items: Any, timeout_ms: int | None = None) -> Any:
-        """Send a request and return the response. Raises `Refused`, `Unavailable`, `NotAuthorized` or `ProtocolError`."""
+    async def ask(
+        self, address: str, message_type: MessageType, *items: Any, timeout_ms: int | None = None, since: int = 0
+    ) -> Any:
+        """Send a request and return the response. Raises `Refused`, `Unavailable`, `NotAuthorized` or `ProtocolError`.
+
+        `since` is the first wire version that knows all of the items.
+        """
         self._requests += 1
         try:
             connection = self._kept.get(address)
             if connection is None:
                 connection = await self._tasks.share(f"a connection to {address}", partial(self._connect, address))
-            if connection.version < SERVED_SINCE.get(message_type, 0):
+            if connection.version < max(since, SERVED_SINCE.get(message_type, 0)):
                 raise VersionMismatch(f"{connection.peer} is too old for this request: upgrade trilogue there")
             heard = connection.heard
             try:

@@ -6,6 +6,7 @@ big-endian). The array starts with a digest of the system's id. Then come four n
 
 A cursor without marks begins with "c1", and has only the first two numbers.
 The cursor of a reader of changes begins with "c3". It has nine numbers per partition: those four, and its `ChangePosition`.
+That of a share begins with "c4" (``shared_cursors``).
 
 A cursor stays valid when the partitions are divided: each new partition takes its ancestor's numbers (``protocol.layout``).
 """
@@ -17,14 +18,14 @@ import contextlib
 import hashlib
 from collections.abc import Sequence
 from itertools import chain
-from typing import Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 from zlib import crc32
 
 import msgpack
 
 from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition
 from trilogue.actors.protocol.delivery.pattern_pages import NUMBER_END, LogPosition
-from trilogue.actors.protocol.errors import InvalidRange
+from trilogue.actors.protocol.errors import InvalidRange, UsageError
 from trilogue.actors.protocol.format.marks import NO_MARK, Mark
 from trilogue.actors.protocol.layout import Layout
 
@@ -33,10 +34,10 @@ NOW: Final = "now"
 _UNMARKED: Final = "c1"
 _MARKED: Final = "c2"
 _WITH_CHANGES: Final = "c3"
+SHARED: Final = "c4"
 _NUMBERS_PER_PARTITION: Final = {_UNMARKED: 2, _MARKED: 4, _WITH_CHANGES: 4 + len(ChangePosition._fields)}
 _CRC_BYTES: Final = 4
 
-Item = TypeVar("Item")
 Position = tuple[int, ...]
 """The numbers of a `LogPosition`, and then those of any `ChangePosition`. A plain tuple is faster to create."""
 
@@ -58,22 +59,23 @@ class Cursor(NamedTuple):
     def positions_in(self, cluster: str, layout: Layout) -> list[SavedPosition]:
         """Return the position in each partition. Raises `InvalidRange` if the cursor does not fit this system."""
         count = len(self.positions)
-        if self.system != _digest_of(cluster) or not count:
-            raise InvalidRange("this cursor is from another system: connect to that system, or start again without the cursor")
-        if layout.partitions % count:
-            raise InvalidRange(
-                f"this cursor is for {count} partitions, but the system has {layout.partitions}, as after a restore from a "
-                "backup: start again without the cursor"
-            )
-        return inherited(self.positions, layout)
+        check_fit(self.system, count, cluster, layout)
+        return [self.positions[layout.ancestor(partition, count)] for partition in range(layout.partitions)]
 
 
-def inherited(items: Sequence[Item], layout: Layout) -> list[Item]:
-    """Return the item of each partition's ancestor. `items` has one for each partition of an earlier layout."""
-    return [items[layout.ancestor(partition, len(items))] for partition in range(layout.partitions)]
+def check_fit(system: bytes, partitions: int, cluster: str, layout: Layout) -> None:
+    """Raise `InvalidRange` unless a position in one of `partitions` partitions of `system` is valid in this system."""
+    if system != digest_of(cluster) or not partitions:
+        raise InvalidRange("this cursor is from another system: connect to that system, or start again without the cursor")
+    if layout.partitions % partitions:
+        raise InvalidRange(
+            f"this cursor is for {partitions} partitions, but the system has {layout.partitions}, as after a restore from a "
+            "backup: start again without the cursor"
+        )
 
 
-def _digest_of(cluster: str) -> bytes:
+def digest_of(cluster: str) -> bytes:
+    """Return what a cursor has of the system's id."""
     return hashlib.blake2b(cluster.encode(), digest_size=6).digest()
 
 
@@ -86,24 +88,44 @@ def cursor_text(cluster: str, positions: Sequence[Position], marks: Sequence[Mar
         prefix = _WITH_CHANGES if has_changes else _MARKED
         marked = zip(positions, marks, strict=True)
         numbers = [(frame, passed, at - frame, crc, *changes) for (frame, passed, *changes), (at, crc) in marked]
-    packed = msgpack.packb([_digest_of(cluster), *chain.from_iterable(numbers)])
+    return encoded(prefix, [digest_of(cluster), *chain.from_iterable(numbers)])
+
+
+def encoded(prefix: str, array: list[Any]) -> str:
+    """Return the text of a cursor with this array."""
+    packed = msgpack.packb(array)
     return prefix + base64.urlsafe_b64encode(packed + crc32(packed).to_bytes(_CRC_BYTES)).decode().rstrip("=")
 
 
+def decoded(text: str) -> Any:
+    """Return the array in a cursor's text. Raises `ValueError`."""
+    raw = base64.urlsafe_b64decode(text.strip()[len(_MARKED) :] + "==")
+    if crc32(packed := raw[:-_CRC_BYTES]).to_bytes(_CRC_BYTES) != raw[-_CRC_BYTES:]:
+        raise ValueError("the checksum is wrong")
+    return msgpack.unpackb(packed)
+
+
 def parse_cursor(text: object) -> Cursor:
-    """Parse a cursor, ignoring surrounding whitespace. Raises `InvalidRange` if it is incomplete or invalid."""
-    if isinstance(text, str) and (each := _NUMBERS_PER_PARTITION.get((stripped := text.strip())[: len(_MARKED)])):
+    """Parse a cursor of all sessions, ignoring surrounding whitespace. Raises `InvalidRange` if it is incomplete or invalid."""
+    if isinstance(text, str):
+        prefix = text.strip()[: len(_MARKED)]
+        each = _NUMBERS_PER_PARTITION.get(prefix)
         with contextlib.suppress(ValueError):
-            raw = base64.urlsafe_b64decode(stripped[len(_MARKED) :] + "==")
-            packed = raw[:-_CRC_BYTES]
-            crc = raw[-_CRC_BYTES:]
-            match msgpack.unpackb(packed) if crc32(packed).to_bytes(_CRC_BYTES) == crc else None:
-                case [bytes(system), *numbers] if {*map(type, numbers)} <= {int}:
-                    return Cursor(system, [_position_of(*one) for one in zip(*[iter(numbers)] * each, strict=True)])
-    raise InvalidRange(f"{text!r:.60} is not a cursor, or is incomplete: pass the whole text that an earlier read has returned")
+            match decoded(text):
+                case [bytes(system), *numbers] if each and {*map(type, numbers)} <= {int}:
+                    return Cursor(system, [saved_position_of(*one) for one in zip(*[iter(numbers)] * each, strict=True)])
+                case [bytes(), *_] if prefix == SHARED:
+                    raise UsageError("this cursor is from a shared reader or from `reshare`, so only `follow` continues it")
+    raise not_a_cursor(text)
 
 
-def _position_of(frame: int, passed: int, ahead: int | None = None, crc: int = 0, *changes: int) -> SavedPosition:
+def not_a_cursor(text: object) -> InvalidRange:
+    """Return the error for a text that cannot be parsed."""
+    return InvalidRange(f"{text!r:.60} is not a cursor, or is incomplete: pass the whole text that an earlier read returned")
+
+
+def saved_position_of(frame: int, passed: int, ahead: int | None = None, crc: int = 0, *changes: int) -> SavedPosition:
+    """Convert a cursor's numbers for one partition. Raises `ValueError`."""
     saved = SavedPosition(LogPosition(frame, passed), NO_MARK if ahead is None else Mark(frame + ahead, crc))
     if not all(0 <= number < NUMBER_END for number in (*saved.position, *saved.mark, *changes)):
         raise ValueError("a number is out of range")

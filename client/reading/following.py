@@ -10,6 +10,8 @@
 6. With `changes`, a position also has the numbers of a `ChangePosition` (``pattern_changes``). An edit is one more message,
    and a removal one more `HistoryTrimmed`.
 7. Runs stay packed until the program asks for them as single messages, as a batch or as a table (``page_steps``).
+8. Positions belong to *lanes*, and a share has only those of its sessions (``lanes``). A partition's lanes are joined when the
+   program has read the last page of each.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ import random
 from collections import deque
 from collections.abc import Callable, Coroutine
 from contextlib import aclosing
+from itertools import compress, groupby
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
@@ -32,12 +35,15 @@ from trilogue.actors.protocol.messages import Message
 from trilogue.actors.protocol.timing.backoff import reconnect_after_s
 from trilogue.actors.runtime.tasks import Tasks
 from trilogue.client.connection.links import Links
+from trilogue.client.connection.queries import Since, check_since
 from trilogue.client.connection.routes import Divided
 from trilogue.client.ownership import ClientOwner
 from trilogue.client.reading.bulk import BulkReader
-from trilogue.client.reading.cursors import NOW, START, Position, cursor_text, inherited, parse_cursor
+from trilogue.client.reading.cursors import NOW, START, Position, SavedPosition, cursor_text, digest_of
+from trilogue.client.reading.lanes import Lane, LaneSources, divided, joined, lag_of, with_common_ends
 from trilogue.client.reading.page_steps import Step, Stretch, messages_in, position_of, steps_of, table_in
-from trilogue.client.reading.pattern_source import MarkedSpan, PackedPage, PatternSource, open_sources, sources_in
+from trilogue.client.reading.pattern_source import MarkedSpan, PackedPage
+from trilogue.client.reading.shared_cursors import Piece, Share, SharedCursor, slots_of
 
 if TYPE_CHECKING:
     import pyarrow
@@ -72,6 +78,8 @@ class PatternSubscription:
         on_trimmed: OnTrimmed = None,
         size_bytes: int = 0,
         changes: bool = False,
+        share: tuple[int, int] | None = None,
+        since: Since | None = None,
     ) -> None:
         if not isinstance(changes, bool):
             raise UsageError(f"changes={changes!r:.60}: pass True or False. The changes arrive in the iteration")
@@ -82,18 +90,22 @@ class PatternSubscription:
         self._tasks = parts.tasks
         self._owner = parts.owner
         self._first_cursor = START if cursor is None else cursor
-        self._start = self._first_cursor if self._first_cursor in (START, NOW) else parse_cursor(cursor)
+        self._start = SharedCursor.of(cursor, Share.of(share))
+        self._since = None if since is None else check_since(since)
+        if since is not None and cursor == NOW:
+            raise UsageError('since= and the cursor "now" must not be combined: leave one of them out')
         self._is_live = live
         self._has_changes = changes
         self._on_trimmed = on_trimmed
+        self._partitions = 0
+        self._lanes: list[Lane] = []  # As they began. One that has joined another has no slots.
         self._positions: list[Position] = []
         self._marks: list[Mark] = []
-        self._spans: list[MarkedSpan] = []  # From where each partition's task began.
         self._is_divided = False
         self._filters = filters
         self._size_bytes = size_bytes or self._links.limits.credit_bytes_max
         self._steps: list[Step] = []  # The rest of the page that the program is reading, last step first.
-        self._pages: deque[tuple[int, PackedPage, asyncio.Event]] = deque()  # At most one for each partition.
+        self._pages: deque[tuple[int, PackedPage | Lane, asyncio.Event]] = deque()  # At most one for each partition.
         self._running: set[asyncio.Task[None]] = set()
         self._changed = asyncio.Event()
         self._error: BaseException | None = None
@@ -104,13 +116,30 @@ class PatternSubscription:
     def cursor(self) -> str:
         """A short text from which `Client.follow` resumes, exactly after the last message that this subscription returned.
 
-        Raises `UsageError` if the subscription starts from "now" and has not been entered or read yet.
+        Raises `UsageError` if the subscription starts from "now" or from a time, and has not been entered or read yet.
         """
-        if self._positions:
-            return cursor_text(self._bulk.cluster, self._positions, self._marks)
-        if self._start == NOW:
+        if self._start.share.shares == 1:
+            is_open = [bool(lane.slots) for lane in self._lanes]
+            if sum(is_open) == self._partitions > 0:
+                return cursor_text(self._bulk.cluster, [*compress(self._positions, is_open)], [*compress(self._marks, is_open)])
+        if lanes := self._lanes_now():
+            pieces = [
+                Piece(slots, SavedPosition(span.start, mark, span.changes), self._partitions)
+                for _, slots, (span, mark, _) in lanes
+            ]
+            return SharedCursor(digest_of(self._bulk.cluster), self._start.share, pieces).text
+        if self._first_cursor == NOW or self._since is not None:
             raise UsageError("this subscription has not started yet: enter it with `async with` before you read its cursor")
         return self._first_cursor
+
+    async def lag_s(self) -> float:
+        """Return the age in seconds of the oldest message that this subscription has not returned yet, or 0 if there is none.
+
+        This is `Client.lag_s` for `cursor`. Another task or thread may call it while the program reads, or is stuck.
+        """
+        self._owner.check_open()
+        await self._started()
+        return await lag_of(self._links, self._bulk, self._filters, SharedCursor.of(self.cursor, self._start.share))
 
     def __aiter__(self) -> PatternSubscription:
         return self
@@ -145,14 +174,17 @@ class PatternSubscription:
         """Wait until the starting point is fixed in every partition."""
         self._owner.check_open()
         try:
-            while not self._positions and self._running:
-                await self._wait()
-            if not self._positions and self._error is not None:
-                raise self._error
+            await self._started()
         except BaseException:
             await self.aclose()
             raise
         return self
+
+    async def _started(self) -> None:
+        while not self._positions and self._running:
+            await self._wait()
+        if not self._positions and self._error is not None:
+            raise self._error
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -171,19 +203,19 @@ class PatternSubscription:
 
         No function is called after the position advances, so a signal handler cannot interrupt there and lose the message.
         """
-        partition, position, item = self._steps[-1]
+        lane, position, item = self._steps[-1]
         if isinstance(item, Stretch):
-            self._steps[-1:] = item.steps(partition, position)[::-1]
+            self._steps[-1:] = item.steps(lane, position)[::-1]
             return None
         if isinstance(item, HistoryTrimmed):
             if self._on_trimmed is not None:
                 self._on_trimmed(item)
-            self._positions[partition] = position
+            self._positions[lane] = position
             del self._steps[-1]
             if self._on_trimmed is None:
                 raise item
             return None
-        self._positions[partition] = position
+        self._positions[lane] = position
         del self._steps[-1]
         return item
 
@@ -198,8 +230,8 @@ class PatternSubscription:
             self._take()
             return None
         batch = convert(items)
-        partition, position, _ = self._steps[left := len(self._steps) - len(items)]
-        self._positions[partition] = position
+        lane, position, _ = self._steps[left := len(self._steps) - len(items)]
+        self._positions[lane] = position
         del self._steps[left:]
         return batch
 
@@ -210,9 +242,12 @@ class PatternSubscription:
             if self._steps:
                 return True
             if self._pages:
-                partition, page, started = self._pages.popleft()
-                self._marks[partition] = max(self._marks[partition], page.mark)
-                self._steps = steps_of(partition, page)[::-1]
+                lane, page, started = self._pages.popleft()
+                if isinstance(page, Lane):
+                    self._join(lane, page)
+                else:
+                    self._marks[lane] = max(self._marks[lane], page.mark)
+                    self._steps = steps_of(lane, page)[::-1]
                 started.set()
                 await asyncio.sleep(0)  # Request the next page before the program works on this one.
             elif self._error is not None:
@@ -259,51 +294,73 @@ class PatternSubscription:
         for task in self._running:
             task.cancel()
 
+    def _sources_in(self, layout: Layout) -> LaneSources:
+        return LaneSources(self._links, self._bulk, layout, self._filters, slots_of(*self._start.share), self._size_bytes)
+
     async def _begin(self, layout: Layout) -> None:
-        opened = await open_sources(
-            self._links, self._bulk, layout, self._filters, self._start, self._size_bytes, changes=self._has_changes
-        )
-        self._read(opened)
+        sources = self._sources_in(layout)
+        self._read(layout, sources, await sources.open(self._start, self._since, changes=self._has_changes))
 
     def _continue_in(self, layout: Layout) -> None:
-        """Apply rule 5."""
+        """Continue each lane in the partitions that have taken over its slots."""
         self._is_divided = False
-        spans = []
-        for marked, (frame, passed, *changes), mark in zip(self._spans, self._positions, self._marks, strict=True):
-            span = marked.span._replace(start=LogPosition(frame, passed), changes=ChangePosition(*changes) if changes else None)
-            spans.append(MarkedSpan(span, mark, marked.last_mark))
-        sources = sources_in(self._links, self._bulk, layout, self._filters, self._size_bytes)
-        self._read([*zip(sources, inherited(spans, layout), strict=True)])
+        self._read(layout, self._sources_in(layout), divided(self._lanes_now(), layout))
 
-    def _read(self, opened: list[tuple[PatternSource, MarkedSpan]]) -> None:
-        self._spans = [marked for _, marked in opened]
-        self._marks = [one.start_mark for one in self._spans]
-        self._positions = [position_of(one.span.start, one.span.changes) for one in self._spans]
-        for partition, (source, marked) in enumerate(opened):
-            self._spawn((self._read_live if self._is_live else self._read_stored)(partition, source, marked))
+    def _lanes_now(self) -> list[Lane]:
+        """Return the lanes as they would begin at the cursor."""
+        lanes = []
+        for lane, (frame, passed, *changes), mark in zip(self._lanes, self._positions, self._marks, strict=True):
+            if lane.slots:
+                span, _, last_mark = lane.marked
+                span = span._replace(start=LogPosition(frame, passed), changes=ChangePosition(*changes) if changes else None)
+                lanes.append(Lane(lane.partition, lane.slots, MarkedSpan(span, mark, last_mark)))
+        return lanes
 
-    async def _read_stored(self, partition: int, source: PatternSource, marked: MarkedSpan) -> None:
-        if marked.span.start.frame < marked.span.last:
-            async with aclosing(source.stored_pages(marked.span, marked.last_mark)) as pages:
-                async for page in pages:
-                    await self._offer(partition, page)
+    def _read(self, layout: Layout, sources: LaneSources, lanes: list[Lane]) -> None:
+        self._partitions = layout.partitions
+        self._lanes = lanes = with_common_ends(lanes)
+        self._marks = [lane.marked.start_mark for lane in lanes]
+        self._positions = [position_of(lane.marked.span.start, lane.marked.span.changes) for lane in lanes]
+        for _, same in groupby(enumerate(lanes), lambda numbered: numbered[1].partition):
+            self._spawn(self._read_partition(sources, dict(same)))
 
-    async def _read_live(self, partition: int, source: PatternSource, marked: MarkedSpan) -> None:
-        span, mark, _ = marked
+    def _join(self, number: int, lane: Lane) -> None:
+        """Let the lane with this number take the place of all lanes in its partition."""
+        self._lanes = [one._replace(slots=range(0)) if one.partition == lane.partition else one for one in self._lanes]
+        self._lanes[number] = lane
+        self._marks[number] = lane.marked.start_mark
+        self._positions[number] = position_of(lane.marked.span.start, lane.marked.span.changes)
+
+    async def _read_partition(self, sources: LaneSources, lanes: dict[int, Lane]) -> None:
+        first, lane = next(iter(lanes.items()))
+        if len(lanes) > 1:
+            lane = joined([await self._read_lane(number, sources, one, is_live=False) for number, one in lanes.items()])
+            await self._offer(first, lane)
+        await self._read_lane(first, sources, lane, is_live=self._is_live)
+
+    async def _read_lane(self, number: int, sources: LaneSources, lane: Lane, *, is_live: bool) -> Lane:
+        """Read for ever, or else up to the lane's last frame. Return the lane as it would continue from there."""
+        source = sources.of(lane.partition, lane.slots)
+        span, mark, last_mark = lane.marked
         failures = 0
-        while True:
+        while is_live or span.start.frame < span.last:
             try:
-                async with aclosing(source.next_pages(span, mark)) as pages:
+                async with aclosing(
+                    source.next_pages(span, mark) if is_live else source.stored_pages(span, last_mark)
+                ) as pages:
                     async for page in pages:
                         span = span._replace(start=page.end, changes=page.changes)
                         mark, failures = max(mark, page.mark), 0
-                        await self._offer(partition, page)
+                        await self._offer(number, page)
             except Unavailable:
+                if not self._is_live:
+                    raise
                 failures += 1
                 await asyncio.sleep(reconnect_after_s(failures, random.random()))
+        return lane._replace(marked=MarkedSpan(span, mark, last_mark))
 
-    async def _offer(self, partition: int, page: PackedPage) -> None:
+    async def _offer(self, lane: int, page: PackedPage | Lane) -> None:
         started = asyncio.Event()
-        self._pages.append((partition, page, started))
+        self._pages.append((lane, page, started))
         self._changed.set()
         await started.wait()

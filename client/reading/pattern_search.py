@@ -2,26 +2,34 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
+from collections.abc import Awaitable, Iterable
 from contextlib import aclosing
 from functools import partial
 from heapq import merge
-from typing import Final
+from typing import Final, NamedTuple
 
 from trilogue.actors.protocol.delivery.pattern_pages import LogPosition, RemovedMessages
-from trilogue.actors.protocol.format.marks import Mark
 from trilogue.actors.protocol.format.records import messages_of_all
 from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.protocol.messages import Message
 from trilogue.client.connection.links import Links
 from trilogue.client.reading.bulk import BulkReader
-from trilogue.client.reading.cursors import NOW, cursor_text
-from trilogue.client.reading.pattern_source import LogSpan, PatternSource, open_sources
+from trilogue.client.reading.cursors import NOW, START, cursor_text
+from trilogue.client.reading.pattern_source import LogSpan, MarkedSpan, PatternSource, sources_in
 
 FIRST_WINDOW_FRAMES: Final = 8
 WINDOW_FRAMES_MAX: Final = 4096
 PROBE_BYTES: Final = 16 * 1024
 """The page size for one probe of the binary search by time."""
+
+
+class Match(NamedTuple):
+    """The position before a run, and the run's time."""
+
+    position: LogPosition
+    stored_at_us: int
 
 
 async def newest_matches(links: Links, bulk: BulkReader, patterns: list[str], count: int) -> tuple[list[Message], str]:
@@ -32,12 +40,12 @@ async def newest_matches(links: Links, bulk: BulkReader, patterns: list[str], co
 async def _newest_matches(
     links: Links, bulk: BulkReader, patterns: list[str], count: int, layout: Layout
 ) -> tuple[list[Message], str]:
-    opened = await open_sources(links, bulk, layout, [patterns], NOW, links.limits.credit_bytes_max)
+    sources = sources_in(links, bulk, layout, [patterns], links.limits.credit_bytes_max)
+    ends = await all_of(source.marked_span(NOW) for source in sources)
     newest = deque[Message]()
-    for source, marked in opened:
+    for source, marked in zip(sources, ends, strict=True):
         found = await _last_messages(source, marked.span.last, count)
         newest = deque(merge(newest, found, key=lambda message: message.stored_at_us), count)
-    ends = [marked for _, marked in opened]
     return [*newest], cursor_text(bulk.cluster, [one.span.start for one in ends], [one.start_mark for one in ends])
 
 
@@ -58,33 +66,48 @@ async def _last_messages(source: PatternSource, last: int, count: int) -> list[M
 
 
 async def cursor_before(links: Links, bulk: BulkReader, patterns: list[str], time_us: int) -> str:
-    """Return a cursor before all matching messages stored at or after `time_us`.
+    """Return the cursor before the first message that is stored at or after `time_us`, or at the end if there is none yet."""
 
-    A few older messages may also come after the cursor.
-    """
-    return await links.across(partial(_cursor_before, links, bulk, patterns, time_us))
+    async def start_of(source: PatternSource, log: int) -> MarkedSpan:
+        return await from_time(links, bulk, log, await source.marked_span(START), time_us)
 
+    async def cursor_in(layout: Layout) -> str:
+        starts = await all_of(map(start_of, sources_in(links, bulk, layout, [patterns], PROBE_BYTES), layout.logs))
+        return cursor_text(bulk.cluster, [one.span.start for one in starts], [one.start_mark for one in starts])
 
-async def _cursor_before(links: Links, bulk: BulkReader, patterns: list[str], time_us: int, layout: Layout) -> str:
-    positions = list[LogPosition]()
-    marks = list[Mark]()
-    for source, marked in await open_sources(links, bulk, layout, [patterns], NOW, PROBE_BYTES * layout.partitions):
-        low = (await source.origin()).expired  # Matches in frames up to `low` are older than `time_us`.
-        high = marked.span.last
-        while high - low > 1:
-            middle = (low + high) // 2
-            frame, stored_at_us = await _first_match(source, middle, high) or (middle, time_us)
-            low, high = (frame, high) if stored_at_us < time_us else (low, middle)
-        positions.append(LogPosition(low))
-        marks.append(await source.marks.at(low, marked.last_mark))
-    return cursor_text(bulk.cluster, positions, marks)
+    return await links.across(cursor_in)
 
 
-async def _first_match(source: PatternSource, above: int, last: int) -> tuple[int, int] | None:
-    """Find the first matching message in frames `above` + 1 to `last`. Return (the preceding frame, the message's time)."""
-    async with aclosing(source.stored(LogSpan(LogPosition(above), last))) as pages:
+async def from_time(links: Links, bulk: BulkReader, log: int, marked: MarkedSpan, time_us: int) -> MarkedSpan:
+    """Return the part of a span that begins with its first message stored at or after `time_us`. It may be empty."""
+    probes = PatternSource(links, bulk, log, [["*"]], PROBE_BYTES)  # Any session tells a frame's time.
+    low, high = marked.span.start.frame, marked.span.last  # The messages in frames up to `low` are older.
+    while high - low > 1:
+        middle = (low + high) // 2
+        found = await first_match(probes, LogSpan(LogPosition(middle), high))
+        low, high = (found.position.frame, high) if found is not None and found.stored_at_us < time_us else (low, middle)
+    pages = PatternSource(links, bulk, log, [["*"]], links.limits.page_bytes_max)
+    found = await first_match(pages, LogSpan(LogPosition(low), marked.span.last), time_us)
+    start = LogPosition(marked.span.last) if found is None else found.position
+    mark = await probes.marks.at(start.last_frame_read, marked.last_mark)
+    return MarkedSpan(marked.span._replace(start=start), mark, marked.last_mark)
+
+
+async def first_match(source: PatternSource, span: LogSpan, since_us: int = 0) -> Match | None:
+    """Find the span's first matching message that is stored at or after `since_us`, and is not removed."""
+    async with aclosing(source.stored(span)) as pages:
         async for page in pages:
-            for frame, _, run in page.entries:
-                if not isinstance(run, RemovedMessages):
-                    return frame, run.stored_at_us
+            for frame, passed, run in page.entries:
+                if not isinstance(run, RemovedMessages) and run.stored_at_us >= since_us:
+                    return Match(LogPosition(frame, passed), run.stored_at_us)
     return None
+
+
+async def all_of[Result](works: Iterable[Awaitable[Result]]) -> list[Result]:
+    """Like `asyncio.gather`, but a failure cancels the rest."""
+    tasks = [*map(asyncio.ensure_future, works)]
+    try:
+        return await asyncio.gather(*tasks)
+    finally:
+        for task in tasks:
+            task.cancel()

@@ -11,15 +11,18 @@ A page shows edits and removals from later frames too, so a reader of changes ke
 from __future__ import annotations
 
 import asyncio
+import copy
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from itertools import islice
 from typing import Any, Generic, NamedTuple, TypeVar
 
+from trilogue.actors.net.connection import Connection
 from trilogue.actors.protocol.delivery.pattern_changes import ChangePosition
 from trilogue.actors.protocol.delivery.pattern_pages import (
     FILTER_CHARACTERS_MAX,
     PATTERNS_MAX,
+    SLOTS_SINCE,
     Filters,
     LogPosition,
     PageQuery,
@@ -27,7 +30,7 @@ from trilogue.actors.protocol.delivery.pattern_pages import (
     is_large,
     unpacked_entries,
 )
-from trilogue.actors.protocol.errors import InvalidSession, ProtocolError
+from trilogue.actors.protocol.errors import InvalidSession, ProtocolError, VersionMismatch
 from trilogue.actors.protocol.format.marks import NO_MARK, Mark
 from trilogue.actors.protocol.format.records import GONE, KIND, Run, run_of
 from trilogue.actors.protocol.format.wire_messages import MessageType
@@ -37,7 +40,7 @@ from trilogue.actors.protocol.layout import Layout
 from trilogue.actors.runtime.tasks import cancel_and_wait
 from trilogue.client.connection.links import Links
 from trilogue.client.reading.bulk import BulkReader
-from trilogue.client.reading.cursors import NOW, START, Cursor, SavedPosition
+from trilogue.client.reading.cursors import NOW, START, SavedPosition
 from trilogue.client.reading.marks import PartitionMarks
 
 Entry = TypeVar("Entry")
@@ -121,6 +124,16 @@ def _last_frame_of(response: Any) -> int:
     return int(last)
 
 
+def _log_time_of(response: Any) -> int:
+    _last, _page, now_us, *_ = response
+    return int(now_us)
+
+
+def _check_version(connection: Connection) -> None:
+    if connection.version < SLOTS_SINCE:
+        raise VersionMismatch(f"{connection.peer} is too old for `share`, `since` and `lag_s`: upgrade trilogue there")
+
+
 def _origin_of(response: Any) -> LogOrigin:
     expired, baseline, *_ = response
     return LogOrigin(expired, baseline)
@@ -139,6 +152,18 @@ class PatternSource:
         self._host = host
         self._filters = filters
         self._size_bytes = size_bytes
+        self._slots: tuple[int, int] | None = None
+
+    def within(self, slots: range) -> PatternSource:
+        """Return a source of only the sessions in these hash slots. Its calls may also raise `VersionMismatch`."""
+        source = copy.copy(self)
+        source._slots = slots.start, slots.stop
+        return source
+
+    async def now_us(self) -> int:
+        """Return the partition's log time. Raises `VersionMismatch` if its SessionActor is too old."""
+        query = PageQuery(LogPosition(), [["*"]], 0)
+        return await self._links.ask(self._log, _log_time_of, MessageType.FOLLOW, query.item, check=_check_version)
 
     async def span(self, start: LogPosition | str, *, changes: bool = False) -> LogSpan:
         """Return the `LogSpan` of a reader that begins at `START`, at `NOW` or at a given position.
@@ -147,7 +172,8 @@ class PatternSource:
         """
         position = start if isinstance(start, LogPosition) else LogPosition()
         query = PageQuery(position, self._filters, 0, ChangePosition() if changes else None)
-        last = await self._links.ask(self._log, _last_frame_of, MessageType.FOLLOW, query.item)
+        check = _check_version if self._slots is not None else None
+        last = await self._links.ask(self._log, _last_frame_of, MessageType.FOLLOW, query.item, check=check)
         if start == START:
             expired, baseline = await self.origin()
             return LogSpan(LogPosition(expired), last, baseline)
@@ -205,13 +231,15 @@ class PatternSource:
             await cancel_and_wait(coming)
 
     def _query(self, position: LogPosition, changes: ChangePosition | None) -> PageQuery:
-        return PageQuery(position, self._filters, self._size_bytes, changes)
+        return PageQuery(position, self._filters, self._size_bytes, changes, self._slots)
 
     async def next_pages(self, span: LogSpan, known: Mark) -> AsyncGenerator[PackedPage]:
         """Yield one or more pages after `span.start`, whose mark is `known`. Wait for at most `feed_wait_ms` for a message."""
         link = self._links.link(self._log)
         query = self._query(span.start, span.changes)
-        await link.readable(self._links.deadline())
+        connection = await link.readable(self._links.deadline())
+        if self._slots is not None:
+            _check_version(connection)
         last, page, newest = await link.poll(self._links.limits.feed_wait_ms, MessageType.FOLLOW, query.item, known)
         if page is not None:
             yield _page_of(page)._replace(mark=Mark.of(newest))
@@ -223,7 +251,8 @@ class PatternSource:
     async def _scan(self, query: PageQuery, last: int, baseline: Sequence[int]) -> PackedPage:
         # The stores are looked up for each page, so that the page reflects every edit and trim committed until now.
         stores = self._bulk.stores_of(self._log, self._host)
-        return await stores.ask(_page_of, MessageType.SCAN, query.item, last, baseline)
+        since = SLOTS_SINCE if query.slots is not None else 0
+        return await stores.ask(_page_of, MessageType.SCAN, query.item, last, baseline, since=since)
 
 
 def sources_in(links: Links, bulk: BulkReader, layout: Layout, filters: Filters, size_bytes: int) -> list[PatternSource]:
@@ -243,27 +272,3 @@ def _by_log(patterns: Sequence[str], layout: Layout) -> Mapping[int, Sequence[st
         for log in layout.logs if rest else [layout.log_of(name)]:
             found[log].append(pattern)
     return found
-
-
-async def open_sources(
-    links: Links,
-    bulk: BulkReader,
-    layout: Layout,
-    filters: Filters,
-    start: Cursor | str,
-    size_bytes: int,
-    *,
-    changes: bool = False,
-) -> list[tuple[PatternSource, MarkedSpan]]:
-    """Like `sources_in`, with each source's `MarkedSpan`. `start` is a cursor, `START` or `NOW`."""
-    starts: list[SavedPosition | str]
-    starts = [*start.positions_in(bulk.cluster, layout)] if isinstance(start, Cursor) else [start] * layout.partitions
-    sources = sources_in(links, bulk, layout, filters, size_bytes)
-    requests = [
-        asyncio.ensure_future(source.marked_span(one, changes=changes)) for source, one in zip(sources, starts, strict=True)
-    ]
-    try:
-        return [*zip(sources, await asyncio.gather(*requests), strict=True)]
-    finally:
-        for request in requests:
-            request.cancel()

@@ -3,7 +3,7 @@
 1. A `LogPosition` counts messages, not records or bytes. A trimmed run keeps its message count (``compacted_frame``), so
    compaction does not change what a position means. The feed and the stores use the same positions.
 2. A position counts the messages of all sessions except the internal ones, so it does not depend on the pattern or on rights.
-3. A page has only the sessions that match each of the request's filters, and never an internal session.
+3. A page has only the sessions that match each of the request's filters and lie in its hash slots, and no internal session.
 4. Removed messages appear in a page as a `RemovedMessages`, in their place in the log.
 5. A page normally ends between two runs. It ends inside a run if the run's edited bodies are too large for the page. Every page
    advances the reader's position, unless the reader is at the end of the log.
@@ -41,7 +41,7 @@ from trilogue.actors.protocol.format.records import (
     size_of,
 )
 from trilogue.actors.protocol.globs import Globs, are_cheap, compile_globs, not_plain
-from trilogue.actors.protocol.ids import HIDDEN
+from trilogue.actors.protocol.ids import HIDDEN, SLOTS, slot_of
 from trilogue.actors.protocol.messages import Edit
 
 FILTERS_MAX: Final = 2
@@ -68,6 +68,8 @@ SCATTERED: Final = 0
 """The kind of `ScatteredRuns`. No record has it."""
 PACKED_PAGES_SINCE: Final = 16
 """The first wire version whose readers take packed runs in any page."""
+SLOTS_SINCE: Final = 16
+"""The first wire version whose servers take `PageQuery.slots`."""
 
 Filters = Sequence[Sequence[str]]
 """Lists of shell patterns. A session passes if it matches some pattern of every list."""
@@ -177,11 +179,12 @@ class PageQuery(NamedTuple):
     filters: Filters
     size_bytes: int
     changes: ChangePosition | None = None  # None unless the reader asks for changes.
+    slots: tuple[int, int] | None = None  # The first hash slot of the wanted sessions, and the one after the last.
 
     @property
     def item(self) -> Sequence[Any]:
-        """The array to send. Older servers do not know the last field, so it is omitted while it is None."""
-        return self if self.changes is not None else self[:-1]
+        """The array to send. Older servers do not know the last fields, so those are omitted while they are None."""
+        return self if self.slots is not None else self[:-1] if self.changes is not None else self[:-2]
 
     @classmethod
     def of(cls, item: Any) -> PageQuery:
@@ -193,6 +196,8 @@ class PageQuery(NamedTuple):
             case [position, filters, size, list(changes)] if len(changes) == len(ChangePosition._fields):
                 if all(type(number) is int and 0 <= number < NUMBER_END for number in changes):
                     return cls.of([position, filters, size])._replace(changes=ChangePosition(*changes))
+            case [*query, changes, [int(first), int(end)]] if len(query) == 3 and 0 <= first < end <= SLOTS:
+                return cls.of(query if changes is None else [*query, changes])._replace(slots=(first, end))
         raise ProtocolError("a request to follow a pattern has an unknown shape")
 
     @property
@@ -210,7 +215,7 @@ class PageQuery(NamedTuple):
         If `readable` patterns are given, they become an extra filter.
         """
         filters = self.filters if readable is None else [readable, *self.filters]
-        return PageQuery(self.position, filters, min(self.size_bytes, bytes_max), self.changes)
+        return PageQuery(self.position, filters, min(self.size_bytes, bytes_max), self.changes, self.slots)
 
 
 Current = Callable[[Run | TrimmedRun, int], Iterable[Run | RemovedMessages | int]]
@@ -309,6 +314,9 @@ class PageBuilder:
         """Return the sessions that pass the filters, which may be internal ones."""
         for one in self._globs:
             sessions = {*filter(one.matches, sessions)}
+        if self._query.slots is not None:
+            first, end = self._query.slots
+            sessions = {session for session in sessions if first <= slot_of(session) < end}
         return sessions
 
     def add(

@@ -1,10 +1,11 @@
-"""The list of a group's suspended actors in one partition. The list only points to sessions; their commits decide. Rules:
+"""The list of a group's suspended sessions in one partition. The list only points to sessions; their commits decide. Rules:
 
 1. A worker lists the actors that it has found suspended before it writes the checkpoint that omits them.
 2. An entry is *obsolete* if its actor has no unfinished event. Once many are obsolete or repeated, the others are appended
    again, and the list is trimmed. So its length follows the number of suspended actors.
 3. A checkpoint without `Checkpoint.listed_since` is from a worker that listed nothing. The list is *complete* if that has never
    happened, or if a *scan* of all actors has begun since, and has listed the suspended ones. Until then, readers scan too.
+   A scan finds only actors.
 4. A review wakes the actors whose suspension is unverified (``commits.signals``, rule 5). It looks only at those that a scan
    has found, or that are listed under another sender's name.
 """
@@ -44,6 +45,15 @@ async def possibly_suspended(access: PartitionAccess, names: GroupSessionNames, 
         former, entries = entries, await _entries(access, names)
         if entries.start == former.start:  # Otherwise a review has moved the entries meanwhile.
             return {*found}
+
+
+async def listed_as_suspended(access: PartitionAccess, names: GroupSessionNames, entries_max: int) -> tuple[list[str], bool]:
+    """Return the sessions in the list's first entries, and whether those are all."""
+    while True:
+        entries = await _entries(access, names)
+        found = await _sessions_in(access, names, entries[:entries_max])
+        if not entries or (await _entries(access, names)).start == entries.start:  # Otherwise a review has moved them.
+            return found, len(entries) <= entries_max
 
 
 class SuspendedList:

@@ -1,18 +1,19 @@
-"""Measures a group's *backlog*: the work that waits for a worker. Rules:
+"""Measures a group's *backlog*: the work that is not done. Rules:
 
-1. Each unhandled message counts, unless it is a long call that makes progress, or its session's call is sleeping.
+1. Each unhandled message counts, whether it waits, runs or fails. Only an actor whose call is sleeping has no backlog, because
+   an actor may sleep for months by design.
 2. A timer counts while it is *overdue*: it is due, or its retry or its suspended event is, and no worker runs the session. The
    timers of a session that waits for an operator do not count.
 3. While the partition has a worker, a timer is overdue only after `GRACE_S`.
-4. Work does not age while it waits on purpose. A message's age begins no earlier than the end of its session's last sleep.
-   A timer's age begins no earlier than its session's last commit, because it may have waited for another call.
-5. Work is *delayed* if only the workers keep it waiting, and not a call of its session that is held up. An overdue retry is
-   delayed too.
+4. The age of an actor's call begins no earlier than the end of that actor's last sleep. A timer's age begins no earlier than
+   its session's last commit, because it may have waited for another call.
+5. Work is *delayed* if only the workers or a named limit keep it waiting, and not a call of its session that sleeps or is held
+   up. An overdue retry is delayed too. A long call is delayed only since its last progress, and no work during a sleep.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final, NotRequired, TypedDict
 
 from trilogue.client.commits.commits import GroupSessionNames, HandlerCommit
@@ -40,7 +41,7 @@ class BacklogStatus(TypedDict):
 
 
 class Delay(TypedDict):
-    """The work that has been delayed the longest (rule 5)."""
+    """The work that has waited the longest for the workers or a named limit."""
 
     session: str
     for_s: float
@@ -67,30 +68,42 @@ def total(*parts: BacklogStatus) -> BacklogStatus:
 
 
 async def backlog_of(
-    access: PartitionAccess, names: GroupSessionNames, observed: Mapping[str, Observation], due_by_us: int
+    access: PartitionAccess,
+    names: GroupSessionNames,
+    observed: Mapping[str, Observation],
+    due_by_us: int,
+    is_actor: Callable[[str], bool],
 ) -> tuple[BacklogStatus, Delay | None]:
-    """Return a page's backlog and longest delay. A timer is overdue if it has been waiting since `due_by_us` (rule 3)."""
-    awake = {session: seen for session, seen in observed.items() if not seen.is_asleep}
-    served = {session: seen.commit.cursor + seen.is_progressing for session, seen in awake.items()}
-    arrived_us = await stored_at(access, {session: seq + 1 for session, seq in served.items() if seq < awake[session].head})
-    due_since_us = await _due_since(access, names, awake)
+    """Return a page's backlog and longest delay. A timer is overdue if it has been waiting since `due_by_us`."""
+    counted = {session: seen for session, seen in observed.items() if not (seen.is_asleep and is_actor(session))}
+    arrived_us = await stored_at(access, {key: one.commit.cursor + 1 for key, one in counted.items() if _unhandled(one)})
+    behind_long_calls = {key: one.commit.cursor + 2 for key, one in counted.items() if _unhandled(one) > 1 and one.progress_us}
+    second_us = await stored_at(access, behind_long_calls)
+    due_since_us = await _due_since(access, names, counted)
     parts, delays = [], []
-    for session, seen in awake.items():
-        messages, timers, since_us = max(0, seen.head - served[session]), 0, NEVER_US
+    for session, seen in counted.items():
+        messages, timers, since_us, delayed_us = _unhandled(seen), 0, NEVER_US, NEVER_US
+        due_us = due_since_us.get(session, NEVER_US)
         if session in arrived_us:
-            has_woken = seen.commit.suspension is not None and session in due_since_us
-            since_us = max(arrived_us[session], due_since_us[session] if has_woken else _woken_us(seen))
-        if due_since_us.get(session, NEVER_US) <= due_by_us and (timers := _count_timers(seen.commit, due_by_us)):
-            since_us = min(since_us, due_since_us[session])
+            woken_us = due_us if seen.commit.suspension is not None and session in due_since_us else _woken_us(seen)
+            since_us = max(arrived_us[session], woken_us) if is_actor(session) else arrived_us[session]
+            waiting_us = min(seen.progress_us, second_us.get(session, NEVER_US)) or arrived_us[session]
+            delayed_us = max(waiting_us, woken_us)
+        if due_us <= due_by_us and (timers := _count_timers(seen.commit, due_by_us)):
+            since_us, delayed_us = min(since_us, due_us), min(delayed_us, due_us)
         if messages or timers:
             age_s, oldest = (0.0, "") if since_us == NEVER_US else (max(0.0, (seen.now_us - since_us) / 1e6), session)
             count = messages + timers
             parts.append(BacklogStatus(sessions=1, messages=count, timers=timers, oldest_s=age_s, oldest=oldest, exact=True))
-            if oldest and seen.status not in HELD_UP:
-                delays.append(Delay(session=session, for_s=age_s))
-            elif due_since_us.get(session, NEVER_US) <= due_by_us:
-                delays.append(Delay(session=session, for_s=(seen.now_us - due_since_us[session]) / 1e6))
+            if not oldest or seen.status in HELD_UP or seen.is_asleep:
+                delayed_us = due_us if due_us <= due_by_us else NEVER_US
+            if delayed_us != NEVER_US:
+                delays.append(Delay(session=session, for_s=max(0.0, (seen.now_us - delayed_us) / 1e6)))
     return total(*parts), longest(delays)
+
+
+def _unhandled(seen: Observation) -> int:
+    return max(0, seen.head - seen.commit.cursor)
 
 
 async def stored_at(access: PartitionAccess, seqs: Mapping[str, int]) -> dict[str, int]:

@@ -168,7 +168,7 @@ class _PartitionCheck:
         for at in range(0, len(listed), PAGE_SESSIONS):
             yield listed[at : at + PAGE_SESSIONS]
         known, page = {*listed}, list[str]()
-        for pattern in plain:  # No list has the sessions in which a plain handler sleeps.
+        for pattern in plain:  # The list may lack the sessions in which a plain handler sleeps.
             async with aclosing(access.named(literal_parts(pattern)[0][:-1], reserved=False)) as sessions:
                 async for bounds in sessions:
                     first = next((one for one in plain if matches(bounds.session, one)), None)

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import math
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import Final, NotRequired, TypedDict
 
 from trilogue.actors.protocol.delivery.named_limits import LimitStatus
@@ -23,7 +23,9 @@ from trilogue.client.commits.partition_io import Partition, PartitionAccess, wit
 from trilogue.client.commits.timers import UnreadTimers
 from trilogue.durable.bookkeeping.checkpoints import BOOKMARK_SENDER, Checkpoint, checkpoint_of
 from trilogue.durable.bookkeeping.parked_list import PAGE_SESSIONS, parked_at_erased, read_from_both_ends
+from trilogue.durable.bookkeeping.suspended_list import listed_as_suspended
 from trilogue.durable.bookkeeping.unreceived_signals import read_reports
+from trilogue.durable.catalogue.entries import catalogue_of, owner_of
 from trilogue.durable.management.backlog import GRACE_S, BacklogStatus, Delay, backlog_of, longest, total
 from trilogue.durable.management.due_alarms import DueAlarms
 from trilogue.durable.management.failing_calls import ClaimedSession, FailingSession, failing_session
@@ -125,7 +127,7 @@ class GroupStatus(TypedDict):
     held_back: NotRequired[list[str]]  # The work that waits because of a worker's bound. Likewise.
     failing: NotRequired[list[FailingSession]]  # The calls whose steps are retried under their own policies. Likewise.
     unreceived_signals: NotRequired[list[UnreceivedSignal]]  # The newest first. Likewise.
-    delayed: NotRequired[Delay]  # The oldest work that waits only for the workers. Likewise.
+    delayed: NotRequired[Delay]  # The oldest work that waits only for the workers or a limit. Likewise.
     failed: NotRequired[FailedCounts | None]  # Added by ``failure_counts``. None if they could not be counted.
 
 
@@ -141,7 +143,9 @@ async def status(client: Client, group: str, *, parked_max: int | None = None) -
 
 
 async def _status(group: str, parked_max: int | None, partitions: list[Partition]) -> GroupStatus:
-    parts = [_PartitionSurvey(*one) for one in partitions]
+    access, names = partitions[0]
+    classes = {name for name, entry in (await catalogue_of(access.parts)).entries.items() if owner_of(entry) == group}
+    parts = [_PartitionSurvey(*one, classes) for one in partitions]
     await asyncio.gather(*(one.take(parked_max) for one in parts))
     workers: dict[str, list[int]] = {}
     for number, part in enumerate(parts):
@@ -149,7 +153,6 @@ async def _status(group: str, parked_max: int | None, partitions: list[Partition
             owned = workers.setdefault(name, [])
             if is_owner:
                 owned.append(number)
-    access, names = partitions[0]
     notices = await read_notices(access, names, workers)
     limits, _ = await read_limits(access, group)
     warnings = [*dict.fromkeys(text for one in notices.values() for text in one.warnings)]
@@ -182,8 +185,9 @@ async def _status(group: str, parked_max: int | None, partitions: list[Partition
 class _PartitionSurvey:
     """Collects a group's status in one partition, a page of sessions at a time."""
 
-    def __init__(self, access: PartitionAccess, names: GroupSessionNames) -> None:
+    def __init__(self, access: PartitionAccess, names: GroupSessionNames, classes: Collection[str]) -> None:
         self._access = access
+        self._actor_prefixes = tuple(f"{name}/" for name in classes)
         self._names = names
         self._begins_after: Mapping[str, int | None] = {}
         self._present = UNKNOWN_WORKERS
@@ -199,7 +203,7 @@ class _PartitionSurvey:
         self.unreceived: list[UnreceivedSignal] = []
 
     async def take(self, parked_max: int | None) -> None:
-        """Look at the unfinished sessions, at those with due alarms, and at those in the list of parked sessions."""
+        """Look at the unfinished sessions, at those with due alarms, at the handlers that sleep, and at the parked ones."""
         self._present = await read_workers(self._access, self._names.group)
         self.workers = self._present.workers or {}
         self._due_by_us = wall_us() - (GRACE_S * 1_000_000 if self.workers else 0)
@@ -213,7 +217,7 @@ class _PartitionSurvey:
             late_s = (wall_us() - alarms.due_us(due[0])) / 1e6
             self.behind["oldest_s"], self.behind["oldest"] = late_s, due[0]
             self.delayed = Delay(session=due[0], for_s=late_s)
-        sessions = [*self._present.blocking, *self._begins_after, *due]
+        sessions = [*self._present.blocking, *self._begins_after, *due, *await self._sleeping_handlers(sessions_max)]
         for at in range(0, len(sessions), PAGE_SESSIONS):
             await self._look_at(sessions[at : at + PAGE_SESSIONS])
         await self._look_at_listed(parked_max)
@@ -222,6 +226,20 @@ class _PartitionSurvey:
             self.unreceived.append(
                 UnreceivedSignal(session=session, seq=one.seq, name=one.name, value=value, reason=one.reason, reported_s=age_s)
             )
+
+    def _is_actor(self, session: str) -> bool:
+        return session.startswith(self._actor_prefixes)
+
+    async def _sleeping_handlers(self, sessions_max: int | None) -> list[str]:
+        """Return the sessions in which a handler may be suspended. The checkpoint omits them."""
+        access, names = self._access, self._names
+        [(_, body)] = await access.newest([names.checkpoints])
+        if {*checkpoint_of(body, 0).patterns} <= {f"{prefix}*" for prefix in self._actor_prefixes}:
+            return []
+        listed, is_all = await listed_as_suspended(access, names, access.limits.status_sessions_max)
+        found = [*filterfalse(self._is_actor, listed)]
+        self.behind["exact"] &= is_all and len(found) <= (sessions_max or len(found))
+        return found[:sessions_max]
 
     async def _look_at_listed(self, parked_max: int | None) -> None:
         page_entries = min(parked_max or PAGE_SESSIONS, PAGE_SESSIONS)
@@ -246,7 +264,7 @@ class _PartitionSurvey:
         parked = {session: seen.commit.parked for session, seen in observed.items() if seen.commit.parked is not None}
         for session in await parked_at_erased(self._access, parked):
             self.parked[session]["reason"] = _ERASED  # The traceback may quote the message.
-        behind, delayed = await backlog_of(self._access, self._names, observed, self._due_by_us)
+        behind, delayed = await backlog_of(self._access, self._names, observed, self._due_by_us, self._is_actor)
         self.behind, self.delayed = total(self.behind, behind), longest([self.delayed, delayed])
 
     def _list_if_held_up(self, session: str, seen: Observation) -> None:

@@ -88,11 +88,14 @@ class Observation(NamedTuple):
         return self.sleep.wait is not None and self.blocked_s is None and self.commit.parked is None and not self.failing.steps
 
     @property
-    def is_progressing(self) -> bool:
-        """Whether the next message is a long call that makes progress."""
-        if (claim := self.live_claim) is None or self.commit.steps_timer:
-            return False
-        return self.sleep.stalled_s(claim, self.now_us) < HUNG_S <= (self.now_us - claim.since_us) / 1e6
+    def progress_us(self) -> int:
+        """When the next message last made progress outside of a queue, if it is a long call that is not hung, or else 0."""
+        claim = self.live_claim
+        if claim is None or self.commit.steps_timer:
+            return 0
+        if not self.sleep.stalled_s(claim, self.now_us) < HUNG_S <= (self.now_us - claim.since_us) / 1e6:
+            return 0
+        return max(claim.since_us, claim.progress_us, self.sleep.woken_us, self.sleep.progress_us)
 
 
 class PartitionWorkers(NamedTuple):

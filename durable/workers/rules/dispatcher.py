@@ -474,8 +474,7 @@ class Dispatcher:
             self._block(handled, Phase.CHECKING, CheckCommitEffect(handled, claim))
             return True
         if commit.suspension is not None and commit.suspension.is_verified and not is_due(commit, self.now_us):
-            if handled.handler.runner is not None:
-                self.progress.suspended.add(handled.session)
+            self.progress.suspended.add(handled.session)
             if commit.suspension.due_us and not commit.alarm_us:
                 self._commit(handled, commit)
             return handled.is_blocked or handled.delay_ms > 0

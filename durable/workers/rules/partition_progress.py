@@ -108,7 +108,7 @@ class PartitionProgress:
         # The checkpoint load or write that is in flight. Responses to any other are ignored.
         self._checkpointing: Effect | None = None
         self._bookmarked: set[str] = set()  # The unfinished sessions that have a bookmark in `_span`.
-        self.suspended: set[str] = set()  # The actors that the next checkpoint adds to the ``suspended_list``.
+        self.suspended: set[str] = set()  # The sessions that the next checkpoint adds to the ``suspended_list``.
         self._listed_since = 0
         # timer wake-ups
         self._alarms: list[Alarm] = []  # A heap.

@@ -151,9 +151,10 @@ async def test_a_healthy_group_has_no_old_backlog_and_its_alarms_are_not_read(sy
         noted.set(read)
         patches.setattr(PartitionAccess, "read", lambda self, spans: noted.get([]).extend(spans) or original(self, spans))
         for second in range(0, 36, 2):
-            found = await behind(system)
+            status = await group_status.status(system.client, "g")
+            found = status["behind"]
             assert ("timers" in found, found["exact"]) == (False, True), second
-            assert found["oldest_s"] < 12, second
+            assert status.get("delayed", {"for_s": 0})["for_s"] < 12, second
             await asyncio.sleep(2)
     assert read
     assert not [span for span in read if "/alarms/" in span.session and "/alarms/g/0~" not in span.session]
@@ -204,3 +205,49 @@ async def test_more_obsolete_alarms_than_a_status_reads_do_not_hide_that_the_wor
         found = await group_status.status(client, "g", parked_max=1)
     assert (found["behind"]["exact"], found["delayed"]["for_s"]) == (False, pytest.approx(4, abs=1))
     assert found["behind"]["oldest_s"] == found["delayed"]["for_s"]
+
+
+# ---------------------------------------------------------------------- a handler's unfinished messages
+
+
+@pytest.mark.parametrize("wait", ["limit", "permit", "steps", "sleep", "sleeping actor"])
+@in_system
+async def test_a_handlers_messages_count_with_their_ages_whatever_they_wait_for(system, wait):
+    consumer, done = App("consumer"), []
+    database = consumer.limit("database", concurrency=1)
+
+    async def write():
+        async with database():
+            await asyncio.sleep(4)
+
+    @consumer.on("order-*", concurrency=1 if wait == "permit" else None)
+    async def project(event, ctx):
+        if wait == "limit":
+            await ctx.once("write", write)
+        elif wait == "sleep":
+            await ctx.sleep("pause", 3_600)
+        elif wait == "sleeping actor":
+            await ctx.actor(Order, event.session).approve()
+        else:
+            for part in range(100 if wait == "steps" else 1):
+                await ctx.once(f"part {part}", asyncio.sleep, 4)
+        done.append(event.session)
+
+    async with system.working(app), system.working(consumer):
+        await system.client.post_many([(f"order-{k % 12}", b"") for k in range(24)])
+        await asyncio.sleep(30)
+        found = await group_status.status(system.client, "consumer")
+        assert (found["behind"]["messages"], found["behind"]["exact"]) == (24 - len(done), True)
+        assert (len(done) < 12, found["behind"]["oldest_s"]) == (True, pytest.approx(30, abs=1))
+        assert ("delayed" in found) == ("sleep" not in wait)
+        assert not found["hung"]
+
+
+@in_system
+async def test_a_long_call_is_behind_but_delayed_only_since_its_last_step(system):
+    async with system.working(app):
+        await system.client.actor(Order, 1).work.start(100)
+        await asyncio.sleep(30)
+        found = await group_status.status(system.client, "g")
+    assert (found["behind"]["messages"], found["behind"]["oldest_s"]) == (1, pytest.approx(30, abs=1))
+    assert found["delayed"]["for_s"] < 4

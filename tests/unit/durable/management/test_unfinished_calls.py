@@ -204,13 +204,13 @@ async def test_calls_that_an_earlier_release_has_suspended_are_listed_and_soon_w
 
 @pytest.mark.parametrize("plans", [[[3] * 10 + [100]], [[100], *([k] for k in range(3, 31, 3))]], ids=["steps", "calls"])
 @in_system
-async def test_a_job_is_hung_and_behind_only_once_its_progress_has_ended(system, plans):
+async def test_a_job_is_hung_only_once_its_progress_has_ended(system, plans):
     async with system.working(app):
         await system.client.actor(Job, "job").spread.start(plans)
         await asyncio.sleep(35)
         found, shown = await group_status.status(system.client, "g"), await entry(system, "Job/job")
         stuck = ["Order/part 0"] * (len(plans) > 1)
-        assert ([one["session"] for one in found["hung"]], found["behind"]["messages"]) == (stuck, len(stuck))
+        assert ([one["session"] for one in found["hung"]], found["behind"]["messages"]) == (stuck, 2)
         assert (shown["status"], shown["running_s"]) == ("running", pytest.approx(35, abs=1))
         await asyncio.sleep(10)
         found = await group_status.status(system.client, "g")

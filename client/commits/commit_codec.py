@@ -1,7 +1,7 @@
 """The stored form of a `HandlerCommit`. No other module knows it, apart from ``old_commits``. Pure.
 
-A commit is the msgpack array of its fields up to `taken`, and then those up to `past_runs` if needed. It differs from the
-form in memory in three ways:
+A commit is the msgpack array of its fields up to `taken`, and then those up to `journal_end` if needed. It differs from
+the form in memory in three ways:
 
 1. The manifests of record logs are among the steps and in place of the timers, under `LOG_KEY`. The field `logs` has only what
    is spent.
@@ -42,8 +42,10 @@ _NESTED: Final[list[tuple[int, Any]]] = [
 
 def pack_commit(commit: HandlerCommit) -> bytes:
     """Serialize a commit. Its record logs must be up to date (`LogsWrite`)."""
-    has_last_fields = commit.moved is not None or commit.late or commit.past_runs
-    count = _STORED_FIELDS if has_last_fields else _MOVED - (commit.failure_note is None)
+    if commit.moved is not None or commit.late or commit.past_runs or commit.journal_end:
+        count = _STORED_FIELDS - (not commit.journal_end)
+    else:
+        count = _MOVED - (commit.failure_note is None)
     if commit.sends or commit.parked is not None:
         commit = _with_grant_numbers(commit, +1)
     elif commit[COMMON_FIELDS:] == RARE_DEFAULTS:  # Missing fields get their defaults.

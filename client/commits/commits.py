@@ -185,7 +185,7 @@ NO_LOGS: Final = RecordLogs()
 class HandlerCommit(NamedTuple):
     """The complete state of a session after its messages up to `cursor` were handled. Treat the fields as immutable.
 
-    ``commit_codec`` stores the fields in this order. Add a new field after `past_runs`, with a default, and set it by name.
+    ``commit_codec`` stores the fields in this order. Add a new field after `journal_end`, with a default, and set it by name.
     """
 
     cursor: int
@@ -220,6 +220,7 @@ class HandlerCommit(NamedTuple):
     moved: Moved | None = None
     late: LateCalls = ()
     past_runs: PastRuns = {}  # noqa: RUF012
+    journal_end: Sequence[Any] = ()  # What earlier commits lack of the event that this one finishes (``journal_ends``).
     signals: Sequence[CallSignal] = ()
     suspension: Suspension | None = None  # Set if the unfinished event only waits.
 
@@ -345,7 +346,7 @@ class HandlerCommit(NamedTuple):
         rest = self._replace(cancelled={}, alarm_us=0, call_seqs=(), timers=timers, logs=None, late=(), past_runs={})
         claim = self.claim and self.claim._replace(progress_us=0, failing=(), stall=None)
         parked: Any = self.parked and self.parked[: Parked._fields.index("cause")]  # An amendment may drop the later fields.
-        return pack(rest._replace(signals=(), claim=claim, parked=parked)), logs.journal, logs.timers
+        return pack(rest._replace(signals=(), journal_end=(), claim=claim, parked=parked)), logs.journal, logs.timers
 
     def passing_cancelled(self, outcome: bytes, number: int) -> HandlerCommit:
         """Return commit `number`, which ends the next message, a cancelled call, with this outcome."""

@@ -3,7 +3,7 @@
 1. The commit's `Trail` determines which events are replayed. It records where the state began, which messages had no effect,
    and when timers fired.
 2. A replay produces only a state. Its sends and timers are discarded. A step does not run: it can only return a result that an
-   old commit still holds, and only for the arguments that it had.
+   old commit still holds, and only for the arguments that it had. The same holds for an awaited call.
 3. Exactly the events that originally took effect must be replayed. If that is impossible, the session is *refused*.
 """
 
@@ -14,10 +14,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from contextvars import Context
 from functools import partial
+from itertools import takewhile
 from typing import Any, NoReturn, TypeVar
 
 from trilogue.actors.protocol.delivery.named_limits import LimitSettings
-from trilogue.actors.protocol.errors import Unavailable
+from trilogue.actors.protocol.errors import TrilogueError, Unavailable
 from trilogue.actors.protocol.format.records import ERASED, Run, part_of
 from trilogue.actors.protocol.format.setbacks import Setbacks
 from trilogue.actors.protocol.messages import Message
@@ -40,6 +41,7 @@ from trilogue.durable.handlers.resources import Resources
 from trilogue.durable.management.replayed_answers import ReplayedAnswers
 from trilogue.durable.replay import loop_hooks
 from trilogue.durable.replay.children.host import StopOutcome
+from trilogue.durable.replay.journal_ends import left_to_children, with_end
 from trilogue.durable.replay.step_runs import StepRun
 from trilogue.durable.retries import AWAITS_CODE, Difference
 from trilogue.durable.workers.calls.handler_call import HandlerCall
@@ -59,6 +61,10 @@ class _ReplayedCall(HandlerCall):
     """A handler call that keeps its error after its end."""
 
     error: BaseException | None = None
+    host: Replay
+
+    def lack_seqs(self) -> None:
+        self.host.lack_outcome()
 
     def end(self, *arguments: Any, **options: Any) -> CallResult:
         self.error = self.error or options.get("error")
@@ -105,7 +111,10 @@ class Replay:
         self._number = 0
         self._refusal: str | None = None  # The reason is kept here, because a handler may catch `Refusal`.
         self._needs_steps = False
-        self._steps: dict[tuple[int, str, int], HandlerCommit] = {}  # The last commit with steps, by (cursor, timer, due_us).
+        # Each event's last commit with steps, by (cursor, timer, due_us). Its `journal_end` is that of the commit after it.
+        self._steps: dict[tuple[int, str, int], HandlerCommit] = {}
+        self._unfinished: tuple[int, str, int] | None = None  # The event that has steps in commit `_steps_upto`.
+        self._large_results: set[tuple[str, int]] = set()  # The event's calls whose results only the children have.
         self._steps_upto = 0  # The last commit whose steps are in `_steps`.
 
     async def advance(self, commit: HandlerCommit, number: int) -> State:
@@ -191,6 +200,7 @@ class Replay:
         commit, journal = await self._with_steps(self._steps.get(key))
         effect = CallHandlerEffect(self._handled, commit, timer, [run] if run else (), CallMachine(), Claiming.NEVER)
         effect = effect._replace(state=self._state, journal=journal)
+        effect.machine.call_seqs = commit.call_seqs
         call = _ReplayedCall(effect, self)
         if (read := first_read_of(effect)) is not None:
             await call.load_arguments(read)
@@ -225,10 +235,15 @@ class Replay:
 
     async def _with_steps(self, stored: HandlerCommit | None) -> tuple[HandlerCommit, Sequence[bytes]]:
         """Return the commit and the journal from which the next event starts. `stored` has its steps."""
+        self._large_results = set()
         if stored is not None:
             names = self._access.names_of(self._handled.sender[1:].partition("/")[0])
             if (journal := await journal_of(self._access, names, self._handled.session, stored)) is not None:
-                return self._done._replace(steps=stored.steps), journal
+                seqs = [*takewhile(lambda seq: isinstance(seq, int), stored.call_seqs)]  # The others were still being sent.
+                commit = self._done._replace(steps=stored.steps, call_seqs=seqs)
+                journal = with_end(stored.steps, journal, stored.journal_end)
+                self._large_results = left_to_children(journal) if stored.journal_end else set()
+                return commit, journal
         return self._done, ()
 
     async def _load_steps(self) -> None:
@@ -238,8 +253,12 @@ class Replay:
         """
         async for run in self._access.runs(SeqRange(self._handled.name, self._steps_upto, self._number)):
             for commit in map(commit_of, run.bodies):
+                earlier, self._unfinished = self._unfinished, None
                 if commit.steps:
-                    self._steps[commit.cursor, commit.steps_timer, _due_us_of_steps(commit)] = commit
+                    self._unfinished = commit.cursor, commit.steps_timer, _due_us_of_steps(commit)
+                    self._steps[self._unfinished] = commit
+                elif earlier is not None:
+                    self._steps[earlier] = self._steps[earlier]._replace(journal_end=commit.journal_end)
         self._steps_upto = self._number
 
     # ------------------------------------------------------------------ the host of the calls
@@ -277,16 +296,26 @@ class Replay:
 
     async def keep(self, handled: HandledSession, result: CallResult) -> bool:
         if result.is_claim:  # A replay claims its session only to send a call that it awaits.
-            self._needs_steps = True
-            self._refuse("awaits a call whose outcome is not stored any more, or that was never made")
+            self.lack_outcome()
         return True
+
+    def lack_outcome(self) -> NoReturn:
+        """Refuse the event, unless commits that are yet to be read have the outcome that it awaits."""
+        self._needs_steps = True
+        self._refuse("awaits a call whose outcome is not among the actor's stored commits, or that was never made")
 
     def listen_for(self, call: OutgoingCall) -> Listening | None:
         return None
 
     async def outcome_of(self, handled: HandledSession, call: OutgoingCall, seq: int, listening: Listening | None) -> bytes:
-        self._needs_steps = True
-        self._refuse("awaits a call whose outcome is not stored any more")
+        if (call.session, seq) not in self._large_results:  # Any other outcome lacks its place among the others.
+            self.lack_outcome()
+        parts = self._access.parts
+        read = parts.caller.untraced_outcome(call.group, call.session, seq, self.limits.answer_s)
+        try:
+            return await Context().run(asyncio.create_task, read)  # The handler's replay must not see its tasks.
+        except TrilogueError as error:
+            self._refuse(f"awaits a call whose large result could not be read: {error}")
 
     async def ask(self, request: Callable[[Caller], Awaitable[Any]]) -> NoReturn:
         self._needs_steps = True

@@ -155,7 +155,7 @@ class Attempt:
         self._straight_step: BranchRequest | None = None  # The open request, while the attempt is straight.
         self._began_s = self._active_s = branches.root.resumed_s  # The latter is when a request last ended.
         self._mistake: UsageError | None = None
-        self._committed = 0  # A number of entries.
+        self.committed = 0  # At least this many entries are stored.
         self._checks = 0  # How often the commit has proved to be the newest.
         self.compensations = Compensations()
         self._last_ack = LastAck()
@@ -654,7 +654,7 @@ class Attempt:
     async def prepare_work(self) -> None:
         """Commit what the work may depend on, and make sure that no other worker has taken over (rule 9)."""
         checks, machine, has_ack = self._checks, self.machine, False
-        if self._committed < self.recorder.decisive:
+        if self.committed < self.recorder.decisive:
             await self.commit()
         elif checks:
             has_ack = self._last_ack.is_fresh(self.branches.now_s(), self.host.now_us(), machine.doubts)
@@ -673,7 +673,7 @@ class Attempt:
     async def commit(self) -> None:
         """Wait until all outcomes so far are committed, or the call is over. Concurrent requests share commits."""
         wanted, machine = self.recorder.decisive, self.machine
-        while self._committed < wanted and not machine.is_over:
+        while self.committed < wanted and not machine.is_over:
             if self._committing.is_running:
                 await self._committing.join()
                 continue
@@ -682,7 +682,7 @@ class Attempt:
                 count, begun_us, doubts = self.recorder.count, self.host.now_us(), machine.doubts
                 await self.host.keep()
                 self._last_ack.stored(begun_us, doubts)
-                self._committed = count
+                self.committed = count
                 self._checks += 1
             finally:
                 self._committing.end()

@@ -35,6 +35,7 @@ from trilogue.durable.replay.children.issuing import CallIssuer, check_chain
 from trilogue.durable.replay.children.stops import ChildStops
 from trilogue.durable.replay.children.turns import CallTurns
 from trilogue.durable.replay.journal import JOURNAL_BYTES_MAX, JournalEntry, Kind, Subject
+from trilogue.durable.replay.journal_ends import end_of
 from trilogue.durable.replay.replay_order import BranchRequest
 from trilogue.durable.replay.stalls import PATIENCE_S
 from trilogue.durable.replay.step_runs import cancel_again
@@ -92,6 +93,10 @@ class AwaitedCalls:
         attempt = self._attempt
         caught = {*attempt.failures.acted_on_by(attempt.branches.root)} if has_returned and self._unclosed else ()
         return [self._unclosed.pop(one) for one in [*self._unclosed] if one in caught or one not in attempt.failures]
+
+    def journal_end(self, room_bytes: int) -> Sequence[Any]:
+        """Return what the commit of a handler that has returned keeps of the journal (``journal_ends``)."""
+        return end_of(self._journal.entries, self._attempt.committed, room_bytes, self.turns.known_seq)
 
     def take_collected(self) -> list[FailedChild]:
         """Return the failures of started calls that have reached the handler, which now ends its event with a refusal."""

@@ -55,6 +55,9 @@ class AwaitingHost(Protocol):
     def check_new_call(self, call: OutgoingCall) -> None:
         """Raise `CannotContinue` if the event has already made its calls in another system."""
 
+    def lack_seqs(self) -> None:
+        """Raise an error, because the event needs the seq of an earlier call, which its commit does not have."""
+
     def early_room(self) -> tuple[int, int]:
         """Return how many bytes and how many sends the call's next commit has left, apart from the journal."""
 

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from trilogue.actors.protocol.errors import MessageTooLarge, UsageError
+from trilogue.actors.protocol.errors import MessageTooLarge
 from trilogue.actors.protocol.format.headers import Content, HeadedBody, body_in
 from trilogue.client.calls.call_messages import CALL, OutgoingCall, pack_call, unpack_call
 from trilogue.client.calls.causes import cause_of
@@ -89,8 +89,8 @@ class CallTurns:
 
     async def seq_of(self, index: int) -> int:
         """Send the call if it has not left, and return its seq, or 0 if it was refused."""
-        self.check_seqs()
         while (seq := self.known_seq(index)) is None:
+            self.check_seqs()
             await self.send_all()
         return seq
 
@@ -108,9 +108,9 @@ class CallTurns:
         return _as_seq(seqs[index - first])
 
     def check_seqs(self) -> None:
-        """Raise `UsageError` if the commit has lost the seqs."""
+        """Fail if the commit lacks the seqs of earlier calls."""
         if not self._has_seqs:
-            raise UsageError("the outcome of a call that an earlier attempt awaited is not stored any more")
+            self._host.lack_seqs()
 
     async def send_all(self) -> None:
         """Write a commit, and more while sends wait for their turns. If another branch does that, wait until it stops."""

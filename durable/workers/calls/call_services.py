@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
 from typing import Any, Final
 
+from trilogue.actors.protocol.errors import UsageError
 from trilogue.actors.protocol.format.headers import Content
 from trilogue.actors.protocol.ids import is_imported_id, sender_of
 from trilogue.actors.protocol.messages import Message
@@ -250,6 +251,10 @@ class CallServices(EventKeys):
         """See `AwaitingHost`."""
         if self.runner is not None and self.event.seq and is_imported_id(self.sender_id):
             self.own_requests().refuse_unless_chosen(repeating_text(call))
+
+    def lack_seqs(self) -> None:
+        """See `AwaitingHost`."""
+        raise UsageError("the outcome of a call that an earlier attempt awaited is not stored any more")
 
     def handles(self, key: str) -> HandleSteps:
         """See `RunningCall`."""

@@ -180,11 +180,12 @@ class HandlerCall(CallServices):
             self._release()
         else:
             awaited = None if self._requests is None else self._requests.awaited
-            acted_on = () if awaited is None else awaited.take_acted_on(has_returned=True)
+            left = awaited and (awaited.take_acted_on(has_returned=True) or (), awaited.journal_end(self._room_bytes()))
             self._release()
             machine.end()
             self.outcome = self._result()
-            self.outcome.acted_on = acted_on or ()
+            if left is not None:
+                self.outcome.acted_on, self.outcome.journal_end = left
         if self.scope is not None:
             self.scope.leave()
         return self.outcome

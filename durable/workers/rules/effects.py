@@ -101,6 +101,7 @@ class CallResult:
     values: Sequence[ValueWrite] = ()  # The large values to which `sends` and `results` refer, until they are written.
     logs_state: bool = False  # True if the sends leave the commit no room for the state.
     acted_on: Sequence[FailedChild] = ()  # The failures on which the call has acted, until they are closed.
+    journal_end: Sequence[Any] = ()  # The commit's `journal_end`.
 
     def without_changes(self) -> CallResult:
         """Return a claim that only repeats where this result has left the call."""

@@ -59,10 +59,10 @@ def commit_after(
         commit = commit.awaiting(call_seqs, result.sends, result.awaited_positions, number)
     if result.waits is not None or last.signals or last.taken:
         commit = with_signals(commit, last, result.waits)
-    if last.moved is not None or past_runs:
-        commit = commit._replace(moved=last.moved, past_runs=past_runs)
+    if last.moved is not None or past_runs or result.journal_end:
+        commit = commit._replace(moved=last.moved, past_runs=past_runs, journal_end=result.journal_end)
     if result.forgets:
-        commit = commit._replace(state=b"", timers={}, trail=None, past_runs={}, is_forgotten=True)
+        commit = commit._replace(state=b"", timers={}, trail=None, past_runs={}, journal_end=(), is_forgotten=True)
     return commit
 
 
